@@ -324,7 +324,7 @@ def test_the_connection_of_an_upload_that_keeps_others_out_is_closed():
 
     house = House(app, max_wait=3600)
     pairs = [socket.socketpair() for _ in range(2)]
-    threads = [threading.Thread(target=upload, args=(server,)) for server, _ in pairs]
+    threads = [threading.Thread(target=upload, args=(server,), daemon=True) for server, _ in pairs]
     for number, thread in enumerate(threads):
         thread.start()
         while len(house.provider.transfers.sending) + len(house.provider.transfers.lent) <= number:
@@ -332,8 +332,11 @@ def test_the_connection_of_an_upload_that_keeps_others_out_is_closed():
         house.clock.advance(1.0)
     threads.append(threading.Thread(target=lambda: served.append(house.ask(key="other").read())))
     threads[-1].start()
-    while not served:
-        house.clock.advance(0.001)
+    while not house.provider.snapshot().pools[0].waiting and not served:
+        pass
+    house.clock.advance(60.0)
+    while not served:  # however many ticks come before the upload that was closed has ended
+        house.provider.gate.tick()
     assert ([b"hello"], [b""]) == (served, arrived)
     for _, client in pairs:
         with client, contextlib.suppress(OSError):
