@@ -18,7 +18,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.instrumentation import Abandoned, Finished, Granted, Queued, event_fields
-from ezthrottle_provider.scheduling import State, dismiss
+from ezthrottle_provider.scheduling import SOON_S, State, dismiss
 
 from .loops import running_loop, wait
 
@@ -240,7 +240,7 @@ class Gate:
         # A request that waits already has planned a tick; only timers of held-back customers may need an earlier one.
         if scheduler.waiting.count == 1 or scheduler.timers:
             with self.lock:
-                due = scheduler.next_due()
+                due = min(ticket.submitted_at + SOON_S, scheduler.next_due() or inf)
         if due is not None or loop not in self._tickers:
             self.ticker(loop).tick_by(due)
         return future

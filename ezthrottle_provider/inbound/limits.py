@@ -10,13 +10,15 @@ come in, and are served in a fair order or refused in time.
 
 from __future__ import annotations
 
+import sys
+import time
 from heapq import nlargest
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.instrumentation import CapacityFound, LimitEnded
 from ezthrottle_provider.page.reading import cause_of, evidence_of
-from ezthrottle_provider.scheduling import Scheduler, candidates
+from ezthrottle_provider.scheduling import SOON_S, Scheduler, candidates
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,16 +71,18 @@ class Limits:
         slots = self._slots(config)
         for warning in hosting.warnings(config, slots["default"], gate.clock()):
             self._report(warning)
+        epoch_s = time.time() - time.monotonic() if gate.clock is time.monotonic else 0.0
         with gate.lock:
             self._simulate(config)
             self._limit(scheduler, config, slots)
             for name, pool in scheduler.pools.items():
-                pool.make_room(gate.clock(), self._bounds(config, name), first=hosting.threads(config) or 0)
+                first = hosting.threads(config) or 0
+                pool.make_room(gate.clock(), self._bounds(config, name), first=first, epoch_s=epoch_s)
             self._limit_waiting(scheduler, config)
             if gate.shadow is not None:
                 # Without a number of slots only a trial could tell who would wait, and none is made there.
                 bounds = {name: self._bounds(config, name) for name in slots}
-                most = {name: bound[1] for name, bound in bounds.items() if bound is not None}
+                most = {name: int(min(bound[1], sys.maxsize)) for name, bound in bounds.items() if bound is not None}
                 self._limit(gate.shadow.scheduler, config, slots | most)
             if not alone:
                 scheduler.share(totals_of(config))
@@ -97,6 +101,8 @@ class Limits:
             has_more = [pool.judge(now, self._hosting.processes) for pool in pools]
             self._limit_waiting(scheduler, config)
             news = [self._held_back.news(now, pool) for pool in pools]
+            if any(pool.ring.filed and pool.room and not pool.room.is_limited for pool in pools):
+                self._gate.tick_by(now + SOON_S)
         for event in news:
             if event is not None:
                 self._report(event)
@@ -134,7 +140,7 @@ class Limits:
         }
         return {"default": slots, **pools}
 
-    def _bounds(self, config: InboundConfig, name: str) -> tuple[int, int] | None:
+    def _bounds(self, config: InboundConfig, name: str) -> tuple[int, float] | None:
         """Return the bounds of a pool's slots, if their number is automatic; a removed pool keeps its slots."""
         of = config if name == "default" else config.pools.get(name)
         return None if of is None else self._hosting.bounds(config, of.max_concurrent)

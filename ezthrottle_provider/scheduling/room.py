@@ -1,79 +1,34 @@
 """Room: how many requests run at once where no number is set. Beyond it, only customers below their share may start.
 
-The room is small at first and grows quickly: whoever waits because of it waits for a fraction of a second. It is
-limited only on evidence that fewer requests are better for all. That has three steps.
+The room is small at first, so that a flood is not inside before anything is known, and *grows* with each request that
+ends as quickly as usual. On a sign of a crowd (``signs``) there is a *trial*: fewer requests run for a moment. If they
+take as long as before, they did not hinder each other, and nobody is held back. If they are quicker, the room is
+*limited*, and *follows* what the service can use: by Little's law, the requests that run divided by how many times as
+long as usual they take. A little more than that may run, so that the service always has work.
 
-1. A *suspicion*: requests take longer than usual, and more of them come than usual. An upstream that becomes slow gets
-   no more than before, so nobody is held back because of it.
-2. A *trial*: for a moment half as many run. If each takes half the time, half are enough, and the next trial has half
-   of those. If each takes as long as before, they did not hinder each other, and twice as many may run.
-3. In between lies the number from which on more requests at once only take longer. A tenth more than that may run, so
-   that the service always has work. Trials take a tenth of the time, or less.
-
-Requests that take half the time with half as many get the same work done (Little's law). Their times are only compared
-with each other, a moment apart. So it need not be known how long a request takes alone, and no estimate can drift.
-
-The clock says when a trial is due. So all processes before one service make theirs at the same time, and see what the
-service does with half of all requests.
+Usual times are not learnt from a crowd, so they cannot drift. Further trials renew them, at times that the clock says:
+so all processes before one service make theirs together.
 """
 
 from __future__ import annotations
 
-from math import ceil, inf, log, log2
-from typing import Final, NamedTuple
+from math import ceil, exp, inf, log, log2, sqrt
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-__all__ = ["Room", "Trial"]
+from .signs import CALM_S, WHILE_S, Signs
+from .times import FEW, Times
 
-_FIRST: Final = 4  # at first so many requests may run, and one more for each customer
-_SOON_S: Final = 0.2  # if nothing ends for so long, or for several times the usual time, those that run only wait
-_LONG_S: Final = 0.3  # requests that usually take longer are not waited for
-_SLOW: Final = 1.5  # times as long as usual
-_MORE: Final = 1.25  # times as many requests as usual
-_MEASURED: Final = 32  # requests, if the result is clear; else twice as many
-_SAME: Final = 0.95  # of the time: no difference
-_HALF: Final = 0.65  # of the time: about half
-_SPARE: Final = 1.1
-_REST: Final = 10.0  # times as long as a trial, until the next one
-_CALM_S: Final = 10.0  # nobody has waited: the limit ends
-_ALONE_S: Final = 60.0  # without any other customer, nobody is held back
-_LEAST_S: Final = 1e-6  # some clocks stand still for a while
-_KINDS: Final = 64  # whose usual times are remembered; the others count as one
+if TYPE_CHECKING:
+    from .signs import Load
+    from .times import Measurement
 
+__all__ = ["SOON_S", "Room", "Trial"]
 
-class _Kind:
-    """How long requests of a kind usually take."""
-
-    __slots__ = ("count", "seen_at", "since", "usual_s")
-
-    def __init__(self, now: float, held_s: float) -> None:
-        self.usual_s = max(_LEAST_S, held_s)
-        self.count = 0
-        self.since = self.seen_at = now
-
-    def learn(self, now: float, held_s: float) -> None:
-        """Learn from a request of a calm time: quickly at first, and then over a minute."""
-        self.count += 1
-        is_new = self.count <= 50 or now - self.since < 4.0 * self.usual_s
-        part = 1.0 / self.count if is_new else min(0.02, (now - self.seen_at) / 60.0)
-        held_s = max(_LEAST_S, min(held_s, 3.0 * self.usual_s))
-        self.usual_s += (held_s - self.usual_s) * part
-        self.seen_at = now
-
-
-class _Sums(NamedTuple):
-    """What has ended until a time: requests, the seconds that they took, those that they usually take."""
-
-    at: float
-    ended: int
-    held_s: float
-    usual_s: float
-    slot_s: float  # the integral of the running requests
-
-
-class _Measurement(NamedTuple):
-    running: float
-    slowness: float  # times as long as usual
-    usual_s: float
+SOON_S: Final = 0.1  # between two ticks while requests wait for the room to grow
+_SPARE: Final = 0.08  # more may run than the service can use; it doubles while they are as quick as usual all the same
+_FEWER: Final = 0.8  # of what it can use run in a further trial: enough to show a difference, and little is lost
+_REST: Final = 12.0  # times as long as a trial until the next one; a third of that while usual times are vague
+_ALONE_S: Final = 60.0  # after the last other customer, nobody is held back: a quiet one comes back sooner
 
 
 class Trial(NamedTuple):
@@ -84,195 +39,200 @@ class Trial(NamedTuple):
     fewer: float
     takes_s: float
 
-    @property
-    def effect(self) -> float:
-        """How many times as long a request took."""
-        return self.took_s / self.takes_s
-
 
 class Room:
     """The room of one pool: at most ``limit`` requests. Call ``note`` for each that ends, and ``judge`` at each tick.
 
     ``is_limited``: fewer requests at once seem to be better, ``since`` then; ``trial`` has the evidence, once there is
-    some. ``usable`` is the number that the service can use.
+    some. ``usable`` is the number that the service can use. Where that is less than one for each customer, even quiet
+    ones wait for the next free slot, if the room ``takes_turns``.
     """
 
-    __slots__ = (
-        "_at",
-        "_came",
-        "_ended",
-        "_ended_at",
-        "_held_s",
-        "_kinds",
-        "_opened",
-        "_others_at",
-        "_reference",
-        "_seen",
-        "_settled_after",
-        "_slot_s",
-        "_tried_at",
-        "_try_at",
-        "_usual_rate",
-        "_usual_s",
-        "_waited_at",
-        "_waiters_ended",
-        "first",
-        "is_limited",
-        "least",
-        "limit",
-        "most",
-        "processes",
-        "rate",
-        "since",
-        "slowness",
-        "trial",
-        "usable",
-    )
-
-    def __init__(self, now: float, *, least: int, most: int) -> None:
-        self.least = least
-        self.most = most
+    def __init__(self, now: float, epoch_s: float = 0.0) -> None:
+        self.least, self.most = 1, inf
+        self.first = 0  # as many may run at first; 0: a few, and one more for each customer
         self.processes = 1
-        self.first = 0  # as many may run at first; 0: some for each customer
-        self.limit = float(min(most, max(least, _FIRST + 1)))
-        self.is_limited = False
-        self.since = -inf
+        self.limit: float = FEW / 2 + 1
+        self.usable, self.since = inf, -inf
+        self.is_limited = self.is_alone = self.takes_turns = False
         self.trial: Trial | None = None
-        self.usable = inf
-        self.slowness = 1.0  # a moving average
-        self.rate = 0.0  # requests that come in a second
-        self._usual_rate = 0.0
-        self._kinds: dict[str, _Kind] = {}
-        self._at = self._ended_at = self._others_at = now  # there may be others soon
-        self._waited_at = -inf
-        self._ended = 0  # requests, since the start, and their sums: see ``_Sums``
-        self._held_s = self._usual_s = self._slot_s = 0.0
-        self._came = self._seen = self._waiters_ended = 0
-        self._settled_after = 0  # when so many have ended, those that began under another limit are gone,
-        self._opened: _Sums | None = None  # and a measurement begins
-        self._reference: _Measurement | None = None  # at ``usable``
-        self._tried_at = self._try_at = 0.0
+        self.times = Times()
+        self._epoch_s = epoch_s
+        self._signs = Signs(now, self.times)
+        self._at = self._waited_at = self._free_at = self._ended_at = now
+        self._alone_at, self._has_others = inf, False
+        self._growth = self._quick = 0  # what the ends since the last tick add; measurements in a row that were quick
+        self._many = self._was = 1.0  # ran at once, and took so many times as long as usual, before a trial
+        self._tried_at: float | None = None  # when the trial that goes on began
+        self._try_at = self._slot_s = 0.0
+        self._opened_at: float | None = None  # when the measurement began; None: the last change still has an effect
+        self._opens_after = 0  # so many requests have ended
+
+    def bound(self, least: int, most: float, *, first: int) -> None:
+        """Keep the limit between two numbers."""
+        self.least, self.most, self.first = least, most, first
+        self.limit = min(most, max(least, self.limit, 0 if self.is_limited else first))
+
+    def allows(self, aside: int) -> int:
+        """Return how many requests may run, if so many of them take no room."""
+        return round(min(self.most, 2**30 if self.is_alone else self.limit + aside))
+
+    def is_due(self, now: float) -> bool:
+        """Tell whether it is time to ``judge``: ticks may come much more often."""
+        return now - self._at > SOON_S / 2
 
     def note(self, now: float, kind: str, held_s: float, *, requests: int = 1, waits: bool = False) -> None:
         """Count requests that have ended; ``waits``: others of the customer wait."""
-        known = self._kinds.get(kind)
-        if known is None:
-            known = self._kinds.setdefault(kind if len(self._kinds) < _KINDS else "", _Kind(now, held_s))
-        # Quicker at first: a crowd that was there from the start would soon look usual.
-        part = (2.0 if self._ended < 2 * _MEASURED else 1.0) / _MEASURED
-        self.slowness += (min(20.0, held_s / known.usual_s) - self.slowness) * part
-        if self.slowness < _SLOW and self._waited_at < self._at:
-            known.learn(now, held_s)
-        self._ended += requests
-        self._held_s += held_s * requests
-        self._usual_s += known.usual_s * requests
-        self._waiters_ended += waits
+        is_slow = self.times.note(now, kind, held_s, requests)
+        self._signs.note(held_s, requests, is_slow=bool(is_slow))
+        if is_slow is not None and (waits or self._free_at == self._at):
+            self._growth += -requests if is_slow else 2 * requests
 
-    def judge(self, now: float, *, running: int, waiting: bool, customers: int, came: int, mean_s: float) -> None:
-        """Set the limit. ``came``: all requests so far; ``mean_s``: the time that one usually takes."""
+    def judge(self, now: float, load: Load) -> None:
+        """Set the limit."""
         span_s, self._at = now - self._at, now
-        self._slot_s += running * max(0.0, span_s)
-        self._count(came, span_s, waiting=waiting)
-        waiters_ended, self._waiters_ended = self._waiters_ended, 0
-        ended, self._seen = self._ended - self._seen, self._ended
-        if not waiting or (ended if self.is_limited else waiters_ended):
+        if self._signs.count(span_s, load, is_limited=self.is_limited) or not load.running:
             self._ended_at = now
-        if waiting and (not self.is_limited or self.limit >= self.usable):  # and not only because of a trial
-            self._waited_at = now
-        if customers > 1:
-            self._others_at = now
-        is_alone = now - self._others_at > _ALONE_S
-        first = self.most if is_alone else self.first or (_FIRST + customers) / self.processes
-        if self.is_limited:
-            is_calm = is_alone or (now - self._waited_at > _CALM_S and self.slowness < _SLOW)
-            if is_calm or now - self._ended_at > _CALM_S:
-                self.is_limited, self.usable, self.trial = False, inf, None
-            else:
-                self._search(now, running)
+        self._waited_at, self._free_at = (now, self._free_at) if load.waiting else (self._waited_at, now)
+        if load.customers > 1:
+            self._alone_at, self._has_others = now + _ALONE_S, True
+        elif self._alone_at == inf:
+            self._alone_at = now + CALM_S / 2  # after a start there may be others soon
+        self.is_alone = now > self._alone_at
+        self._slot_s += load.running * span_s
+        if not self.is_limited:
+            self._watch(now, span_s, load)
+        elif self.is_alone or now - min(self._waited_at, self._ended_at) > CALM_S:
+            self._release(now)
         else:
-            limit = max(self.limit, first)
-            is_more = self.rate > _MORE * self._usual_rate
-            if self.slowness >= _SLOW and is_more and running >= _FIRST and mean_s < 1.0 and not is_alone:
-                self.is_limited, self.since = True, now
-                self._use(now, running, running / min(2.0, self.slowness))
-            elif not waiting:
-                self.limit = first if running < first else limit
-            elif now - self._ended_at >= (_SOON_S if mean_s > _LONG_S else max(_SOON_S, 4.0 * mean_s)):
-                self.limit = 4.0 * limit
-            else:
-                self.limit = limit * (1.0 + min(1.0, waiters_ended / max(1, running)))
-        self.limit = max(1.0, float(self.least), min(self.limit, float(self.most)))
+            self._measure(now, load.running)
+        self._growth = 0
+        self.limit = max(self.least, min(self.limit, self.most))
+
+    def _is_full(self, now: float) -> bool:
+        """Tell whether requests have waited without a break, and this is no burst."""
+        return now - self._free_at > WHILE_S * 0.75
+
+    def _watch(self, now: float, span_s: float, load: Load) -> None:
+        """Let the room grow with what is asked, until there is a sign of a crowd."""
+        signs, running = self._signs, float(load.running)
+        is_crowd, is_one = signs.watch(now, span_s, load)
+        first = self.first or (FEW / 2 + load.customers) / self.processes
+        if signs.calm_at == now:
+            self._slot_s = 0.0
+        if (is_crowd or is_one) and self._has_others and not self.is_alone:
+            self.is_limited, self.takes_turns, self.since, self._waited_at, self._quick = True, is_crowd, now, now, 1
+            self.times.set_apart(quick=is_crowd)
+            found = self.times.measurement()
+            self._many, self._was = max(running, self._slot_s / max(span_s, now - signs.calm_at)), found.slowness
+            self.usable = self._many / max(1.0, min(found.slowness, found.crowding))
+            self._try(now, min(self.usable, _FEWER * self._many) if is_crowd else running - load.largest / 2)
+        elif load.is_slow and signs.is_more:
+            self.limit = max(self.limit, first)
+        elif load.waiting:
+            growth = max(0, min(self._growth, running)) + load.is_silent * max(1, 3 * (load.largest - 2))
+            self.limit = (max(self.limit, first, running) + growth) * (1.0 if signs.is_more else 4.0)
+        else:
+            wanted = min(first + 2.0 * running, self.limit + max(0, self._growth) if signs.is_more else inf)
+            self.limit = max(first, wanted, self.limit * exp(-span_s / CALM_S))
+
+    def _release(self, now: float) -> None:
+        self.limit = 2.0 * max(self.limit, self.usable, self._many)
+        self.is_limited = self.takes_turns = False
+        self.usable, self.trial, self._tried_at, self._signs.calm_at = inf, None, None, now
+        self.times.set_apart(quick=False)
+
+    def _try(self, now: float, fewer: float) -> None:
+        self._tried_at = now
+        self._change(fewer)
+
+    def _change(self, limit: float | None = None) -> None:
+        """Let so many requests run, or what the service can use; measure when those that run now are gone."""
+        if limit is None:
+            limit = self.usable * (1.0 + self._spare) + 0.5 / self.processes
+        self.limit = max(self.least, round(limit))
+        self._opened_at, self._opens_after = None, self._signs.ended + round(self.limit)
+        self.times.measure_anew()
 
     @property
-    def reason(self) -> str:
-        """Why there is a limit; "" while there is none, or no trial has shown yet that it helps."""
-        return "with more at once, each of them only takes longer" if self.trial is not None else ""
+    def _spare(self) -> float:
+        return _SPARE * 2.0 ** max(0, min(self._quick - 1, 3 if self.processes == 1 else 2))
 
-    def _count(self, came: int, span_s: float, *, waiting: bool) -> None:
-        """Learn how many requests come, and how many usually do."""
-        if span_s > 0.0:
-            rate = max(0, came - self._came) / span_s
-            self.rate += (rate - self.rate) * min(1.0, span_s / 2.0)
-            if self._ended and self.slowness < _SLOW and not waiting and not self.is_limited:
-                self._usual_rate += (rate - self._usual_rate) * min(1.0, span_s / 10.0)
-        self._came = came
-
-    def _use(self, now: float, running: int, usable: float) -> None:
-        """Let another number of requests run, and try half as many soon."""
-        self.usable = self.limit = max(1.0, float(self.least), min(usable, float(self.most)))
-        self._reference = None
-        self._try_at = _next_time(now, 1.0)
-        self._settle(running)
-
-    def _settle(self, running: int) -> None:
-        """Measure only once those are gone that began under another limit."""
-        self._opened, self._settled_after = None, self._ended + running
-
-    def _search(self, now: float, running: int) -> None:
-        """Measure, and compare half as many requests with all."""
-        sums, before = _Sums(now, self._ended, self._held_s, self._usual_s, self._slot_s), self._opened
-        if before is None:
-            if self._ended >= self._settled_after:
-                self._opened = sums
-            return
-        ended = sums.ended - before.ended
-        if ended < _MEASURED:
-            return
-        found = _Measurement(
-            max(1.0, (sums.slot_s - before.slot_s) / (now - before.at)),
-            (sums.held_s - before.held_s) / (sums.usual_s - before.usual_s),
-            (sums.usual_s - before.usual_s) / ended,
-        )
-        known = self._reference
-        if known is None:
-            known = found
-        elif self.limit == self.usable:
-            known = _Measurement(*((3.0 * old + new) / 4.0 for old, new in zip(known, found, strict=True)))
-        else:
-            time = max(found.slowness / known.slowness, found.running / known.running)
-            if _HALF < time < 1.0 / _SAME and ended < 2 * _MEASURED:
+    def _measure(self, now: float, running: int) -> None:
+        """Find out how long requests take under the limit, as exactly as is possible in a moment."""
+        is_trial, ended = self._tried_at is not None, self._signs.ended
+        if not is_trial and now >= self._try_at:
+            self._try_at = self._next_time(now, 0.0)
+            if self._is_full(now) and self._quick < 2:
+                self._try(now, min(_FEWER * self.usable, self.usable - 0.5))
                 return
-            usable = known.running * (2.0 if time > _SAME else _SPARE * time)
-            if self.trial is not None and self.trial.running < usable:
-                self.trial = None  # now it is tried whether the service can do more
-            if time <= _SAME:
-                times = (found.usual_s * known.slowness, found.usual_s * found.slowness)
-                trial = Trial(known.running, times[0], found.running, times[1])
-                if self.trial is None or self.trial.effect < trial.effect:
-                    self.trial = trial
-            took_s, is_near = now - self._tried_at, abs(log(usable / self.usable)) < 0.25
-            self._use(now, running, (usable * self.usable) ** 0.5 if is_near else usable)
-            if is_near:
-                self._try_at = _next_time(now, _REST * took_s)
+        found = self.times.measurement()
+        if self._opened_at is None:
+            if running > self.limit / _FEWER + 1:
+                self._opens_after = ended + round(self.limit)
+            elif ended >= self._opens_after:
+                self._was = max(self._was, found.slowness) if is_trial else self._was  # these began before it
+                self._opened_at, self._opens_after, self._slot_s = now, ended, 0.0
+                self.times.measure_anew()
+        elif ended - self._opens_after >= max(4 * FEW / sqrt(self.processes), 2 * self.limit):
+            is_clear = found.error < _SPARE / 2 or abs(log(found.slowness)) > self._spare + 3.0 * found.error
+            is_urgent = not self._is_full(now) or (self._quick >= 2 and not is_trial)
+            if is_clear or is_urgent or now - self._opened_at >= WHILE_S:
+                mean = max(1.0, self._slot_s / (now - self._opened_at))
+                (self._conclude if is_trial else self._follow)(now, mean, found)
+
+    def _conclude(self, now: float, running: float, found: Measurement) -> None:
+        """End a trial, or go on with fewer requests."""
+        many, was, began, chance = self._many, self._was, self._tried_at or now, 2.0 * found.error
+        effect, known = was / found.slowness, self.trial
+        helps = effect > 1.0 / _FEWER + chance
+        if helps and (known is None or known.took_s / known.takes_s < effect):
+            self.trial = Trial(many, was * found.usual_s, running, found.slowness * found.usual_s)
+        is_slow = found.slowness > 1.0 / _FEWER + chance and self._is_full(now)
+        if is_slow and self.limit > self.least and (helps or many / running < 1.5 + self.processes):
+            self._change(running / 2)  # other processes may have taken what this one left
             return
-        self._reference, self._opened = known, sums
-        if now >= self._try_at and (self._waited_at >= before.at or known.slowness >= _SLOW):
-            self._tried_at = now
-            self.limit = max(1.0, float(self.least), min(self.usable - 1.0, known.running / 2.0))
-            self._settle(running)
+        self.times.adopt()
+        if self.trial is None and (self.processes == 1 or not self.takes_turns):
+            self._signs.cleared = many
+            self._release(now)
+            return
+        adopted = self.times.measurement()
+        moved = adopted.usual_s / found.usual_s
+        is_new = began == self.since or abs(log(moved)) > -log(_FEWER)
+        self.usable = max(running, many * moved / max(moved, was) if is_new else self.usable * moved)
+        self.takes_turns, self._tried_at, self._was = True, None, was / moved
+        self._try_at = self._next_time(
+            now, min(now - self.since, (now - began) * _REST / (1 if adopted.doubt < 0.05 else 3))
+        )
+        if effect < 1.0 + _SPARE / 3:  # the service can use more
+            self._quick = 3
+        if (began == self.since or found.slowness < 1.0 - chance) and running > 2.5 and self._is_full(now):
+            self._many, self._was = running, adopted.slowness  # these may be too many still
+            self._try(now, 0.55 * running)
+        else:
+            self._change()
 
+    def _follow(self, now: float, running: float, found: Measurement) -> None:
+        """Learn from a measurement how many requests the service can use."""
+        slowness, spare, chance = found.slowness, self._spare, found.error + found.doubt
+        works = running / max(1.0, min(slowness, max(found.crowding, 1.0 + 2.0 * spare)))
+        self._many, self._was = running, slowness
+        if slowness < 1.0 - _SPARE - found.error - chance:  # what was usual was a crowd already
+            self.times.adopt()
+            self._was, self._try_at = 1.0, min(self._try_at, self._next_time(now, 0.0))
+        elif slowness < 1.0 + max(spare / 2, chance):
+            self.usable = max(self.usable, works)
+            self._quick += self._waited_at > (self._opened_at or now)
+        else:
+            if self._is_full(now) and (self._quick < 2 or works > self.usable):
+                self.usable = (self.usable + max(works, self.usable / 2)) / 2
+                if self._quick < 2 and running / works > 1.0 / _FEWER + spare + 1.0 / running + 2.0 * found.error:
+                    self._try_at = min(self._try_at, self._next_time(now, 0.0))  # or the service has become slower
+            self._quick = 0
+        self._change()
 
-def _next_time(now: float, pause_s: float) -> float:
-    """Return the next time for a trial after a pause: a multiple of a power of two, the same in all processes."""
-    period_s = 2.0 ** ceil(log2(max(1.0, pause_s)))
-    return ceil(now / period_s) * period_s
+    def _next_time(self, now: float, pause_s: float) -> float:
+        """Return the next time for a trial after a pause: a multiple of a power of two, the same on all machines."""
+        period_s: float = 2.0 ** ceil(log2(max(WHILE_S, pause_s)))
+        return ceil((now + self._epoch_s) / period_s + 0.25) * period_s - self._epoch_s

@@ -139,6 +139,88 @@ ORDINARY: Final[Mapping[str, App]] = {
     "reports of 30 s, 100 at once": App(
         traffic=[Arrivals(customers=USERS, per_s=100 / 30, away_s=lognormal(30.0), until_s=300.0)], seconds=500.0
     ),
+    "a start among calls of 0.2 to 5 s": App(
+        traffic=[Arrivals(customers=USERS, per_s=30.0, away_s=lognormal(1.5, 1.0), until_s=90.0)], seconds=150.0
+    ),
+    "a start among 60 calls of 4 s a second": App(
+        traffic=[Arrivals(customers=USERS, per_s=60.0, away_s=lognormal(4.0, 0.8), until_s=60.0)], seconds=250.0
+    ),
+    "a start among 100 calls of 1.5 s a second": App(
+        traffic=[Arrivals(customers=USERS, per_s=100.0, away_s=lognormal(1.5), until_s=60.0)], seconds=80.0
+    ),
+    "five customers, 30 calls of 3 s at once each": App(
+        traffic=[
+            pages(20.0, 30.0),
+            *(at_once(30, f"batch {number}", at_s=15.0, away_s=3.0, path="/chat") for number in range(5)),
+        ],
+        seconds=40.0,
+    ),
+    "a customer fetches 30 things of 0.1 s at once, again and again": App(
+        traffic=[
+            pages(20.0, 60.0),
+            *(at_once(30, "batch", at_s=at_s, within_s=0.01, away_s=0.1, path="/thing") for at_s in range(2, 60, 5)),
+        ],
+        seconds=65.0,
+    ),
+    "a start among 100 calls of 0.7 s a second": App(
+        traffic=[Arrivals(customers=USERS, per_s=100.0, away_s=lognormal(0.7), until_s=60.0)], seconds=70.0
+    ),
+    "calls to an LLM, a third of which fail at once": App(
+        traffic=[
+            Arrivals(
+                customers=USERS, per_s=8.0, away_s=either(lognormal(8.0), constant(0.01), chance=0.3), until_s=120.0
+            )
+        ],
+        seconds=180.0,
+    ),
+    "half of the pages come from a cache": App(
+        traffic=[pages(150.0, 60.0, either(lognormal(0.1), lognormal(0.001), chance=0.5))],
+        service=pool(16),
+        seconds=70.0,
+    ),
+    "a thousand customers, a hundred paths": App(
+        traffic=[
+            Arrivals(
+                customers=[f"user {number}" for number in range(1000)],
+                per_s=3.0,
+                work_s=lognormal(0.01 + 0.001 * path),
+                path="/" + "".join(chr(ord("a") + int(digit)) for digit in str(path)),
+                until_s=40.0,
+            )
+            for path in range(100)
+        ],
+        service=pool(32),
+        seconds=45.0,
+    ),
+    "two customers, 40 calls of 0.2 s at once each": App(
+        traffic=[Arrivals(customers=USERS[:2], per_s=400.0, away_s=lognormal(0.2), until_s=60.0)], seconds=65.0
+    ),
+    "an upstream becomes slower and slower": App(
+        traffic=[
+            Arrivals(
+                customers=USERS,
+                per_s=60.0,
+                away_s=lognormal(0.05 * 1.5**step),
+                since_s=10.0 * step,
+                until_s=10.0 * step + 10.0,
+            )
+            for step in range(10)
+        ],
+        seconds=120.0,
+    ),
+    "an upstream is slow for one large customer": App(
+        traffic=[
+            pages(10.0, 90.0),
+            Arrivals(customers=["large"], per_s=80.0, away_s=lognormal(0.1), until_s=30.0),
+            Arrivals(customers=["large"], per_s=80.0, away_s=lognormal(0.6), since_s=30.0, until_s=90.0),
+        ],
+        seconds=100.0,
+    ),
+    "a newsletter brings five times as many visitors": App(
+        traffic=[pages(40.0, 60.0, lognormal(0.08)), pages(160.0, 60.0, lognormal(0.08), since_s=30.0)],
+        service=pool(32),
+        seconds=70.0,
+    ),
     "400 calls of 0.3 s in a second": App(
         traffic=[at_once(400, "user {}", at_s=0.5, within_s=1.0, away_s=0.3)], seconds=10.0
     ),
@@ -292,6 +374,25 @@ ORDINARY: Final[Mapping[str, App]] = {
     # -- several processes
     "4 processes, 70 % of 16 connections": App(
         traffic=[pages(224.0, 40.0, lognormal(0.05))], service=pool(16), processes=4, seconds=50.0
+    ),
+    "4 processes start among 300 calls of 0.7 s a second": App(
+        traffic=[Arrivals(customers=USERS, per_s=300.0, away_s=lognormal(0.7), until_s=60.0)], processes=4, seconds=70.0
+    ),
+    "4 processes, everybody talks to an LLM": App(
+        traffic=[
+            Arrivals(customers=USERS, per_s=24.0, away_s=lognormal(4.0, 0.8), path="/chat", until_s=90.0),
+            pages(40.0, 90.0),
+        ],
+        processes=4,
+        seconds=180.0,
+    ),
+    "4 processes, an upstream takes 1 s instead of 50 ms": App(
+        traffic=[
+            Arrivals(customers=USERS, per_s=120.0, away_s=lognormal(0.05), until_s=30.0),
+            Arrivals(customers=USERS, per_s=120.0, away_s=lognormal(1.0), since_s=30.0, until_s=60.0),
+        ],
+        processes=4,
+        seconds=70.0,
     ),
     "4 processes, 100 calls to an LLM at once": App(
         traffic=[at_once(100, "user {}", at_s=0.1, **_TO_LLM), pages(10.0, 30.0)], processes=4, seconds=40.0

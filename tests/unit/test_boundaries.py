@@ -32,7 +32,7 @@ FOREIGN = frozenset(
 PURE = frozenset(
     """
     __future__ abc bisect collections collections.abc dataclasses enum fractions functools heapq itertools math operator
-    types typing
+    statistics types typing
     """.split()
 )
 IMPURE_CALLS = frozenset({"__import__", "breakpoint", "compile", "eval", "exec", "input", "open", "print"})
