@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import pytest
 
-from ezthrottle_provider.simulation import Arrivals, Connections, Draw, Service, lognormal, uniform
+from ezthrottle_provider.simulation import Arrivals, Connections, Draw, Service, constant, lognormal, uniform
 
 from .ordinary import USERS, App, differences, pages
 
@@ -50,6 +50,52 @@ APPS: Final = {
             download_s=line(uniform(500.0, 600.0), 40.0, 2000.0),
         ),
         pages(1.0, 90.0),
+    ],
+    "photos from phones": [
+        Arrivals(
+            customers=USERS,
+            per_s=1.0,
+            until_s=90.0,
+            path="/photo",
+            upload_s=line(uniform(200.0, 600.0), 20.0),
+            work_s=lognormal(0.2),
+        ),
+        pages(20.0, 90.0),
+    ],
+    "videos of 50 MB": [
+        Arrivals(customers=USERS, per_s=0.5, until_s=90.0, path="/video", download_s=line(constant(50_000.0), 200.0)),
+        pages(20.0, 90.0),
+    ],
+    "downloads at 4 kB/s": [
+        Arrivals(customers=["fleet"], per_s=2.0, until_s=90.0, path="/config", download_s=uniform(20.0, 120.0)),
+        pages(20.0, 90.0),
+    ],
+    "event streams of some minutes": [
+        Arrivals(customers=USERS, per_s=3.0, until_s=90.0, path="/events", download_s=uniform(60.0, 300.0)),
+        pages(50.0, 90.0),
+    ],
+    "ten devices report after a silence": [
+        Connections(
+            customer="fleet",
+            number=10,
+            most=10,
+            since_s=60.0,
+            path="/measurements",
+            upload_s=line(uniform(40.0, 100.0), 4.0, 10.0),
+            work_s=lognormal(0.05),
+        ),
+        pages(1.0, 90.0),
+    ],
+    "a thousand customers fetch files": [
+        Arrivals(
+            customers=[f"user {number}" for number in range(1000)],
+            per_s=30.0,
+            until_s=60.0,
+            path="/file",
+            work_s=lognormal(0.02),
+            download_s=line(uniform(50.0, 1000.0), 20.0),
+        ),
+        pages(20.0, 60.0),
     ],
 }
 
