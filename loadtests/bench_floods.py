@@ -1,8 +1,9 @@
 """Floods on real servers where no number is set: a quiet customer's p95, divided by that with the right number set.
 
-The API has a pool of 8 connections, or writes to an SQLite file, which one connection at a time may do. A flood of more
-connections asks again as soon as it is answered. Each server is fresh, and has ten seconds to find out whom to hold
-back. The control is the same app without the queue, which must be much slower for the quiet customer.
+The API has a pool of 8 connections, to a real PostgreSQL too where one is installed, or writes to an SQLite file, which
+one connection at a time may do. A flood of more connections asks again as soon as it is answered. Each server is fresh,
+and has ten seconds to find out whom to hold back. The control is the same app without the queue, which must be much
+slower for the quiet customer.
 
     python -m loadtests.bench_floods [--quick]
 """
@@ -11,12 +12,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from loadtests.harness.clients import Generator
+from loadtests.harness.databases import find_postgres, postgres
 from loadtests.harness.deployments import Deployment
 from loadtests.harness.fleets import Fleet
 from loadtests.harness.legs import Leg, percentile, run_leg
@@ -30,6 +33,7 @@ _POOL: Final = 8
 _LIMIT: Final = 1.25
 _WARM_UP_S: Final = 10.0
 _SAMPLES: Final = 300
+_QUERY: Final = "/query?50000"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +60,7 @@ def _pages(server: str) -> list[Cell]:
 CELLS: Final = (
     *_pages("uvicorn-bottlenecks"),
     Cell(server="uvicorn-bottlenecks", path="/upstream?50000", service_s=0.05, connections=60),
+    Cell(server="uvicorn-bottlenecks", path=_QUERY, service_s=0.05, connections=60),
     *_pages("gthread-bottlenecks"),
     Cell(server="gthread-bottlenecks", path="/write", service_s=0.004, connections=60, number=1),
 )
@@ -91,8 +96,8 @@ def measure(placement: Placement, cells: Sequence[Cell], *, samples: int, rounds
 
 def _leg(placement: Placement, cell: Cell, options: Mapping[str, Any], samples: int) -> Leg:
     per_second = min(50.0, 0.1 * cell.number / cell.service_s)
-    with TemporaryDirectory() as folder:
-        file = {"file": f"{folder}/writes.db"} if cell.server.startswith("gthread") else {}
+    with TemporaryDirectory() as folder, postgres() if cell.path == _QUERY else nullcontext() as database:
+        file = {"file": f"{folder}/writes.db"} if cell.server.startswith("gthread") else {"database": database}
         deployment = Deployment(server=cell.server, limiter="fair", slots=cell.number, options={**file, **options})
         with Fleet(deployment, placement) as fleet, Generator(fleet.port) as generator:
             flood = Flood(generator, [request(cell.path, "free-flood")], connections=cell.connections)
@@ -114,7 +119,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     with Placement() as placement:
         if options.quick:
             return measure(placement, CELLS[1:2], samples=60, rounds=1, limit=2.0 * _LIMIT).show(placement)
-        return measure(placement, CELLS, samples=_SAMPLES, rounds=1, limit=_LIMIT).show(placement)
+        cells = [cell for cell in CELLS if cell.path != _QUERY or find_postgres()]
+        return measure(placement, cells, samples=_SAMPLES, rounds=1, limit=_LIMIT).show(placement)
 
 
 if __name__ == "__main__":

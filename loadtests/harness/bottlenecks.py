@@ -2,9 +2,9 @@
 
 ``/page`` and ``/report`` take one of 8 connections, wait in one line for it, and are slower the more requests are
 inside. ``/burn`` needs the CPU, in a thread as sync endpoints do. ``/upstream`` calls something that refuses more than
-8 calls at once, and repeats a refused call. All of them take the microseconds of their query. On threads there are
-``/page``, without getting slower, and ``/write``, which writes to an SQLite file, as one connection at a time may; the
-option ``file`` says where it is.
+8 calls at once, and repeats a refused call. ``/query`` asks the PostgreSQL of the option ``database`` through a pool of
+8 connections. All of them take the microseconds of their query. On threads there are ``/page``, without getting slower,
+and ``/write``, which writes to the SQLite file of the option ``file``, as one connection at a time may.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final
+
+import asyncpg
 
 from ezthrottle_provider import ASGIFairQueue, WSGIFairQueue
 
@@ -34,7 +36,9 @@ _KEY: Final = b"x-api-key"
 
 
 class _Api:
-    def __init__(self) -> None:
+    def __init__(self, database: str | None) -> None:
+        self._database = database
+        self._pool: asyncio.Future[Any] | None = None
         self._accounts = Accounts()
         self._connections = asyncio.Semaphore(CONNECTIONS)
         self._inside = 0
@@ -55,6 +59,12 @@ class _Api:
     async def _work(self, path: str, work_s: float) -> None:
         if path == "/burn":
             await asyncio.to_thread(_burn, work_s)
+        elif path == "/query":
+            if self._pool is None:
+                self._pool = asyncio.ensure_future(
+                    asyncpg.create_pool(self._database, min_size=CONNECTIONS, max_size=CONNECTIONS)
+                )
+            await (await self._pool).execute("SELECT pg_sleep($1)", work_s)
         elif path == "/upstream":
             while self._called >= CONNECTIONS:  # noqa: ASYNC110 - as a client repeats what was refused
                 await asyncio.sleep(_AGAIN_S)
@@ -76,7 +86,8 @@ def _burn(work_s: float) -> None:
 
 def asgi() -> Any:
     """Return the app for uvicorn."""
-    return ASGIFairQueue(_Api(), **_options())
+    options = _options()
+    return ASGIFairQueue(_Api(options.pop("database", None)), **options)
 
 
 def wsgi() -> Any:
