@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from .shadow import ShadowQueue
     from .trio_loop import TrioFuture
 
-__all__ = ["TICK_S", "Gate", "LoopWaker", "event_fields"]
+__all__ = ["TICK_S", "Gate", "LoopWaker"]
 
 _GRANTED: Final = State.GRANTED
 _WAITING: Final = State.WAITING
@@ -150,7 +150,8 @@ class Gate:
         if self.shadow is not None:
             self.shadow.finish(now, ticket, own_cost)
         if self._hooks.active:
-            self._emit_finished(ticket, now, cost)
+            held_s, wait_s = now - ticket.granted_at, ticket.granted_at - ticket.submitted_at
+            self._hooks.emit(Finished(cost=cost, held_s=held_s, wait_s=wait_s, **event_fields(ticket, now)))
         if self.dormant and now >= self._tick_at:
             self.keep_time()
 
@@ -300,8 +301,7 @@ class Gate:
     def overrule_all(self) -> None:
         """Let all waiting requests run."""
         with self.lock:
-            now, scheduler = self.clock(), self.scheduler
-            overruled = []
+            now, scheduler, overruled = self.clock(), self.scheduler, []
             while (ticket := scheduler.waiting.oldest) is not None:
                 scheduler.overrule(now, ticket)
                 overruled.append(ticket)
@@ -317,10 +317,8 @@ class Gate:
         """Shut down: refuse all waiting requests, and new ones that would have to wait. Running ones may finish."""
         with self.lock:
             self.draining = True
-            now = self.clock()
-            self.scheduler.refuse_all(now, "draining")
-            settled = self.scheduler.pull(now)
-        self._wake(settled)
+            self.scheduler.refuse_all(self.clock(), "draining")
+        self.poll()
 
     def _wake(self, settled: list[Ticket]) -> None:
         """Wake the waiters of settled tickets. The slot of a waiter whose event loop is gone goes to the next."""
@@ -373,8 +371,7 @@ class Gate:
         self._drop_left()
         if self.on_tick is not None:
             self.on_tick(now)
-        scheduler = self.scheduler
-        more = True
+        scheduler, more = self.scheduler, True
         for _ in range(_FORGETTING_STEPS):
             with self.lock:
                 more = scheduler.housekeep(now)
@@ -422,15 +419,9 @@ class Gate:
             for ticker in tuple(self._tickers.values()):
                 ticker.tick_by(due)
 
-    # -- events --------------------------------------------------------------------------------------------------
-
     def _emit_granted(self, ticket: Ticket) -> None:
         at = ticket.granted_at
         self._hooks.emit(Granted(wait_s=at - ticket.submitted_at, **event_fields(ticket, at)))
-
-    def _emit_finished(self, ticket: Ticket, now: float, cost: float) -> None:
-        held_s, wait_s = now - ticket.granted_at, ticket.granted_at - ticket.submitted_at
-        self._hooks.emit(Finished(cost=cost, held_s=held_s, wait_s=wait_s, **event_fields(ticket, now)))
 
 
 class LoopWaker:

@@ -18,10 +18,8 @@ from math import inf
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final
 
-from ezthrottle_provider.instrumentation import SlowReader
+from ezthrottle_provider.instrumentation import SlowReader, event_fields
 from ezthrottle_provider.scheduling import State, part_of
-
-from .gate import event_fields
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, MutableMapping

@@ -179,18 +179,15 @@ class _Pool:
         self.busy = (recent[-1].cpu_s - recent[0].cpu_s) / self.seconds if self.seconds else 0.0
         self.moments = [(moment.at, moment.pools[name]) for moment in moments if name in moment.pools]
         self.earlier = self.moments[: len(self.before)]
-        now_at = self.moments[-1][0]
-        self.eras = [
-            [pool for at, pool in self.earlier if low <= now_at - at < high] for low, high in pairwise(_ERAS_S)
-        ]
+        ages = [(self.moments[-1][0] - at, pool) for at, pool in self.earlier]
+        self.eras = [[pool for age_s, pool in ages if low <= age_s < high] for low, high in pairwise(_ERAS_S)]
         self.rate = (self.now.served - self.start.served) / self.seconds if self.seconds else 0.0
 
     def findings(self) -> Iterator[Finding]:
         if len(self.recent) < 3:  # a single reading may have met a burst
             return
-        stuck = list(self._stuck())
-        yield from stuck
-        if stuck:
+        if stuck := list(self._stuck()):
+            yield from stuck
             return
         slower = self._slower()
         flood = self._flood(slower)
@@ -270,15 +267,12 @@ class _Pool:
         if routes and slower.routes.same >= len(routes):
             route = max(routes, key=lambda name: routes[name])
             more = len(routes) - 1
+            too = f"{more} more {'is' if more == 1 else 'are'} too"
             yield Finding(
                 "slow-route",
                 "alarm",
                 f"{route} is slow: it takes {_factor(routes[route])} as long as before; "
-                + (
-                    f"{more} more {'is' if more == 1 else 'are'} too, and the rest is not affected"
-                    if more
-                    else "other routes are not affected"
-                ),
+                + (f"{too}, and the rest is not affected" if more else "other routes are not affected"),
                 "Look at what this route alone uses: its queries, its locks, or a service that it calls.",
             )
             return
@@ -363,8 +357,7 @@ class _Pool:
         waiting = sum(pool.waiting for pool in self.recent) / len(self.recent)
         if most < _FLOOD or most_waiting < waiting / 2.0:
             return None
-        customer = self.now.customers[heaviest]
-        name = display_name(heaviest)
+        customer, name = now.customers[heaviest], display_name(heaviest)
         level: Level = "alarm" if self._others(heaviest) else "notice"
         if customer.cause in ("rps", "max_concurrent"):
             return Finding(

@@ -17,10 +17,9 @@ from typing import TYPE_CHECKING, Final
 from ezthrottle_provider.instrumentation import Refused
 
 from .analysis import diagnose, refusals
-from .background import Background
 from .moments import Finding, Moment, printable
-from .reading import oldest_wait_s, read_pools, slow_readers
-from .route_times import RouteReader
+from .pauses import Background
+from .reading import RouteReader, oldest_wait_s, read_pools, slow_readers
 
 if TYPE_CHECKING:
     from ezthrottle_provider.inbound.gate import Gate

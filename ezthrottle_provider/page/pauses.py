@@ -1,4 +1,4 @@
-"""Pauses of threads that work for the page, so that requests do not wait for them.
+"""Work for the page, in a thread of its own and with pauses, so that requests do not wait for it.
 
 One thread of a process runs Python at a time, and another one that wants to waits up to 5 ms for it: longer than many
 requests take. So work for the page is done in steps, with a pause after each. ``sleep(0)`` would not do, as the thread
@@ -8,16 +8,17 @@ may go on before another one is awake.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from math import inf
 from time import monotonic, sleep
 from typing import Final
 
-__all__ = ["give_way", "in_steps"]
+__all__ = ["Background", "give_way", "in_steps"]
 
 _STEP_S: Final = 0.0002
 _PAUSE_S: Final = 0.0003
+_IDLE_S: Final = 3.0  # then a thread ends
 
 
 class _Step(threading.local):
@@ -44,3 +45,28 @@ def in_steps() -> Iterator[None]:
         yield
     finally:
         _step.end = before
+
+
+class Background:
+    """Calls ``work`` in a thread of its own, in short steps, after each ``wake``. Goes on after a fork."""
+
+    def __init__(self, work: Callable[[], None], *, name: str) -> None:
+        self._work = work
+        self._name = name
+        self._thread: threading.Thread | None = None
+        self._due = threading.Event()
+
+    def wake(self) -> None:
+        """Have the work done soon. Does not block, and never fails."""
+        if self._thread is None or not self._thread.is_alive():
+            due = self._due = threading.Event()  # a fork may have left the old one locked
+            self._thread = threading.Thread(target=self._run, args=(due,), name=self._name, daemon=True)
+            with suppress(RuntimeError):  # no more threads can be started, or the process ends: the next call may
+                self._thread.start()
+        self._due.set()
+
+    def _run(self, due: threading.Event) -> None:
+        while due.wait(_IDLE_S):
+            due.clear()
+            with in_steps():
+                self._work()

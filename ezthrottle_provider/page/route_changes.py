@@ -1,4 +1,4 @@
-"""Which routes take longer than before: a pure function of the sums of ``route_times``.
+"""Which routes take longer than before: a pure function of the sums of ``RouteReader``.
 
 The last requests are compared with earlier ones, by how much their times vary: a few slow requests are no incident on a
 route whose times are uneven, and are one where they are even. The logarithms of times are compared, as a single very

@@ -149,7 +149,7 @@ class ProviderSource:
         known = False
         with provider.gate.lock:
             for pool in provider.gate.scheduler.pools.values():
-                for ring in pool.rings():
+                for ring in pool.rings:
                     flow = ring.children.get(name)
                     if flow is None:
                         continue

@@ -30,19 +30,18 @@ The bound
 Read the modules in this order; none imports a later one:
     ``callers`` (who asks, and on which terms), ``estimates`` (of costs), ``limits`` (of a customer or a pool),
     ``rings`` (whose turn it is); where no number is set, ``times`` (of requests), ``signs`` (of a crowd) and ``room``
-    (how many run); and ``flows`` (the records: a request's ticket, its account and its pool). What is done with them:
-    ``demand`` (the share of a customer), ``uncontended`` (the fast path while no request waits), ``waiting`` (the
-    queues), ``overload`` (when clients leave) and ``pools`` (what a request is charged). Then ``shares`` (limits of
-    several processes), ``parking`` (customers at a limit of their own), ``relief`` (customers that others would shut
-    out), ``accounts`` (creates and forgets flows) and ``scheduler`` (submit, pull, finish).
+    (how many run); and ``flows`` (the records: a request's ticket, its account, its share, its pool). What is done with
+    them: ``uncontended`` (the fast path while no request waits), ``waiting`` (the queues), ``overload`` (when clients
+    leave) and ``pools`` (what a request is charged). Then ``shares`` (limits of several processes), ``parking``
+    (customers at a limit of their own), ``relief`` (customers that others would shut out), ``accounts`` (creates and
+    forgets flows) and ``scheduler`` (submit, pull, finish).
 """
 
 from __future__ import annotations
 
 from .accounts import Unit, candidates
 from .callers import Caller, Kind, Terms
-from .demand import part_of, share_of, slots_of
-from .flows import Flow, State, Ticket
+from .flows import Flow, State, Ticket, part_of, share_of, slots_of
 from .pools import Pool
 from .rings import DEMAND_WINDOW_S
 from .room import SOON_S

@@ -98,19 +98,19 @@ class Accounts:
         for pool in self.pools.values():
             if not pool.in_flight and not pool.ring.filed:
                 pool.settle()
-            for ring in pool.rings():
+            for ring in pool.rings:
                 if ring.litter_at <= now:
                     more = self._forget(now, pool, ring) or more
         return more
 
     def litter_at(self) -> float:
         """Return the time at which there may be flows to forget; infinity: there are none."""
-        return min(ring.litter_at for pool in self.pools.values() for ring in pool.rings())
+        return min(ring.litter_at for pool in self.pools.values() for ring in pool.rings)
 
     def customers(self) -> Iterator[tuple[Pool, Flow]]:
         """Iterate over all customers in the table, for snapshots."""
         for pool in self.pools.values():
-            yield from ((pool, flow) for ring in pool.rings() for flow in ring.children.values())
+            yield from ((pool, flow) for ring in pool.rings for flow in ring.children.values())
 
     def _leaf(self, pool: Pool, caller: Caller) -> Flow:
         """Return the flow of a caller's requests, with the caller's terms."""
@@ -180,7 +180,7 @@ def candidates(pool: Pool, known: Iterable[str] = ()) -> list[Flow]:
     queues, those whose requests run without having waited, the next in turn, and those that had demand last. ``known``
     names customers to look at again, so that none comes and goes.
     """
-    rings = pool.rings()
+    rings = pool.rings
     if sum(len(ring.children) for ring in rings) <= _ALL:
         found = [flow for ring in rings for flow in ring.children.values()]
     else:
@@ -192,7 +192,7 @@ def candidates(pool: Pool, known: Iterable[str] = ()) -> list[Flow]:
 def _some(pool: Pool, known: Iterable[str]) -> Iterator[Flow]:
     yield from (ticket.flow.customer for ticket in tuple(pool.direct))
     names = tuple(known)
-    for ring in pool.rings():
+    for ring in pool.rings:
         yield from (ring.children[name] for name in names if name in ring.children)
         yield from islice(ring.backlog, _SOME)
         yield from islice(ring.soonest(_SOME), _SOME)

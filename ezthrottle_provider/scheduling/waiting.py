@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .demand import group_weight
+from .flows import group_weight
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

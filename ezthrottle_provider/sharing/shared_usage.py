@@ -59,7 +59,7 @@ class SharedUsage:
         self._born = ""  # names the data in Redis at the last reply
         self._pending: ChargeRequest | None = None
         self._accounts: list[tuple[Flow, float]] = []  # of the current message, with their tags in it
-        self._reaches = {ring: _Reach() for ring in pool.rings()}
+        self._reaches = {ring: _Reach() for ring in pool.rings}
 
     def due(self, now: float) -> bool:
         """Whether a message is needed; an idle pool sends one each second, to show that this process is alive."""
@@ -165,9 +165,9 @@ class SharedUsage:
         pool = self.pool
         if pool.group.filed:
             yield pool.group
-        for ring in pool.rings():
+        for ring in pool.rings:
             yield from ring.soonest(_MOST)
-        for ring in pool.rings():
+        for ring in pool.rings:
             yield from ring.recent
 
     def _name(self, flow: Flow) -> str:

@@ -212,7 +212,7 @@ class Histories(RuleBasedStateMachine):
             assert pool.group.in_flight == sum(
                 ticket.state is State.GRANTED and ticket.holds_slot for ticket in strangers
             )
-            for ring in pool.rings():
+            for ring in pool.rings:
                 for customer in ring.children.values():
                     self._counted(customer, waiting, running, lambda ticket: ticket.flow.customer)
                     leaves = [customer] if customer.ring is None else customer.ring.children.values()
@@ -236,7 +236,7 @@ class Histories(RuleBasedStateMachine):
             return
         for pool in self.scheduler.pools.values():
             assert (pool.group.home is not None) == (pool.strangers.filed > 0 and not pool.group.parked)
-            rings = [(ring, pool.group if ring is pool.ring else None) for ring in pool.rings()]
+            rings = [(ring, pool.group if ring is pool.ring else None) for ring in pool.rings]
             rings += [
                 (flow.ring, None) for ring, _ in rings for flow in ring.children.values() if flow.ring is not None
             ]

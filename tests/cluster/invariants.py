@@ -217,7 +217,7 @@ def _apart(simulation: Simulation, one: str, other: str) -> float:
     tags: tuple[list[float], list[float]] = [], []
     for host in simulation.hosts:
         for pool in host.scheduler.pools.values():
-            for ring in pool.rings():
+            for ring in pool.rings:
                 for id_, found in zip((one, other), tags, strict=True):
                     if id_ in ring.children:
                         found.append(ring.children[id_].tag)

@@ -15,7 +15,7 @@ import pytest
 from ezthrottle_provider import Provider
 from ezthrottle_provider.page import pauses
 from ezthrottle_provider.page.access import Request
-from ezthrottle_provider.page.background import Background
+from ezthrottle_provider.page.pauses import Background
 
 from .worlds import World
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from ezthrottle_provider.page.route_times import RouteReader
+from ezthrottle_provider.page.reading import RouteReader
 
 from .worlds import World
 
