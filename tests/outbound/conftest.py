@@ -11,6 +11,7 @@ import pytest
 import redis
 
 from ezthrottle_provider.outbound.client import EZThrottle
+from ezthrottle_provider.outbound.client_mode import calls
 from ezthrottle_provider.testing import RedisServer
 from tests.outbound.apis import API, api
 
@@ -21,7 +22,8 @@ Clients = Callable[..., EZThrottle]
 
 @pytest.fixture
 def destination() -> Iterator[API]:
-    """An API on loopback."""
+    """An API on loopback; nothing is known of the one that had its port before."""
+    calls._pacers.clear()
     with api() as made:
         yield made
 

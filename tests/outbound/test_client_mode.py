@@ -24,6 +24,7 @@ from urllib3 import Timeout
 
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
+from ezthrottle_provider.outbound.client_mode.calls import Calls
 from ezthrottle_provider.outbound.client_mode.pacer import Pacer
 from ezthrottle_provider.outbound.jobs import retries as attempts
 from ezthrottle_provider.outbound.settings import Settings
@@ -417,3 +418,38 @@ def test_a_request_that_is_sent_twice_is_two_calls(destination: API) -> None:
         for _ in range(2):
             client.send(request)
     assert len({call.headers["Idempotency-Key"] for call in destination.calls}) == 2
+
+
+def call_with_a_new_client(kind: str, url: str, **options: object) -> int:
+    headers = {"Authorization": "Bearer key"}
+    if kind == "requests":
+        with requests.Session() as session:
+            session.mount("http://", EZThrottleAdapter(**options))
+            return session.get(url, headers=headers, timeout=30).status_code
+    if kind == "httpx":
+        with httpx.Client(transport=EZThrottleTransport(**options), timeout=30) as client:
+            return client.get(url, headers=headers).status_code
+
+    async def call() -> int:
+        async with httpx.AsyncClient(transport=AsyncEZThrottleTransport(**options), timeout=30) as client:
+            return (await client.get(url, headers=headers)).status_code
+
+    return asyncio.run(call())
+
+
+@pytest.mark.parametrize("threads", [1, 6])
+def test_clients_of_one_process_share_a_pace_also_where_each_makes_one_call(destination: API, threads: int) -> None:
+    def call(number: int) -> int:
+        kind = ("httpx", "requests", "async")[number % 3]
+        return call_with_a_new_client(kind, destination.url, rps=4, timeout=20 + number)
+
+    began = time.monotonic()
+    with ThreadPoolExecutor(threads) as pool:
+        assert [200] * 9 == list(pool.map(call, range(9)))
+    assert time.monotonic() - began > 0.9 * 8 / 4
+
+
+def test_a_client_that_is_told_another_pace_keeps_it() -> None:
+    slower = {"api.example.com": {"rps": 1}}
+    assert Calls(rps=7).pacer is Calls(rps=7, destinations={"api.example.com": {"idempotent": True}}).pacer
+    assert 3 == len({Calls(rps=7).pacer, Calls(rps=8).pacer, Calls(rps=7, destinations=slower).pacer})

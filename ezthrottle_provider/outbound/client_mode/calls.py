@@ -26,6 +26,7 @@ from ezthrottle_provider.outbound.pacing.costs import read_usage
 from ezthrottle_provider.outbound.pacing.limits import RateLimitInfo
 from ezthrottle_provider.outbound.pacing.rate_headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.pacing.retry_budget import Budgets
+from ezthrottle_provider.outbound.settings import Settings
 
 from .event_loops import new_signal, task_id
 from .guards import CallGuard
@@ -38,19 +39,41 @@ __all__ = ["Call", "Calls", "Translation"]
 # Statuses whose body may say that a rate limit refused the call, or that money is used up and no waiting helps.
 _SAY_MORE: Final = frozenset({400, 403, 409, 429, 503, 529})
 _SHORT: Final = 4096  # bytes of a 200 that may hold an error
+_MOST_PACERS: Final = 256
+
+# They outlive their clients, as a program may make a client for each call. The oldest is first.
+_pacers: dict[Hashable, Pacer] = {}
+
+
+def _pacer_for(settings: Settings, redis_url: str | None) -> Pacer:
+    """Return the pacer of all clients in this process that are told the same about paces."""
+    config = settings.config
+    paces = tuple(
+        (name, to.rps, to.max_rps, tuple(to.budget), to.max_concurrent, to.max_concurrent_total, to.strict)
+        for name, to in config.destinations.items()
+    )
+    # An entry without limits counts beside others: it can keep a host from those of a pattern.
+    told = redis_url, config.rps, paces if any(any(pace[1:]) for pace in paces) else ()
+    pacer = _pacers.get(told)
+    if pacer is None:  # no lock, which a fork could leave taken: of two threads, the first one's pacer is kept
+        pacer = _pacers.setdefault(told, Pacer(settings, None if redis_url is None else link_to(redis_url)))
+        for oldest in list(_pacers)[:-_MOST_PACERS]:
+            _pacers.pop(oldest, None)
+    return pacer
 
 
 class Calls:
     """Paces calls, learns from their answers, and says which are worth another try.
 
-    ``redis_url`` shares the pace between processes. Options are the keys of ``[outbound]`` that concern destinations.
+    The clients of a process share their paces, and with ``redis_url`` those of all processes do. Options are the keys
+    of ``[outbound]`` that concern destinations.
     """
 
     def __init__(self, *, redis_url: str | None = None, config: Any = None, **options: Any) -> None:
         self.settings = settings = read_settings(config, options)
         self.guard = CallGuard(settings)
         self.budgets = Budgets()
-        self.pacer = Pacer(settings, None if redis_url is None else link_to(redis_url))
+        self.pacer = _pacer_for(settings, redis_url)
 
     def close(self) -> None:
         """End what runs in the background as soon as no call waits; another call starts it again."""
