@@ -13,6 +13,7 @@ to 3 times the rate that the best number can serve, and leave after two seconds.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -228,6 +229,7 @@ def _inside_s(leg: Leg) -> float:
 def main(argv: Sequence[str] | None = None) -> int:
     """Measure, print, and return the exit code."""
     options = parse(__doc__, argv)
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # simulated overloads would fill the screen
     with Placement() as placement:
         if options.quick:
             report = measure(placement, cases=4, servers=1, loads=(), seconds=10.0, useful=0.8, average=0.9, p99=1.6)

@@ -13,6 +13,7 @@ a client has left, no limit is promised.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -176,6 +177,7 @@ def _real(server: str, load: float, patience_s: float, seconds: float, placement
 def main(argv: Sequence[str] | None = None) -> int:
     """Measure, print, and return the exit code."""
     options = parse(__doc__, argv)
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # simulated overloads would fill the screen
     with Placement() as placement:
         return measure(QUICK if options.quick else FULL, placement).show(placement)
 

@@ -64,7 +64,7 @@ class Room:
         self._growth = self._quick = 0  # what the ends since the last tick add; measurements in a row that were quick
         self._many = self._was = 1.0  # ran at once, and took so many times as long as usual, before a trial
         self._tried_at: float | None = None  # when the trial that goes on began
-        self._try_at = self._slot_s = 0.0
+        self._try_at = self._changed_at = self._slot_s = 0.0
         self._opened_at: float | None = None  # when the measurement began; None: the last change still has an effect
         self._opens_after = 0  # so many requests have ended
 
@@ -100,9 +100,10 @@ class Room:
             self._alone_at = now + CALM_S / 2  # after a start there may be others soon
         self.is_alone = now > self._alone_at
         self._slot_s += load.running * span_s
+        is_endless = not self.takes_turns and now - self.since > _ALONE_S / 2  # quiet customers keep the room full
         if not self.is_limited:
             self._watch(now, span_s, load)
-        elif self.is_alone or now - min(self._waited_at, self._ended_at) > CALM_S:
+        elif self.is_alone or now - min(self._waited_at, self._ended_at) > CALM_S or is_endless:
             self._release(now)
         else:
             self._measure(now, load.running)
@@ -126,12 +127,13 @@ class Room:
             found = self.times.measurement()
             self._many, self._was = max(running, self._slot_s / max(span_s, now - signs.calm_at)), found.slowness
             self.usable = self._many / max(1.0, min(found.slowness, found.crowding))
-            self._try(now, min(self.usable, _FEWER * self._many) if is_crowd else running - load.largest / 2)
+            fewer = min(max(self.usable, self._many / 3), _FEWER * self._many)  # not less: it may be for nothing
+            self._try(now, fewer if is_crowd else running - load.largest / 2)
         elif load.is_slow and signs.is_more:
             self.limit = max(self.limit, first)
         elif load.waiting:
             growth = max(0, min(self._growth, running)) + load.is_silent * max(1, 3 * (load.largest - 2))
-            self.limit = (max(self.limit, first, running) + growth) * (1.0 if signs.is_more else 4.0)
+            self.limit = max(self.limit, (max(first, running) + growth) * (1.0 if signs.is_more else 4.0))
         else:
             wanted = min(first + 2.0 * running, self.limit + max(0, self._growth) if signs.is_more else inf)
             self.limit = max(first, wanted, self.limit * exp(-span_s / CALM_S))
@@ -149,9 +151,9 @@ class Room:
     def _change(self, limit: float | None = None) -> None:
         """Let so many requests run, or what the service can use; measure when those that run now are gone."""
         if limit is None:
-            limit = self.usable * (1.0 + self._spare) + 0.5 / self.processes
+            limit = self.usable * (1.0 + self._spare) + (0.5 + max(0, self._quick - 1)) / self.processes
         self.limit = max(self.least, round(limit))
-        self._opened_at, self._opens_after = None, self._signs.ended + round(self.limit)
+        self._changed_at, self._opened_at, self._opens_after = self._at, None, self._signs.ended + round(self.limit)
         self.times.measure_anew()
 
     @property
@@ -171,13 +173,19 @@ class Room:
             if running > self.limit / _FEWER + 1:
                 self._opens_after = ended + round(self.limit)
             elif ended >= self._opens_after:
-                self._was = max(self._was, found.slowness) if is_trial else self._was  # these began before it
+                if is_trial:  # these began before it, but the last ones to end are the long ones
+                    self._was = max(self._was, _FEWER * found.slowness)
                 self._opened_at, self._opens_after, self._slot_s = now, ended, 0.0
-                self.times.measure_anew()
-        elif ended - self._opens_after >= max(4 * FEW / sqrt(self.processes), 2 * self.limit):
+                self.times.measure_anew(self._changed_at if self.trial is None else -inf)
+        else:
+            measured = found.requests or ended - self._opens_after
+            is_enough = measured >= max(4 * FEW / sqrt(self.processes), 2 * self.limit)
             is_clear = found.error < _SPARE / 2 or abs(log(found.slowness)) > self._spare + 3.0 * found.error
             is_urgent = not self._is_full(now) or (self._quick >= 2 and not is_trial)
-            if is_clear or is_urgent or now - self._opened_at >= WHILE_S:
+            is_in_vain = (
+                self.trial is None and measured >= 2 * FEW and found.slowness > (1.0 - _SPARE) * self._was > 1.0
+            )
+            if is_in_vain or (is_enough and (is_clear or is_urgent or now - self._opened_at >= WHILE_S)):
                 mean = max(1.0, self._slot_s / (now - self._opened_at))
                 (self._conclude if is_trial else self._follow)(now, mean, found)
 
@@ -188,12 +196,20 @@ class Room:
         helps = effect > 1.0 / _FEWER + chance
         if helps and (known is None or known.took_s / known.takes_s < effect):
             self.trial = Trial(many, was * found.usual_s, running, found.slowness * found.usual_s)
+        elif not helps and began == self.since:
+            self.trial = None  # if it seemed to help at first, that was chance
         is_slow = found.slowness > 1.0 / _FEWER + chance and self._is_full(now)
-        if is_slow and self.limit > self.least and (helps or many / running < 1.5 + self.processes):
-            self._change(running / 2)  # other processes may have taken what this one left
+        # Processes that have never seen a calm time notice a crowd one after another: the others may take what is left.
+        late = self.processes - 1 if self._signs.knows_no_calm else 0
+        if (
+            is_slow
+            and self.limit > self.least
+            and (helps or many / running < (2.5 if effect > 1.0 + _SPARE else 1.5) + late)
+        ):
+            self._change(running / 2)
             return
         self.times.adopt()
-        if self.trial is None and (self.processes == 1 or not self.takes_turns):
+        if self.trial is None and not (late and self.takes_turns):
             self._signs.cleared = many
             self._release(now)
             return

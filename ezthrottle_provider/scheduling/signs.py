@@ -59,6 +59,11 @@ class Signs:
         )  # time, ended and slow requests, the most that ran, and the rate of ends before
         self._steady = (now, 0, 0)  # since when one customer runs the same number, its answers then, and that number
 
+    @property
+    def knows_no_calm(self) -> bool:
+        """Whether hardly any requests were served in calm times, as after a start in an overload."""
+        return FEW * self._usual_rate < self._rate
+
     def note(self, held_s: float, requests: int, *, is_slow: bool) -> None:
         """Count requests that have ended."""
         self.ended += requests

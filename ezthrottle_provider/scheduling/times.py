@@ -51,14 +51,13 @@ class _Kind:
         """The time above which a request is slow: at most two fifths of any times are (Cantelli's inequality)."""
         return self.usual.value + max(_SLOW, 1.25 * sqrt(self.variance.value))
 
-    def note(self, began: float, time: float, requests: int) -> bool | None:
+    def note(self, began: float, time: float) -> bool | None:
         if self.last == inf:
             self.last = self.recent = time
         # From one request to the next, so that a service that becomes slower and slower does not look uneven.
         self.variance.count = min(self.variance.count, FEW**3)
         self.variance.add((time - self.last) ** 2 / 2.0)
         self.last, self.recent = time, self.recent + (time - self.recent) / FEW
-        self.measured.add(time, requests)
         if self.first is not None and began >= self.since:
             self.first = sorted([*self.first, (began, time)])[:FEW]
         if not self.usual.count:
@@ -97,8 +96,9 @@ class Survey(NamedTuple):
 
 
 class Measurement(NamedTuple):
-    """Requests took ``slowness`` times as long as ``usual_s``; ``error`` and ``doubt`` are the errors of both."""
+    """``requests`` took ``slowness`` times as long as ``usual_s``; ``error`` and ``doubt``: the errors of both."""
 
+    requests: float = 0.0
     slowness: float = 1.0
     usual_s: float = 1.0
     error: float = inf
@@ -111,12 +111,15 @@ class Times:
 
     def __init__(self) -> None:
         self._kinds: dict[str, _Kind] = {}
+        self._since = -inf
         self.free: set[str] = set()
 
     def note(self, now: float, label: str, held_s: float, requests: int) -> bool | None:
         """Count requests that have ended; tell whether they were slow, if that is known and they take room."""
-        kind = self._kind(now, label)
-        is_slow = kind.note(now - held_s, _log(held_s), requests)
+        kind, time = self._kind(now, label), _log(held_s)
+        if now - held_s >= self._since:
+            kind.measured.add(time, requests)
+        is_slow = kind.note(now - held_s, time)
         return None if kind.is_long else is_slow
 
     def survey(self, now: float, running: list[tuple[str, float]], processes: int) -> Survey:
@@ -128,7 +131,7 @@ class Times:
         for kind, began in requests:
             begun[kind].append(began)
         for kind in self._kinds.values():
-            if kind.first is not None:
+            if kind.first is not None and (kind in begun or kind.measured.count):
                 kind.learn_first(now, begun[kind][: FEW**2], processes)
         self.free = {label for label, kind in self._kinds.items() if kind.is_long or kind.is_apart}
         aside, slow, is_silent = [], _Mean(), False
@@ -169,8 +172,9 @@ class Times:
             is_quick = kind.measured.count >= FEW and kind.measured.value < kind.usual.value + _SLOW / 2
             kind.is_apart = quick and is_quick and kind.usual.count > 0 and kind.slow < 0.2
 
-    def measure_anew(self) -> None:
-        """Begin a measurement."""
+    def measure_anew(self, since: float = -inf) -> None:
+        """Begin a measurement of the requests that end from now on, and have begun ``since`` then."""
+        self._since = since
         for kind in self._kinds.values():
             kind.measured = _Mean()
 
@@ -183,6 +187,7 @@ class Times:
         took, usual = [kind.measured.value for kind in kinds], [kind.usual.value for kind in kinds]
         variance = fmean([kind.variance.value for kind in kinds], counts)
         return Measurement(
+            requests=sum(counts),
             slowness=exp(fmean(took, counts) - fmean(usual, counts)),
             usual_s=exp(fmean(usual, counts)),
             error=sqrt(variance / sum(counts)),

@@ -21,7 +21,7 @@ from ezthrottle_provider.simulation import (
     lognormal,
 )
 
-__all__ = ["ORDINARY", "App", "differences"]
+__all__ = ["ORDINARY", "SUSPICIOUS", "App", "differences"]
 
 USERS: Final = [f"user {number}" for number in range(20)]
 _ROOMY: Final = Service()
@@ -397,4 +397,20 @@ ORDINARY: Final[Mapping[str, App]] = {
     "4 processes, 100 calls to an LLM at once": App(
         traffic=[at_once(100, "user {}", at_s=0.1, **_TO_LLM), pages(10.0, 30.0)], processes=4, seconds=40.0
     ),
+}
+
+
+def retried(per_s: float, slow_s: float, processes: int = 1) -> App:
+    """Return an app whose upstream becomes slow, so that its clients ask twice as often."""
+    calm = Arrivals(customers=USERS, per_s=per_s, away_s=lognormal(0.1), until_s=40.0)
+    slow = Arrivals(customers=USERS, per_s=2 * per_s, away_s=lognormal(slow_s), since_s=40.0, until_s=80.0)
+    return App(traffic=[calm, slow], processes=processes, seconds=100.0)
+
+
+# These look like a crowd, and only a trial can tell that they are none.
+SUSPICIOUS: Final[Mapping[str, App]] = {
+    "8 calls a second, 0.8 s": retried(8.0, 0.8),
+    "50 calls a second, 0.4 s": retried(50.0, 0.4),
+    "30 calls a second, 2 s": retried(30.0, 2.0),
+    "80 calls a second, 1 s, 4 processes": retried(80.0, 1.0, processes=4),
 }

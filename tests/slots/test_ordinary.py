@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from . import known
-from .ordinary import ORDINARY, differences
+from ezthrottle_provider.simulation import Summary
 
-FIRST, OTHERS = 100, range(101, 105)
+from . import known
+from .ordinary import ORDINARY, SUSPICIOUS, differences
+
+FIRST, OTHERS = 200, range(201, 207)
 
 
 @pytest.mark.parametrize("name", known.rows(ORDINARY, known.ORDINARY_FIRST, quick=ORDINARY))
@@ -25,3 +27,11 @@ def test_nor_does_it_with_other_arrivals(name: str) -> None:
 )
 def test_a_number_that_is_too_low_is_noticed(name: str) -> None:
     assert differences(ORDINARY[name], {"max_concurrent": 4}, FIRST)
+
+
+@pytest.mark.parametrize("seed", [FIRST, *(pytest.param(seed, marks=pytest.mark.promise) for seed in OTHERS)])
+@pytest.mark.parametrize("name", SUSPICIOUS)
+def test_a_trial_for_nothing_refuses_nobody_and_is_soon_over(name: str, seed: int) -> None:
+    simulation = SUSPICIOUS[name].run({}, seed)
+    assert len(simulation.visits) == Summary.of(simulation.visits).served
+    assert {0.0} == {visit.began_s - visit.request.at_s for visit in simulation.select(since_s=70.0)}

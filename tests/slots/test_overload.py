@@ -10,7 +10,7 @@ from . import known
 from .crowds import CROWDS
 from .floods import FLOODS
 
-FIRST, ALL = 100, range(100, 105)
+FIRST, ALL = 200, range(200, 205)
 
 
 @pytest.mark.parametrize("name", known.rows(FLOODS, known.FLOODS, quick=["60 before 8, 50 ms"]))
