@@ -146,7 +146,7 @@ class Room:
 
     def _try(self, now: float, fewer: float) -> None:
         self._tried_at = now
-        self._change(fewer)
+        self._change(max(fewer, 2 / self.processes))  # with one, each long request would stop all others
 
     def _change(self, limit: float | None = None) -> None:
         """Let so many requests run, or what the service can use; measure when those that run now are gone."""
@@ -199,17 +199,12 @@ class Room:
         elif not helps and began == self.since:
             self.trial = None  # if it seemed to help at first, that was chance
         is_slow = found.slowness > 1.0 / _FEWER + chance and self._is_full(now)
-        # Processes that have never seen a calm time notice a crowd one after another: the others may take what is left.
-        late = self.processes - 1 if self._signs.knows_no_calm else 0
-        if (
-            is_slow
-            and self.limit > self.least
-            and (helps or many / running < (2.5 if effect > 1.0 + _SPARE else 1.5) + late)
-        ):
+        is_unclear = many / running < (2.5 if effect > 1.0 + _SPARE else 1.5)
+        if is_slow and self.limit > self.least and (helps or is_unclear):
             self._change(running / 2)
             return
         self.times.adopt()
-        if self.trial is None and not (late and self.takes_turns):
+        if self.trial is None:
             self._signs.cleared = many
             self._release(now)
             return
@@ -239,7 +234,7 @@ class Room:
             self._was, self._try_at = 1.0, min(self._try_at, self._next_time(now, 0.0))
         elif slowness < 1.0 + max(spare / 2, chance):
             self.usable = max(self.usable, works)
-            self._quick += self._waited_at > (self._opened_at or now)
+            self._quick += (self._waited_at > (self._opened_at or now)) * (2 if self._signs.is_less else 1)
         else:
             if self._is_full(now) and (self._quick < 2 or works > self.usable):
                 self.usable = (self.usable + max(works, self.usable / 2)) / 2

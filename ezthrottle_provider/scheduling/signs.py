@@ -48,6 +48,7 @@ class Signs:
         self.cleared = 0.0  # so many requests of one customer were tried, and hindered nobody
         self._times = times
         self._rate = self._served = self._usual_rate = 0.0  # requests a second: that come, that end, and in calm times
+        self._calm_s = 0.0
         self._seen = self._came = self._slow = 0
         self._slow_s = 0.0  # the time of the last one that was
         self._mark = (
@@ -60,9 +61,9 @@ class Signs:
         self._steady = (now, 0, 0)  # since when one customer runs the same number, its answers then, and that number
 
     @property
-    def knows_no_calm(self) -> bool:
-        """Whether hardly any requests were served in calm times, as after a start in an overload."""
-        return FEW * self._usual_rate < self._rate
+    def is_less(self) -> bool:
+        """Whether fewer requests end than did in calm times."""
+        return self._served < self._usual_rate / _MORE
 
     def note(self, held_s: float, requests: int, *, is_slow: bool) -> None:
         """Count requests that have ended."""
@@ -78,7 +79,8 @@ class Signs:
         self.is_more = self._rate > _MORE * self._usual_rate + 2.0 * sqrt(self._usual_rate)
         if not (is_limited or load.is_slow or load.waiting):  # only what was served is usual, or was before it hung
             served = ended / span_s + max(0.0, min(self._rate, self._usual_rate) - self._served)
-            self._usual_rate += (served - self._usual_rate) * min(1.0, 2.0 * span_s / CALM_S)
+            self._calm_s += span_s  # after a start it takes some seconds until the rate is usual
+            self._usual_rate += (served - self._usual_rate) * min(1.0, span_s / min(1.0 + self._calm_s / 3, CALM_S / 2))
         return ended
 
     def watch(self, now: float, span_s: float, load: Load) -> tuple[bool, bool]:
@@ -100,8 +102,9 @@ class Signs:
         is_lasting = now - self.calm_at > (WHILE_S / FEW if load.waiting else WHILE_S)
         is_crowd = now > self.calm_at and (bool(is_behind) or (self.is_more and is_lasting))
         # A trial with requests of seconds lets others wait for long. That needs a sure sign, and known usual times.
-        is_too_late = is_crowd and self._slow_s > 1.5 * WHILE_S
-        is_too_late = is_too_late and not (self.is_more and self._times.measurement().doubt < 1.0 / FEW)
+        found = self._times.measurement()
+        is_long = self._slow_s > 1.5 * WHILE_S or (found.requests > 0 and found.usual_s > WHILE_S / 2)
+        is_too_late = is_crowd and is_long and not (self.is_more and found.doubt < 1.0 / FEW)
         if not is_steady and (is_too_late or (is_behind is False and not self.is_more)):
             self._times.forget_slow(now)
         return is_crowd and not is_too_late, is_one

@@ -1,4 +1,4 @@
-"""Print what the tests here measure, for one seed. Use those below 200 to choose constants: the tests have others.
+"""Print what the tests here measure, for one seed. Use those below 300 to choose constants: the tests have others.
 
 python -m tests.slots SEED [WORD ...]    the rows with one of the words in their names
 """

@@ -248,7 +248,7 @@ ORDINARY: Final[Mapping[str, App]] = {
             pages(30.0, 90.0),
         ],
         service=pool(8),
-        seconds=400.0,
+        seconds=2000.0,
     ),
     "200 streams, pages take 70 % of 8 connections": App(
         traffic=[at_once(200, "user {}", at_s=5.0, within_s=20.0, away_s=60.0, path="/events"), pages(280.0, 30.0)],

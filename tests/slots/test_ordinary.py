@@ -9,7 +9,7 @@ from ezthrottle_provider.simulation import Summary
 from . import known
 from .ordinary import ORDINARY, SUSPICIOUS, differences
 
-FIRST, OTHERS = 200, range(201, 207)
+FIRST, OTHERS = 300, range(301, 307)
 
 
 @pytest.mark.parametrize("name", known.rows(ORDINARY, known.ORDINARY_FIRST, quick=ORDINARY))

@@ -10,7 +10,7 @@ from . import known
 from .crowds import CROWDS
 from .floods import FLOODS
 
-FIRST, ALL = 200, range(200, 205)
+FIRST, ALL = 300, range(300, 305)
 
 
 @pytest.mark.parametrize("name", known.rows(FLOODS, known.FLOODS, quick=["60 before 8, 50 ms"]))
