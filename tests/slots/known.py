@@ -10,46 +10,36 @@ import pytest
 __all__ = ["CROWDS", "FLOODS", "ORDINARY", "ORDINARY_FIRST", "rows"]
 
 ORDINARY_FIRST = """
-100 calls of one customer, pages of another
-60 long polls, pages beside them
-200 streams, pages take 70 % of 8 connections
-a report takes the core for 3 s, beside streams
-pages of 10 ms and reports of 2 s
+a start among 60 calls of 4 s a second
+five customers, 30 calls of 3 s at once each
+4 processes start among 300 calls of 0.7 s a second
+""".strip().splitlines()
+"""With the first arrivals; those below with others. Some requests are later than allowed; none is refused."""
+
+ORDINARY = """
+a start among 100 calls of 1.5 s a second
+five customers, 30 calls of 3 s at once each
+an upstream becomes slower and slower
 a search that takes 10 ms, or sometimes 2 s
+4 processes start among 300 calls of 0.7 s a second
 """.strip().splitlines()
-"""With the first arrivals; those below with others."""
 
-ORDINARY = [
-    *ORDINARY_FIRST,
-    "everybody talks to an LLM",
-    "80 % of 8 connections",
-    "one customer sends two thirds",
-    "a backup makes the database half as fast",
-]
-
-FLOODS = """
-8 before 3, 50 ms
-8 before 3, 200 ms
-24 before 3, 200 ms
-60 before 3, 200 ms
-200 before 3, 200 ms
-24 before 32, 200 ms
-""".strip().splitlines()
+FLOODS = ["200 before 32, 200 ms"]
 
 CROWDS = """
-1.2 times 32, 200 ms, chokes, 1 process
-3 times 32, 200 ms, chokes, 1 process
 1.2 times 8, 200 ms, chokes, 1 process
-1.2 times 8, 50 ms, chokes, 4 processes
 3 times 8, 50 ms, shares, 4 processes
 3 times 8, 50 ms, chokes, 4 processes
 1.2 times 32, 200 ms, shares, 4 processes
 1.2 times 32, 200 ms, chokes, 4 processes
 3 times 32, 200 ms, shares, 4 processes
 3 times 32, 200 ms, chokes, 4 processes
+1.2 times 8, 200 ms, shares, 4 processes
 1.2 times 8, 200 ms, chokes, 4 processes
 3 times 8, 200 ms, shares, 4 processes
 3 times 8, 200 ms, chokes, 4 processes
+3 times 8, 50 ms, chokes, 4 processes, at once
+3 times 8, 200 ms, chokes, 4 processes, at once
 """.strip().splitlines()
 
 

@@ -35,3 +35,11 @@ def test_a_trial_for_nothing_refuses_nobody_and_is_soon_over(name: str, seed: in
     simulation = SUSPICIOUS[name].run({}, seed)
     assert len(simulation.visits) == Summary.of(simulation.visits).served
     assert {0.0} == {visit.began_s - visit.request.at_s for visit in simulation.select(since_s=70.0)}
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("name", sorted({*known.ORDINARY_FIRST, *known.ORDINARY}))
+def test_where_it_does_notice_nobody_is_refused(name: str) -> None:
+    for seed in (FIRST, *OTHERS):
+        visits = ORDINARY[name].run({}, seed).visits
+        assert len(visits) == Summary.of(visits).served
