@@ -59,18 +59,17 @@ def test_a_wait_that_is_longer_than_the_timeout_is_an_error_at_once(
 
 
 def test_an_sdk_gets_an_answer_that_it_can_wait_for(destination: API) -> None:
-    destination.answers.extend([refuse(), refuse()])
+    destination.answers.append(refuse())
     with httpx.Client(transport=EZThrottleTransport(answer_429=True, **FAST), timeout=5) as client:
         client.get(destination.url)
         answer = client.get(destination.url)
     assert (429, "60") == (answer.status_code, answer.headers["Retry-After"])
     with requests.Session() as session:
         session.mount("http://", EZThrottleAdapter(answer_429=True, **FAST))
-        session.get(destination.url, timeout=5)
-        answer = session.get(destination.url, timeout=5)
+        answer = session.get(destination.url, timeout=5)  # the pause holds for all clients of this process
     assert (429, "60") == (answer.status_code, answer.headers["Retry-After"])
     assert answer.json()["error"]["type"] == "rate_limit_error"
-    assert len(destination.calls) == 2
+    assert len(destination.calls) == 1
 
 
 def test_a_refusal_that_no_waiting_lifts_is_returned_at_once_and_whole(destination: API) -> None:

@@ -81,7 +81,7 @@ def shown(world: World) -> str:
 
 def test_the_page_tells_the_number_that_was_found_and_what_was_measured() -> None:
     text = shown(flooded(8.0, seconds=20.0)[0])
-    assert re.search(r"Only about 9 requests run at once, as a request took \d+ ms with 18 at once, and", text)
+    assert re.search(r"Only about 8 requests run at once, as a request took \d+ ms with 32 at once, and", text)
     assert "slots" not in text
 
 

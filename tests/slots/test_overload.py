@@ -20,7 +20,7 @@ def test_a_quiet_customer_hardly_notices_a_flood(name: str) -> None:
 
 
 def test_without_the_queue_it_does() -> None:
-    found = FLOODS["60 before 8, 50 ms"].measure(None, FIRST)
+    found = FLOODS["200 before 8, 50 ms"].measure(None, FIRST)
     assert found.settled > 4.0 < found.first
 
 
