@@ -152,7 +152,7 @@ class Room:
         """Let so many requests run, or what the service can use; measure when those that run now are gone."""
         if limit is None:
             limit = self.usable * (1.0 + self._spare) + (0.5 + max(0, self._quick - 1)) / self.processes
-        self.limit = max(self.least, round(limit))
+        self.limit = float(max(self.least, round(limit)))
         self._changed_at, self._opened_at, self._opens_after = self._at, None, self._signs.ended + round(self.limit)
         self.times.measure_anew()
 
