@@ -368,8 +368,6 @@ class Transfers:
             return  # whoever has a slot uses it
         kinds = {each.is_upload for each in idle}
         lent = [each for each in tuple(self.lent) if each.ticket.pool is pool and each.is_upload in kinds]
-        if any(each.closed for each in (*idle, *lent)):
-            return  # that may be enough
         slots, transfers = (Counter(each.account for each in those) for those in (idle, [*idle, *lent]))
         crowds = {
             account
@@ -379,10 +377,13 @@ class Transfers:
         in_the_way = [
             each
             for each in (*idle, *lent)
-            if each.interrupt is not None and (each.account in crowds or each.stands_still(now, self.max_hold))
+            if each.interrupt is not None
+            and not each.closed
+            and (each.account in crowds or each.stands_still(now, self.max_hold))
         ]
         slowest = min(in_the_way, key=lambda each: each.speed(now), default=None)
-        if slowest is not None and pool.ring.filed > slowest.account.filed:  # others wait
+        closing = sum(each.closed for each in (*idle, *lent))  # each of these will make room for one
+        if slowest is not None and pool.ring.filed > slowest.account.filed and pool.waiting > closing:  # others wait
             with self.gate.lock:
                 self.gate.scheduler.restrain(now, slowest.ticket, _RESTRAINED_S)
             slowest.close()
