@@ -38,26 +38,30 @@ class Load(NamedTuple):
     is_silent: bool
 
 
+class _Mark(NamedTuple):
+    """Requests that had ``ended``, or were ``slow``, ``at`` a time; before it ``most`` ran, and ended at a ``rate``."""
+
+    at: float
+    ended: int = 0
+    slow: int = 0
+    most: int = 0
+    rate: float = inf  # not known yet
+
+
 class Signs:
-    """Watches a pool: call ``note`` for each that ends, ``count`` and perhaps ``watch`` at each tick."""
+    """Watches a pool: call ``note`` for each request that ends, ``count`` and perhaps ``watch`` at each tick."""
 
     def __init__(self, now: float, times: Times) -> None:
         self.ended = 0
         self.is_more = True
-        self.calm_at = now  # since then requests are slow
+        self.calm_at = now  # the last tick at which requests were not slow
         self.cleared = 0.0  # so many requests of one customer were tried, and hindered nobody
         self._times = times
         self._rate = self._served = self._usual_rate = 0.0  # requests a second: that come, that end, and in calm times
         self._calm_s = 0.0
         self._seen = self._came = self._slow = 0
-        self._slow_s = 0.0  # the time of the last one that was
-        self._mark = (
-            now,
-            0,
-            0,
-            0,
-            inf,
-        )  # time, ended and slow requests, the most that ran, and the rate of ends before
+        self._slow_s = 0.0  # the time of the last slow request
+        self._mark = _Mark(now)
         self._steady = (now, 0, 0)  # since when one customer runs the same number, its answers then, and that number
 
     @property
@@ -96,7 +100,7 @@ class Signs:
             self._times.learn(span_s, is_calm=not (self.is_more or load.waiting or load.is_slow or is_steady))
             self._times.measure_anew()
         if not load.is_slow:
-            self._mark = now, self.ended, self._slow, 0, inf
+            self._mark = _Mark(now, self.ended, self._slow)
             return False, is_one
         is_behind = self._is_behind(now, load.running)
         is_lasting = now - self.calm_at > (WHILE_S / FEW if load.waiting else WHILE_S)
@@ -113,12 +117,12 @@ class Signs:
         """Tell whether ever more requests run while no more end than when they became slow; None: not known yet."""
         at, ended, slow, most, rate_before = self._mark
         if rate_before == inf:
-            self._mark = at, ended, slow, max(most, running), inf
+            self._mark = _Mark(at, ended, slow, max(most, running))
         if self._slow - slow < 2 * FEW or now <= at:
             return None
         rate = (self.ended - ended) / (now - at)
         if rate_before == inf:
-            self._mark = now, self.ended, self._slow, max(most, running), rate
+            self._mark = _Mark(now, self.ended, self._slow, max(most, running), rate)
         elif rate <= _MORE * rate_before and running > 1.5 * most + 2.0 * sqrt(most):
             return True
         elif now - at > WHILE_S and (rate > _MORE * rate_before or running < most + sqrt(most)):

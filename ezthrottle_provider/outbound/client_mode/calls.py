@@ -52,7 +52,7 @@ def _pacer_for(settings: Settings, redis_url: str | None) -> Pacer:
         (name, to.rps, to.max_rps, tuple(to.budget), to.max_concurrent, to.max_concurrent_total, to.strict)
         for name, to in config.destinations.items()
     )
-    # An entry without limits counts beside others: it can keep a host from those of a pattern.
+    # Where any entry has limits, all of them count: one without can exempt its host from the limits of a pattern.
     told = redis_url, config.rps, paces if any(any(pace[1:]) for pace in paces) else ()
     pacer = _pacers.get(told)
     if pacer is None:  # no lock, which a fork could leave taken: of two threads, the first one's pacer is kept
