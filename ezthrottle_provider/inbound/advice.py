@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import replace
 from fractions import Fraction
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.headers import Advice, Policy, render
 from ezthrottle_provider.scheduling import State, share_of, slots_of
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.scheduling.flows import PoolState
 
     from .policies import RouteQuota
+    from .quotas import Quotas
 
 __all__ = ["Advisor", "Shown"]
 
@@ -35,17 +36,6 @@ _LONGEST_WINDOW_S: Final = 60  # for a pace of 1 in that time or more; the short
 
 Headers = tuple[tuple[bytes, bytes], ...]
 Texts = tuple[tuple[str, str], ...]
-
-
-class QuotaPolicies(Protocol):
-    """Returns a caller's quotas as policies of the RateLimit families; with a ``ticket``, as they were after that one.
-
-    ``route`` has the quotas of the request's route.
-    """
-
-    def __call__(
-        self, caller: Caller, ticket: Ticket | None = None, route: RouteQuota | None = None
-    ) -> tuple[Policy, ...]: ...
 
 
 class Shown:
@@ -79,15 +69,11 @@ class Advisor:
     """
 
     def __init__(
-        self,
-        families: tuple[str, ...],
-        quota_policies: QuotaPolicies,
-        scheduler: Scheduler,
-        clock: Callable[[], float],
+        self, families: tuple[str, ...], quotas: Quotas, scheduler: Scheduler, clock: Callable[[], float]
     ) -> None:
         self._limit_families = tuple(family for family in families if family in ("ratelimit", "x-ratelimit"))
         self._pace_families = tuple(family for family in families if family not in self._limit_families)
-        self._quota_policies = quota_policies
+        self._quotas = quotas
         self._scheduler = scheduler
         self._clock = clock
 
@@ -112,7 +98,7 @@ class Advisor:
 
         If some are used up, RateLimit has only these, because Retry-After should not end before any window in it.
         """
-        policies = self._quota_policies(caller, route=route)
+        policies = self._quotas.policies(caller, route=route)
         if any(policy.remaining == 0 for policy in policies):
             policies = tuple(
                 policy if policy.remaining == 0 else replace(policy, remaining=None) for policy in policies
@@ -140,7 +126,7 @@ class Advisor:
         first_cost = 0.0
         if (customer.profile is None or not customer.profile.count) and ticket.state is _GRANTED:
             first_cost = (now - ticket.granted_at) * ticket.kind.factor
-        rps, max_concurrent = entitlement(customer, ticket.pool, first_cost=first_cost)
+        rps, max_concurrent = entitlement(customer, customer.pool, first_cost=first_cost)
         if before is not None and rps > before.rps:
             rps = min(rps, before.rps * 2.0 ** min(now - before.at, 64.0))  # beyond 1023 it overflows
         # With three digits, as in the header, so that the cache of rendered headers finds equal ones.
@@ -150,7 +136,7 @@ class Advisor:
     def _policies(self, ticket: Ticket) -> tuple[Policy, ...]:
         """Only enforced limits: the share of the slots is advice, and a customer that exceeds it only waits."""
         kind: Any = ticket.kind  # a Policy: what ``gate.acquire`` was given
-        quotas = self._quota_policies(ticket.caller, ticket, kind.quota)
+        quotas = self._quotas.policies(ticket.caller, ticket, kind.quota) if kind.quota or self._quotas.active else ()
         terms = ticket.flow.customer.terms
         if terms.max_concurrent is None and terms.rps is None:
             return quotas
@@ -171,7 +157,7 @@ class Advisor:
         pool = ticket.pool
         if pool.abroad is not None and pool.abroad.slots > pool.slots:
             return None
-        running = sum(flow.in_flight for _, flow in self._scheduler.flows_of(ticket.flow.customer))
+        running = sum(flow.in_flight for _, flow in self._scheduler.parking.flows_of(ticket.flow.customer))
         own = ticket.state is _GRANTED and ticket.holds_slot
         return min(most, max(0, most - running + own))
 

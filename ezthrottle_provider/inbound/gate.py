@@ -90,7 +90,7 @@ class Gate:
                 if self.draining:
                     self.scheduler.refuse_all(now, "draining")
                 # A waiting request may have been dropped to make room, or this one just missed the fast path.
-                if ticket.pool.surplus:
+                if self.scheduler.pools[policy.pool].surplus:
                     settled = self.scheduler.pull(now)
                 elif self.scheduler.settled:
                     settled = self.scheduler.refused()
@@ -285,17 +285,11 @@ class Gate:
             self._urge()
         return due
 
-    def pause(self) -> None:
-        """Start no request until ``resume``: they wait, or are refused as always."""
+    def pause(self, *, paused: bool) -> None:
+        """Start no request: they wait, or are refused as always. Or start them again."""
         with self.lock:
             for pool in self.scheduler.pools.values():
-                pool.pause()
-
-    def resume(self) -> None:
-        """Start requests again."""
-        with self.lock:
-            for pool in self.scheduler.pools.values():
-                pool.resume()
+                pool.pause(paused=paused)
         self.poll()
 
     def overrule_all(self) -> None:

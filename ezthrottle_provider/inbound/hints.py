@@ -40,8 +40,8 @@ class Hints:
     """Samples the pools at every tick of the gate and judges them every 30 s.
 
     ``moments`` returns the readings of the monitor, ``cpu_s`` the CPU seconds of the process, ``skipped`` how many
-    requests were not served because their clients had left before their turn, and ``threads`` how many the server has;
-    0: no request needs one.
+    requests were not served because their clients had left before their turn. The server has so many ``threads``; 0:
+    no request needs one.
     """
 
     def __init__(
@@ -52,7 +52,6 @@ class Hints:
         moments: Callable[[], Sequence[Moment]] = list,
         cpu_s: Callable[[], float] = time.process_time,
         skipped: Callable[[], int] = int,
-        threads: Callable[[], int] = int,
     ) -> None:
         self._scheduler = scheduler
         self._report_event = report
@@ -60,7 +59,7 @@ class Hints:
         self._cpu_s = cpu_s
         self._skipped = skipped
         self._skipped_before = 0
-        self._threads = threads
+        self.threads = 0
         self._taken = 0  # samples in which all threads were
         self._begun: float | None = None
         self._cpu_begun = 0.0
@@ -87,7 +86,7 @@ class Hints:
             self._peak[name] = max(self._peak.get(name, 0), pool.in_flight)
             if pool.ring.filed:
                 self._queued[name] = self._queued.get(name, 0) + 1
-        threads, pools = self._threads(), self._scheduler.pools.values()
+        threads, pools = self.threads, self._scheduler.pools.values()
         self._taken += 0 < threads <= self._scheduler.waiting.count + sum(pool.in_flight for pool in pools)
         elapsed = now - self._begun
         if elapsed >= _WINDOW_S:

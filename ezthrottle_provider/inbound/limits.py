@@ -86,7 +86,7 @@ class Limits:
                 self._limit(gate.shadow.scheduler, config, slots | most)
             if not alone:
                 scheduler.share(totals_of(config))
-            scheduler.recheck()
+            scheduler.parking.release_all()
 
     def on_tick(self, now: float, config: InboundConfig, *, busy: float) -> None:
         """Judge how many requests run at once, and whether any should begin; ``busy`` is the part of a core in use."""
@@ -98,7 +98,7 @@ class Limits:
         scheduler = self._gate.scheduler
         with self._gate.lock:
             pools = [pool for pool in scheduler.pools.values() if pool.room is not None]
-            has_more = [pool.judge(now, self._hosting.processes) for pool in pools]
+            has_more = [pool.judge(now, self._hosting.processes, scheduler.waiting.oldest_s(now)) for pool in pools]
             self._limit_waiting(scheduler, config)
             news = [self._held_back.news(now, pool) for pool in pools]
             if any(pool.ring.filed and pool.room and not pool.room.is_limited for pool in pools):
@@ -211,8 +211,8 @@ class CatchingUp:
             self._again_s = _AGAIN_S if some_waited else min(_LATEST_AGAIN_S, 4.0 * self._again_s)
             self._next_at = now + self._again_s
             self._until = 0.0
-            gate.resume()
+            gate.pause(paused=False)
         elif gate.skipped - skipped >= _LEFT and now >= self._next_at and busy >= _FULL:
             self._before, self._highest = rate, 0.0
             self._until = now + _LONGEST_S
-            gate.pause()
+            gate.pause(paused=True)

@@ -258,8 +258,6 @@ class Quotas:
         With the ``ticket`` of a request that was counted, those that this process counted after it are left out. So of
         several requests at once, each response tells another number.
         """
-        if route is None and not self.active:
-            return ()  # the usual case
         account = _account(caller)
         quotas = self._configured.of(caller, account, route)
         if not quotas:

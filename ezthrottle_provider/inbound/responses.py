@@ -289,7 +289,7 @@ class Transfers:
         self.max_hold = max_hold
         self.sending: dict[Transfer, None] = {}
         self.lent: dict[Transfer, None] = {}  # those without a slot that may have to make room
-        self._dropped: deque[Admission] = deque()
+        self.dropped: deque[Admission] = deque()
         self._most_lent = most_lent
         self._report = report
         gate.sending, gate.make_way = self.sending, self.make_way
@@ -343,14 +343,14 @@ class Transfers:
         if is_over():
             return
         if _collection.runs:
-            self._dropped.append(admission)
+            self.dropped.append(admission)
         else:
             admission.release()
 
     def release_dropped(self) -> None:
         """Release the responses that the garbage collector has found."""
-        while self._dropped:
-            self._dropped.popleft().release()
+        while self.dropped:
+            self.dropped.popleft().release()
 
     def on_tick(self, now: float) -> None:
         """Lend slots, and make room in the pools where transfers keep others out."""

@@ -19,7 +19,7 @@ from ezthrottle_provider.instrumentation import Refused
 from .analysis import diagnose, refusals
 from .moments import Finding, Moment, printable
 from .pauses import Background
-from .reading import RouteReader, oldest_wait_s, read_pools, slow_readers
+from .reading import RouteReader, read_pools, slow_readers
 
 if TYPE_CHECKING:
     from ezthrottle_provider.inbound.gate import Gate
@@ -151,9 +151,9 @@ class Monitor:
             self._read_at = now
             late_s, gate.late_s = gate.late_s, 0.0
             refused = dict(self._refused)
-        slow = slow_readers(self._sending, now)
+        slow = slow_readers(self._sending, now) if self._sending else {}
         with gate.lock:
-            oldest_s = oldest_wait_s(gate.scheduler, now)
+            oldest_s = gate.scheduler.waiting.oldest_s(now)
         pools = read_pools(gate, now, slow, self._history.last, self._routes)
         enforce, alone = self._state()
         destinations = self.destinations()

@@ -31,10 +31,9 @@ Read the modules in this order; none imports a later one:
     ``callers`` (who asks, and on which terms), ``estimates`` (of costs), ``limits`` (of a customer or a pool),
     ``rings`` (whose turn it is); where no number is set, ``times`` (of requests), ``signs`` (of a crowd) and ``room``
     (how many run); and ``flows`` (the records: a request's ticket, its account, its share, its pool). What is done with
-    them: ``uncontended`` (the fast path while no request waits), ``waiting`` (the queues), ``overload`` (when clients
-    leave) and ``pools`` (what a request is charged). Then ``shares`` (limits of several processes), ``parking``
-    (customers at a limit of their own), ``relief`` (customers that others would shut out), ``accounts`` (creates and
-    forgets flows) and ``scheduler`` (submit, pull, finish).
+    them: ``uncontended`` (the fast path while no request waits), ``waiting`` (the queues) and ``pools`` (what a
+    request is charged). Then ``shares`` (limits of several processes), ``parking`` (customers at a limit of their own),
+    ``relief`` (who would be shut out), ``accounts`` (makes and forgets flows) and ``scheduler`` (submit, pull, finish).
 """
 
 from __future__ import annotations

@@ -42,8 +42,8 @@ class Accounts:
         self._by_time = unit == "seconds"
         self._min_cost = min_cost if unit == "seconds" else 1.0
         self._unverified_share = unverified_share
-        self._parking = Parking(self.pools)
-        self.timers = self._parking.timers  # empty while no customer is held back until a time
+        self.parking = Parking(self.pools)
+        self.timers = self.parking.timers  # empty while no customer is held back until a time
         self._profiles: OrderedDict[str, Profile] = OrderedDict()  # of customers without a flow, the oldest first
         self.shares: Shares | None = None
 
@@ -60,7 +60,7 @@ class Accounts:
     def share(self, totals: Mapping[str, int]) -> Shares:
         """Share limits with other processes from now on; ``totals`` are the slots of each pool in all of them."""
         if self.shares is None:
-            self.shares = self._parking.shares = Shares()
+            self.shares = self.parking.shares = Shares()
             for pool in self.pools.values():
                 pool.track_charges()
         shares = self.shares
@@ -77,14 +77,6 @@ class Accounts:
             else:
                 pool.total.amount = amount
         return shares
-
-    def flows_of(self, customer: Flow) -> list[tuple[Pool, Flow]]:
-        """Return a customer's flows in all pools."""
-        return self._parking.flows_of(customer)
-
-    def unpark(self, flow: Flow, pool: Pool) -> None:
-        """Return a customer to its ring that was held back by a shared limit. Call ``pull`` afterwards."""
-        self._parking.unpark(flow, pool)
 
     def set_unverified_share(self, share: float) -> None:
         """Set the largest share of all unverified callers while verified customers wait (0 < share <= 1)."""
@@ -117,19 +109,21 @@ class Accounts:
         ring = pool.ring if caller.verified else pool.strangers
         customer = ring.children.get(caller.customer)
         if customer is None:  # new in this pool; with one key, it is its own leaf
-            customer = Flow(caller.customer, caller.key, ring, caller.terms, caller.verified, caller.tier)
+            customer = Flow(
+                caller.customer, caller.terms, caller.verified, key=caller.key, parent=ring, tier=caller.tier
+            )
             ring.children[caller.customer] = customer
             customer.pool = pool
             customer.profile = self._profiles.pop(customer.id, None)
             if len(self.pools) > 1:
-                self._parking.reterm(customer, caller.terms)  # it may be known from another pool, by other terms
+                self.parking.reterm(customer, caller.terms)  # it may be known from another pool, by other terms
             return customer
         leaf = customer
         if customer.ring is not None or customer.key != caller.key:
             keys = customer.ring or _split(pool, customer)
             leaf = keys.children.get(caller.key) or _key(customer, caller.key, keys)
         if customer.terms is not caller.terms:
-            self._parking.reterm(customer, caller.terms)
+            self.parking.reterm(customer, caller.terms)
         return leaf
 
     def _forget(self, now: float, pool: Pool, ring: Ring[Flow]) -> bool:
@@ -168,7 +162,7 @@ def _split(pool: Pool, customer: Flow) -> Ring[Flow]:
 
 def _key(customer: Flow, key: str, keys: Ring[Flow]) -> Flow:
     """Create the flow of a customer's key."""
-    flow = keys.children[key] = Flow(key, key, keys, EQUAL, customer.verified)
+    flow = keys.children[key] = Flow(key, EQUAL, customer.verified, key=key, parent=keys)
     flow.customer = customer
     return flow
 

@@ -13,8 +13,6 @@ __all__ = ["OVERLOAD_S", "Costs", "Losses", "Profile"]
 _MEAN_SPAN = 200
 _ROUTE_SPAN = 16
 _POOL_SPAN = 256
-_LEARNT_FROM_ALL = 64
-_SKIPPED = 3
 _ROUTES_PER_CUSTOMER = 16
 
 _LOSSES_SPAN: Final = 1.0 / 16.0
@@ -23,25 +21,17 @@ _SEVERAL_S: Final = 1.0  # from the first to the last that is lost: one client's
 OVERLOAD_S: Final = 10.0  # after the last one that is lost; then the old order is tried again
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Profile:
     """Moving averages of one customer's cost, over all of its requests and per route. Bounded: at most 16 routes.
 
     ``mean`` and ``routes`` are measured costs (before the factor of a route), ``charged`` the average charge.
     """
 
-    __slots__ = ("charged", "count", "mean", "routes", "skip")
-
-    def __init__(self) -> None:
-        self.mean = 0.0
-        self.charged = 0.0
-        self.count = 0  # requests
-        self.skip = 0  # requests to skip before the next sample
-        self.routes: dict[str, float] | None = None
-
-    def sample(self) -> int:
-        """Return the number of requests that the next sample represents: 1 for the first 64, then 4."""
-        self.skip = 0 if self.count < _LEARNT_FROM_ALL else _SKIPPED
-        return 1 + self.skip
+    mean: float = 0.0
+    charged: float = 0.0
+    count: int = 0  # requests
+    routes: dict[str, float] | None = None
 
     def observe(self, route: str, cost: float, charged: float, requests: int) -> None:
         """Add the sample of a finished request, which represents ``requests``."""
@@ -90,7 +80,7 @@ class Costs:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Losses:
-    """Requests of a customer, or of a pool, that waited for long and found no turn in time, see ``overload``."""
+    """Requests of a customer, or of a pool, that waited for long and found no turn in time, see ``waiting``."""
 
     part: float = 0.0  # of all that waited for long: a moving average over 16 of them
     since: float = -inf

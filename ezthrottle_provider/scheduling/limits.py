@@ -22,6 +22,7 @@ def most_late_s(rps: float) -> float:
     return min(1.0 / rps, _MOST_LATE_S)
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Pace:
     """Spaces starts ``1 / rps`` seconds apart, without losing rate to jitter.
 
@@ -34,10 +35,8 @@ class Pace:
     The rate is an argument of every call, because it may change while requests wait.
     """
 
-    __slots__ = ("due_at", "last_at")
-
-    def __init__(self) -> None:
-        self.last_at = self.due_at = float("-inf")  # when the last request was due, and when the next one is
+    last_at: float = -inf  # when the last request was due,
+    due_at: float = -inf  # and when the next one is
 
     def ready_at(self, now: float, rps: float) -> float:
         """Return the earliest time at which the next request may start."""

@@ -12,17 +12,16 @@ cost back belongs in a round *below* ``v``, and must be re-filed at once. Withou
 
 from __future__ import annotations
 
-from heapq import heapify, heappop, heappush
+from collections.abc import Iterator
+from dataclasses import dataclass
+from heapq import heappop, heappush
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
+from typing import Final, Generic, Self, TypeVar
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from .callers import Caller, Terms
-    from .estimates import Profile
-    from .limits import Pace, SharedPace
+from .callers import Caller, Terms
+from .estimates import Profile
+from .limits import Pace, SharedPace
 
 __all__ = ["DEMAND_WINDOW_S", "Member", "Ring"]
 
@@ -33,56 +32,31 @@ _CANDIDATES: Final = 8
 _HOUSEKEEPING_STEPS: Final = 4  # per request; one request makes at most one flow idle, so the backlog of them shrinks
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Member:
     """What a ring knows of a flow in it."""
 
-    __slots__ = (
-        "base",
-        "counted",
-        "few",
-        "home",
-        "id",
-        "joined",
-        "level",
-        "listed_at",
-        "many",
-        "next",
-        "opener",
-        "pace",
-        "parked",
-        "prev",
-        "profile",
-        "running",
-        "seen_at",
-        "tag",
-        "terms",
-        "verified",
-        "waiting",
-    )
-
-    home: Fifo[Self] | None
-    prev: Self | None
-    next: Self | None
-
-    def __init__(self, id_: str, terms: Terms, verified: bool, v: float) -> None:
-        self.id = id_
-        self.terms = terms
-        self.verified = verified
-        self.tag = self.base = v
-        self.joined = True  # it is new, or returned, since the last exchange with other processes
-        self.waiting = 0  # its waiting requests, also while it is parked
-        self.running = 0  # its running requests
-        self.counted = 0.0  # its weight in the ring's demand; 0: it has no demand
-        self.seen_at = 0.0  # when a request of it last ended or left
-        self.listed_at = 0.0  # when it was put into the list for housekeeping
-        self.parked = 0  # the limit that keeps it out of the rounds, see ``Parked``
-        self.level = 0  # its level in the backlog index, valid while ``few <= waiting < many``
-        self.few = 0.0
-        self.many = 2.0
-        self.home = self.prev = self.next = None
-        self.opener: Caller | None = None  # may use the fast path, see ``uncontended``
-        self.profile: Profile | None = None
-        self.pace: Pace | SharedPace | None = None
+    id: str
+    terms: Terms
+    verified: bool
+    tag: float = 0.0
+    base: float = 0.0
+    joined: bool = True  # it is new, or returned, since the last exchange with other processes
+    waiting: int = 0  # its waiting requests, also while it is parked
+    running: int = 0  # its running requests
+    counted: float = 0.0  # its weight in the ring's demand; 0: it has no demand
+    seen_at: float = 0.0  # when a request of it last ended or left
+    listed_at: float = 0.0  # when it was put into the list for housekeeping
+    parked: int = 0  # the limit that keeps it out of the rounds, see ``Parked``
+    level: int = 0  # its level in the backlog index, valid while ``few <= waiting < many``
+    few: float = 0.0
+    many: float = 2.0
+    home: Fifo[Self] | None = None
+    prev: Self | None = None
+    next: Self | None = None
+    opener: Caller | None = None  # may use the fast path, see ``uncontended``
+    profile: Profile | None = None
+    pace: Pace | SharedPace | None = None
 
     @property
     def filed(self) -> bool:
@@ -101,8 +75,6 @@ M = TypeVar("M", bound=Member)
 
 class Fifo(Generic[M]):
     """An intrusive first-in-first-out list of flows; ``round`` is None unless it is a round of a ring."""
-
-    __slots__ = ("first", "last", "round")
 
     def __init__(self, round_: int | None = None) -> None:
         self.first: M | None = None
@@ -123,9 +95,7 @@ class Fifo(Generic[M]):
 
     def append(self, flow: M) -> None:
         last = self.last
-        flow.home = self
-        flow.prev = last
-        flow.next = None
+        flow.home, flow.prev, flow.next = self, last, None
         if last is None:
             self.first = flow
         else:
@@ -153,8 +123,6 @@ class Backlog(Generic[M]):
     what it returns is never less than half of the largest.
     """
 
-    __slots__ = ("_levels",)
-
     def __init__(self) -> None:
         self._levels: dict[int, dict[M, None]] = {}
 
@@ -166,8 +134,7 @@ class Backlog(Generic[M]):
             most = weight * (1 << level) / 64.0
             flow.few, flow.many = max(2.0, most / 2.0), most
         else:
-            level = 0
-            flow.few, flow.many = 0.0, 2.0
+            level, flow.few, flow.many = 0, 0.0, 2.0
         if level == flow.level:
             return
         if flow.level:
@@ -188,35 +155,12 @@ class Backlog(Generic[M]):
         """Return the flow with the largest backlog for its weight; None when none has more than one request waiting."""
         if not self._levels:
             return None
-        members = iter(self._levels[max(self._levels)])
-        best = next(members)
-        for flow in islice(members, _CANDIDATES - 1):
-            if flow.waiting * best.terms.weight > best.waiting * flow.terms.weight:
-                best = flow
-        return best
+        members = islice(self._levels[max(self._levels)], _CANDIDATES)
+        return max(members, key=lambda flow: flow.waiting / flow.terms.weight)
 
 
 class Ring(Generic[M]):
     """The flows of one level, the order of their turns, and the clock that places arriving flows."""
-
-    __slots__ = (
-        "_alone",
-        "_rounds",
-        "_spare",
-        "backlog",
-        "buckets",
-        "children",
-        "credit_requests",
-        "demand",
-        "filed",
-        "litter_at",
-        "members",
-        "owing",
-        "per_quantum",
-        "recent",
-        "touched",
-        "v",
-    )
 
     def __init__(self, quantum: float) -> None:
         self.per_quantum = 1.0 / quantum
@@ -224,11 +168,7 @@ class Ring(Generic[M]):
         self.children: dict[str, M] = {}
         self.backlog: Backlog[M] = Backlog()
         self.buckets: dict[int, Fifo[M]] = {}
-        self._alone: Fifo[M] = Fifo(
-            0
-        )  # the round of a flow that stands here by itself: no order is kept until there is one
         self._rounds: list[int] = []  # a heap; may hold numbers of rounds that are gone, skipped when they surface
-        self._spare: Fifo[M] | None = None  # an empty round to use again, as nearly every turn opens one and closes one
         self.filed = 0
         self.credit_requests = 0.0  # the credit of known, verified customers, in requests of theirs
         self.demand = 0.0  # weights of the flows that wait or run, or did in the last DEMAND_WINDOW_S
@@ -242,28 +182,18 @@ class Ring(Generic[M]):
 
     def first(self) -> M | None:
         """Return the flow that is served next."""
-        alone = self._alone.first
-        if alone is not None:
-            return alone
-        rounds, buckets = self._rounds, self.buckets
-        while rounds:
-            bucket = buckets.get(rounds[0])
-            if bucket is not None:
+        while self._rounds:
+            if (bucket := self.buckets.get(self._rounds[0])) is not None:
                 return bucket.first
-            heappop(rounds)
+            heappop(self._rounds)
         return None
 
     def soonest(self, rounds: int) -> Iterator[M]:
         """Return the flows of so many rounds, roughly the next first: what a heap has at its beginning."""
-        if self._alone.first is not None:
-            return iter(self._alone)
-        buckets = self.buckets
-        return (flow for round_ in self._rounds[:rounds] if round_ in buckets for flow in buckets[round_])
+        return (flow for round_ in self._rounds[:rounds] for flow in self.buckets.get(round_, ()))
 
     def latest(self) -> M | None:
         """Return a flow whose turn comes late, or at least one with something waiting."""
-        if self._alone.last is not None:
-            return self._alone.last
         if self.buckets:
             return next(reversed(self.buckets.values())).last
         return next((flow for flow in islice(self.children.values(), _SEARCH) if flow.waiting), None)  # all are parked
@@ -273,61 +203,22 @@ class Ring(Generic[M]):
         if flow.home is not None:
             flow.home.remove(flow)
         self.filed += 1
-        alone = self._alone
-        if self.filed == 1:  # usually only one customer has waiting requests; this saves a third of the work
-            alone.round = round_
-            alone.first = alone.last = flow
-            flow.home = alone
-            return
-        if alone.first is not None:
-            self._alone = Fifo(0)
-            self._open(alone)
         bucket = self.buckets.get(round_)
-        if bucket is not None:
-            last = bucket.last  # ``append``, written out
-            assert last is not None
-            last.next = bucket.last = flow
-            flow.prev = last
-            flow.home = bucket
-            return
-        bucket = self._spare
         if bucket is None:
-            bucket = Fifo(round_)
-        else:
-            self._spare = None
-            bucket.round = round_
-        bucket.first = bucket.last = flow
-        flow.home = bucket
-        self._open(bucket)
-
-    def _open(self, bucket: Fifo[M]) -> None:
-        round_ = bucket.round
-        assert round_ is not None
-        self.buckets[round_] = bucket
-        rounds = self._rounds
-        if len(rounds) > 64 + 4 * len(self.buckets):  # cancelled flows leave stale numbers behind: keep them bounded
-            rounds[:] = self.buckets
-            heapify(rounds)
-        else:
-            heappush(rounds, round_)
+            bucket = self.buckets[round_] = Fifo(round_)
+            heappush(self._rounds, round_)
+            if len(self._rounds) > 64 + 4 * len(self.buckets):  # flows that leave their rounds leave the numbers behind
+                self._rounds = sorted(self.buckets)
+        bucket.append(flow)
 
     def unfile(self, flow: M) -> None:
         """Take a flow out of its round."""
         self.filed -= 1
         bucket = flow.home
         assert bucket is not None and bucket.round is not None
-        if bucket.first is not bucket.last:
-            after = flow.next
-            if bucket.first is flow and after is not None:  # as nearly always: its turn has come
-                after.prev = flow.home = flow.next = None
-                bucket.first = after
-            else:
-                bucket.remove(flow)
-            return
-        bucket.first = bucket.last = flow.home = None
-        if bucket is not self._alone:
+        bucket.remove(flow)
+        if bucket.first is None:
             del self.buckets[bucket.round]
-            self._spare = bucket
 
     def place(self, flow: M) -> None:
         """File a returning flow at the clock less its credit, but never below its old tag.
@@ -338,6 +229,11 @@ class Ring(Generic[M]):
         self.lift(flow, self.credit_of(flow))
         round_ = int(flow.tag * self.per_quantum)
         self.file(flow, round_ - 1 if flow.tag <= self.v else round_)
+
+    def come_back(self, flow: M) -> None:
+        """Do the same with its tag, for a request that need not wait."""
+        if not flow.filed:
+            self.lift(flow, self.credit_of(flow))
 
     def credit_of(self, flow: M) -> float:
         """Return how far behind the clock a returning flow's tag may stay (normalised cost); 0 for new customers."""
@@ -362,27 +258,19 @@ class Ring(Generic[M]):
         """Charge (or return) normalised cost, and move the flow if its round changes."""
         if self.touched is not None:
             self.touched[flow] = None
-        flow.tag += amount
-        home = flow.home
-        if home is not None and home.round is not None:
-            self._follow(flow, home)
+        self._move(flow, amount)
 
     def adopt(self, flow: M, amount: float) -> None:
         """Add the charges of other processes to a flow."""
         flow.base += amount
+        self._move(flow, amount)
+
+    def _move(self, flow: M, amount: float) -> None:
         flow.tag += amount
         home = flow.home
-        if home is not None and home.round is not None:
-            self._follow(flow, home)
-
-    def _follow(self, flow: M, home: Fifo[M]) -> None:
-        """Move a flow from its round to that of its present tag."""
-        round_ = int(flow.tag * self.per_quantum)
-        if home is self._alone:
-            home.round = round_
-        elif round_ != home.round:
+        if home is not None and home.round is not None and home.round != int(flow.tag * self.per_quantum):
             self.unfile(flow)
-            self.file(flow, round_)
+            self.refile(flow)
 
     # -- demand --------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,10 @@ long as usual they take. A little more than that may run, so that the service al
 
 Usual times are not learnt from a crowd, so they cannot drift. Further trials renew them, at times that the clock says:
 so all processes before one service make theirs together.
+
+They notice a crowd one after another, though, and those that are late take what the others leave. So where there are
+several, a first trial that shows nothing goes on with fewer requests: until it does, or until one has waited for some
+seconds. In a real crowd none does, as its clients leave.
 """
 
 from __future__ import annotations
@@ -77,6 +81,12 @@ class Room:
         """Return how many requests may run, if so many of them take no room."""
         return round(min(self.most, 2**30 if self.is_alone else self.limit + aside))
 
+    @property
+    def is_proven(self) -> bool:
+        """Whether a trial has shown that fewer are better. While the first goes on, a small effect may be chance."""
+        trial = self.trial
+        return trial is not None and (self._tried_at != self.since or trial.took_s >= 2.0 * trial.takes_s)
+
     def is_due(self, now: float) -> bool:
         """Tell whether it is time to ``judge``: ticks may come much more often."""
         return now - self._at > SOON_S / 2
@@ -100,10 +110,14 @@ class Room:
             self._alone_at = now + CALM_S / 2  # after a start there may be others soon
         self.is_alone = now > self._alone_at
         self._slot_s += load.running * span_s
+        is_over = self.is_alone or now - min(self._waited_at, self._ended_at) > CALM_S
         is_endless = not self.takes_turns and now - self.since > _ALONE_S / 2  # quiet customers keep the room full
         if not self.is_limited:
             self._watch(now, span_s, load)
-        elif self.is_alone or now - min(self._waited_at, self._ended_at) > CALM_S or is_endless:
+        elif self.processes > 1 and self.takes_turns and not self.is_proven and load.waited_s > 2 * WHILE_S:
+            self.times.adopt()
+            self._release(now)
+        elif is_over or is_endless:
             self._release(now)
         else:
             self._measure(now, load.running)
@@ -132,7 +146,8 @@ class Room:
         elif load.is_slow and signs.is_more:
             self.limit = max(self.limit, first)
         elif load.waiting:
-            growth = max(0, min(self._growth, running)) + load.is_silent * max(1, 3 * (load.largest - 2))
+            blind = load.is_silent * max(1 / self.processes, 3 * (load.largest - 2))
+            growth = max(0, min(self._growth, running)) + blind
             self.limit = max(self.limit, (max(first, running) + growth) * (1.0 if signs.is_more else 4.0))
         else:
             wanted = min(first + 2.0 * running, self.limit + max(0, self._growth) if signs.is_more else inf)
@@ -158,7 +173,7 @@ class Room:
 
     @property
     def _spare(self) -> float:
-        return _SPARE * 2.0 ** max(0, min(self._quick - 1, 3 if self.processes == 1 else 2))
+        return _SPARE * 2.0 ** max(0, min(self._quick - 1, 3 if self.processes == 1 else 1))
 
     def _measure(self, now: float, running: int) -> None:
         """Find out how long requests take under the limit, as exactly as is possible in a moment."""
@@ -199,8 +214,9 @@ class Room:
         elif not helps and began == self.since:
             self.trial = None  # if it seemed to help at first, that was chance
         is_slow = found.slowness > 1.0 / _FEWER + chance and self._is_full(now)
-        is_unclear = many / running < (2.5 if effect > 1.0 + _SPARE else 1.5)
-        if is_slow and self.limit > self.least and (helps or is_unclear):
+        is_unclear = many / running < (2.5 if effect > 1.0 + _SPARE else 1.5)  # the step was too small to tell
+        are_others_late = self.processes > 1 and found.slowness > 2.0 * _FEWER and many / running < 2 * FEW
+        if is_slow and self.limit > self.least and (helps or is_unclear or are_others_late):
             self._change(running / 2)
             return
         self.times.adopt()

@@ -32,6 +32,7 @@ class Load(NamedTuple):
     largest: int  # of them are one customer's,
     answered: int  # and so many of its requests have ended
     waiting: bool
+    waited_s: float  # the oldest request
     customers: int
     came: int
     is_slow: bool

@@ -107,12 +107,16 @@ class Measurement(NamedTuple):
 
 
 class Times:
-    """The times of all kinds of requests of a pool. The kinds in ``free`` take no room, as of the last survey."""
+    """The times of all kinds of requests of a pool.
+
+    As of the last survey, the kinds in ``free`` take no room, and those in ``unknown`` need room whoever asks.
+    """
 
     def __init__(self) -> None:
         self._kinds: dict[str, _Kind] = {}
         self._since = -inf
         self.free: set[str] = set()
+        self.unknown: set[str] = set()
 
     def note(self, now: float, label: str, held_s: float, requests: int) -> bool | None:
         """Count requests that have ended; tell whether they were slow, if that is known and they take room."""
@@ -134,13 +138,16 @@ class Times:
             if kind.first is not None and (kind in begun or kind.measured.count):
                 kind.learn_first(now, begun[kind][: FEW**2], processes)
         self.free = {label for label, kind in self._kinds.items() if kind.is_long or kind.is_apart}
+        if processes > 1:  # a request of each customer in each process would be a crowd already
+            new = ((label, kind) for label, kind in self._kinds.items() if not kind.usual.count)
+            self.unknown = {label for label, kind in new if len(begun[kind]) >= FEW / 2}
         aside, slow, is_silent = [], _Mean(), False
         for kind, began in requests:
             aside.append(
                 kind.is_long or kind.is_apart or (age := _log(now - began)) > log(FEW) + max(kind.recent, kind.last)
             )
             if not aside[-1]:
-                slow.add(kind.slow > (0.2 if age > kind.longest else 0.5))
+                slow.add(kind.slow > (0.2 / processes if age > kind.longest else 0.5))
                 is_silent |= kind.last == inf and age > _LONG - log(FEW)
         return Survey(aside, slow.value > 0.5, is_silent)
 

@@ -88,9 +88,9 @@ class Leases:
 
     def _unpark(self, customer: Flow) -> None:
         """Put a customer back into the queue that waited for a lease."""
-        for pool, flow in self._scheduler.flows_of(customer):
+        for pool, flow in self._scheduler.parking.flows_of(customer):
             if flow.parked == Parked.CAP:
-                self._scheduler.unpark(flow, pool)
+                self._scheduler.parking.unpark(flow, pool)
 
     def _limits(self) -> Iterator[tuple[str, Allowance, int, int]]:
         """Return each limit with the number of its running requests here, and how much of it could be used."""
@@ -103,7 +103,7 @@ class Leases:
         for id_ in tuple(islice(known, _MOST)):
             allowance, customer = known.pop(id_)
             known[id_] = allowance, customer  # to the end, so that all get their turn
-            flows = scheduler.flows_of(customer)
+            flows = scheduler.parking.flows_of(customer)
             running = sum(flow.in_flight for _, flow in flows)
             busy = running + sum(flow.waiting for _, flow in flows)
             # One more than now, so that the next request need not wait for a lease.

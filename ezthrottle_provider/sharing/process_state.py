@@ -186,7 +186,7 @@ class ProcessState:
             self.shares.be_alone(self.processes)
             for usage in self._usages.values():
                 usage.be_alone()
-            self._scheduler.recheck()
+            self._scheduler.parking.release_all()
 
     def _joins(self, now: float, *, is_emptied: bool) -> bool:
         """Return whether a process that was alone may take leases again, as Redis knows the requests of the others."""
@@ -200,7 +200,7 @@ class ProcessState:
         if now >= self._patient_until:
             self._patient_until = float("inf")
             self.shares.lose_patience()
-            self._scheduler.recheck()
+            self._scheduler.parking.release_all()
 
     def _pause_s(self, now: float) -> float:
         """Return the seconds until the next exchange: while requests wait, the time that 20 requests take."""

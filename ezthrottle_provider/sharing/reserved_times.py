@@ -46,9 +46,9 @@ class ReservedTimes:
             if len(reservations) == _MOST:
                 break
             pace, customer = known.pop(id_)
-            waiting = sum(flow.waiting for _, flow in self._scheduler.flows_of(customer))
+            waiting = sum(flow.waiting for _, flow in self._scheduler.parking.flows_of(customer))
             if not waiting and not pace.times and self._idle(now, pace):
-                for _, flow in self._scheduler.flows_of(customer):
+                for _, flow in self._scheduler.parking.flows_of(customer):
                     flow.pace = None
                 continue
             known[id_] = pace, customer
@@ -78,9 +78,9 @@ class ReservedTimes:
         for reservation in message.paces:
             known = self._shares.paces.get(reservation.pace)
             if known is not None and known[0].times:
-                for pool, flow in self._scheduler.flows_of(known[1]):
+                for pool, flow in self._scheduler.parking.flows_of(known[1]):
                     if flow.parked == Parked.PACE:
-                        self._scheduler.unpark(flow, pool)
+                        self._scheduler.parking.unpark(flow, pool)
 
     def give_up(self) -> None:
         """Drop the current message; its times are lost."""
@@ -92,7 +92,9 @@ class ReservedTimes:
         due = None
         for pace, customer in islice(self._shares.paces.values(), _MOST_SEEN):
             at = pace.retry_at
-            if pace.times and sum(flow.waiting for _, flow in self._scheduler.flows_of(customer)) > len(pace.times):
+            if pace.times and sum(flow.waiting for _, flow in self._scheduler.parking.flows_of(customer)) > len(
+                pace.times
+            ):
                 at = max(now, pace.times[-1][0] - _AHEAD_S)
             if at < inf:
                 due = at if due is None or at < due else due

@@ -160,7 +160,7 @@ class Histories(RuleBasedStateMachine):
     def update(self, number, weight, rps, most):
         terms = self.terms[number]
         terms.weight, terms.rps, terms.max_concurrent = weight, rps, most
-        self.scheduler.recheck()
+        self.scheduler.parking.release_all()
         self.pull()
 
     @rule(slots=st.integers(1, 5))

@@ -113,7 +113,7 @@ def forgets_without_a_word() -> Iterator[Patch]:
 
     def compose(self: Any, now: float, ttl_ms: int) -> Any:
         for name, (allowance, customer) in tuple(self._shares.allowances.items()):
-            flows = self._scheduler.flows_of(customer)
+            flows = self._scheduler.parking.flows_of(customer)
             idle = allowance.idle_since is not None and now - allowance.idle_since >= 0.5
             if idle and not any(flow.running or flow.waiting for _, flow in flows):
                 del self._shares.allowances[name]
@@ -153,7 +153,7 @@ def nothing_is_unparked() -> Iterator[Patch]:
 
 def deadlines_are_not_due() -> Iterator[Patch]:
     """Only timers are due: nobody looks when the oldest request has waited for too long."""
-    yield scheduler.Scheduler, "next_due", lambda self: self._parking.next_due()
+    yield scheduler.Scheduler, "next_due", lambda self: self.timers[0][0] if self.timers else None
 
 
 def no_relief() -> Iterator[Patch]:
@@ -313,12 +313,12 @@ def times_are_not_looked_at() -> Iterator[Patch]:
     real = reserved_times.ReservedTimes.adopt
 
     def adopt(self: Any, *arguments: Any) -> None:
-        unpark = self._scheduler.unpark
-        self._scheduler.unpark = lambda flow, pool: None
+        unpark = self._scheduler.parking.unpark
+        self._scheduler.parking.unpark = lambda flow, pool: None
         try:
             real(self, *arguments)
         finally:
-            self._scheduler.unpark = unpark
+            self._scheduler.parking.unpark = unpark
 
     yield reserved_times.ReservedTimes, "adopt", adopt
 

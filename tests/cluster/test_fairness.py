@@ -49,7 +49,7 @@ def test_without_sharing_they_are_far_apart_and_the_spread_grows() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bursts", [3, pytest.param(12, marks=pytest.mark.promise)])
+@pytest.mark.parametrize("bursts", [5, pytest.param(12, marks=pytest.mark.promise)])
 def test_who_comes_and_goes_neither_gains_nor_loses_against_who_stays(bursts: int) -> None:
     served = served_in_bursts(restless_world(seed=1), bursts=bursts)
     stays = [amount for id_, amount in served.items() if id_.startswith("stays")]

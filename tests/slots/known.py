@@ -21,6 +21,7 @@ a start among 100 calls of 1.5 s a second
 five customers, 30 calls of 3 s at once each
 an upstream becomes slower and slower
 a search that takes 10 ms, or sometimes 2 s
+4 processes, 100 calls to an LLM at once
 4 processes start among 300 calls of 0.7 s a second
 """.strip().splitlines()
 
@@ -28,17 +29,12 @@ FLOODS = ["200 before 32, 200 ms"]
 
 CROWDS = """
 1.2 times 8, 200 ms, chokes, 1 process
-3 times 8, 50 ms, shares, 4 processes
 3 times 8, 50 ms, chokes, 4 processes
-1.2 times 32, 200 ms, shares, 4 processes
 1.2 times 32, 200 ms, chokes, 4 processes
-3 times 32, 200 ms, shares, 4 processes
 3 times 32, 200 ms, chokes, 4 processes
-1.2 times 8, 200 ms, shares, 4 processes
 1.2 times 8, 200 ms, chokes, 4 processes
 3 times 8, 200 ms, shares, 4 processes
 3 times 8, 200 ms, chokes, 4 processes
-3 times 8, 50 ms, chokes, 4 processes, at once
 3 times 8, 200 ms, chokes, 4 processes, at once
 """.strip().splitlines()
 

@@ -66,8 +66,8 @@ def test_it_does_nothing_where_the_process_keeps_up_or_few_clients_leave(busy: f
 
 def test_requests_that_came_in_the_meantime_run_when_it_goes_on() -> None:
     desk = Desk()
-    desk.gate.pause()
+    desk.gate.pause(paused=True)
     tickets = [desk.gate.acquire(desk.now, desk.caller, KIND) for _ in range(3)]
     assert [State.WAITING] * 3 == [ticket.state for ticket in tickets]
-    desk.gate.resume()
+    desk.gate.pause(paused=False)
     assert [State.GRANTED, State.GRANTED, State.WAITING] == [ticket.state for ticket in tickets]

@@ -86,7 +86,8 @@ def test_a_server_with_too_few_threads_is_told(threads: int, cpu: float, expecte
     found: list[Hinted] = []
     scheduler, now = Scheduler(slots=SLOTS), 0.0
     scheduler.pools["default"].make_room(now, (1, 1000))
-    hints = Hints(scheduler, found.append, cpu_s=lambda: cpu * now, threads=lambda: threads)
+    hints = Hints(scheduler, found.append, cpu_s=lambda: cpu * now)
+    hints.threads = threads
     for number in range(FEW):
         scheduler.submit(now, Caller(f"c{number}", f"k{number}", verified=True, terms=Terms()))
     while now < 31.0:

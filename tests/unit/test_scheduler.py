@@ -349,7 +349,7 @@ def test_a_limit_that_is_lifted_acts_on_what_waits():
     desk.submit(caller(terms=terms))
     held = desk.submit(caller(terms=terms))
     terms.max_concurrent = None
-    desk.scheduler.recheck()
+    desk.scheduler.parking.release_all()
     assert [held] == desk.pull()
 
 
@@ -409,7 +409,7 @@ def test_new_terms_for_everybody_do_not_make_slow_readers_wait_longer_than_they_
     desk = Desk(slots=8, max_wait=1_000.0)
     slow = [desk.submit("slow") for _ in range(2)]
     desk.scheduler.restrain(desk.now, slow[0], 30.0)
-    desk.scheduler.recheck()
+    desk.scheduler.parking.release_all()
     desk.pull()
     held = desk.submit("slow")
     assert State.WAITING is held.state

@@ -313,7 +313,7 @@ class KeyScheduler:
         """Return a user's account, with what it still owes from before."""
         flow = self.ring.children.get(user)
         if flow is None:
-            flow = self.ring.children[user] = Flow(user, user, self.ring, weights[tier], True, tier)
+            flow = self.ring.children[user] = Flow(user, weights[tier], True, key=user, parent=self.ring, tier=tier)
             flow.context = {}  # its queues that have something to do now
         return flow
 
