@@ -14,6 +14,7 @@ import json
 import sys
 import time
 from collections.abc import Sequence
+from math import inf
 
 from rich.console import Console
 from rich.table import Table
@@ -25,6 +26,7 @@ __all__ = ["main"]
 
 _SLOTS = 6  # as tests/attack/apps.py says
 _LONGEST_DISCONNECT_S = 1.5
+_UNAWARE = ("granian",)  # it does not tell that a client has left: its place is free after its turn, or max_wait
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -53,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 "storm_s": round(time.monotonic() - begun, 1),
                 "ended": dict(sorted(ended.items())),
             }
-            ok = ok and not held and freed_s <= _LONGEST_DISCONNECT_S
+            ok = ok and not held and (freed_s <= _LONGEST_DISCONNECT_S or (kind in _UNAWARE and freed_s < inf))
     with Server("uvicorn", app="forgetful") as server:
         asyncio.run(storm(server.port, requests // 20))
         held = server.at_rest(within_s=2.0)
@@ -71,10 +73,10 @@ def _free_a_place(server: Server) -> float:
         waiting = server.send("GET", "/work")
         state, _ = server.await_state(0.3, waiting=1)
         if (state["in_flight"], state["waiting"]) != (_SLOTS, 1):
-            return float("inf")  # slots or places are missing: the storm has left something behind
+            return inf  # slots or places are missing: the storm has left something behind
         waiting.close()
         state, took_s = server.await_state(10.0, waiting=0)
-        return took_s if not state["waiting"] else float("inf")
+        return took_s if not state["waiting"] else inf
 
 
 if __name__ == "__main__":

@@ -49,14 +49,16 @@ class _Kind:
     @property
     def longest(self) -> float:
         """The time above which a request is slow: at most two fifths of any times are (Cantelli's inequality)."""
-        return self.usual.value + max(_SLOW, 1.25 * sqrt(self.variance.value))
+        spread = 1.25 * sqrt(self.variance.value)
+        return self.usual.value + (spread if spread > _SLOW else _SLOW)
 
     def note(self, began: float, time: float) -> bool | None:
         if self.last == inf:
             self.last = self.recent = time
         # From one request to the next, so that a service that becomes slower and slower does not look uneven.
-        self.variance.count = min(self.variance.count, FEW**3)
-        self.variance.add((time - self.last) ** 2 / 2.0)
+        variance, step = self.variance, time - self.last
+        variance.count += variance.count <= FEW**3
+        variance.value += (step * step / 2.0 - variance.value) / variance.count
         self.last, self.recent = time, self.recent + (time - self.recent) / FEW
         if self.first is not None and began >= self.since:
             self.first = sorted([*self.first, (began, time)])[:FEW]
@@ -214,4 +216,4 @@ class Times:
 
 
 def _log(seconds: float) -> float:
-    return log(max(1e-6, seconds))  # some clocks stand still for a while
+    return log(seconds if seconds > 1e-6 else 1e-6)  # some clocks stand still for a while

@@ -197,7 +197,7 @@ def next_of(now: float, leaf: Flow) -> Ticket:
     """Return the request that a key serves next: of the highest priority the oldest, or the newest under overload."""
     ticket, last = leaf.head, leaf.tail
     assert ticket is not None and last is not None, "a leaf stands in the ring only while a request of it waits"
-    if not newest_first(now, leaf.customer):
+    if not leaf.customer.newest_until or not newest_first(now, leaf.customer):
         return ticket
     if last.priority == ticket.priority:
         return last
