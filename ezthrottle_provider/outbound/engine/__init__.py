@@ -9,6 +9,10 @@ Read in this order:
 * ``outages``: what happens while the store fails
 * ``events``: what clients that wait for a job are told; ``mailbox`` and ``timers``: tools of the loop
 * ``redis_dispatcher`` and ``redis_places``: in the dispatcher's place where many workers share a store in Redis
+
+Why Redis has a scheduler of its own, in Lua: one ``Dispatcher`` that owns the queues there did a tenth fewer jobs a
+second, went on later when its worker died, and left all calls of a key to one process. The rules about answers,
+pauses and budgets are in neither of them, but in ``engine`` and ``pacing/``, once.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ from ezthrottle_provider.scheduling.rings import Ring
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.client_mode.key_pace import KeyPace
     from ezthrottle_provider.outbound.settings import DestinationTerms, Settings
-    from ezthrottle_provider.outbound.stores.sqlite.job_writer import StoredQueue
+    from ezthrottle_provider.outbound.stores.drafts import StoredQueue
     from ezthrottle_provider.scheduling.callers import Terms as Weight
 
 __all__ = ["Destination", "JobQueue", "KeyScheduler", "PrefetchBudget", "QueueRegistry", "ReadRows"]

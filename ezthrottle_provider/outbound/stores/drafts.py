@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.workflows import Tied
     from ezthrottle_provider.outbound.stores.encryption import JobSealer
 
-__all__ = ["DELIVERIES", "Draft", "Drafts", "QueueName", "TiedDraft"]
+__all__ = ["DELIVERIES", "Draft", "Drafts", "QueueName", "StoredQueue", "TiedDraft"]
 
 DELIVERIES: Final = "deliveries"
 """The ``key`` of queues with results for webhooks: these have a pace of their own."""
@@ -32,6 +32,23 @@ class QueueName(NamedTuple):
     origin: str
     key: str
     user: str
+
+
+class StoredQueue:
+    """The jobs of one user at one destination.
+
+    ``last`` is the place that was given last, ``waiting`` how many jobs have not ended.
+    """
+
+    __slots__ = ("durable", "last", "name", "number", "tier", "waiting")
+
+    def __init__(self, number: int, name: QueueName, tier: str, *, last: int = 0, durable: bool = False) -> None:
+        self.number = number
+        self.name = name
+        self.tier = tier
+        self.last = last
+        self.waiting = 0
+        self.durable = durable
 
 
 class Draft(NamedTuple):

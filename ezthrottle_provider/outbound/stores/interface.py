@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.job import Job
-    from ezthrottle_provider.outbound.jobs.records import Accepted, Ending, JobLink, Record, Status, Usage
-    from ezthrottle_provider.outbound.jobs.work import PendingJob
+    from ezthrottle_provider.outbound.jobs.records import (
+        Accepted,
+        EndedJob,
+        Ending,
+        JobLink,
+        Record,
+        RetryLater,
+        Status,
+        Usage,
+    )
+    from ezthrottle_provider.outbound.jobs.work import Line, PendingJob
 
-__all__ = ["Reader", "SharedStore", "Store"]
+    from .drafts import StoredQueue
+
+__all__ = ["QueueStore", "Reader", "SharedStore", "Store"]
 
 
 class Reader(Protocol):
@@ -94,6 +105,36 @@ class Store(Protocol):
 
     def close(self) -> None:
         """Make durable what waits, and close everything."""
+
+
+class QueueStore(Store, Protocol):
+    """A store that leaves the order of jobs to a ``Dispatcher``: it keeps them, and tells which queues have news.
+
+    ``on_waiting`` gets each job that begins to wait, in the order in which they became durable, and ``on_released``
+    queues that may have jobs which it never got. These and each ``on_done`` are called from any thread.
+    """
+
+    on_waiting: Callable[[StoredQueue, PendingJob], None]
+    on_released: Callable[[Sequence[StoredQueue]], None]
+
+    def queues(self) -> list[StoredQueue]:
+        """Return all queues with jobs."""
+
+    def waiting_for(self, queue: int) -> tuple[int, int]:
+        """Return the jobs that have not ended: of all queues, and of one."""
+
+    def read(self, queue: int, line: Line, held: Collection[int], most: int) -> tuple[list[PendingJob], bool]:
+        """Return the first jobs of a line that are not held, and whether there are more."""
+
+    def postpone(
+        self, work: PendingJob, again: RetryLater, on_done: Callable[[Any, BaseException | None], None]
+    ) -> None:
+        """Have a job wait for its next try; ``on_done`` gets False when it had ended."""
+
+    def end(
+        self, ends: Sequence[EndedJob], on_done: Callable[[Sequence[tuple[str, Ending]], BaseException | None], None]
+    ) -> None:
+        """Save how jobs ended, with the jobs that follow from them; ``on_done`` gets all that have ended."""
 
 
 class SharedStore(Store, Protocol):

@@ -15,13 +15,13 @@ from ezthrottle_provider.errors import AdmissionError, IdempotencyError, StoreEr
 from ezthrottle_provider.outbound.jobs.records import Accepted
 from ezthrottle_provider.outbound.jobs.work import PendingJob
 from ezthrottle_provider.outbound.jobs.workflows import beginning, following
-from ezthrottle_provider.outbound.stores.drafts import QueueName
+from ezthrottle_provider.outbound.stores.drafts import QueueName, StoredQueue
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.endings import SavedEnding
     from ezthrottle_provider.outbound.stores.drafts import Draft, Drafts, TiedDraft
 
-__all__ = ["TIED", "JobWriter", "Made", "Queues", "StoredQueue", "save_ends"]
+__all__ = ["TIED", "JobWriter", "Made", "Queues", "save_ends"]
 
 TIED: Final = 16
 """The bit of ``todo.mark`` by which jobs are found that are tied to others: there is an index of the marks from it on.
@@ -47,23 +47,6 @@ Made = tuple[Accepted, "StoredQueue | None", "PendingJob | None"]
 """What was written for a job: no queue and no pending job when it is a duplicate."""
 
 _NO_DRAFTS: Final[Mapping[int, Any]] = MappingProxyType({})
-
-
-class StoredQueue:
-    """The jobs of one user at one destination.
-
-    ``last`` is the place that was given last, ``waiting`` how many jobs have not ended.
-    """
-
-    __slots__ = ("durable", "last", "name", "number", "tier", "waiting")
-
-    def __init__(self, number: int, name: QueueName, tier: str, *, last: int = 0, durable: bool = False) -> None:
-        self.number = number
-        self.name = name
-        self.tier = tier
-        self.last = last
-        self.waiting = 0
-        self.durable = durable
 
 
 class Queues:
