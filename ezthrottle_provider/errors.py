@@ -160,7 +160,7 @@ class OverBudgetError(EZThrottleError, ValueError):
     def __init__(self, unit: str, cost: float, amount: float, window_s: float) -> None:
         super().__init__(
             f"this call may use {cost:,.0f} {unit}, and the budget has {amount:,.0f} in {window_s:g} s: "
-            "make it smaller, or raise `budget`"
+            "make it smaller, or have the budget raised"
         )
         self.unit = unit
         self.cost = cost

@@ -6,6 +6,8 @@ quantiles of the Azure LLM inference trace of 2023), and go through the SDK of O
 * **plain**: no answer is a 429, no call fails, and 97 % of the tighter budget are used.
 * Three rough ones: the API counts a prompt half as large again as anybody would; another program uses 20 % of the
   tokens unseen; the answers are streams. At most 0.5 % of the answers are a 429, and 90 % are used.
+* Two with Anthropic's rules and its SDK, where every call has a ``max_tokens`` of 4,096: the tokens of answers are the
+  tighter budget; or those of prompts, 95 % of which are read from the cache. At most 0.5 % are a 429, and 95 % are used.
 * **token buckets**: the SDK behind two token buckets of `steindamm` in Redis, which know both limits and the most that
   a call may cost; as a comparison.
 * **alone**: the SDK with its own retries, as the control: it has to be refused.
@@ -45,6 +47,8 @@ _RUNS = {
     "estimates off by half": {"guess": 1.5},
     "another program": {"others": 0.2},
     "streams": {"stream": 1.0},
+    "Anthropic": {"output": 120_000},
+    "Anthropic, cached": {"output": 400_000, "cached": 1.0},
     "token buckets": {"buckets": 1.0},
     "alone": {"alone": 1.0},
 }
@@ -70,10 +74,11 @@ def main(argv: Sequence[str] | None = None) -> int:
             flush=True,
         )
         plain = name == "plain"
+        least_used = 0.97 if plain else 0.95 if "output" in _RUNS[name] else 0.9
         found["ok"] = (
             name != "alone" or found["refused"] > 0
             if name in _COMPARISONS
-            else part <= (0.0 if plain else 0.005) and not found["failed"] and found["used"] >= (0.97 if plain else 0.9)
+            else part <= (0.0 if plain else 0.005) and not found["failed"] and found["used"] >= least_used
         )
     ok = all(found["ok"] for found in figures.values())
     print("RESULT " + json.dumps({"ok": ok, "runs": figures}), flush=True)
@@ -82,14 +87,17 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(options: dict[str, float], seconds: float) -> dict[str, float]:
     options = dict(options)
-    stream, alone, buckets = (options.pop(name, 0.0) for name in ("stream", "alone", "buckets"))
-    with redis_server() as server, TokenAPI(requests=_REQUESTS, tokens=_TOKENS, **options) as api:
+    stream, alone, buckets, cached = (options.pop(name, 0.0) for name in ("stream", "alone", "buckets", "cached"))
+    tokens = _TOKENS / 4 if cached else _TOKENS
+    with redis_server() as server, TokenAPI(requests=_REQUESTS, tokens=tokens, **options) as api:
         orders = [
             {
                 "url": api.url,
                 "redis": "" if alone else server.url,
                 "stream": stream,
                 "buckets": buckets,
+                "anthropic": "output" in options,
+                "cached": cached,
                 "seconds": seconds,
                 "seed": seed,
             }
@@ -107,6 +115,7 @@ def _run(options: dict[str, float], seconds: float) -> dict[str, float]:
 
 def _worker(order: dict[str, object]) -> int:
     """Call from ten threads until the time is over; print how many calls have failed."""
+    import anthropic
     import openai
     from redis import Redis
     from steindamm import SyncRedisTokenBucket
@@ -118,6 +127,13 @@ def _worker(order: dict[str, object]) -> int:
     if order["redis"] and not order["buckets"]:
         transport = EZThrottleTransport(answer_429=True, redis_url=str(order["redis"]))
         client = client.with_options(http_client=openai.DefaultHttpxClient(transport=transport))
+    claude = anthropic.Anthropic(api_key="sk-1", base_url=str(order["url"]), timeout=120)
+    if order["anthropic"]:
+        claude = claude.with_options(http_client=anthropic.DefaultHttpxClient(transport=transport))
+    # Nineteen times as long as the usual question there.
+    system = [{"type": "text", "text": "x" * 4 * 19 * 330, "cache_control": {"type": "ephemeral"}}] * bool(
+        order["cached"]
+    )
     over = time.monotonic() + float(str(order["seconds"]))
     failed, lock = 0, threading.Lock()
 
@@ -143,9 +159,12 @@ def _worker(order: dict[str, object]) -> int:
         chance = random.Random(f"{order['seed']} {number}")
         while time.monotonic() < over:
             prompt, answer = _draw(chance, _PROMPTS), _draw(chance, _ANSWERS)
-            text = f"answer:{answer} ".ljust(4 * prompt, "x")
+            text = f"answer:{answer} ".ljust(prompt if system else 4 * prompt, "x")
             asked = [{"role": "user", "content": text}]
             try:
+                if order["anthropic"]:
+                    claude.messages.create(model="claude", messages=asked, system=system, max_tokens=4_096)
+                    continue
                 with turn(prompt + answer):
                     found = client.chat.completions.create(
                         model="gpt-4o", messages=asked, max_tokens=answer, stream=bool(order["stream"])
@@ -153,7 +172,7 @@ def _worker(order: dict[str, object]) -> int:
                 if order["stream"]:
                     for _ in found:
                         pass
-            except openai.OpenAIError:
+            except (openai.OpenAIError, anthropic.AnthropicError):
                 with lock:
                     failed += 1
 

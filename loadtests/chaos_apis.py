@@ -1,8 +1,9 @@
 """Twelve APIs as real ones answer, fifty workers, two minutes: no job is lost, none served twice, no rest disturbed.
 
-The APIs refuse in the forms of OpenAI, Anthropic, Google, AWS, Stripe, GitHub, Slack, Shopify and others, are slow,
+The APIs refuse in the forms of OpenAI, Anthropic, Google, AWS, Stripe, GitHub, Shopify and others, are slow,
 break off before and after they have served, and restart. Fifty threads submit jobs and wait for their results;
-five processes make the calls from a store in Redis, and one of them is killed and replaced every fifteen seconds.
+five processes with ten engines each make the calls from a store in Redis, and one of them is killed and replaced every
+fifteen seconds.
 
 A job is lost when it ends without having been served, and without ``outcome_unknown``, which says that nobody knows.
 The control repeats whatever has no answer: it is served twice.
@@ -14,19 +15,17 @@ from __future__ import annotations
 
 import argparse
 import json
-import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.testing import redis_server
 
 from .harness.real_apis import APIS, Apis
+from .harness.workers import Workers
 
 __all__ = ["main"]
 
@@ -54,11 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(seconds: float, seed: int, *, control: bool) -> dict[str, int]:
-    with tempfile.TemporaryDirectory() as folder, redis_server() as server, Apis(seed) as apis:
-        lines = ["[outbound]", f'store = "{server.url}"', "plaintext = true", "allow_private = true", "rps = 30"]
-        lines += ['destinations."127.0.0.1".timeout = 5'] + ['destinations."127.0.0.1".idempotent = true'] * control
-        Path(folder, "worker.toml").write_text("\n".join(lines), encoding="utf-8")
-        workers = [_start(folder) for _ in range(_PROCESSES)]
+    with redis_server() as server, Apis(seed) as apis, _workers(server.url, apis, control=control) as workers:
         ends: dict[str, str] = {}
         stopping = threading.Event()
         with EZThrottle(store=server.url, plaintext=True, idle=True) as client:
@@ -73,14 +68,10 @@ def _run(seconds: float, seed: int, *, control: bool) -> dict[str, int]:
                 if time.monotonic() >= over:
                     stopping.set()
                     break
-                workers[0].kill()
-                workers[0].wait()
-                workers = [*workers[1:], _start(folder)]
+                workers.kill(workers.numbers[0])
+                workers.start()
             for thread in threads:
                 thread.join()
-        for worker in workers:
-            worker.terminate()
-            worker.wait()
     served = Counter({f"{name}{path}": n for name, one in apis.all.items() for path, n in one.served.items()})
     failed = {job: reason for job, reason in ends.items() if reason and reason != "outcome_unknown"}
     missing = [job for job, reason in ends.items() if not reason and not served[job]]
@@ -99,9 +90,12 @@ def _run(seconds: float, seed: int, *, control: bool) -> dict[str, int]:
     }
 
 
-def _start(folder: str) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-c", "from ezthrottle_provider.cli import main; main()", "worker"]
-    return subprocess.Popen([*command, "--config", "worker.toml"], cwd=folder, stderr=subprocess.DEVNULL)
+def _workers(store: str, apis: Apis, *, control: bool) -> Workers:
+    rows = {name: {"hosts": [url], "like": name} for name, url in apis.urls.items()}
+    destinations = {"127.0.0.1": {"timeout": 5, "idempotent": control}}
+    return Workers(
+        _PROCESSES, engines=_WORKERS // _PROCESSES, store=store, rps=30, destinations=destinations, apis=rows
+    )
 
 
 def _work(client: EZThrottle, apis: Apis, worker: int, stopping: threading.Event, ends: dict[str, str]) -> None:

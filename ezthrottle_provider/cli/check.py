@@ -15,11 +15,14 @@ from urllib.parse import urlsplit
 
 import click
 
+from ezthrottle_provider.errors import ConfigError
+
 from .configs import DEFAULT_FILE, config_file
 from .terminal import Output, counted
 
 if TYPE_CHECKING:
     from ezthrottle_provider.config import Examination, InboundConfig, Setting
+    from ezthrottle_provider.config.outbound import OutboundConfig
     from ezthrottle_provider.errors import Problem
 
 __all__ = ["command", "options_from"]
@@ -83,7 +86,7 @@ def command(
     if found.config is not None and not no_import:
         problems.extend(_failed_imports(found.config, found.settings))
     warnings = [*map(_as_typed, found.warnings)]
-    note = _who_reads(source, named=file is not None)
+    note = "\n".join(filter(None, (_who_reads(source, named=file is not None), _who_counts(found.settings))))
     if as_json:
         _print_json(source, problems, warnings, found.settings)
         if note:
@@ -104,10 +107,38 @@ def _examine(source: str | None, assignments: Sequence[str]) -> Examination[Inbo
     first = examine(source, **options_from(inbound))
     # A file without tables holds the keys of [inbound].
     second = examine_outbound({} if _is_flat(source) else source, **options_from(outbound, part="outbound"))
-    problems = tuple(dict.fromkeys((*first.problems, *second.problems)))  # both parts report a file that is not TOML
+    of_both = (*first.problems, *second.problems, *_unknown_apis(second.config))
+    problems = tuple(dict.fromkeys(of_both))  # both parts report a file that is not TOML
     warnings = tuple(dict.fromkeys((*first.warnings, *second.warnings)))
     settings = () if problems else (*first.settings, *second.settings)
     return dataclasses.replace(first, problems=problems, warnings=warnings, settings=settings)
+
+
+def _unknown_apis(config: OutboundConfig | None) -> Sequence[Problem]:
+    if config is not None and config.apis:
+        from ezthrottle_provider.outbound.jobs.apis import Apis
+
+        try:
+            Apis(config.apis)
+        except ConfigError as error:
+            return error.problems
+    return ()
+
+
+def _who_counts(settings: Sequence[Setting]) -> str:
+    """A sentence on what budgets cannot keep without a Redis."""
+    budgets = [
+        it for it in settings if it.key.startswith("outbound.") and it.key.endswith(".budget") and it.place != "default"
+    ]
+    if not budgets:
+        return ""
+    is_file = any(it.key == "outbound.store" and "sqlite:" in it.value for it in settings)
+    return (
+        "budgets: "
+        + "jobs count for each store file, so several machines need a store in Redis; " * is_file
+        + "HTTP clients with our transport count apart from jobs, and without redis_url for each process and anew "
+        "after a restart"
+    )
 
 
 def _is_flat(source: str | None) -> bool:

@@ -29,8 +29,9 @@ from . import (
     read_part,
     settings_of,
 )
+from .apis import ApiEntry, Hosts, Partition
 from .checks import about_secret
-from .hosts import HostPattern, host
+from .hosts import HostPattern
 from .secrets import JOB_STORES, Secret, job_store, redacted_url
 from .tables import Layer, Table, options_of, origin
 
@@ -43,7 +44,6 @@ _MOST_SECONDS: Final = 3600
 Seconds = Annotated[float, kinds.number(above=0, most=_MOST_SECONDS)]
 SecondsOrNone = Annotated[float | None, kinds.optional(kinds.number(above=0, most=_MOST_SECONDS))]
 Retention = Annotated[float, kinds.number(most=366 * 86_400)]
-Hosts = Annotated[tuple[str, ...], kinds.listing(host(), "hosts")]
 Bytes = Annotated[int, kinds.number(least=2**20, most=2**46, whole=True)]
 Region = Annotated[str, kinds.text("a name without commas", r"[^,;\x00-\x1f\x7f]{0,64}")]
 Base = Annotated[str, kinds.text("http:// or https:// and a host", r"(https?://[^\s/?#@]+(/[^\s?#]*)?)?", hidden=True)]
@@ -55,9 +55,6 @@ Costs = Annotated[
 ]
 Judge = Annotated[
     str | Function | None, kinds.optional(kinds.selector(function=True, expects='"module:function" or a function'))
-]
-Partition = Annotated[
-    tuple[Literal["method", "path", "model"], ...], kinds.listing(kinds.choice("method", "path", "model"), "words")
 ]
 Scope = Annotated[Literal["key", "user"], kinds.choice("key", "user")]
 
@@ -95,7 +92,7 @@ class DestinationEntry(Table):
     ] = None
     max_rps: Annotated[PositiveOrNone, "Upper limit for the pace in the API's responses."] = None
     budget: Annotated[
-        Budget, "Requests and other units that the calls with one limit may use, until the API says more."
+        Budget, "Requests and other units that the calls with one limit may use at most, in any such period."
     ] = ()
     cost: Annotated[Costs, "Says what a call may use; without it that is known of the APIs of language models."] = None
     max_concurrent: Annotated[CountOrNone, "Most calls of each API key at once; absent: as many as the pace needs."] = (
@@ -104,7 +101,8 @@ class DestinationEntry(Table):
     max_concurrent_total: Annotated[CountOrNone, "Most calls at once, over all API keys."] = None
     key_scope: Annotated[Scope, '"key": the users of an API key share its pace; "user": each user has its own.'] = "key"
     limits_per: Annotated[
-        Partition, 'What has a limit of its own: "method", "path" (without ids) or "model"; empty: as the API is known.'
+        Partition,
+        'What has a limit of its own: "method", "path", "model", "header:NAME", "field:NAME"; empty: as known.',
     ] = ()
     judge: Annotated[Judge, "Decides what an answer means, where its status does not tell."] = None
     idempotent: Annotated[Flag, "The API supports Idempotency-Key, so every call may be repeated."] = False
@@ -123,6 +121,7 @@ class DestinationEntry(Table):
 Destinations = Annotated[
     Mapping[str, DestinationEntry], kinds.named(DestinationEntry, blank=DestinationEntry, longest=253)
 ]
+Apis = Annotated[Mapping[str, ApiEntry], kinds.named(ApiEntry, blank=ApiEntry)]
 Tiers = Annotated[Mapping[str, OutboundTier], kinds.named(OutboundTier, blank=OutboundTier, always=("default",))]
 
 
@@ -157,6 +156,9 @@ class OutboundConfig(Table):
     destinations: Annotated[Destinations, "Settings for APIs, by host (api.stripe.com, *.example.com)."] = field(
         default_factory=dict
     )
+    apis: Annotated[Apis, "More rows for the table of APIs: how they refuse, and what their limits belong to."] = field(
+        default_factory=dict
+    )
     tiers: Annotated[Tiers, "Weights of users, by tier."] = field(default_factory=dict)
 
     def _conflicts(self, faulty: frozenset[str]) -> Iterator[Problem]:
@@ -170,6 +172,9 @@ class OutboundConfig(Table):
                 'is missing: jobs in Redis must be encrypted. Set it to "env:NAME", with a random key in that '
                 "variable; if jobs hold no secrets, set plaintext = true instead",
             )
+        for name, row in () if "apis" in faulty else self.apis.items():
+            if not row.hosts and row != ApiEntry():
+                yield Problem("E009", ("apis", name, "hosts"), "keyword", "is missing: name the hosts of this API")
         for new in ("encryption_key", "webhook_secret"):
             if getattr(self, "old_" + new) is not None and getattr(self, new) is None and not faulty & {new}:
                 yield Problem("E009", (new,), "keyword", f"must be set when old_{new} is")

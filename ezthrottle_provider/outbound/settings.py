@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -16,7 +16,10 @@ from ezthrottle_provider.config.kinds import read_quota
 from ezthrottle_provider.config.outbound import DestinationEntry, OutboundConfig, RouteEntry
 from ezthrottle_provider.outbound.http.address_guard import Guard
 from ezthrottle_provider.outbound.jobs.answers import Judge
-from ezthrottle_provider.outbound.pacing.budgets import Quota
+from ezthrottle_provider.outbound.jobs.apis import Apis, known_apis
+from ezthrottle_provider.outbound.jobs.job import Job
+from ezthrottle_provider.outbound.jobs.limit_keys import shared_limit
+from ezthrottle_provider.outbound.pacing.budgets import REQUESTS, Quota
 from ezthrottle_provider.outbound.pacing.costs import CostOfCall
 from ezthrottle_provider.outbound.pacing.limits import PaceTerms
 from ezthrottle_provider.scheduling.callers import Terms as Weight
@@ -49,6 +52,7 @@ class Settings:
         self.webhook_secrets = _revealed(config.webhook_secret, config.old_webhook_secret)
         self.weights: Mapping[str, Weight] = _Weights(config)
         self._destinations = _by_host(config.destinations)
+        self.apis = Apis(config.apis) if config.apis else known_apis()
         self.terms = lru_cache(maxsize=10_000)(self._terms)
 
     def check(self) -> None:
@@ -57,9 +61,10 @@ class Settings:
             _resolved(entry.judge, "judge")
             _resolved(entry.cost, "cost")
 
-    def limits_per(self, origin: str) -> Sequence[str]:
-        """Return what has a limit of its own at an origin."""
-        return self.terms(origin).limits_per
+    def limit_of(self, job: Job) -> str:
+        """Return what the calls that share a limit with this one have in common. It holds a secret."""
+        limits_per = self.terms(job.origin).limits_per
+        return shared_limit(job.method, job.url, job.headers, job.body, limits_per, self.apis)
 
     def guard(self) -> Guard:
         """Return what says where calls may go."""
@@ -71,17 +76,16 @@ class Settings:
         parts = urlsplit(origin)
         found = _entry(self._destinations, parts.hostname or "", parts.port)
         usual = config.webhook_rps if deliveries else config.rps
-        budgets = [_quota(text) for text in found.budget]
-        paces = [quota.amount / quota.window_s for quota in budgets if quota.unit == "requests"]
-        rps = found.rps if found.rps is not None else min(paces, default=usual)
+        budgets = tuple(sorted(map(_quota, found.budget), key=lambda quota: quota.window_s))
+        rps = found.rps or next((one.amount / one.window_s for one in budgets if one.unit == REQUESTS), usual)
         return DestinationTerms(
             PaceTerms(rps=rps, most_rps=found.max_rps or inf, max_concurrent=found.max_concurrent, strict=found.strict),
             most_calls=found.max_concurrent_total,
-            per_user=found.key_scope == "user",
+            per_user=deliveries or found.key_scope == "user",
             idempotent=found.idempotent,
             timeout_s=found.timeout or config.timeout,
             limits_per=found.limits_per,
-            budgets=tuple(quota for quota in budgets if quota.unit != "requests"),
+            budgets=budgets,
             cost=_resolved(found.cost, "cost"),
             judge=_resolved(found.judge, "judge"),
             routes=found.routes,

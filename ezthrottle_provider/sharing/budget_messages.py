@@ -30,21 +30,26 @@ class Statement(NamedTuple):
 
 
 class CostOfCall(NamedTuple):
-    """What a call may use by unit, and how long it has waited."""
+    """What a call may use by unit, and how long it has waited; None: it takes nothing in advance."""
 
     cost: dict[str, float]
-    waited_s: float
+    waited_s: float | None
 
 
 @dataclass(frozen=True, slots=True)
 class SharedBudget:
-    """What a process says and asks of one limit. ``quotas``: a unit, its amount and its window in seconds."""
+    """What a process says and asks of one limit. ``quotas``: a unit, its amount and its window in seconds.
+
+    Those are buckets. ``windows`` have the same form; of these so many units were ``unused`` by a call so long ago.
+    """
 
     name: str
     quotas: tuple[tuple[str, float, float], ...]
     told: tuple[Statement, ...]
     returned: tuple[tuple[str, float], ...]
     calls: tuple[CostOfCall, ...]
+    windows: tuple[tuple[str, float, float], ...] = ()
+    unused: tuple[tuple[str, float, float], ...] = ()
 
     def arguments(self) -> list[str]:
         """Return its part of the ARGV."""
@@ -60,9 +65,16 @@ class SharedBudget:
         words.append(str(len(returned)))
         for unit, units in returned:
             words += (str(places[unit]), str(round(min(max(units, -_LAST), _LAST))))
+        words.append(str(len(self.windows)))
+        for unit, amount, window_s in self.windows:
+            own = [(units, age_s) for of, units, age_s in self.unused if of == unit]
+            words += (f"{unit}/{window_s:.0f}", _thousandths(amount), _whole(window_s * 1e6), str(len(own)))
+            words += (word for units, age_s in own for word in (_thousandths(units), _whole(age_s * 1e6)))
         words.append(str(len(self.calls)))
-        for call in self.calls:
-            words += (_whole(call.waited_s * 1e6), *(_whole(call.cost.get(unit, 0.0)) for unit in places))
+        for cost, waited_s in self.calls:
+            words.append("0" if waited_s is None else _whole(1.0 + waited_s * 1e6))
+            words += (_whole(cost.get(unit, 0.0)) for unit in places)
+            words += (_thousandths(cost.get(unit, 0.0)) for unit, _, _ in self.windows)
         return words
 
 
@@ -118,6 +130,10 @@ class BudgetReply:
         if at != len(numbers):
             raise BadReplyError("budget: the reply has another number of verdicts than the message has calls")
         return cls(tuple(verdicts))
+
+
+def _thousandths(number: float) -> str:
+    return str(round(min(max(1000.0 * number, -_LAST), _LAST)))
 
 
 def _whole(number: float) -> str:

@@ -1,7 +1,7 @@
 """Twelve APIs with the headers, codes and bodies of real ones, which refuse, dawdle, break off and restart.
 
-Each serves a POST with a number in its path once and notes it. ``served`` counts that by API and number, ``disturbed``
-the calls that came although their API had asked for rest.
+Their names are rows of the table of APIs. Each serves a POST with a number in its path once and notes it.
+``served`` counts that by API and number, ``disturbed`` the calls that came although their API had asked for rest.
 """
 
 from __future__ import annotations
@@ -49,16 +49,22 @@ def _openai(wait_s: float) -> tuple[int, Mapping[str, str], Any]:
 
 APIS: Mapping[str, Kind] = {
     "openai": Kind(_openai),
-    "azure": Kind(lambda s: (429, {"x-ms-retry-after-ms": str(int(s * 1000))}, {})),
+    "azure-openai": Kind(lambda s: (429, {"x-ms-retry-after-ms": str(int(s * 1000))}, {})),
     "anthropic": Kind(lambda s: (529, {}, {"error": {"type": "overloaded_error"}}), says=False),
     "gemini": Kind(lambda s: (429, {}, {"error": {"details": [{"retryDelay": f"{s:.3f}s"}]}})),
-    "drive": Kind(lambda s: (403, {}, {"error": {"errors": [{"reason": "userRateLimitExceeded"}]}}), says=False),
+    "google": Kind(lambda s: (403, {}, {"error": {"errors": [{"reason": "userRateLimitExceeded"}]}}), says=False),
     "aws": Kind(lambda s: (400, {"x-amzn-errortype": "ThrottlingException"}, {}), says=False),
     "stripe": Kind(lambda s: (429, {"Stripe-Should-Retry": "true"}, {}), says=False, keyed=True),
     "github": Kind(
         lambda s: (403, {"x-ratelimit-remaining": "0", "x-ratelimit-reset": f"{_at(s).timestamp():.3f}"}, {})
     ),
-    "slack": Kind(lambda s: (200, {"Retry-After": str(s)}, {"ok": False, "error": "ratelimited"})),
+    "monday": Kind(
+        lambda s: (
+            200,
+            {},
+            {"errors": [{"extensions": {"code": "COMPLEXITY_BUDGET_EXHAUSTED", "retry_in_seconds": s}}]},
+        )
+    ),
     "shopify": Kind(lambda s: (429, {"Retry-After": f"{s + 0.05:.1f}"}, {}), keyed=True),
     "discord": Kind(lambda s: (429, {"X-RateLimit-Reset-After": f"{s:.3f}", "X-RateLimit-Remaining": "0"}, {})),
     "jira": Kind(lambda s: (429, {"X-RateLimit-Reset": _at(s).isoformat(), "X-RateLimit-Remaining": "0"}, {})),

@@ -8,6 +8,9 @@ Each limit is a bucket that fills all the time. A call takes its prompt and ``ma
 refused where that is not there. The prompt has a token for every four characters; the answer has as many as the text
 ``answer:N`` in it says, and takes a while. ``guess`` multiplies the API's own count of a prompt, ``others`` is the part
 of the tokens that another program uses all the time.
+
+With ``output`` tokens a minute it has Anthropic's rules, at ``/v1/messages``: ``tokens`` are those of prompts, without
+a ``system`` text that it has seen before, and what the model says counts instead of ``max_tokens``.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ import random
 import re
 import sys
 import time
+from datetime import UTC, datetime, timedelta
+from math import ceil
 from typing import Any
 
 from aiohttp import web
@@ -34,8 +39,10 @@ _FIRST = 0.05
 class TokenAPI(ApiProcess):
     """Starts the API and, when the block ends, asks it what it saw."""
 
-    def __init__(self, *, requests: float, tokens: float, guess: float = 1.0, others: float = 0.0) -> None:
-        super().__init__(requests=requests, tokens=tokens, guess=guess, others=others)
+    def __init__(
+        self, *, requests: float, tokens: float, guess: float = 1.0, others: float = 0.0, output: float = 0.0
+    ) -> None:
+        super().__init__(requests=requests, tokens=tokens, guess=guess, others=others, output=output)
         self.served = self.refused = 0
         self.used = 0.0  # of the tighter budget
 
@@ -115,8 +122,8 @@ class _Model:
     async def others_call(self) -> None:
         """Use a part of the tokens unseen."""
         chance = random.Random(1)
-        bucket = self.buckets["tokens"]
         while self.others:
+            bucket = self.buckets["tokens"]
             calls_s = chance.expovariate(1.0) * 0.5
             await asyncio.sleep(calls_s)
             bucket.fill(time.monotonic())
@@ -126,15 +133,72 @@ class _Model:
     def report(self) -> dict[str, Any]:
         """Return what was seen: how much of the tighter budget was used, beside what others took of it."""
         flowed = (self.last - self.began) / 60 + _FIRST
-        free = {"requests": 1.0, "tokens": 1.0 - self.others}
+        free = dict.fromkeys(self.buckets, 1.0) | {"tokens": 1.0 - self.others}
         used = max(self.taken[unit] / (bucket.amount * flowed * free[unit]) for unit, bucket in self.buckets.items())
         return {"served": self.served, "refused": self.refused, "used": used}
 
 
+class _ByUse(_Model):
+    """Anthropic's rules. A call needs room for its prompt, and some for answers; what it says counts as it is said."""
+
+    def __init__(self, requests: float, tokens: float, output: float) -> None:
+        super().__init__(requests, tokens, 1.0, 0.0)
+        self.buckets = {
+            "requests": _Bucket(requests),
+            "input-tokens": _Bucket(tokens),
+            "output-tokens": _Bucket(output),
+        }
+        self.taken = dict.fromkeys(self.buckets, 0.0)
+        self._cache: set[str] = set()
+
+    async def answer(self, request: web.Request) -> web.StreamResponse:
+        asked = await request.json()
+        text = "".join(message["content"] for message in asked["messages"])
+        system = "".join(part["text"] for part in asked.get("system", ()))
+        found = _ANSWER.search(text)
+        says = min(int(found[1]) if found else 100, asked["max_tokens"])
+        cached = "cache_read_input_tokens" if system in self._cache else "cache_creation_input_tokens"
+        usage = {"input_tokens": len(text) // 4, cached: len(system) // 4, "output_tokens": says}
+        needs = {"requests": 1.0, "input-tokens": usage["input_tokens"] + usage.get("cache_creation_input_tokens", 0)}
+        self._take({})
+        self.last = time.monotonic()
+        missing_s = max((needs.get(unit, 1.0) - one.left) * 60 / one.amount for unit, one in self.buckets.items())
+        if missing_s > 0.0:
+            self.refused += 1
+            headers = self._headers() | {"retry-after": str(ceil(missing_s))}
+            return web.json_response(
+                {"type": "error", "error": {"type": "rate_limit_error"}}, status=429, headers=headers
+            )
+        self.served += 1
+        self._cache.add(system)
+        self._take(needs)
+        for _ in range(5):
+            await asyncio.sleep(says * _S_PER_TOKEN / 5)
+            self._take({"output-tokens": says / 5})
+        message = {"id": "x", "type": "message", "role": "assistant", "model": asked["model"], "usage": usage}
+        return web.json_response({**message, "content": [{"type": "text", "text": "ok"}]}, headers=self._headers())
+
+    def _take(self, cost: dict[str, float]) -> None:
+        for unit, bucket in self.buckets.items():
+            bucket.fill(time.monotonic())
+            bucket.left -= cost.get(unit, 0.0)
+            self.taken[unit] += cost.get(unit, 0.0)
+
+    def _headers(self) -> dict[str, str]:
+        headers = {}
+        for unit, one in self.buckets.items():
+            full = datetime.now(UTC) + timedelta(seconds=ceil((one.amount - one.left) * 60 / one.amount))
+            left = max(0.0, one.left if unit == "requests" else round(one.left, -3))  # as its documentation says
+            told = {"limit": f"{one.amount:.0f}", "remaining": f"{left:.0f}", "reset": f"{full:%Y-%m-%dT%H:%M:%SZ}"}
+            headers |= {f"anthropic-ratelimit-{unit}-{name}": value for name, value in told.items()}
+        return headers
+
+
 async def _main(order: dict[str, float]) -> None:
-    model = _Model(**order)
+    output = order.pop("output")
+    model = _ByUse(order["requests"], order["tokens"], output) if output else _Model(**order)
     app = web.Application(client_max_size=2**24)
-    app.router.add_post("/v1/chat/completions", model.answer)
+    app.router.add_post("/v1/messages" if output else "/v1/chat/completions", model.answer)
     runner = web.AppRunner(app, access_log=None)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()

@@ -213,10 +213,64 @@ def test_the_gateway_shares_one_key_by_tokens(free_port: int, monkeypatch: pytes
                 with openai.OpenAI(base_url=f"http://127.0.0.1:{free_port}/v1", api_key=key) as client:
                     while time.monotonic() < over:
                         asked = [{"role": "user", "content": f"answer:{size}"}]
-                        stream = client.chat.completions.create(model="m", messages=asked, max_tokens=size, stream=True)
+                        stream = client.chat.completions.create(
+                            model="m",
+                            messages=asked,
+                            max_tokens=size,
+                            stream=True,
+                            stream_options={"include_usage": True},
+                        )
                         tokens[name] += sum(chunk.usage.total_tokens for chunk in stream if chunk.usage)
 
             with ThreadPoolExecutor(20) as threads:
                 list(threads.map(ask_model, ["ada", "bob"] * 10))
     assert api.refused == 0
     assert 1 / 3 < tokens["ada"] / tokens["bob"] < 3  # who shares by calls gives ada ten times as much
+
+
+def test_the_gateway_charges_streams_and_fallbacks_to_who_asked(
+    free_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import asyncio
+
+    import httpx
+    from aiohttp import web
+
+    from tests.outbound.apis import api
+
+    async def model(request: web.Request) -> web.StreamResponse:
+        asked = await request.json()
+        if asked["model"] == "busy":
+            return web.Response(status=429, headers={"Retry-After": "60"})
+        response = web.StreamResponse()
+        await response.prepare(request)
+        for _ in range(5):
+            await response.write(f'data: {{"model": "{asked["model"]}", "choices": [{{}}]}}\n\n'.encode())
+            await asyncio.sleep(0.05)
+        if asked.get("stream_options"):
+            await response.write(b'data: {"choices": [], "usage": {"prompt_tokens": 1, "completion_tokens": 999}}\n\n')
+        return response
+
+    def stream(key: str, name: str):
+        url, headers = f"http://127.0.0.1:{free_port}/v1/chat/completions", {"Authorization": f"Bearer {key}"}
+        return httpx.stream("POST", url, json={"model": name, "stream": True}, headers=headers, timeout=30)
+
+    def is_refused(key: str) -> bool:
+        with stream(key, "big") as answer:
+            return answer.status_code == 429
+
+    ada, bob = "8f0c1d5e7a9b4c2d6e3f10a7b5c8d2e4", "1c7e9a3b5d2f4068a1b3c5d7e9f02468"
+    with api() as upstream:
+        upstream.always = model
+        monkeypatch.setenv("OPENAI_API_KEY", "sk-1")
+        monkeypatch.setenv("OPENAI_BASE_URL", f"{upstream.url}/v1/")
+        monkeypatch.setenv("EZTHROTTLE_TIERS__DEFAULT__QUOTA", "1000 tokens/year")
+        with served("llm_gateway", free_port):
+            with stream(ada, "busy") as answer:
+                text = answer.read().decode()
+            assert (5, False) == (text.count("gpt-4o-mini"), "usage" in text)
+            assert is_refused(ada)
+            with stream(bob, "big") as answer:
+                assert "big" in next(answer.iter_text())  # and he leaves
+            time.sleep(1.0)
+            assert is_refused(bob)

@@ -40,6 +40,7 @@ OF_ALL_STORES = (
     "test_webhooks",
     "test_hostile_peers",
     "test_receivers",
+    "test_holdups",
     "test_self_hosted",
     "test_hosted",
 )
@@ -47,6 +48,7 @@ OF_ALL_STORES = (
 SELDOM = {
     "test_webhooks": ("cluster",),
     "test_budgets": ("cluster",),
+    "test_holdups": ("cluster",),
     "test_closing": ("cluster",),
     "test_same_key": ("cluster",),
     "test_hostile_peers": ("redis", "cluster"),

@@ -247,7 +247,6 @@ def test_a_wait_for_one_operation_holds_up_no_other_call() -> None:
     [
         {"X-RateLimit-Remaining": "-1", "X-RateLimit-Reset": "0"},  # unknown
         {"X-RateLimit-Remaining": "0", "X-RateLimit-Reset": "30", "Age": "50"},  # from a cache
-        {"X-Amzn-RateLimit-Limit": "0.5"},
         {"X-RateLimit-Limit": "5000"},
     ],
 )

@@ -10,6 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 from aiohttp import web
+from hypothesis import given
+from hypothesis import strategies as st
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.config.outbound import DestinationEntry, OutboundConfig
@@ -29,8 +31,15 @@ from tests.outbound.apis import API
 MINUTE = Quota("tokens", 60_000, 60.0)  # 1,000 a second
 
 
+def told(*quotas: Quota) -> Budgets:
+    """Return budgets that an API has told, all of them full."""
+    budgets = Budgets()
+    budgets.learn(0.0, [Left(quota.unit, quota.amount, quota) for quota in quotas])
+    return budgets
+
+
 def test_calls_take_what_is_there_and_the_rest_as_it_flows_in() -> None:
-    budgets = Budgets([MINUTE])
+    budgets = told(MINUTE)
     assert budgets.take(0.0, {"tokens": 55_000})[0]
     grant, at = budgets.take(0.0, {"tokens": 10_000})
     assert (None, True) == (grant, 5.0 < at < 6.0)
@@ -38,7 +47,7 @@ def test_calls_take_what_is_there_and_the_rest_as_it_flows_in() -> None:
 
 
 def test_a_large_call_lets_small_ones_pass_until_its_patience_is_over() -> None:
-    budgets = Budgets([MINUTE])
+    budgets = told(MINUTE)
     budgets.take(0.0, {"tokens": 55_000})
     now, passed = 0.0, 0
     while budgets.take(now, {"tokens": 20_000}, waited_s=now)[0] is None:
@@ -85,7 +94,7 @@ def test_a_call_that_was_not_made_costs_nothing(closed_url: str) -> None:
     with httpx.Client(transport=transport, timeout=0.5) as client, pytest.raises(httpx.ConnectError):
         client.post(closed_url, extensions={"ezthrottle_cost": {"tokens": 60}})
     [key] = transport._calls.pacer._keys.values()
-    assert key.budgets.left(time.monotonic())["tokens"] > 90
+    assert [100.0] == [left for _, left in key.budgets.left(time.monotonic())]
 
 
 def test_a_forked_child_keeps_to_the_budgets() -> None:
@@ -131,26 +140,63 @@ def test_redis_decides_as_one_process_does(store_server: RedisServer, seed: int)
     names = KeyNames(store_server.fresh_namespace())
     client = RedisClient(store_server.url, None, names=names, timeout_s=1.0)
     quotas = (("tokens", 10_000.0, 1e6), ("input", 8_000.0, 1e6))  # so slow that the time between two calls is nothing
-    budgets = Budgets([Quota(*quota) for quota in quotas])
+    windows = (("tokens", 12_000.0, 1e6), ("input", 9_000.0, 1e6), ("input", 7_000.0, 1e5))
+    budgets = told(*(Quota(*quota) for quota in quotas))
+    budgets.windows = Budgets([Quota(*window) for window in windows]).windows
     granted = []
     for _ in range(10):
-        told = [
+        said = [
             Statement(unit, chance.randrange(5_000), 0.0, 0.0) for unit in ("tokens", "input") if chance.random() < 0.3
         ]
         budgets.learn(
-            0.0, [Left(one.unit, one.remaining) for one in told], Grant(0.0, {}, {"tokens": 0.0, "input": 0.0})
+            0.0, [Left(one.unit, one.remaining) for one in said], Grant(0.0, {}, {"tokens": 0.0, "input": 0.0})
         )
         calls = tuple(
-            CostOfCall({"tokens": chance.randrange(3_000), "input": chance.randrange(2_000)}, 0.0)
+            CostOfCall({"tokens": chance.randrange(3_000), "input": chance.randrange(2_000)}, None)
             for _ in range(chance.randrange(4))
         )
-        message = BudgetRequest((SharedBudget("k", quotas, tuple(told), (), calls),))
+        message = BudgetRequest((SharedBudget("k", quotas, tuple(said), (), calls, windows),))
         [reply] = client.call([(BUDGET, message.keys(names), message.arguments())])
         [verdicts] = BudgetReply.parse(reply, message).verdicts
         assert [budgets.take(0.0, call.cost)[0] is not None for call in calls] == [one.granted for one in verdicts]
         granted += [one.granted for one in verdicts]
     assert granted
     client.close()
+
+
+@given(st.lists(st.tuples(st.floats(0, 30), st.integers(0, 20), st.booleans()), max_size=80))
+def test_no_window_has_more_than_the_config_says(calls: list[tuple[float, int, bool]]) -> None:
+    quotas = [Quota("points", 20, 10.0), Quota("points", 50, 60.0)]
+    budgets, now, started = Budgets(quotas), 0.0, []
+    for pause_s, points, has_waited in calls:
+        now += pause_s
+        grant, at = budgets.take(now, {"points": points}, 1e9 if has_waited else None)
+        if grant is not None:
+            started.append((at, points))
+    for _, amount, window_s in quotas:
+        assert all(
+            sum(points for at, points in started if 0 <= at - first <= window_s) <= amount for first, _ in started
+        )
+
+
+def test_a_budget_of_the_config_is_used_but_for_a_sixtieth() -> None:
+    budgets, now, calls = Budgets([Quota("requests", 100, 60.0)]), 0.0, 0
+    while now < 6_000.0:
+        grant, now = budgets.take(now, {"requests": 1})
+        calls += grant is not None
+    assert 9_800 <= calls <= 10_000
+
+
+def test_a_call_in_anthropics_format_reserves_what_will_be_used_and_nothing_from_the_cache() -> None:
+    estimator = Estimator()
+    asked = {"max_tokens": 4_096, "system": "x" * 38_000, "messages": [{"role": "user", "content": "x" * 2_000}]}
+    answer = b'{"usage": {"input_tokens": 500, "cache_read_input_tokens": 9500, "output_tokens": 200}}'
+    for _ in range(20):
+        estimator.learn(estimator.estimate("/v1/messages", json.dumps(asked).encode()), read_usage(answer))
+    cost = estimator.estimate("/v1/messages", json.dumps(asked).encode())
+    assert (500, 200) == pytest.approx((cost["input-tokens"], cost["output-tokens"]), rel=0.05)
+    assert told(Quota("input-tokens", 2_000, 60.0), Quota("output-tokens", 1_000, 60.0)).excess(cost) is None
+    assert Estimator().estimate("/v1/chat/completions", json.dumps(asked).encode())["tokens"] > 14_000  # the control
 
 
 def test_headers_tell_what_is_left_in_each_unit() -> None:

@@ -25,6 +25,7 @@ from urllib3 import Timeout
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode.calls import Calls
+from ezthrottle_provider.outbound.client_mode.key_pace import Turn
 from ezthrottle_provider.outbound.client_mode.pacer import Pacer
 from ezthrottle_provider.outbound.jobs import retries as attempts
 from ezthrottle_provider.outbound.settings import Settings
@@ -331,11 +332,11 @@ def test_an_event_loop_that_was_closed_while_calls_waited_stops_nobody_else() ->
     pacer = Pacer(Settings(load_outbound(rps=10)))
     key = pacer.key("http://127.0.0.1:80", "one")
     abandoned = asyncio.new_event_loop()
-    waiting = [abandoned.create_task(pacer.acquire_async(key, None)) for _ in range(3)]
+    waiting = [abandoned.create_task(pacer.acquire_async(key, Turn(), None)) for _ in range(3)]
     abandoned.run_until_complete(asyncio.sleep(0.01))
     abandoned.close()
     pacer.release(key)
-    pacer.acquire(key, 2)
+    pacer.acquire(key, Turn(), 2)
     pacer.close()
     assert 1 == sum(task.done() for task in waiting)
 

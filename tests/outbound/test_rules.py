@@ -14,6 +14,7 @@ from ezthrottle_provider.outbound.jobs.job import Job, RetryPolicy
 from ezthrottle_provider.outbound.jobs.retries import RetryDecision, judge
 from ezthrottle_provider.outbound.pacing.budgets import Left
 from ezthrottle_provider.outbound.pacing.limits import Limits, PaceTerms, RateLimitInfo
+from ezthrottle_provider.outbound.pacing.pauses import Pauses
 from ezthrottle_provider.outbound.pacing.rate_headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.pacing.retry_budget import Budget
 from ezthrottle_provider.outbound.stores.redis.store_clock import StoreClock
@@ -209,7 +210,7 @@ def test_what_an_answer_says_acts_at_once_in_both_directions() -> None:
     assert limits.rps == 50
     limits.learn(10.0, RateLimitInfo(rps=0.01, max_concurrent=3))
     assert (limits.rps, limits.max_concurrent) == (0.5, 3)
-    limits.learn(10.0, RateLimitInfo(wait_s=30))
+    Pauses(limits).pause(10.0, 30.0)
     assert limits.ready_at(10.0) == 40.0
 
 
@@ -304,11 +305,11 @@ def test_attempts_that_were_not_made_neither_use_up_retries_nor_earn_any() -> No
 
 def test_a_call_that_came_too_soon_stops_its_key_for_some_intervals_and_twice_as_long_each_time() -> None:
     limits = Limits(PaceTerms(rps=1_000))
-    rests = []
+    pauses, rests = Pauses(limits), []
     now = 0.0
     for _ in range(4):
-        limits.refused(now, wait_s=0.1)
-        limits.refused(now, wait_s=0.1)  # it left before that was known
+        for _ in range(2):  # the second left before that was known
+            pauses.refused(now, ("u1",), "key", took_s=0.001, asked_s=None, backoff_s=0.1)
         rests.append(round(limits.not_before - now, 3))
         now = limits.not_before
     assert rests == [0.02, 0.04, 0.08, 0.1]

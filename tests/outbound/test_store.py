@@ -19,8 +19,8 @@ from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.records import EndedJob, Ending, RetryLater
 from ezthrottle_provider.outbound.jobs.work import FAILED, YIELDS, Line, PendingJob
+from ezthrottle_provider.outbound.stores.drafts import StoredQueue
 from ezthrottle_provider.outbound.stores.sqlite.group_commit import Commits
-from ezthrottle_provider.outbound.stores.sqlite.job_writer import StoredQueue
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients

@@ -10,13 +10,12 @@ from math import inf
 import pytest
 
 from ezthrottle_provider.config.outbound import load_outbound
-from ezthrottle_provider.outbound.engine.queues import JobQueue, QueueRegistry
+from ezthrottle_provider.outbound.engine.queues import JobQueue
+from ezthrottle_provider.outbound.engine.registry import QueueRegistry
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.work import YIELDS, PendingJob
-from ezthrottle_provider.outbound.pacing.limits import RateLimitInfo
 from ezthrottle_provider.outbound.settings import Settings
-from ezthrottle_provider.outbound.stores.drafts import QueueName
-from ezthrottle_provider.outbound.stores.sqlite.job_writer import StoredQueue
+from ezthrottle_provider.outbound.stores.drafts import QueueName, StoredQueue
 
 RPS = 10.0
 JOB = Job(url="https://api.example.com/")
@@ -73,7 +72,7 @@ class Plant:
             queue.release(work)
             number = work.number & 0xFFFFFFFF
             if number in refused:
-                scheduler.limits.learn(self.now, RateLimitInfo(wait_s=60.0))
+                scheduler.pauses.pause(self.now, 60.0)
                 work.due, work.mark = int(self.now * 1000) + 60_000, mark
                 queue.offer(work)
             else:

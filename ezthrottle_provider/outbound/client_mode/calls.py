@@ -8,7 +8,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterable, MutableMapping
-from dataclasses import replace
 from typing import Any, Final, NamedTuple, Self
 from uuid import uuid4
 from weakref import finalize
@@ -17,20 +16,21 @@ from msgspec import structs
 
 from ezthrottle_provider.outbound.http.transport import Failure
 from ezthrottle_provider.outbound.http.urls import origin_of
-from ezthrottle_provider.outbound.jobs.answers import AnswerMeaning, read_answer
+from ezthrottle_provider.outbound.jobs.answers import AnswerMeaning
 from ezthrottle_provider.outbound.jobs.job import Job
-from ezthrottle_provider.outbound.jobs.limit_keys import shared_limit
+from ezthrottle_provider.outbound.jobs.lessons import read_lesson
 from ezthrottle_provider.outbound.jobs.retries import judge
+from ezthrottle_provider.outbound.jobs.subjects import subject_of
 from ezthrottle_provider.outbound.pacing.budgets import Cost, Grant
 from ezthrottle_provider.outbound.pacing.costs import read_usage
 from ezthrottle_provider.outbound.pacing.limits import RateLimitInfo
-from ezthrottle_provider.outbound.pacing.rate_headers import parse_rate_limit_headers
+from ezthrottle_provider.outbound.pacing.pauses import Subject
 from ezthrottle_provider.outbound.pacing.retry_budget import Budgets
 from ezthrottle_provider.outbound.settings import Settings
 
 from .event_loops import new_signal, task_id
 from .guards import CallGuard
-from .key_pace import KeyPace
+from .key_pace import KeyPace, Turn
 from .options import NO_TIMEOUT_S, read_settings
 from .pacer import Pacer, link_to
 
@@ -128,6 +128,7 @@ class Call:
     """
 
     __slots__ = (
+        "_apis",
         "_budgets",
         "_cost",
         "_created_ms",
@@ -137,6 +138,7 @@ class Call:
         "_job",
         "_judge",
         "_key",
+        "_known_subject",
         "_origin",
         "_own_key",
         "_pacer",
@@ -145,6 +147,7 @@ class Call:
         "_started",
         "_translation",
         "_tries",
+        "_turn",
         "_under_way",
         "_until",
         "_wait_s",
@@ -168,14 +171,16 @@ class Call:
         self._under_way = False
         self._origin = origin_of(job.url)
         terms = calls.settings.terms(self._origin)
-        limit = shared_limit(job.method, job.url, job.headers, job.body, terms.limits_per)
+        self._apis = calls.settings.apis
+        self._known_subject: Subject = ()
+        limit = calls.settings.limit_of(job)
         if terms.per_user:
             limit = f"{limit}/{translation.user}"
         self._key: KeyPace = calls.pacer.key(self._origin, limit)
         self._reader: Hashable = None
         self._holds = terms.most_calls is not None
         self._judge = terms.judge
-        self._cost = translation.cost or self._key.cost_of(job.method, job.url, job.body, terms.cost)
+        self._cost = self._key.cost_of(job.method, job.url, job.body, terms.cost, translation.cost)
         self._grant: Grant | None = None
         self._idempotent = terms.idempotent
         key = str(uuid4()) if self._idempotent and whole else ""
@@ -191,7 +196,7 @@ class Call:
             self._pacer.explain(self._key, self._wait_s)
             time.sleep(self._wait_s)
         self._reader = threading.get_ident()
-        self._grant = self._pacer.acquire(self._key, self._left_s, self._cost, self._translation.user)
+        self._grant = self._pacer.acquire(self._key, self._new_turn(), self._left_s)
         return self
 
     async def begin_async(self) -> Self:
@@ -200,8 +205,16 @@ class Call:
             self._pacer.explain(self._key, self._wait_s)
             await new_signal().wait(self._wait_s)
         self._reader = task_id()
-        self._grant = await self._pacer.acquire_async(self._key, self._left_s, self._cost, self._translation.user)
+        self._grant = await self._pacer.acquire_async(self._key, self._new_turn(), self._left_s)
         return self
+
+    def _new_turn(self) -> Turn:
+        self._turn = Turn(subject=self._subject, cost=self._cost, user=self._translation.user)
+        return self._turn
+
+    def _subject(self) -> Subject:
+        self._known_subject = self._known_subject or subject_of(self._job)
+        return self._known_subject
 
     def __enter__(self) -> Self:
         self._under_way = True
@@ -214,7 +227,7 @@ class Call:
         if error is None or not self._under_way:
             return False
         self._under_way = False
-        self._pacer.release(self._key)  # whatever happened
+        self._pacer.release(self._key, turn=self._turn)  # whatever happened
         failure = self._translation.failure_of(error)
         if self._grant is not None and failure is not None and not failure.made:
             self._pacer.settle(self._key, self._grant, None)
@@ -230,25 +243,34 @@ class Call:
             return True
         length = headers.get("content-length", "")
         short = length.isdecimal() and int(length) <= _SHORT
-        return short and (self._judge is not None or (status == 200 and "json" in headers.get("content-type", "")))
+        return short and (
+            self._judge is not None or status > 400 or (status == 200 and "json" in headers.get("content-type", ""))
+        )
 
     def is_last(self, status: int, headers: Iterable[tuple[str, str]], body: bytes = b"") -> bool:
         """Learn from an answer; tell whether it is the one to return, and then call ``hold``."""
         headers = list(headers)
         keyed = self._own_key or self._job.brings_key
-        meaning = read_answer(status, headers, body, keyed=keyed, repeated=self._tries > 0, judge=self._judge)
-        # Some refuse with a 200, whose Retry-After would hold up no other call.
-        info = parse_rate_limit_headers(headers, now=time.time(), status=429 if meaning.limited else status)
-        if meaning.wait_s is not None and info.wait_s is None:
-            info = replace(info, wait_s=meaning.wait_s)
+        lesson = read_lesson(
+            self._job,
+            status,
+            headers,
+            body,
+            now=time.time(),
+            apis=self._apis,
+            judge=self._judge,
+            keyed=keyed,
+            repeated=self._tries > 0,
+            cost=self._cost,
+        )
         took_s = time.monotonic() - self._started
         if status < 500:
             self._budgets.succeeded(self._origin)
-        wait_s = self._wait_after(meaning, info, status)
-        refused_s = wait_s if meaning.limited and info.wait_s is None else None
-        self._pacer.learn(self._key, self._reader, took_s, info, refused_s=refused_s, grant=self._grant)
-        if meaning.limited and self._grant is not None:
-            self._pacer.settle(self._key, self._grant, None)
+        wait_s = self._wait_after(lesson.meaning, lesson.info, status)
+        self._pacer.learn(self._key, self._turn, self._reader, lesson, took_s=took_s, backoff_s=wait_s or 0.0)
+        if lesson.meaning.served == "no" and self._grant is not None:
+            self._pacer.settle(self._key, self._grant.refused(), None)
+            self._grant = None
         self._under_way = False
         if wait_s is None:
             return True

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import random
+import time
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import InitVar, dataclass, field
 from itertools import islice
 from math import ceil, inf
 from typing import Final
 from urllib.parse import urlsplit
 
-from ezthrottle_provider.outbound.pacing.budgets import Budgets, Cost, Grant, Left
+from ezthrottle_provider.outbound.pacing.budgets import REQUESTS, Budgets, Cost, Grant, Left, unused
 from ezthrottle_provider.outbound.pacing.costs import CostOfCall as PriceOfCall
-from ezthrottle_provider.outbound.pacing.costs import Estimator, asked_cost
+from ezthrottle_provider.outbound.pacing.costs import Estimate, Estimator, asked_cost
+from ezthrottle_provider.outbound.pacing.hangs import Hangs
 from ezthrottle_provider.outbound.pacing.limits import Limits
+from ezthrottle_provider.outbound.pacing.pauses import Pauses, Subject
 from ezthrottle_provider.sharing.budget_messages import CostOfCall, SharedBudget, Statement
+from ezthrottle_provider.sharing.pause_messages import Heard, Told
 
 __all__ = ["HORIZON_S", "SILENCE_S", "KeyPace", "Turn"]
 
@@ -39,7 +43,9 @@ class Turn:
     to wait for that. So it waits for a place until ``patient_until`` only.
     """
 
-    wake: Callable[[], object]
+    wake: Callable[[], object] = object
+    subject: Callable[[], Subject] = tuple
+    takes_in_advance: bool = True  # its cost, once smaller ones have passed for long enough
     nested: bool = False
     patient_until: float = inf
     user: str = ""
@@ -48,6 +54,10 @@ class Turn:
     grant: Grant | None = None  # of its cost
     starts_at: float = -inf  # with the grant; without one: when to ask for it again
     settled: bool = False
+
+    def waited_s(self, now: float) -> float | None:
+        """Return for how long it has waited, if that lets it take its cost in advance."""
+        return now - self.came_at if self.takes_in_advance else None
 
 
 @dataclass(slots=True, eq=False)
@@ -58,6 +68,7 @@ class KeyPace:
     limits: Limits
     origin: str
     budgets: Budgets
+    inherited: InitVar[Mapping[str, float] | None] = None  # notes on pauses, from before a fork
     in_flight: int = 0
     readers: Counter[Hashable] = field(default_factory=Counter)  # threads and tasks that read the body of an answer
     estimator: Estimator = field(default_factory=Estimator)
@@ -75,25 +86,38 @@ class KeyPace:
     short_since: float | None = None  # when it was first asked for them
     ask_at: float = -inf  # not before it, as others have all times up to the horizon
     said_at: float = -inf  # why calls wait
+    pauses: Pauses = field(init=False)
+    hangs: Hangs = field(init=False)
+    held: dict[Turn, float] = field(default_factory=dict)  # calls that wait apart from the others, and until when
+    trying: Turn | None = None  # may start although the key pauses
+    claiming: Turn | None = None  # may, unless a call of another process does
+    written: int = 0  # when the notes on pauses were, which this process has last heard from Redis
+    heard_at: float = -inf
+    unused: list[tuple[str, float, float]] = field(default_factory=list)  # of windows, for others: unit, units, when
     part: float = 1.0  # of the pace, which this process gets while it wants more
     due_at: float = -inf  # of the next call at that part of the pace
+
+    def __post_init__(self, inherited: Mapping[str, float] | None) -> None:
+        self.pauses, self.hangs = Pauses(self.limits), Hangs(self.limits)
+        if inherited:
+            self.pauses.merge(time.monotonic(), inherited)
 
     @property
     def room_at(self) -> float:
         """When one more call may be under way, if none ends before."""
         limits = self.limits
-        if self.in_flight < limits.max_concurrent:
+        if self.in_flight < limits.places:
             return -inf
         if limits.cap is not None or limits.terms.strict or self.in_flight >= _MOST_UNANSWERED:
             return inf
         # Nobody has set a limit; it was guessed from how long calls take, and these take longer.
-        return self.silent_since + max(SILENCE_S, self.in_flight / limits.rps / 2)
+        return min(self.hangs.next_at, self.silent_since + max(SILENCE_S, self.in_flight / limits.rps / 2))
 
     @property
     def wanted(self) -> int:
         """How many times to reserve: no more than can be used, as they are lost to other processes."""
         limits = self.limits
-        room = max(1, limits.max_concurrent - self.in_flight)
+        room = max(1, limits.places - self.in_flight)
         if limits.latency:
             room += int(limits.max_concurrent * _BATCH_S / limits.latency)
         waiting = len(self.waiting)
@@ -101,14 +125,65 @@ class KeyPace:
             waiting = sum(turn.grant is not None for turn in islice(self.waiting, _MOST_OF_USERS))
         return max(1, min(room, ceil(limits.rps * _BATCH_S), waiting - len(self.times)))
 
-    def cost_of(self, method: str, url: str, body: bytes, price: PriceOfCall | None) -> Cost | None:
-        """Return what a call may use: by the user's function, or as it is known of language models; None: nothing."""
-        if price is not None:
-            return asked_cost(price, method, url, body)
-        return self.estimator.estimate(urlsplit(url).path, body)
+    def cost_of(self, method: str, url: str, body: bytes, price: PriceOfCall | None, own: Cost | None) -> Cost | None:
+        """Return what a call may use: as it says, by the user's function, or as it is known of language models."""
+        cost = own or (
+            self.estimator.estimate(urlsplit(url).path, body) if price is None else asked_cost(price, method, url, body)
+        )
+        if not any(window.quota.unit == REQUESTS for window in self.budgets.windows):
+            return cost
+        counted = cost if isinstance(cost, Estimate) else dict(cost or {})
+        counted.setdefault(REQUESTS, 1.0)
+        return counted
+
+    def hold(self, now: float, turn: Turn) -> bool:
+        """Have a call wait apart if it would be refused, or would hang; tell whether it does."""
+        if not (self.pauses.notes or self.hangs):
+            return False
+        until = max(self.pauses.held_until(turn.subject()), now + SILENCE_S * self.hangs.is_stuck(turn.subject()))
+        if until > now:
+            del self.waiting[turn]
+            self.held[turn] = until
+        return until > now
+
+    def end_holds(self, now: float) -> None:
+        """Have the calls that waited apart for long enough line up again."""
+        for turn in [turn for turn, until in self.held.items() if until <= now]:
+            del self.held[turn]
+            self.waiting[turn] = None
+
+    def choose(self, now: float) -> Turn | None:
+        """Return the waiting call that should try although the key pauses, if any may."""
+        turns = islice(self.waiting, _MOST_OF_USERS)
+        return self.pauses.choose(now, turns, lambda turn: turn.subject()) if self.pauses.may_try(now) else None
+
+    def tell(self, now: float) -> Told:
+        """Return what to tell other processes of the pauses."""
+        news, self.pauses.news = self.pauses.news, {}
+        notes = {note: until - now for note, until in islice(news.items(), _MOST_OF_USERS) if until > now}
+        wants = self.claiming is not None and self.pauses.may_try(now)
+        self.claiming = self.claiming if wants else None
+        claims = (self.pauses.try_of(now), self.limits.not_before - now) if wants else None
+        return Told(self.name, self.written, notes, claims)
+
+    def hear(self, now: float, told: Told, heard: Heard | None) -> None:
+        """Take what they know; None: Redis has not answered."""
+        if heard is None:
+            self.pauses.news = {note: now + holds_s for note, holds_s in told.notes.items()} | self.pauses.news
+        else:
+            if heard.has_won and self.pauses.in_doubt(now):
+                self.trying = self.claiming
+                self.pauses.begin_try(now)
+            if heard.notes:
+                self.pauses.merge(now, {note: now + holds_s for note, holds_s in heard.notes.items()})
+            self.written = heard.written
+        if told.claims is not None:
+            self.claiming = None
 
     def in_order(self) -> Iterable[Turn]:
         """Return the waiting calls that may be next: the oldest, or of users who share the key, who has spent least."""
+        if self.trying is not None:
+            return (self.trying,)
         if not self.spent:
             return islice(self.waiting, _MOST_LOOKED_AT)
         first: dict[str, Turn] = {}
@@ -137,7 +212,7 @@ class KeyPace:
             if turn.cost is None:
                 return turn, now
             if turn.grant is None and not shared:
-                turn.grant, turn.starts_at = self.budgets.take(now, turn.cost, 0.0 if place else now - turn.came_at)
+                turn.grant, turn.starts_at = self.budgets.take(now, turn.cost, None if place else turn.waited_s(now))
             if turn.grant is not None and turn.starts_at <= now:
                 return turn, now
             soonest = min(soonest, turn.starts_at)
@@ -155,20 +230,33 @@ class KeyPace:
             Statement(left.unit, left.remaining, grant.taken.get(left.unit, 0.0), max(0.0, now - grant.at))
             for left, grant in self.told
         ]
-        returned, self.returned = self.returned, []
+        returned, unused, self.returned, self.unused = self.returned, self.unused, [], []
         self.told.clear()
         first = next(iter(self.in_order()), None)  # only this one may take its cost in advance
-        calls = [CostOfCall(dict(turn.cost or {}), now - turn.came_at if turn is first else 0.0) for turn in turns]
-        return SharedBudget(self.name, self.budgets.quotas, tuple(told), tuple(returned), tuple(calls))
+        calls = [CostOfCall(dict(turn.cost or {}), turn.waited_s(now) if turn is first else None) for turn in turns]
+        return SharedBudget(
+            self.name,
+            self.budgets.quotas,
+            tuple(told),
+            tuple(returned),
+            tuple(calls),
+            tuple(window.quota for window in self.budgets.windows),
+            tuple((unit, units, max(0.0, now - at)) for unit, units, at in unused),
+        )
 
     def settle(self, grant: Grant, used: Cost | None, *, shared: bool) -> None:
-        """Return what a call did not use; without ``used``: it was not made."""
+        """Return what a call did not use; without ``used``: it was not served."""
+        used = None if used is None else self.estimator.learn(grant.cost, used) if used else {}
         if not shared:
             self.budgets.give_back(grant, used)
-        elif len(self.returned) < _MOST_TOLD:
-            for unit, units in grant.cost.items():
-                if used is None or not self.budgets.told(unit):
-                    self.returned.append((unit, units - (0.0 if used is None else used.get(unit, units))))
+            return
+        for window in self.budgets.windows:
+            window.take(grant.at, -unused(grant, used, window.quota.unit))
+        for unit in {window.quota.unit for window in self.budgets.windows}:
+            if (units := unused(grant, used, unit)) and len(self.unused) < _MOST_OF_USERS:
+                self.unused.append((unit, units, grant.at))
+        if used is None and len(self.returned) < _MOST_TOLD:
+            self.returned += grant.cost.items()
 
     def reserve(self, times: list[float], now: float) -> None:
         """Take times that are now this process's. Those between them and the last ones were others'."""
@@ -190,11 +278,13 @@ class KeyPace:
 
     def wait_s(self, now: float, turn: Turn) -> float:
         """Return for how long a call that gives up now would still wait, as far as is known."""
-        return max(0.0, self.limits.not_before - now, turn.starts_at - now, (len(self.waiting) + 1) / self.limits.rps)
+        paused_until = max(self.limits.not_before, self.pauses.held_until(turn.subject()))
+        return max(0.0, paused_until - now, turn.starts_at - now, (len(self.waiting) + 1) / self.limits.rps)
 
-    def alone_at(self, now: float) -> float:
-        """Return when the next call may start if nobody reserves times."""
-        return max(self.limits.ready_at(now), self.due_at)
+    @property
+    def alone_at(self) -> float:
+        """When the next call may start if nobody reserves times."""
+        return max(self.limits.paced_at, self.due_at)
 
     def take(self, now: float) -> None:
         """Account for a call that starts now."""

@@ -21,7 +21,7 @@ from weakref import WeakSet
 
 from ezthrottle_provider.errors import OverBudgetError
 from ezthrottle_provider.outbound.pacing.budgets import Budgets, Cost, Grant, Left
-from ezthrottle_provider.outbound.pacing.limits import Limits, RateLimitInfo
+from ezthrottle_provider.outbound.pacing.limits import Limits
 from ezthrottle_provider.sharing.budget_messages import (
     BudgetReply,
     BudgetRequest,
@@ -31,11 +31,13 @@ from ezthrottle_provider.sharing.connection.errors import BadReplyError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import BUDGET, RESERVE
 from ezthrottle_provider.sharing.messages import Reservation, ReserveReply, ReserveRequest
+from ezthrottle_provider.sharing.pause_messages import Heard, pause_call, read_pauses
 
 from .event_loops import new_signal, task_id
 from .key_pace import HORIZON_S, SILENCE_S, KeyPace, Turn
 
 if TYPE_CHECKING:
+    from ezthrottle_provider.outbound.jobs.lessons import Lesson
     from ezthrottle_provider.outbound.settings import Settings
     from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 
@@ -46,6 +48,7 @@ _log = logging.getLogger(__name__)
 _AHEAD_S: Final = 0.02  # before the last reserved time, the next ones are asked for
 _ANSWERS_WITHIN_S: Final = 0.25  # else Redis is not waited for
 _ALONE_FOR_S: Final = 2.0  # without Redis, before it is asked again
+_LISTENS_S: Final = 0.05  # while a pause is in doubt
 _LATEST_S: Final = 0.005  # after a reserved time, for paces whose calls are hardly further apart
 _MOST_PACES: Final = 500  # in one message
 _MOST_KEYS: Final = 10_000
@@ -104,7 +107,8 @@ class Pacer:
         self._together = self._connect is not None
         self._ask_at = -inf
         self._keys = OrderedDict(
-            (name, self._new_key(name, key.origin, key.limits)) for name, key in self._keys.items()
+            (name, KeyPace(name, key.limits, key.origin, key.budgets, inherited=key.pauses.notes))
+            for name, key in self._keys.items()
         )
 
     def close(self) -> None:
@@ -120,24 +124,22 @@ class Pacer:
         with self._changed:
             found = self._keys.get(name)
             if found is None:
-                found = self._keys[name] = self._new_key(name, origin, Limits(self._settings.terms(origin).limits))
+                terms = self._settings.terms(origin)
+                found = self._keys[name] = KeyPace(name, Limits(terms.limits), origin, Budgets(terms.budgets))
                 if len(self._keys) > _MOST_KEYS:
                     self._forget()
             else:
                 self._keys.move_to_end(name)
             return found
 
-    def _new_key(self, name: str, origin: str, limits: Limits) -> KeyPace:
-        return KeyPace(name, limits, origin, Budgets(self._settings.terms(origin).budgets, time.monotonic()))
-
-    def acquire(self, key: KeyPace, timeout_s: float | None, cost: Cost | None = None, user: str = "") -> Grant | None:
+    def acquire(self, key: KeyPace, turn: Turn, timeout_s: float | None) -> Grant | None:
         """Wait for the turn of a call; ``release`` ends it. Return the grant of its cost, if there are budgets.
 
         Raises ``TurnTimeoutError``, at once if that is certain, and ``OverBudgetError``.
         """
         granted = threading.Lock()
         granted.acquire()
-        turn = Turn(granted.release, nested=threading.get_ident() in key.readers, cost=cost, user=user)
+        turn.wake, turn.nested = granted.release, threading.get_ident() in key.readers
         patience_s = inf if timeout_s is None else timeout_s
         try:
             self._line_up(key, turn, patience_s)
@@ -154,12 +156,10 @@ class Pacer:
             raise TurnTimeoutError(key.wait_s(time.monotonic(), turn))
         return turn.grant
 
-    async def acquire_async(
-        self, key: KeyPace, timeout_s: float | None, cost: Cost | None = None, user: str = ""
-    ) -> Grant | None:
+    async def acquire_async(self, key: KeyPace, turn: Turn, timeout_s: float | None) -> Grant | None:
         """Do the same in an event loop."""
         signal = new_signal()
-        turn = Turn(signal.wake, nested=task_id() in key.readers, cost=cost, user=user)
+        turn.wake, turn.nested = signal.wake, task_id() in key.readers
         patience_s = inf if timeout_s is None else timeout_s
         try:
             self._line_up(key, turn, patience_s)
@@ -177,27 +177,21 @@ class Pacer:
         return turn.grant
 
     def learn(
-        self,
-        key: KeyPace,
-        reader: Hashable,
-        took_s: float,
-        advised: RateLimitInfo,
-        *,
-        refused_s: float | None = None,
-        grant: Grant | None = None,
+        self, key: KeyPace, turn: Turn, reader: Hashable, lesson: Lesson, *, took_s: float, backoff_s: float
     ) -> None:
-        """Learn from the head of an answer, whose body the ``reader`` reads now.
-
-        ``refused_s``: it was refused, and asked again after so long at the latest, as the answer did not say when.
-        """
+        """Learn from the head of an answer, whose body the ``reader`` reads now."""
         with self._changed:
             key.silent_since = now = time.monotonic()
             key.readers[reader] += 1
-            key.limits.answered(now, took_s, advised)
-            if refused_s is not None:
-                key.limits.refused(now, refused_s)
-            if advised.budgets:
-                self._follow(key, now, advised.budgets, grant)
+            key.hangs.end(turn, is_answered=True)
+            lesson.teach(key.pauses, now, took_s=took_s, backoff_s=backoff_s)
+            if self._connect is None:
+                key.pauses.news.clear()
+            elif key.pauses.news:
+                key.times.clear()
+                self._want(key)
+            if lesson.info.budgets:
+                self._follow(key, now, lesson.info.budgets, turn.grant)
             if key.waiting:
                 self._changed.notify()
 
@@ -206,9 +200,7 @@ class Pacer:
         with self._changed:
             self._follow(key, time.monotonic(), left, grant)
             if grant is not None:
-                key.settle(grant, used, shared=self._together)
-                if used is not None:
-                    key.estimator.learn(grant.cost, used)
+                self.settle(key, grant, used)
         self.release(key)
 
     def _follow(self, key: KeyPace, now: float, left: Sequence[Left], grant: Grant | None) -> None:
@@ -220,14 +212,17 @@ class Pacer:
         """Correct a call's cost by what it has used; None: it was refused."""
         with self._changed:
             key.settle(grant, used, shared=self._together)
-            if used is not None:
-                key.estimator.learn(grant.cost, used)
+            if key.unused:
+                key.billed_at = time.monotonic() if key.billed_at is None else key.billed_at
+                self._want(key)
             if key.waiting:
                 self._changed.notify()
 
-    def release(self, key: KeyPace, reader: Hashable = None) -> None:
-        """End a call; ``reader``: who read its answer, if there was one."""
+    def release(self, key: KeyPace, reader: Hashable = None, turn: Turn | None = None) -> None:
+        """End a call; ``reader``: who read its answer. If there was none, its ``turn``."""
         with self._changed:
+            if turn is not None:
+                key.hangs.end(turn, is_answered=False)
             if reader is not None:
                 key.readers[reader] -= 1
                 if key.readers[reader] <= 0:
@@ -249,15 +244,15 @@ class Pacer:
             if over is not None:
                 assert turn.cost is not None
                 raise OverBudgetError(over.unit, turn.cost[over.unit], over.amount, over.window_s)
-            if key.limits.not_before > now + patience_s:  # nothing can shorten this
+            if key.pauses.notes and (until := key.pauses.certain_until(turn.subject())) > now + patience_s:
                 self.explain(key)
-                raise TurnTimeoutError(key.limits.not_before - now)
+                raise TurnTimeoutError(until - now)
             self._closed = False
             key.waiting[turn] = None
             if turn.nested:
                 turn.patient_until = now + SILENCE_S
                 key.waiting.move_to_end(turn, last=False)
-            elif len(key.waiting) > 1:
+            elif len(key.waiting) > 1 and not key.pauses.in_doubt(now):
                 return  # who came before is looked after, and then so is this one
             self._serve(key, now)
             if turn.settled:
@@ -277,6 +272,8 @@ class Pacer:
             key.said_at = now
             if limits.not_before > now:
                 why = f"it asked for no call in the next {limits.not_before - now:.3g} s"
+            elif key.held:
+                why = f"it has refused calls like {len(key.held)} of them, or does not answer these"
             elif key.room_at > now:
                 why = f"all {key.in_flight} that it takes at once are under way, streams that are being read included"
             else:
@@ -290,6 +287,7 @@ class Pacer:
                 return False
             turn.settled = True
             key.waiting.pop(turn, None)
+            key.held.pop(turn, None)
             if turn.grant is not None:
                 key.settle(turn.grant, None, shared=self._together)
             return True
@@ -297,12 +295,12 @@ class Pacer:
     def _abandon(self, key: KeyPace, turn: Turn) -> None:
         """Stop waiting, or give back the turn that had come."""
         if not self._give_up(key, turn):
-            self.release(key)
+            self.release(key, turn=turn)
 
     def _forget(self) -> None:
         """Forget the key that was not used for longest; one in use stays."""
         for name, key in self._keys.items():
-            if not key.waiting and not key.in_flight:
+            if not (key.waiting or key.held or key.in_flight):
                 del self._keys[name]
                 return
 
@@ -315,8 +313,8 @@ class Pacer:
                 now, at = time.monotonic(), inf
                 for key in list(self._busy):
                     next_at = self._serve(key, now)
-                    if key.waiting:
-                        at = min(at, next_at)
+                    if key.waiting or key.held:
+                        at = min(at, next_at, *key.held.values())
                     else:
                         del self._busy[key]
                 if self._busy:
@@ -327,20 +325,29 @@ class Pacer:
 
     def _serve(self, key: KeyPace, now: float) -> float:
         """Grant what may start now; return when to look again."""
-        limits = key.limits
+        free = self._only_budgets
+        if key.held:
+            key.end_holds(now)
         while key.waiting:
-            turn = next(iter(key.in_order())) if key.spent else next(iter(key.waiting))
-            free = self._only_budgets
+            if key.limits.not_before <= now or key.trying not in key.waiting:
+                key.trying = None
+            if key.limits.not_before > now and (at := self._try_at(key, now)) > now:
+                return at
+            turn = next(iter(key.in_order()))
+            if key.hold(now, turn):
+                continue
+            key.hangs.look(now)
             most = self._settings.terms(key.origin).most_calls
             room_at = inf if most is not None and self._under_way[key.origin] >= most else key.room_at
-            at = now if free else max(limits.not_before, min(room_at, turn.patient_until))
+            at = now if free else min(room_at, turn.patient_until)
             if at <= now and key.budgets:
                 paid, at = key.first_paid(now, shared=self._together)
                 if paid is None:
                     return self._billed_at(key, now, at) if self._together else at
-                turn = paid
+                if key.hold(now, turn := paid):
+                    continue
             if at <= now and not free:
-                at = key.alone_at(now) if self._connect is None else self._shared_at(key, now)
+                at = key.alone_at if self._connect is None else self._shared_at(key, now)
             if at > now:
                 return at
             del key.waiting[turn]
@@ -353,8 +360,28 @@ class Pacer:
             if self._together and key.times:
                 key.times.popleft()
             key.take(now)
+            if not free:
+                key.hangs.begin(now, turn, turn.subject)
             self._under_way[key.origin] += 1
         return inf
+
+    def _try_at(self, key: KeyPace, now: float) -> float:
+        """Return when a call of a key that pauses may start, or when to look again. One may try at once."""
+        if not key.pauses.in_doubt(now):
+            key.trying = None
+            return key.limits.not_before
+        if not self._together:
+            if key.trying is None and (turn := key.choose(now)) is not None:
+                key.trying = turn
+                key.pauses.begin_try(now)
+            return key.limits.not_before if key.trying is None else now
+        if key.trying is not None:
+            return now
+        claiming = key.claiming is None and (turn := key.choose(now)) is not None
+        if claiming or now >= key.heard_at + _LISTENS_S:  # another process may have tried
+            key.claiming, key.heard_at = turn if claiming else key.claiming, now
+            self._want(key)
+        return min(key.limits.not_before, key.heard_at + _LISTENS_S)
 
     def _billed_at(self, key: KeyPace, now: float, at: float) -> float:
         """Have the waiting calls' costs asked for, and return when to look again."""
@@ -386,11 +413,11 @@ class Pacer:
             self._want(key)
         if self._together:
             if times:
-                return max(times[0], limits.ready_at(now)) if limits.terms.strict else times[0]
+                return max(times[0], limits.paced_at) if limits.terms.strict else times[0]
             at = key.ask_at if key.asked_at is None else key.asked_at + _ANSWERS_WITHIN_S
             if at > now:
                 return at
-        return key.alone_at(now)
+        return key.alone_at
 
     def _ask(self) -> None:
         """Reserve times in Redis until nobody has needed any for a while: what the second thread does."""
@@ -405,8 +432,10 @@ class Pacer:
                 )
                 billed = [(key, key.unpaid(now)) for key in keys if key.billed_at is not None]
                 bills = BudgetRequest(tuple(key.bill(now, turns) for key, turns in billed))
+                told = [] if self._only_budgets else [key.tell(now) for key in keys]
             message = ReserveRequest(round(HORIZON_S * 1e6), paces)
             reserved, verdicts, reason = None, BudgetReply(()), ""
+            heard: Sequence[Heard | None] = [None] * len(told)
             try:
                 if link is None:
                     assert self._connect is not None
@@ -414,16 +443,23 @@ class Pacer:
                 calls: list[ScriptCall] = [(RESERVE, message.keys(self._names), message.arguments())]
                 if billed:
                     calls.append((BUDGET, bills.keys(self._names), bills.arguments()))
+                if told:
+                    calls.append(pause_call(self._names, told))
                 answers = link.call(calls)  # one round trip
+                if told:
+                    heard = read_pauses(answers[-1], len(told))
                 reserved = ReserveReply.parse(answers[0], message)
                 if billed:
                     verdicts = BudgetReply.parse(answers[1], bills)
             except Exception as error:  # Redis is gone or mistaken: a call must not fail for that
                 reserved = None
                 reason = str(error) if isinstance(error, BadReplyError) else type(error).__name__
-            self._told(keys, timed, reserved, reason)
-            if billed:
-                self._judged(billed, verdicts.verdicts if reserved is not None else ())
+            with self._changed:  # at once: no time is used before the pauses are known
+                for key, said, answer in zip(keys, told, heard, strict=False):
+                    key.hear(time.monotonic(), said, answer)
+                self._told(keys, timed, reserved, reason)
+                if billed:
+                    self._judged(billed, verdicts.verdicts if reserved is not None else ())
         if link is not None:
             link.close()
 
@@ -433,11 +469,16 @@ class Pacer:
             now = time.monotonic()
             for key, _ in billed:
                 key.billed_at = None
+                if key.unused and verdicts:  # since it was asked
+                    key.billed_at = now
+                    self._want(key)
             for (key, turns), own in zip(billed, verdicts, strict=False):
                 for turn, (granted, wait_s, taken) in zip(turns, own, strict=True):
                     turn.starts_at = now + wait_s
                     if granted:
                         turn.grant = Grant(turn.starts_at, turn.cost or {}, taken)
+                        for window in key.budgets.windows:  # for times without Redis
+                            window.take(turn.starts_at, turn.grant.cost.get(window.quota.unit, 0.0))
                         if turn.settled:  # nobody waits for it any more
                             key.settle(turn.grant, None, shared=True)
             self._changed.notify()

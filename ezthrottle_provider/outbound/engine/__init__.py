@@ -4,15 +4,17 @@ Read in this order:
 
 * ``engine``: the event loop in which all of it runs; what an answer means for a job
 * ``dispatcher``: which job is next, and what becomes of it, for a store of one process
-* ``queues``: the jobs in memory, by destination, API key and user; whose turn it is
+* ``queues``: the jobs in memory, by destination, API key and user; whose turn it is. ``registry`` finds them
+* ``holdups``: which jobs wait after a refusal, or beside a call that hangs; ``purses``: which wait for a budget
+* ``memory``: what of both outlives a restart
 * ``attempt``: one call: the request, its route, a second try if it is late
 * ``outages``: what happens while the store fails
 * ``events``: what clients that wait for a job are told; ``mailbox`` and ``timers``: tools of the loop
-* ``redis_dispatcher`` and ``redis_places``: in the dispatcher's place where many workers share a store in Redis
+* ``redis_dispatcher`` with ``redis_places`` and ``redis_pauses``: in the dispatcher's place where workers share a Redis
 
 Why Redis has a scheduler of its own, in Lua: one ``Dispatcher`` that owns the queues there did a tenth fewer jobs a
 second, went on later when its worker died, and left all calls of a key to one process. The rules about answers,
-pauses and budgets are in neither of them, but in ``engine`` and ``pacing/``, once.
+pauses and budgets are in neither of them, but in ``engine``, ``holdups`` and ``pacing/``, once.
 """
 
 from __future__ import annotations

@@ -18,26 +18,36 @@ from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.errors import OverBudgetError, StoreError
 from ezthrottle_provider.outbound.http.transport import TOO_LATE, Answer, Failure, Request, Transport
-from ezthrottle_provider.outbound.jobs.answers import AnswerMeaning, read_answer
+from ezthrottle_provider.outbound.jobs.answers import AnswerMeaning
 from ezthrottle_provider.outbound.jobs.deliveries import HOLD_MS
 from ezthrottle_provider.outbound.jobs.job import KEYED_METHODS, regions_of
+from ezthrottle_provider.outbound.jobs.lessons import read_lesson
 from ezthrottle_provider.outbound.jobs.records import EndedJob, Ending, RetryLater
-from ezthrottle_provider.outbound.jobs.retries import RECEIVER_GONE, RetryDecision, judge, takes_another_route
-from ezthrottle_provider.outbound.jobs.work import CANCELLED, FAILED, YIELDS
+from ezthrottle_provider.outbound.jobs.retries import (
+    OVER_BUDGET,
+    RECEIVER_GONE,
+    RetryDecision,
+    judge,
+    takes_another_route,
+)
+from ezthrottle_provider.outbound.jobs.work import CANCELLED, FAILED, NEVER, YIELDS
 from ezthrottle_provider.outbound.pacing.limits import RateLimitInfo
-from ezthrottle_provider.outbound.pacing.rate_headers import parse_rate_limit_headers
+from ezthrottle_provider.outbound.pacing.pauses import KEY
 from ezthrottle_provider.outbound.stores.encryption import MissingKeyError
 from ezthrottle_provider.outbound.webhooks.receivers import GoneReceivers
 
 from .attempt import Attempt, Attempts
 from .dispatcher import Dispatcher, Dispatching, QueuePlace
 from .events import Events, JobEvent
+from .holdups import Holdups
 from .mailbox import Mailbox
-from .purses import Purses
+from .memory import Memory
+from .purses import Purses, UsedUpError
 from .timers import PreciseTimer, new_loop
 
 if TYPE_CHECKING:
@@ -45,7 +55,6 @@ if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus
     from ezthrottle_provider.outbound.jobs.work import PendingJob
     from ezthrottle_provider.outbound.pacing.budgets import Grant
-    from ezthrottle_provider.outbound.pacing.limits import Limits
     from ezthrottle_provider.outbound.settings import Settings
     from ezthrottle_provider.outbound.stores.interface import Store
     from ezthrottle_provider.outbound.webhooks.secrets import WebhookSecrets
@@ -69,7 +78,10 @@ class Engine:
     _loop: asyncio.AbstractEventLoop
     _attempts: Attempts
     _dispatcher: Dispatching
+    _holdups: Holdups
+    _memory: Memory
     _post: Callable[..., None]
+    _purses: Purses
     _precise_timer: PreciseTimer
     _stopped: asyncio.Event
     _transport: Transport
@@ -83,7 +95,6 @@ class Engine:
         dispatcher: Callable[..., Dispatching] = Dispatcher,
     ) -> None:
         self.events = Events()
-        self._purses = Purses(settings)
         self._store = store
         self._settings = settings
         self._secrets = secrets
@@ -101,6 +112,9 @@ class Engine:
         self._loop = new_loop()
         self._post = Mailbox(self._loop).post
         self._precise_timer = PreciseTimer(self._loop)
+        self._memory = Memory(self._store, self._loop)
+        self._memory.load()
+        self._purses = Purses(self._settings, self._memory)
         self._dispatcher = self._dispatching(
             self._store,
             self._settings,
@@ -109,7 +123,9 @@ class Engine:
             post=self._post,
             begin=self._begin,
             withdraw=self._withdraw,
+            hear=lambda *news: self._holdups.hear(*news),
         )
+        self._holdups = Holdups(self._loop, self._dispatcher, self._memory)
         self._thread.start()
         self._ready.result()
         self._dispatcher.start()
@@ -179,60 +195,89 @@ class Engine:
         keeper.cancel()
         self._precise_timer.close()
         self._purses.close()
+        await self._memory.close()
         await self._transport.close()
 
     # --- the call
 
     def _begin(self, place: QueuePlace, work: PendingJob, hold_until: float | None) -> None:
         """Make the call of a job whose turn has come; not before ``hold_until``, if that is given."""
-        limits = place.scheduler.limits
+        limits, now = place.scheduler.limits, time.monotonic()
+        before_send: Callable[[], Awaitable[None]]
         if hold_until is None:
-            before_send = partial(self._depart, limits, time.monotonic(), limits.booked)
+            before_send = partial(self._depart, place, now, limits.booked)
+        elif work.id in self._holdups.trying:
+            before_send = partial(self._precise_timer.moment, hold_until)
         else:
             before_send = partial(self._depart_at, place, hold_until)
-        self._running[work.id] = self._loop.create_task(self._attempt(place, work, before_send))
+        self._running[work.id] = self._loop.create_task(self._attempt(place, work, before_send, hold_until or now))
 
-    async def _attempt(self, place: QueuePlace, work: PendingJob, before_send: Callable[[], Awaitable[None]]) -> None:
-        scheduler, job = place.scheduler, work.job
-        idempotent = scheduler.destination.terms.idempotent
-        safe = idempotent or job.repeatable
-        grant = None
+    async def _attempt(
+        self, place: QueuePlace, work: PendingJob, before_send: Callable[[], Awaitable[None]], at: float
+    ) -> None:
+        scheduler = place.scheduler
+        grant = held_until = None
+        made = Attempt(TOO_LATE, 0.0)
         try:
-            if self._purses.needed(scheduler):
-                grant = await self._purses.pay(self._dispatcher, place, job)
-            if job.delivers and job in self.gone_receivers and await self._is_gone(job):
-                made = _not_made(RECEIVER_GONE, final=True)
-            elif not safe and not await self._mark_sent(work):
-                made = _not_made(CANCELLED, final=True)
-            else:
-                informs = self._settings.config.tell_destinations and not job.delivers
-                headers = self._dispatcher.backlog(place) if informs else ()
-                if self.events.wanted:
-                    self.events.emit(JobEvent(kind="dispatching", job_id=work.id, attempt=work.tries + 1))
-                made = await self._attempts.make(scheduler, work, before_send, safe=safe, headers=headers)
-                if job.delivers and isinstance(made.outcome, Answer) and made.outcome.status == HTTPStatus.GONE:
-                    await self._loop.run_in_executor(None, self._note_gone, job)  # before the next one is sent
+            held_until = self._holdups.held_until(place, work.job)
+            if held_until is None and self._purses.needed(scheduler):
+                grant = await self._purses.pay(self._dispatcher, place, work.job)
+                held_until = self._holdups.held_until(place, work.job)
+            if held_until is None:
+                made = await self._call(place, work, before_send, at)
         except asyncio.CancelledError:
             made = Attempt(Failure(CANCELLED, final=True), 0.0)
             if self._draining:  # the job stands in the store as before: the next engine goes on with it
                 return
+        except UsedUpError as error:
+            scheduler.pauses.pause(time.monotonic(), error.wait_s)
         except OverBudgetError as error:
             _log.warning("a job was not called: %s", error)
-            made = _not_made("over_budget", final=True)
+            made = _not_made(OVER_BUDGET, final=True)
         except StoreError as error:  # not marked, so not made: the job waits until the store works again
             self._dispatcher.outage.failed(error)
-            made = Attempt(TOO_LATE, 0.0)
         except Exception:  # a mistake of ours must not take other jobs along
             _log.exception("an internal error ended a job; please report it")
             made = Attempt(Failure("engine_error", final=True), 0.0)
         finally:
             del self._running[work.id]
             scheduler.finish()
-        if made.outcome == TOO_LATE:
-            self._purses.settle(scheduler, grant, TOO_LATE, ())
+            self._holdups.end_call(place, work, is_answered=isinstance(made.outcome, Answer))
+        if made.outcome != TOO_LATE:
+            self._settle(place, work, made, grant)
+            return
+        self._purses.settle(scheduler, grant, TOO_LATE, ())
+        self._holdups.pass_on(place)
+        self._dispatcher.resume(place)
+        if held_until is None or held_until <= scheduler.pauses.notes.get(KEY, -inf):
             self._dispatcher.give_back(place, work)
-        else:
-            self._settle(place, work, made, grant, idempotent=idempotent)
+        else:  # as if it had been refused itself, but for the try
+            due = min(int((time.time() + held_until - time.monotonic()) * 1000) + 1, work.job.execute_before or NEVER)
+            self._dispatcher.postpone(
+                place, work, RetryLater(due, work.tries, YIELDS, HTTPStatus.TOO_MANY_REQUESTS.value)
+            )
+
+    async def _call(
+        self, place: QueuePlace, work: PendingJob, before_send: Callable[[], Awaitable[None]], at: float
+    ) -> Attempt:
+        """Make the call of a job that nothing holds up any more."""
+        scheduler, job = place.scheduler, work.job
+        safe = scheduler.destination.terms.idempotent or job.repeatable
+        if job.execute_before is not None and (reason := work.settled(int(time.time() * 1000))):
+            return _not_made(reason, final=True)  # it has waited for its budget
+        if job.delivers and job in self.gone_receivers and await self._is_gone(job):
+            return _not_made(RECEIVER_GONE, final=True)
+        if not safe and not await self._mark_sent(work):
+            return _not_made(CANCELLED, final=True)
+        informs = self._settings.config.tell_destinations and not job.delivers
+        headers = self._dispatcher.backlog(place) if informs else ()
+        if self.events.wanted:
+            self.events.emit(JobEvent(kind="dispatching", job_id=work.id, attempt=work.tries + 1))
+        self._holdups.begin_call(place, work, max(at, time.monotonic()))
+        made = await self._attempts.make(scheduler, work, before_send, safe=safe, headers=headers)
+        if job.delivers and isinstance(made.outcome, Answer) and made.outcome.status == HTTPStatus.GONE:
+            await self._loop.run_in_executor(None, self._note_gone, job)  # before the next one is sent
+        return made
 
     async def _is_gone(self, delivery: Job) -> bool:
         """Tell whether a receiver still wants no results: somebody may have asked to try it again."""
@@ -245,13 +290,14 @@ class Engine:
         except StoreError as error:  # its next answer will say it again
             _log.warning("a webhook's receiver has answered 410, which could not be noted: %s", error)
 
-    @staticmethod
-    async def _depart(limits: Limits, started_at: float, booked: float) -> None:
-        """Wait with a call while those before it were late and it would come too near to them."""
+    async def _depart(self, place: QueuePlace, started_at: float, booked: float) -> None:
+        """Wait with a call while those before it were late and it would come too near. Raises ``TooLateError``."""
+        limits = place.scheduler.limits
         wait_s = limits.depart(time.monotonic(), started_at, booked)
         while wait_s > 0.0:
             await asyncio.sleep(wait_s)
             wait_s = limits.depart(time.monotonic(), started_at, booked)
+        self._dispatcher.check(place)
 
     async def _depart_at(self, place: QueuePlace, at: float) -> None:
         """Wait until a call may be sent. Raises ``TooLateError``."""
@@ -273,36 +319,34 @@ class Engine:
         self._store.mark_sent(work, partial(self._post, on_done))
         return await marked
 
-    def _settle(
-        self, place: QueuePlace, work: PendingJob, made: Attempt, grant: Grant | None, *, idempotent: bool
-    ) -> None:
+    def _settle(self, place: QueuePlace, work: PendingJob, made: Attempt, grant: Grant | None) -> None:
         """Learn from an answer, let the next call start, and decide what becomes of the job."""
-        limits, destination, outcome = place.scheduler.limits, place.scheduler.destination, made.outcome
+        scheduler, job, outcome = place.scheduler, work.job, made.outcome
+        destination, idempotent = scheduler.destination, scheduler.destination.terms.idempotent
         now, now_ms = time.monotonic(), int(time.time() * 1000)
-        info = RateLimitInfo()
-        meaning = None
+        lesson, meaning, info = None, AnswerMeaning(), RateLimitInfo()
         # Where nobody was called, nobody has failed.
         if not (isinstance(outcome, Failure) and outcome.reason in (CANCELLED, RECEIVER_GONE)):
             destination.calls[outcome.status // 100 if isinstance(outcome, Answer) else 0] += 1
         if isinstance(outcome, Answer):
-            job = work.job
-            keyed = job.method in KEYED_METHODS or job.brings_key
-            meaning = read_answer(*outcome, keyed=keyed, repeated=work.tries > 0, judge=destination.terms.judge)
-            status = HTTPStatus.TOO_MANY_REQUESTS if meaning.limited else outcome.status  # some refuse with a 200
-            info = parse_rate_limit_headers(outcome.headers, now=now_ms / 1000, status=status)
-            if meaning.wait_s is not None and info.wait_s is None:
-                info = replace(info, wait_s=meaning.wait_s)
-            limits.answered(now, made.took_s, info)
+            lesson = read_lesson(
+                job,
+                *outcome,
+                now=now_ms / 1000,
+                apis=self._settings.apis,
+                judge=destination.terms.judge,
+                keyed=job.method in KEYED_METHODS or job.brings_key,
+                repeated=work.tries > 0,
+                cost=None if grant is None else grant.cost,
+            )
+            meaning, info = lesson.meaning, lesson.info
             if info.account_queue is not None:
                 self._dispatcher.separate(place, info.account_queue)
             if outcome.status < 500:
                 destination.budget.succeeded()
-            if outcome.status < 400 and not meaning.limited:
-                limits.refusals = 0
-        self._purses.settle(place.scheduler, grant, outcome, info.budgets)
-        limited = meaning is not None and meaning.limited
+        self._purses.settle(scheduler, grant, outcome, info.budgets, is_served=meaning.served != "no")
         tries = work.tries + 1
-        if limited and work.job.retry_policy.max_retries is None:
+        if meaning.limited and job.retry_policy.max_retries is None:
             work.uncounted += 1
         met = outcome.status if isinstance(outcome, Answer) else outcome
         rerouted = self._reroutes(place.scheduler, work, made, met, idempotent=idempotent)
@@ -312,17 +356,19 @@ class Engine:
             work.avoid = frozenset()
             verdict = judge(
                 work.job,
-                outcome if isinstance(outcome, Failure) else meaning or AnswerMeaning(),
+                outcome if isinstance(outcome, Failure) else meaning,
                 status=0 if isinstance(outcome, Failure) else outcome.status,
                 tries=tries - work.uncounted,
-                refusals=limits.refusals + 1,
+                refusals=max(scheduler.limits.refusals + 1, work.uncounted),
                 now_ms=now_ms,
                 created_ms=work.created_at,
                 wait_s=info.wait_s,
                 idempotent=idempotent,
             )
-        if limited and info.wait_s is None and verdict.due is not None:
-            limits.refused(now, (verdict.due - now_ms) / 1000)  # all of this key's calls would meet it
+        if lesson is not None:
+            backoff_s = 0.0 if verdict.due is None else (verdict.due - now_ms) / 1000
+            lesson.teach(scheduler.pauses, now, took_s=made.took_s, backoff_s=backoff_s)
+            self._holdups.pass_on(place)
         self._dispatcher.resume(place)
         answer = outcome if isinstance(outcome, Answer) else Answer(0, (), b"")
         if verdict.due is None:
@@ -368,6 +414,7 @@ class Engine:
         while True:
             await asyncio.sleep(_HOUSEKEEPING_S)
             self._dispatcher.housekeep()
+            self._memory.housekeep(time.monotonic())
             try:
                 while await self._loop.run_in_executor(None, self._store.sweep):
                     pass

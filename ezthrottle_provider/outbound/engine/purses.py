@@ -9,66 +9,97 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from ezthrottle_provider.outbound.client_mode.key_pace import KeyPace
-from ezthrottle_provider.outbound.client_mode.pacer import Pacer, link_to
-from ezthrottle_provider.outbound.http.transport import Answer
-from ezthrottle_provider.outbound.pacing.costs import read_usage
+from ezthrottle_provider.outbound.client_mode.key_pace import KeyPace, Turn
+from ezthrottle_provider.outbound.client_mode.pacer import Pacer, TurnTimeoutError, link_to
+from ezthrottle_provider.outbound.http.transport import Answer, Failure
+from ezthrottle_provider.outbound.pacing.costs import TOKENS, read_usage
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.outbound.http.transport import Failure
     from ezthrottle_provider.outbound.jobs.job import Job
     from ezthrottle_provider.outbound.pacing.budgets import Cost, Grant, Left
     from ezthrottle_provider.outbound.settings import Settings
 
     from .dispatcher import Dispatching, QueuePlace
+    from .memory import Memory
     from .queues import KeyScheduler
 
-__all__ = ["Purses"]
+__all__ = ["Purses", "UsedUpError"]
 
 _RISES: Final = 1.001
 _SHORT_WAIT_S: Final = 0.002
+_LONG_WAIT_S: Final = 0.5
+
+
+class UsedUpError(Exception):
+    """Not even the cheapest call of a key fits into its budgets for ``wait_s``."""
+
+    def __init__(self, wait_s: float) -> None:
+        super().__init__(wait_s)
+        self.wait_s = wait_s
 
 
 class Purses:
-    """Pays for the calls of one engine; with a store in Redis all of its workers pay from the same budgets."""
+    """Pays for the calls of one engine; with a store in Redis all of its workers pay from the same budgets there."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, memory: Memory) -> None:
         config = settings.config
         self._pacer = Pacer(settings, link_to(config.store) if config.in_redis else None, only_budgets=True)
+        self._memory = None if config.in_redis else memory
 
     def needed(self, scheduler: KeyScheduler) -> bool:
         """Tell whether the calls of a key have budgets."""
         return scheduler.purse is not None or bool(scheduler.destination.terms.budgets)
 
     async def pay(self, dispatcher: Dispatching, place: QueuePlace, job: Job) -> Grant | None:
-        """Wait until there is room for a job's call, and take its cost. Raises ``OverBudgetError``."""
+        """Wait until there is room for a job's call, and take its cost. Raises ``OverBudgetError``.
+
+        Where all jobs would wait for long, it raises ``UsedUpError``: they wait in their queues, and go on at their
+        pace. Not for tokens, of which answers give much back.
+        """
         purse = self._open(place.scheduler)
-        terms = place.scheduler.destination.terms
-        cost = job.cost or purse.cost_of(job.method, job.url, job.body, terms.cost)
+        cost = purse.cost_of(job.method, job.url, job.body, place.scheduler.destination.terms.cost, job.cost)
         if not cost or job.delivers:
             return None
         units = max(cost.values())
         # One turn is what the cheapest calls cost: a user who got turns back would lose them to the others' clock.
         purse.least_cost = min(units, purse.least_cost * _RISES) if purse.least_cost else units
-        dispatcher.charge(place, units / max(purse.least_cost, 1e-9) - 1.0)
+        leaves = bool(purse.budgets.windows) and units <= purse.least_cost and TOKENS not in cost
+        turns = units / max(purse.least_cost, 1e-9) - 1.0
+        if turns:
+            dispatcher.charge(place, turns)
         began = time.monotonic()
-        grant = await self._pacer.acquire_async(purse, None, cost)
+        turn = Turn(cost=cost, takes_in_advance=not leaves)
+        try:
+            grant = await self._pacer.acquire_async(purse, turn, _LONG_WAIT_S if leaves else None)
+        except TurnTimeoutError:
+            raise UsedUpError(max(0.0, turn.starts_at - time.monotonic())) from None
+        self._keep(purse)
         if time.monotonic() - began > _SHORT_WAIT_S:
             dispatcher.delayed(place)
         return grant
 
     def settle(
-        self, scheduler: KeyScheduler, grant: Grant | None, outcome: Answer | Failure, left: tuple[Left, ...]
+        self,
+        scheduler: KeyScheduler,
+        grant: Grant | None,
+        outcome: Answer | Failure,
+        left: tuple[Left, ...],
+        *,
+        is_served: bool = True,
     ) -> None:
         """Correct the budgets by what an answer says is ``left``, and by what its call has used."""
         if not left and grant is None:
             return
         used: Cost | None = None
-        if isinstance(outcome, Answer):
-            used = read_usage(outcome.body) if outcome.status < 400 else None
-        elif outcome.made and grant is not None:
-            used = grant.cost
-        self._pacer.tell(self._open(scheduler), left, grant, used)
+        if isinstance(outcome, Failure):
+            used = {} if outcome.made else None
+        elif is_served:
+            used = read_usage(outcome.body) or {}
+        elif grant is not None:
+            grant = grant.refused()
+        purse = self._open(scheduler)
+        self._pacer.tell(purse, left, grant, used)
+        self._keep(purse)
 
     def close(self) -> None:
         """End what runs in the background."""
@@ -77,4 +108,10 @@ class Purses:
     def _open(self, scheduler: KeyScheduler) -> KeyPace:
         if scheduler.purse is None:
             scheduler.purse = self._pacer.key(*scheduler.name)
+            if self._memory is not None:
+                self._memory.restore(scheduler.purse.name, scheduler.purse.budgets.windows)
         return scheduler.purse
+
+    def _keep(self, purse: KeyPace) -> None:
+        if self._memory is not None and purse.budgets.windows:
+            self._memory.spend(purse.name, purse.budgets.windows)

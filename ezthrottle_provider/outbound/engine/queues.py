@@ -18,7 +18,6 @@ new row is reported first or read first, it is taken in once.
 
 from __future__ import annotations
 
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from heapq import heappop, heappush
@@ -26,24 +25,22 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.errors import StoreError
-from ezthrottle_provider.outbound.jobs.job import OF_TENANT
-from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 from ezthrottle_provider.outbound.jobs.work import FAILED, Line, PendingJob
+from ezthrottle_provider.outbound.pacing.hangs import Hangs
 from ezthrottle_provider.outbound.pacing.hedging import Hedges
 from ezthrottle_provider.outbound.pacing.limits import Limits
+from ezthrottle_provider.outbound.pacing.pauses import Pauses
 from ezthrottle_provider.outbound.pacing.retry_budget import Budget
 from ezthrottle_provider.outbound.pacing.routes import Routes
-from ezthrottle_provider.outbound.stores.drafts import DELIVERIES
 from ezthrottle_provider.scheduling import Flow
 from ezthrottle_provider.scheduling.rings import Ring
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.client_mode.key_pace import KeyPace
-    from ezthrottle_provider.outbound.settings import DestinationTerms, Settings
-    from ezthrottle_provider.outbound.stores.drafts import StoredQueue
+    from ezthrottle_provider.outbound.settings import DestinationTerms
     from ezthrottle_provider.scheduling.callers import Terms as Weight
 
-__all__ = ["Destination", "JobQueue", "KeyScheduler", "PrefetchBudget", "QueueRegistry", "ReadRows"]
+__all__ = ["Destination", "JobQueue", "KeyScheduler", "PrefetchBudget", "ReadRows"]
 
 _ROWS_AT_ONCE: Final = 64
 _ROWS_WHEN_FULL: Final = 10
@@ -52,8 +49,6 @@ _QUANTUM: Final = 1 / 8192  # below the charge of a call at a weight of a thousa
 # A call to a strict destination is begun so much before it may leave, and held back when it is ready to be sent: what
 # it takes to prepare it would else be missing from the rate.
 _HEAD_START_S: Final = 0.003
-_SHARED: Final = "\0shared"  # no user: control characters are refused there
-_LEARNT_FOR_S: Final = 3600.0  # what a destination said outlives its last job by an hour
 
 
 ReadRows = Callable[[int, Line, Collection[int], int], "tuple[list[PendingJob], bool]"]
@@ -216,6 +211,17 @@ class JobQueue:
         self._drop(work)
         return work
 
+    def first_ones(self, now_ms: float) -> list[PendingJob]:
+        """Return some of the jobs that may start now, without taking them."""
+        for window in self._windows:
+            self._fill(window)
+        return [work for window in self._windows for work in window.rows if work.due <= now_ms]
+
+    def seize(self, work: PendingJob) -> None:
+        """Take a job before its turn, which is in a window or only in the store."""
+        self.withdraw(work.number)
+        self.held.add(work.number)
+
     def _refused_is_next(self, now: float, now_ms: float) -> bool:
         """Tell whether the time of a refused job has come, and nobody else has waited since before it."""
         if not self.refused.rows or self.refused.rows[0].due > now_ms:
@@ -286,9 +292,12 @@ class KeyScheduler:
         "_later",
         "_serial",
         "destination",
+        "hangs",
         "in_flight",
+        "label",
         "limits",
         "name",
+        "pauses",
         "planned_at",
         "purse",
         "queues",
@@ -299,7 +308,10 @@ class KeyScheduler:
     def __init__(self, name: tuple[str, str], destination: Destination, limits: Limits) -> None:
         self.name = name
         self.destination = destination
+        self.label = " ".join(name)
         self.limits = limits
+        self.pauses = Pauses(limits)
+        self.hangs = Hangs(limits)
         self.in_flight = 0
         self.queues = 0
         self.ring: Ring[Flow] = Ring(_QUANTUM)
@@ -361,16 +373,20 @@ class KeyScheduler:
         at = now if self.ring.filed or self.second_tries else self._later[0][0] if self._later else inf
         return max(at, self.ready_at(now)) if at < inf else inf
 
-    def pull(self, now: float, now_ms: float) -> tuple[JobQueue, PendingJob] | None:
-        """Take the next job that may start now, and charge its user; None: ask again at ``next_at``.
-
-        Raises ``StoreError`` when the store cannot be read; then nothing has changed.
-        """
+    def wake_due(self, now: float) -> None:
+        """Have the queues take turns whose time has come."""
         while self._later and self._later[0][0] <= now:
             at, _, queue = heappop(self._later)
             if queue.later_at == at:
                 queue.later_at = inf
                 self.wake(queue, now, now)
+
+    def pull(self, now: float, now_ms: float) -> tuple[JobQueue, PendingJob] | None:
+        """Take the next job that may start now, and charge its user; None: ask again at ``next_at``.
+
+        Raises ``StoreError`` when the store cannot be read; then nothing has changed.
+        """
+        self.wake_due(now)
         ring = self.ring
         while (flow := ring.first()) is not None and self.ready_at(now) <= now:
             ring.v = max(ring.v, flow.tag)
@@ -409,113 +425,3 @@ class KeyScheduler:
             if self.ring.litter_at > now:
                 break
             self.ring.housekeep(now)
-
-
-class QueueRegistry:
-    """Finds the queue of a number, and makes it with its scheduler and destination. Times of the monotonic clock."""
-
-    def __init__(self, settings: Settings, read: ReadRows) -> None:
-        self.queues: dict[int, JobQueue] = {}
-        self.paused: frozenset[str] = frozenset()  # origins, also of destinations without jobs
-        self._settings = settings
-        self._read = read
-        self._budget = PrefetchBudget()
-        self._destinations: dict[str, Destination] = {}
-        self._schedulers: dict[tuple[str, str], KeyScheduler] = {}
-
-    def open(self, stored: StoredQueue, *, behind: bool) -> JobQueue:
-        """Return a new queue for one in the store; ``behind``: the store has jobs of it that were never offered."""
-        origin, key, user = stored.name
-        scheduler = self.scheduler(origin, key, user)
-        flow = scheduler.flow(user.partition(OF_TENANT)[0], stored.tier, self._settings.weights)
-        scheduler.queues += 1
-        queue = JobQueue(stored.number, scheduler, flow, self._budget, self._read, behind=behind)
-        self.queues[stored.number] = queue
-        return queue
-
-    def separate(self, queue: JobQueue, apart: bool, now: float) -> bool:
-        """Give a user an account of its own, or the destination's shared one; return whether that is a change."""
-        scheduler = queue.scheduler
-        flow = queue.own_flow if apart else scheduler.flow(_SHARED, "default", self._settings.weights)
-        if flow is queue.flow:
-            return False
-        scheduler.move(queue, flow, now)
-        return True
-
-    def release(self, queue: JobQueue, work: PendingJob, now: float) -> None:
-        """Let go of a job that is gone from the store."""
-        queue.release(work)
-        self.close_if_empty(queue, now)
-
-    def close_if_empty(self, queue: JobQueue, now: float) -> None:
-        """Forget a queue without jobs; what its user owes, and what its scheduler has learnt, stays for a while."""
-        if not queue.empty or queue.number not in self.queues:
-            return
-        queue.scheduler.wake(queue, now, inf)
-        queue.scheduler.queues -= 1
-        queue.scheduler.destination.held_back.pop(queue, None)
-        del self.queues[queue.number]
-
-    def statuses(self, waiting: Mapping[str, int]) -> list[DestinationStatus]:
-        """Return what goes on at each destination, with the jobs that wait for it; from any thread."""
-        paces: dict[str, float] = {}
-        budgets: dict[str, dict[str, tuple[float, float]]] = {}
-        now = time.monotonic()
-        for (origin, _), scheduler in list(self._schedulers.items()):
-            paces[origin] = paces.get(origin, 0.0) + scheduler.limits.rps
-            if scheduler.purse is not None:
-                left, found = scheduler.purse.budgets.left(now), budgets.setdefault(origin, {})
-                for unit, amount, _ in scheduler.purse.budgets.quotas:
-                    found[unit] = min(
-                        found.get(unit, (inf, 1.0)), (left[unit], amount), key=lambda one: one[0] / one[1]
-                    )
-        return [
-            DestinationStatus(
-                destination=origin,
-                waiting=waiting.get(origin, 0),
-                in_flight=found.in_flight,
-                rps=paces.get(origin, 0.0),
-                calls={f"{digit}xx" if digit else "none": calls for digit, calls in found.calls.copy().items()},
-                routes={route.name: not route.withdrawn for route in (found.routes.all if found.routes else ())},
-                budgets=budgets.get(origin, {}),
-            )
-            for origin, found in list(self._destinations.items())
-            if origin  # a time limit calls nobody
-        ]
-
-    def housekeep(self, now: float) -> None:
-        """Forget users, keys and destinations of which nothing is worth knowing any more."""
-        for name, scheduler in list(self._schedulers.items()):
-            scheduler.housekeep(now)
-            if scheduler.queues or scheduler.in_flight or not scheduler.limits.forgettable(now, _LEARNT_FOR_S):
-                continue
-            del self._schedulers[name]
-            scheduler.destination.schedulers -= 1
-            if not scheduler.destination.schedulers:
-                del self._destinations[name[0]]
-
-    def destination(self, origin: str) -> Destination | None:
-        """Return what is known of a destination; None: nothing."""
-        return self._destinations.get(origin)
-
-    def health(self) -> float:
-        """Return the part of all routes that work; 1 where there are no routes."""
-        routes = [route for one in self._destinations.values() if one.routes for route in one.routes.all]
-        return sum(not route.withdrawn for route in routes) / len(routes) if routes else 1.0
-
-    def knows(self, scheduler: KeyScheduler) -> bool:
-        """Tell whether a scheduler was not forgotten."""
-        return self._schedulers.get(scheduler.name) is scheduler
-
-    def scheduler(self, origin: str, key: str, user: str) -> KeyScheduler:
-        """Return the scheduler of an API key at a destination, or of one user's calls with that key."""
-        terms = self._settings.terms(origin, key == DELIVERIES)
-        name = (origin, f"{key}/{user}" if terms.per_user else key)
-        scheduler = self._schedulers.get(name)
-        if scheduler is None:
-            destination = self._destinations.get(origin)
-            if destination is None:
-                destination = self._destinations[origin] = Destination(terms, paused=origin in self.paused)
-            destination.schedulers += 1
-            scheduler = self._schedulers[name] = KeyScheduler(name, destination, Limits(terms.limits))
-        return scheduler

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +20,7 @@ from ezthrottle_provider.outbound.http.transport import TooLateError
 from ezthrottle_provider.outbound.jobs.job import LOCKED, UNREADABLE
 from ezthrottle_provider.outbound.jobs.records import EndedJob, Ending, RetryLater
 from ezthrottle_provider.outbound.jobs.work import CANCELLED, FAILED, YIELDS
+from ezthrottle_provider.outbound.pacing.pauses import KEY, Pauses
 from ezthrottle_provider.outbound.stores.drafts import DELIVERIES
 from ezthrottle_provider.outbound.stores.redis.encoding import (
     OF_SUBMITTER,
@@ -36,8 +37,9 @@ from ezthrottle_provider.outbound.stores.redis.encoding import (
 from .attempt import backlog_headers
 from .dispatcher import Dispatching
 from .outages import LockedJobs, OutageLog, UnsavedResults
-from .queues import QueueRegistry
+from .redis_pauses import RedisPauses
 from .redis_places import AssignedPlace, Follower, RemoteScheduler
+from .registry import QueueRegistry
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus
@@ -47,7 +49,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.outbound.stores.redis.sharded_store import ShardedStore
     from ezthrottle_provider.outbound.stores.redis.store import RedisStore
 
-    from .dispatcher import Begin
+    from .dispatcher import Begin, Hear
     from .events import Events
     from .queues import KeyScheduler
 
@@ -80,6 +82,7 @@ class RedisDispatcher(Dispatching):
         post: Callable[..., None],
         begin: Begin,
         withdraw: Callable[[str, Ending], None],
+        hear: Hear,
     ) -> None:
         self._events = events
         self.outage = OutageLog()
@@ -93,6 +96,7 @@ class RedisDispatcher(Dispatching):
         self.region = store.region
         self._registry = QueueRegistry(settings, _nothing)
         self._remotes: dict[bytes, RemoteScheduler] = {}
+        self._pauses = RedisPauses(self._registry, self._remotes, post=post, hear=hear)
         self._assigned: dict[bytes, AssignedPlace] = {}
         # Jobs whose message was sent again: when, by the store's clock and by ours.
         self._resent: dict[bytes, tuple[int, float]] = {}
@@ -149,7 +153,9 @@ class RedisDispatcher(Dispatching):
         elif kind == b"n":
             origin, name, hold_s = msgspec.msgpack.decode(message[1:], type=_News)
             destination = self._registry.destination(origin)
-            if destination is not None and destination.routes is not None:
+            if not origin:
+                self._pauses.hear(name)
+            elif destination is not None and destination.routes is not None:
                 destination.routes.follow(name, time.monotonic(), hold_s)
         # The remaining kind, ``p``, only checks whether this process is subscribed.
 
@@ -300,6 +306,29 @@ class RedisDispatcher(Dispatching):
         """Give a queue turns of its own, or a share of the common turn."""
         place.shard.post("separate", place.queue, int(apart))
 
+    # --- pauses
+
+    def share(
+        self, place: AssignedPlace, news: Mapping[str, float], then_try: Callable[[], None]
+    ) -> Mapping[str, float]:
+        """Have new notes hold in all workers; return those that the store's schedulers do not keep."""
+        if not all(map(Pauses.is_hold, news)):
+            self._give_back_follower(place)
+        return self._pauses.share(place.remote, news, then_try)
+
+    def others(self, place: AssignedPlace, on_found: Callable[[Sequence[PendingJob]], None]) -> None:
+        """Look at the first and the last jobs of several users."""
+        if not self._draining:
+            self._pauses.others(place.remote, on_found)
+
+    def begin_try(self, place: AssignedPlace, work: PendingJob, on_done: Callable[[bool], None]) -> None:
+        """Have a job assigned to this process although its key pauses."""
+        place.shard.post("try", raw_id(work.id), on_done=lambda is_so, _: self._post(on_done, bool(is_so)))
+
+    def spare(self, place: AssignedPlace, more: int) -> None:
+        """Have so many more calls of a key under way, or fewer."""
+        place.shard.post("spare", place.remote.name, more)
+
     # --- calls
 
     def check(self, place: AssignedPlace) -> None:
@@ -358,7 +387,7 @@ class RedisDispatcher(Dispatching):
             remote.watch.cancel()
             remote.watch = None
         terms = limits.terms
-        rest = max(limits.not_before, limits.ready_at(now) if terms.strict else 0.0)
+        rest = max(place.scheduler.pauses.notes.get(KEY, 0.0), limits.paced_at if terms.strict else 0.0)
         fixed = limits.cap is not None or terms.strict
         interval, most = interval_of(limits.rps), -limits.max_concurrent if fixed else limits.max_concurrent
         took_us = round(limits.latency * 1e6)

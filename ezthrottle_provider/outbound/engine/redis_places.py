@@ -19,10 +19,22 @@ class RemoteScheduler:
 
     ``reported`` is what the store has: the interval, the limit (below 0: configured or announced) and the time of a
     call. ``slowed`` counts how often the pace became slower, so that assigned jobs had to go back. ``setting``: this
-    process's config is on its way to the store, and is ``stricter`` than the submitter's.
+    process's config is on its way to the store, and is ``stricter`` than the submitter's. ``doubts``: this process has
+    paused it without knowing what a refusal was about.
     """
 
-    __slots__ = ("name", "reported", "reported_rest", "scheduler", "setting", "shard", "slowed", "stricter", "watch")
+    __slots__ = (
+        "doubts",
+        "name",
+        "reported",
+        "reported_rest",
+        "scheduler",
+        "setting",
+        "shard",
+        "slowed",
+        "stricter",
+        "watch",
+    )
 
     def __init__(self, shard: RedisStore, name: bytes, scheduler: KeyScheduler) -> None:
         self.shard = shard
@@ -31,7 +43,7 @@ class RemoteScheduler:
         self.reported = (0, 0, 0)
         self.reported_rest = 0.0
         self.slowed = 0
-        self.setting = self.stricter = False
+        self.setting = self.stricter = self.doubts = False
         self.watch: asyncio.TimerHandle | None = None
 
 

@@ -110,7 +110,9 @@ class TenantJobs:
 
     def meaning_of(self, job: Job, answer: Answer) -> AnswerMeaning:
         """Return what the answer to a job's call means."""
-        return read_answer(*answer, keyed=True, judge=self._host.settings.terms(job.origin).judge)
+        settings = self._host.settings
+        judge = settings.terms(job.origin).judge
+        return read_answer(*answer, keyed=True, judge=judge, url=job.url, apis=settings.apis)
 
     def timeout_s(self, job: Job) -> float:
         """Return how long a job's call may take."""

@@ -6,7 +6,7 @@ call may be repeated is not asked here: ``retries`` decides that from this and f
 Rule 1: 429 and its kin mean "refused, not served". Everything from 500 on, and a broken connection, leaves open whether
 the request was served, a 503 with Retry-After too: caches send that when they have given up waiting for the API.
 Rule 2: a status alone does not tell a refusal. GitHub and Google refuse with 403, AWS by the error code, Slack and the
-GraphQL APIs with 200; so for those the headers and the answer's own error count (``error_bodies``), and no other text.
+GraphQL APIs with 200. The table of APIs has these forms; of a body only its own error counts (``error_bodies``).
 Rule 3: an API that says whether to try again (``x-should-retry``) is believed.
 Rule 4: a ``judge`` of the user's, one for a destination, counts more than all of this.
 """
@@ -16,15 +16,21 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
-from typing import Final, Literal
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final, Literal
+from urllib.parse import urlsplit
 
 from ezthrottle_provider.instrumentation import describe_error
+from ezthrottle_provider.outbound.http.urls import origin_of
 from ezthrottle_provider.outbound.pacing.wait_times import seconds_until
 
+from .apis import Apis, known_apis
 from .error_bodies import ErrorBody, read_error, read_error_of_served
 
-__all__ = ["AnswerMeaning", "Judge", "Served", "read_answer"]
+if TYPE_CHECKING:
+    from ezthrottle_provider.config.apis import About, ApiEntry, RefusalEntry
+
+__all__ = ["TOO_LARGE", "AnswerMeaning", "Judge", "Served", "read_answer"]
 
 _log = logging.getLogger(__name__)
 
@@ -42,9 +48,9 @@ again, ``"limited"``: so, and all calls with this key shall wait, ``"unknown"``:
 class AnswerMeaning:
     """What an answer says of its request.
 
-    ``again``: another try may bring a better answer. ``limited``: a rate limit refused it, which holds for all calls
-    that share the limit and uses up no try. ``wait_s``: what only the body says. ``failed``: it is a failure, whatever
-    its status says.
+    ``again``: another try may bring a better answer. ``limited``: a rate limit refused it, which uses up no try, and is
+    ``about`` something. ``wait_s`` is what the body says, which ``corrects`` the headers or counts where they say
+    nothing; then ``pause_s`` does. ``failed``: it is a failure, whatever its status says.
     """
 
     served: Served = "yes"
@@ -52,6 +58,9 @@ class AnswerMeaning:
     limited: bool = False
     wait_s: float | None = None
     failed: bool = False
+    about: About = field(default="unknown", compare=False)
+    pause_s: float | None = field(default=None, compare=False)
+    corrects: bool = field(default=False, compare=False)
 
 
 _SERVED: Final = AnswerMeaning()
@@ -59,27 +68,19 @@ _LIMITED: Final = AnswerMeaning("no", again=True, limited=True)
 _REFUSED: Final = AnswerMeaning("no", again=True)
 _REFUSED_FOR_GOOD: Final = AnswerMeaning("no")
 _UNKNOWN: Final = AnswerMeaning("unknown", again=True)
+TOO_LARGE: Final = AnswerMeaning("no", about="size")
+"""The call is larger than a whole limit of the API."""
+
 _JUDGED: Final = {
     "served": _SERVED,
     "failed": AnswerMeaning(failed=True),
     "refused": _REFUSED,
-    "limited": _LIMITED,
+    "limited": replace(_LIMITED, about="key"),
     "unknown": _UNKNOWN,
 }
 
 # Error codes of a limit that time does not lift: money or a plan is used up.
 _SPENT: Final = frozenset({"insufficient_quota", "enforced_spend_limit_reached", "billing_hard_limit_reached"})
-# Error codes and messages by which APIs refuse with a status that means something else.
-_LIMIT_CODE: Final = re.compile(
-    r"(?:[\w.]+#)?(?:(?:EC2|Request)?Thrott(?:ling|led)[A-Za-z]*|TooManyRequests(?:Exception)?|SlowDown"
-    r"|RequestLimitExceeded|BandwidthLimitExceeded|ProvisionedThroughputExceeded(?:Exception)?|PriorRequestNotComplete"
-    r"|LimitExceededException|userRateLimitExceeded|rateLimitExceeded|RATE_LIMIT_EXCEEDED|REQUEST_LIMIT_EXCEEDED"
-    r"|THROTTLED|RATE_LIMITED|ratelimited|rate_limited|rate_limit_exceeded)(?::.*)?"
-)
-_LIMIT_MESSAGE: Final = re.compile(
-    r"(?i)(?:API |user )?rate limit exceeded"
-    r"|you have (?:exceeded a secondary rate limit|triggered an abuse detection)"
-)
 # An earlier try with the same idempotency key has not ended: codes, and the words of messages about that key.
 _OF_THE_KEY: Final = re.compile(r"(?i)idempoten|\b(?:this|same) key\b|\b(?:same|original|previous) request")
 _UNDER_WAY: Final = re.compile(
@@ -87,7 +88,10 @@ _UNDER_WAY: Final = re.compile(
 )
 _OK: Final = 200
 _STATUSES_OF_LIMITS: Final = frozenset({429, 529})
-_WITH_CODES: Final = frozenset({200, 400, 403, 503})
+_CODE_HEADERS: Final = ("x-amzn-errortype", "x-amzn-query-error")
+_RESETS_IN: Final = re.compile(r"\breset in (\d+) seconds?")
+_LONGEST_MESSAGE: Final = 1_000
+_FEWEST_MS: Final = 100  # a lower number is taken for seconds: to wait too long does less harm
 _SHOULD_RETRY: Final = ("x-should-retry", "stripe-should-retry")
 _REMAINING: Final = ("x-ratelimit-remaining", "ratelimit-remaining", "x-rate-limit-remaining")
 
@@ -100,8 +104,10 @@ def read_answer(
     keyed: bool = False,
     repeated: bool = False,
     judge: Judge | None = None,
+    url: str = "",
+    apis: Apis | None = None,
 ) -> AnswerMeaning:
-    """Return what an answer says of its request. Raises nothing.
+    """Return what an answer says of its request to a ``url``, by a table of ``apis``. Raises nothing.
 
     ``keyed``: the request carried an idempotency key; ``repeated``: an earlier try with it may still be under way.
     """
@@ -117,16 +123,16 @@ def read_answer(
     else:
         error = read_error(body)
     given = {name.lower(): value.strip(" \t") for name, value in headers}
-    meaning = _read(status, given, error)
+    apis = apis or known_apis()
+    meaning = _read(status, given, error, apis.at(origin_of(url) if url else ""), apis)
     if status == 409 and keyed and (repeated or _is_under_way(error)):
         meaning = _UNKNOWN  # the draft of Idempotency-Key: ask again, with the same key
     if meaning.limited:
-        waits = (seconds_until(text, 0.0) for text in error.waits)
-        meaning = replace(meaning, wait_s=next((wait_s for wait_s in waits if wait_s), None))
+        meaning = _with_wait(meaning, given, error, may_be_ms=apis.counts_milliseconds(urlsplit(url).path))
     told = next((given[name].lower() for name in _SHOULD_RETRY if name in given), "")
     if told == "false" and meaning.again:
-        return AnswerMeaning(meaning.served, again=False, limited=meaning.limited, wait_s=meaning.wait_s)
-    if told == "true" and not meaning.again and status >= 400:
+        return replace(meaning, again=False)
+    if told == "true" and not meaning.again and status >= 400 and meaning is not TOO_LARGE:
         return _REFUSED if status < 500 else _UNKNOWN
     return meaning
 
@@ -147,18 +153,36 @@ def _is_under_way(error: ErrorBody) -> bool:
     return any(_OF_THE_KEY.search(text) and _UNDER_WAY.search(text) for text in (*error.codes, *error.messages))
 
 
-def _read(status: int, given: dict[str, str], error: ErrorBody) -> AnswerMeaning:
-    if status in _STATUSES_OF_LIMITS:
-        return _LIMITED if _SPENT.isdisjoint(error.codes) else _REFUSED_FOR_GOOD
+def _read(status: int, given: dict[str, str], error: ErrorBody, row: ApiEntry, apis: Apis) -> AnswerMeaning:
+    if status in _STATUSES_OF_LIMITS and not _SPENT.isdisjoint(error.codes):
+        return _REFUSED_FOR_GOOD
     if status == 408:
         return _REFUSED  # the request never arrived whole (RFC 9110, 15.5.9)
-    codes = (given.get("x-amzn-errortype", ""), *error.codes)
-    if status in _WITH_CODES and any(_LIMIT_CODE.fullmatch(code) for code in codes):
-        return _LIMITED
-    if status == 403 and (
-        "retry-after" in given
-        or any(given.get(name, "").partition(".")[0] == "0" for name in _REMAINING)
-        or any(_LIMIT_MESSAGE.match(message) for message in error.messages)
-    ):
-        return _LIMITED
-    return _UNKNOWN if status >= 500 else _SERVED
+    codes = [*(given[name] for name in _CODE_HEADERS if name in given), *error.codes]
+    form = next((form for form in apis.refusals(row) if _fits(form, status, given, codes, error.messages)), None)
+    is_used_up = "retry-after" in given or any(given.get(name, "").partition(".")[0] == "0" for name in _REMAINING)
+    if form is None and status != 429 and not (status == 403 and is_used_up):
+        return _UNKNOWN if status >= 500 else _SERVED
+    about = (form and form.about) or row.about or "unknown"
+    pause_s = row.pause if form is None or form.pause is None else form.pause
+    return TOO_LARGE if about == "size" else replace(_LIMITED, about=about, pause_s=pause_s or None)
+
+
+def _fits(form: RefusalEntry, status: int, given: dict[str, str], codes: list[str], messages: list[str]) -> bool:
+    return (
+        (status in form.status if form.status else status >= 400)
+        and (not form.code or any(re.fullmatch(form.code, code) for code in codes))
+        and (not form.message or any(re.match(form.message, message) for message in messages))
+        and (not form.header or any(re.match(form.header, f"{name}: {value}".lower()) for name, value in given.items()))
+    )
+
+
+def _with_wait(meaning: AnswerMeaning, given: dict[str, str], error: ErrorBody, *, may_be_ms: bool) -> AnswerMeaning:
+    """Add the wait that the body of a refusal names."""
+    resets = (found[1] for message in error.messages if (found := _RESETS_IN.search(message[:_LONGEST_MESSAGE])))
+    wait_s = next((wait_s for text in (*error.waits, *resets) if (wait_s := seconds_until(text, 0.0))), None)
+    if wait_s is None or not may_be_ms:
+        return replace(meaning, wait_s=wait_s)
+    reset_s = seconds_until(given.get("x-ratelimit-reset-after", ""), 0.0) or 0.0
+    is_ms = wait_s.is_integer() and wait_s >= max(_FEWEST_MS, reset_s + 2.0)
+    return replace(meaning, wait_s=wait_s / 1000 if is_ms else wait_s, corrects=True)

@@ -19,10 +19,10 @@ _MOST: Final = 20  # errors in a list
 _DEEPEST: Final = 5
 _BEFORE: Final = b"\xef\xbb\xbf \t\r\n"  # a byte-order mark, and white space
 _CODES: Final = ("code", "type", "__type", "reason", "status", "errorCode", "error_code")
-_MESSAGES: Final = ("message", "title", "detail")
-_WAITS: Final = ("retryDelay", "retry_after")
-_ERRORS: Final = ("error", "errors")
-_INNER: Final = (*_ERRORS, "details", "extensions")
+_MESSAGES: Final = ("message", "title", "detail", "error_message")
+_WAITS: Final = ("retryDelay", "retry_after", "retry_in_seconds")
+_ERRORS: Final = ("error", "errors", "error_code", "error_message")
+_INNER: Final = (*_ERRORS, "details", "extensions", "parameters")
 _XML_CODE: Final = re.compile(rb"<Error>\s*(?:<Type>\w*</Type>\s*)?<Code>([\w.]+)</Code>")
 
 
@@ -65,6 +65,7 @@ def read_error_of_served(body: bytes) -> ErrorBody | None:
         return None
     found = ErrorBody([], [], [])
     _collect(errors, found)
+    found.waits.extend(_texts(answer, _WAITS))
     return found
 
 
@@ -78,6 +79,8 @@ def _collect(error: Any, found: ErrorBody, depth: int = 0) -> None:
             _collect(one, found, depth + 1)
     elif isinstance(error, dict) and depth < _DEEPEST:
         found.codes.extend(_texts(error, _CODES))
+        if isinstance(error.get("code"), int) and isinstance(error.get("type"), str):  # alone, it could mean anything
+            found.codes.append(f"{error['type']} {error['code']}")
         found.messages.extend(_texts(error, _MESSAGES))
         found.waits.extend(_texts(error, _WAITS))
         for name in _INNER:

@@ -19,13 +19,16 @@ if TYPE_CHECKING:
     from .answers import AnswerMeaning
     from .job import Job
 
-__all__ = ["RECEIVER_GONE", "RetryDecision", "judge", "takes_another_route"]
+__all__ = ["OVER_BUDGET", "RECEIVER_GONE", "RetryDecision", "judge", "takes_another_route"]
 
 _FIRST_BACKOFF_S: Final = 1.0
 _LONGEST_BACKOFF_S: Final = 60.0
 _MAX_RETRIES: Final = 4  # of a job whose submitter says nothing
 _LONGEST_MS: Final = 86_400_000  # a job without a deadline is not tried for ever
 _GONE: Final = 410
+
+OVER_BUDGET: Final = "over_budget"
+"""The reason of a job whose call costs more than a whole budget."""
 
 RECEIVER_GONE: Final = "receiver_gone"
 """The reason of a webhook whose receiver wants no more results."""
@@ -67,6 +70,8 @@ def judge(
             return RetryDecision(reason=met.reason)
         reason, limited, served = met.reason, False, met.made
     else:
+        if met.about == "size":
+            return RetryDecision(reason=OVER_BUDGET)
         if not _again(job, met, status):
             reason = RECEIVER_GONE if job.delivers and status == _GONE else "judged_failed" if met.failed else ""
             return RetryDecision(reason=reason)

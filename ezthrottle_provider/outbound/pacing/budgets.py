@@ -1,8 +1,8 @@
 """Budgets: how many units (tokens, requests) the calls that share a limit may use in a window. Pure.
 
-Each unit has a bucket that fills all the time, as those of the large APIs do. A call takes what it may cost when it
-starts. What the API then says is left corrects that: it counts other programs with the same key, and mistakes of the
-estimate. Where it says nothing, the use that its answer tells does.
+A call takes what it may cost when it starts. A budget of the config is a window, corrected by the use that an answer
+tells. One that an API tells is a bucket that fills all the time, as those of the large APIs do. What the API then says
+is left corrects that: it counts other programs with the same key, and mistakes of the estimate.
 
 A call that is too large for what is left lets others pass, for as long as the bucket needs to gain its cost. Then it
 takes it in advance, and the others wait until that is paid.
@@ -14,11 +14,18 @@ from collections.abc import Iterable, Mapping
 from math import inf
 from typing import Final, NamedTuple
 
-__all__ = ["Budgets", "Cost", "Grant", "Left", "Quota"]
+from .costs import Estimate
+from .windows import Quota, Window
+
+__all__ = ["REQUESTS", "Budgets", "Cost", "Grant", "Left", "Quota", "unused"]
 
 Cost = Mapping[str, float]
 """What a call uses, by unit."""
 
+REQUESTS: Final = "requests"
+
+_ESTIMATES_ERR: Final = 1.25
+_FULL: Final = 0.95
 _ON_THE_WAY_S: Final = 0.1  # a full bucket gains nothing, and that shows only when the call arrives
 _UPWARD: Final = 0.1  # how much of a surplus is believed at once
 _RESERVE_S: Final = 0.5  # of inflow: calls arrive late on a busy machine, and what stays costs nothing in the long run
@@ -29,20 +36,17 @@ _FOLLOWS_S: Final = 15.0
 _MOST_RATIO: Final = 4.0
 
 
-class Quota(NamedTuple):
-    """So many units in a window."""
-
-    unit: str
-    amount: float
-    window_s: float
-
-
 class Left(NamedTuple):
     """What an API says of one unit: what is left and its quota, if that is known."""
 
     unit: str
     remaining: float
     quota: Quota | None = None
+
+    def is_too_small(self, cost: Cost) -> bool:
+        """Tell whether a call that was refused with this much left is larger than the whole budget."""
+        amount = inf if self.quota is None else self.quota.amount
+        return cost.get(self.unit, 0.0) > amount and self.remaining >= _FULL * amount
 
 
 class Grant(NamedTuple):
@@ -51,6 +55,16 @@ class Grant(NamedTuple):
     at: float
     cost: Cost
     taken: Mapping[str, float]
+
+    def refused(self) -> Grant:
+        """Return what a call gets back that was refused: all but the request itself."""
+        return self._replace(cost={unit: units for unit, units in self.cost.items() if unit != REQUESTS})
+
+
+def unused(grant: Grant, used: Cost | None, unit: str) -> float:
+    """Return what a call has taken of a unit and not ``used``; None: it was not served."""
+    units = grant.cost.get(unit, 0.0)
+    return units if used is None else units - used.get(unit, units)
 
 
 class _Bucket:
@@ -76,6 +90,16 @@ class _Bucket:
         self.amount, self.rate = quota.amount, quota.amount / quota.window_s
         self.left = min(self.left, self.most)
 
+    def counts(self, units: float) -> bool:
+        """Tell whether a cost is taken from it. For one that is larger than all of it nobody waits: the API decides."""
+        return 0.0 < abs(units) <= self.amount
+
+    def take(self, units: float) -> None:
+        """Take a cost; below zero: give it back."""
+        if self.counts(units):
+            self.left -= units * self.ratio
+            self.taken += units * self.ratio
+
     def fill(self, now: float) -> None:
         """Add what has flowed in since the last time."""
         self.left = min(self.most, self.left + max(0.0, now - self.at) * self.rate)
@@ -96,71 +120,76 @@ class _Bucket:
 
 
 class Budgets:
-    """The budgets of the calls that share a limit. Times in seconds of any one clock."""
+    """The budgets of the calls that share a limit; ``quotas`` are the config's. Times in seconds of any one clock."""
 
-    def __init__(self, quotas: Iterable[Quota] = (), now: float = 0.0) -> None:
-        self._buckets = {quota.unit: _Bucket(quota, now) for quota in quotas}
-        self._configured = frozenset(self._buckets)
-        self._told: set[str] = set()  # units of which the API says what is left
+    def __init__(self, quotas: Iterable[Quota] = ()) -> None:
+        self.windows = [Window(quota) for quota in quotas]
+        self._buckets: dict[str, _Bucket] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._buckets)
+        return bool(self._buckets or self.windows)
 
     @property
     def quotas(self) -> tuple[Quota, ...]:
-        """The size of each budget."""
-        return tuple(Quota(unit, one.amount, one.amount / one.rate) for unit, one in self._buckets.items())
+        """The size of each budget that the API has told."""
+        return tuple(Quota(unit, one.amount, one.amount / one.rate) for unit, one in tuple(self._buckets.items()))
 
-    def left(self, now: float) -> dict[str, float]:
-        """Return what is left of each unit. Changes nothing, so that any thread may ask."""
-        return {
-            unit: max(0.0, min(one.most, one.left + max(0.0, now - one.at) * one.rate))
-            for unit, one in tuple(self._buckets.items())
-        }
-
-    def told(self, unit: str) -> bool:
-        """Tell whether the API says what is left of a unit: then it counts as it likes."""
-        return unit in self._told
+    def left(self, now: float) -> list[tuple[Quota, float]]:
+        """Return each budget with what is left of it. Changes nothing, so that any thread may ask."""
+        told = [
+            (quota, min(one.most, one.left + max(0.0, now - one.at) * one.rate))
+            for quota, one in zip(self.quotas, tuple(self._buckets.values()), strict=False)
+        ]
+        return [
+            (quota, max(0.0, left)) for quota, left in (*told, *((one.quota, one.left(now)) for one in self.windows))
+        ]
 
     def excess(self, cost: Cost) -> Quota | None:
-        """Return a configured budget that a call exceeds by itself, so that it can never start.
+        """Return a budget that a call exceeds by itself, so that it can never start.
 
-        Of others the API decides: its own estimate may be smaller.
+        Where an estimate is only a little above what the API has told, the API decides.
         """
-        for quota in self.quotas:
-            if quota.unit in self._configured and cost.get(quota.unit, 0.0) > quota.amount:
-                return quota
-        return None
+        least = cost.least if isinstance(cost, Estimate) else cost
+        for one in self.windows:
+            if least.get(one.quota.unit, 0.0) > one.quota.amount:
+                return one.quota
+        doubt = _ESTIMATES_ERR if isinstance(cost, Estimate) else 1.0
+        return next((quota for quota in self.quotas if least.get(quota.unit, 0.0) > doubt * quota.amount), None)
 
-    def take(self, now: float, cost: Cost, waited_s: float = 0.0) -> tuple[Grant | None, float]:
-        """Take the cost of a call that has waited so long.
+    def take(self, now: float, cost: Cost, waited_s: float | None = None) -> tuple[Grant | None, float]:
+        """Take the cost of a call that has waited so long; None: it takes nothing in advance.
 
         Returns the grant and the time at which it may start; or None, and when to ask again.
         """
         wait_s = patience_s = 0.0
         for unit, one in self._buckets.items():
             one.fill(now)
-            units = min(cost.get(unit, 0.0) * one.ratio, one.most)
-            wait_s = max(wait_s, (units + min(one.reserve, one.most - units) - one.left) / one.rate)
-            patience_s = max(patience_s, units / one.rate)
-        if wait_s > 0.0 and waited_s < patience_s:
-            return None, now + min(wait_s, patience_s - waited_s)
-        for unit, one in self._buckets.items():
-            units = cost.get(unit, 0.0) * one.ratio
-            one.left -= units
-            one.taken += units
+            if one.counts(cost.get(unit, 0.0)):
+                units = min(cost[unit] * one.ratio, one.most)
+                wait_s = max(wait_s, (units + min(one.reserve, one.most - units) - one.left) / one.rate)
+                patience_s = max(patience_s, units / one.rate)
+        for window in self.windows:
+            unit, amount, window_s = window.quota
+            units = min(cost.get(unit, 0.0), amount)
+            wait_s, patience_s = max(wait_s, window.wait_s(now, units)), max(patience_s, units * window_s / amount)
+        if wait_s > 0.0 and (waited_s is None or waited_s < patience_s):
+            return None, now + (wait_s if waited_s is None else min(wait_s, patience_s - waited_s))
         at = now + wait_s
+        for unit, one in self._buckets.items():
+            one.take(cost.get(unit, 0.0))
+        for window in self.windows:
+            window.take(at, cost.get(window.quota.unit, 0.0))
         return Grant(at, cost, {unit: one.taken for unit, one in self._buckets.items()}), at
 
     def give_back(self, grant: Grant, used: Cost | None = None) -> None:
-        """Return what a call did not use after all; without ``used``: it was not made."""
-        for unit, one in self._buckets.items():
-            if unit in self._told and used is not None:
-                continue
-            units = grant.cost.get(unit, 0.0)
-            units = (units - (0.0 if used is None else used.get(unit, units))) * one.ratio
-            one.left += units
-            one.taken -= units
+        """Return what a call did not use after all; without ``used``: it was not served.
+
+        What a call that was served took from a bucket stays: there the API says what is left.
+        """
+        for unit, one in self._buckets.items() if used is None else ():
+            one.take(-grant.cost.get(unit, 0.0))
+        for window in self.windows:
+            window.take(grant.at, -unused(grant, used, window.quota.unit))
 
     def learn(self, now: float, told: Iterable[Left], grant: Grant | None = None) -> None:
         """Follow what an answer says is left; ``grant`` is that of its call.
@@ -176,7 +205,6 @@ class Budgets:
                 one.left = min(one.left, remaining)
             elif quota is not None:
                 one.set(quota)
-            self._told.add(unit)
             one.fill(now)
             since = 0.0 if grant is None else max(0.0, one.taken - grant.taken.get(unit, one.taken))
             inflow = 0.0 if grant is None else max(0.0, now - grant.at) * one.rate

@@ -16,7 +16,7 @@ import msgspec
 
 from ezthrottle_provider.instrumentation import describe_error
 
-__all__ = ["CostOfCall", "Ends", "Estimator", "asked_cost", "read_usage"]
+__all__ = ["TOKENS", "CostOfCall", "Ends", "Estimate", "Estimator", "asked_cost", "read_usage"]
 
 CostOfCall = Callable[[str, str, bytes], Mapping[str, float] | None]
 """A user's function: gets the method, the URL and the body of a call, and returns what it may use by unit."""
@@ -50,6 +50,7 @@ class _Request(msgspec.Struct):
     instructions: Any = None
     tools: Any = None
     contents: Any = None
+    cache_control: Any = None
 
 
 _read_request: Final = msgspec.json.Decoder(_Request).decode
@@ -65,16 +66,34 @@ def asked_cost(price: CostOfCall, method: str, url: str, body: bytes) -> Mapping
         return None
 
 
-class Estimator:
-    """Estimates calls. Where a call sets the most that the model may say, that counts, as the large APIs have it."""
+class Estimate(dict[str, float]):
+    """What a call to a language model may use, and the ``least`` that it does.
 
-    __slots__ = ("_answer", "_factor")
+    Its ``prompt`` was estimated at so many tokens, of which a ``prefix`` may be read from a cache. ``by_use``: the API
+    counts what is really used, and nothing that it reads from its cache.
+    """
+
+    __slots__ = ("by_use", "least", "prefix", "prompt")
+
+    def __init__(self, cost: Mapping[str, float]) -> None:
+        super().__init__(cost)
+        self.least: Mapping[str, float] = cost
+        self.prompt = self.prefix = 0.0
+        self.by_use = False
+
+
+class Estimator:
+    """Estimates calls as their API counts them: by the most that a model may say, in Anthropic's format by use."""
+
+    __slots__ = ("_answer", "_factor", "_learnt", "_missed")
 
     def __init__(self) -> None:
         self._factor = 1.0  # tokens of a prompt by estimated ones
         self._answer = _USUAL_ANSWER
+        self._missed = 1.0  # the part of prefixes that is not read from a cache
+        self._learnt = 0
 
-    def estimate(self, path: str, body: bytes) -> dict[str, float] | None:
+    def estimate(self, path: str, body: bytes) -> Estimate | None:
         """Return what a call may use; None: it is none to a language model."""
         if not _PATHS.fullmatch(path):
             return None
@@ -82,30 +101,49 @@ class Estimator:
             asked = _read_request(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return None
-        texts = (
-            asked.messages,
-            asked.input,
-            asked.prompt,
-            asked.system,
-            asked.instructions,
-            asked.tools,
-            asked.contents,
-        )
-        prompt = self._factor * sum(_size(text) for text in texts if text is not None)
-        if path.endswith("/embeddings"):
-            return _cost(prompt, 0.0)
+        texts = (asked.system, asked.tools, asked.messages, asked.input, asked.prompt, asked.instructions)
+        sizes = [self._factor * _size(text) for text in (*texts, asked.contents)]
+        prompt, by_use = sum(sizes), path.endswith("/messages")
         most = asked.max_completion_tokens or asked.max_tokens or asked.max_output_tokens
-        answer = self._answer if most is None else most
-        return _cost(prompt, answer * max(1, asked.n or 1))
+        answer = self._answer if most is None else min(most, self._answer) if by_use else most
+        answers = 0 if path.endswith("/embeddings") else max(1, asked.n or 1)
+        prefix = 0.0
+        if by_use:
+            cached = asked.messages if asked.cache_control else _marked(asked.messages)
+            prefix = sizes[0] + sizes[1] + self._factor * _size(cached)
+        found = Estimate(_cost(prompt - prefix * (1.0 - self._missed), answer * answers))
+        found.prompt, found.prefix, found.by_use = prompt, prefix, by_use
+        found.least = _cost(prompt - prefix, 0.0 if by_use or most is None else answer * answers)
+        return found
 
-    def learn(self, estimated: Mapping[str, float], used: Mapping[str, float]) -> None:
-        """Learn from what a call has used."""
-        prompt = estimated.get(INPUT, 0.0)
-        if prompt > 0.0 and used.get(INPUT, 0.0) > 0.0:
-            right = self._factor * used[INPUT] / prompt
-            self._factor += (min(4.0, max(0.25, right)) - self._factor) * _LEARNS
-        if used.get(OUTPUT, 0.0) > 0.0:
-            self._answer += (used[OUTPUT] - self._answer) * _LEARNS
+    def learn(self, estimated: Mapping[str, float], used: Mapping[str, float]) -> Mapping[str, float]:
+        """Learn from what a call has used; return how much of that its API counts."""
+        if not isinstance(estimated, Estimate):
+            return used
+        self._learnt += 1
+        weight = max(_LEARNS, 1.0 / self._learnt)
+        read, answer = used.get(INPUT, 0.0), used.get(OUTPUT, 0.0)
+        prompt = used.get(TOKENS, read + answer) - answer
+        if estimated.prompt > 0.0 and prompt > 0.0:
+            self._factor += (min(4.0, max(0.25, self._factor * prompt / estimated.prompt)) - self._factor) * _LEARNS
+        if estimated.prefix > 0.0 and prompt > 0.0:
+            cached = (prompt - read) / prompt * estimated.prompt / estimated.prefix
+            self._missed += (max(0.0, 1.0 - cached) - self._missed) * weight
+        if answer > 0.0:
+            self._answer += (answer - self._answer) * max(_LEARNS / 2, 1.0 / (self._learnt + 1))
+        return _cost(read, answer) if estimated.by_use else used
+
+
+def _marked(messages: Any) -> list[Any]:
+    """Return the beginning of a conversation, up to the last part that is marked for the cache."""
+    parts = [
+        part
+        for message in (messages if isinstance(messages, list) else ())
+        for content in [message.get("content") if isinstance(message, dict) else None]
+        for part in (content if isinstance(content, list) else [content])
+    ]
+    marks = [place for place, part in enumerate(parts, 1) if isinstance(part, dict) and part.get("cache_control")]
+    return parts[: max(marks, default=0)]
 
 
 class Ends:
@@ -150,11 +188,11 @@ def read_usage(body: bytes) -> dict[str, float] | None:
     if not merged:
         return None
     prompt = merged.get("prompt_tokens", merged.get("promptTokenCount"))
-    if prompt is None:  # Anthropic counts what was cached apart
-        cached = ("cache_creation_input_tokens", "cache_read_input_tokens")
-        prompt = merged.get("input_tokens", 0) + sum(merged.get(name, 0) for name in cached)
+    if prompt is None:  # Anthropic names what was cached apart, and its limit on input leaves out what was read
+        prompt = merged.get("input_tokens", 0) + merged.get("cache_creation_input_tokens", 0)
+    read = merged.get("cache_read_input_tokens", 0) if "input_tokens" in merged else 0
     answer = merged.get("completion_tokens", merged.get("output_tokens", merged.get("candidatesTokenCount", 0)))
-    return _cost(float(prompt), float(answer + merged.get("thoughtsTokenCount", 0)))
+    return {**_cost(float(prompt + read), float(answer + merged.get("thoughtsTokenCount", 0))), INPUT: float(prompt)}
 
 
 def _cost(prompt: float, answer: float) -> dict[str, float]:

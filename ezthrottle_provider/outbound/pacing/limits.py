@@ -7,16 +7,17 @@ something else. What was configured holds until then.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
 from .budgets import Left
 
-__all__ = ["CATCH_UP_S", "DEFAULT_RPS", "Limits", "PaceTerms", "RateLimitInfo"]
+__all__ = ["CATCH_UP_S", "DEFAULT_RPS", "LONGEST_WAIT_S", "Limits", "PaceTerms", "RateLimitInfo"]
 
 DEFAULT_RPS: Final = 2.0
 _LEAST_RPS: Final = 0.5  # of the X-EZTHROTTLE family: below it a mistaken header would stop a queue
+_LEAST_EXACT_RPS: Final = 0.001
 _MOST_LEARNT: Final = 100  # calls at once, where nobody says how many
 # Starts may be early by as much, to make up for a timer that came late, and little beside the 10 ms that a server needs
 # to forgive the network. Where a moment holds many calls a busy process needs more, as what it misses is lost: half of
@@ -27,7 +28,7 @@ _CATCH_UP_FAST_S: Final = 0.005
 _EARLIEST_S: Final = 0.006  # as the destination sees it
 _FIRST_LATE_S: Final = 0.05  # that it may see a first call late: all that this one meets is new, here and on its way
 _REST: Final = 10  # intervals
-_LONGEST_WAIT_S: Final = 86_400.0  # the longest quota that is common; beyond it a header is a mistake
+LONGEST_WAIT_S: Final = 86_400.0  # the longest quota that is common; beyond it a header is a mistake
 # The estimate of a call's time rises fast and falls slowly, so it stays near the slowest of the usual ones.
 _RISE: Final = 0.4
 _FALL: Final = 0.02
@@ -50,7 +51,8 @@ class PaceTerms:
 class RateLimitInfo:
     """What an answer says of the calls to come; ``None`` where it says nothing. ``wait_s``: no call before it.
 
-    ``budgets``: what is left of units other than requests.
+    ``budgets``: what is left of units other than requests. So much is left of a long window that calls may go at up
+    to ``rps_for_now`` instead of the ``rps`` that would last until its end.
     """
 
     rps: float | None = None
@@ -59,6 +61,8 @@ class RateLimitInfo:
     account_queue: bool | None = None
     ignored: int = 0
     budgets: tuple[Left, ...] = ()
+    rps_for_now: float = field(default=0.0, compare=False)
+    is_exact: bool = field(default=False, compare=False)  # the API has named this pace, so it may be a very low one
 
 
 class Limits:
@@ -78,6 +82,7 @@ class Limits:
         "not_before",
         "refusals",
         "rps",
+        "spare",
         "terms",
     )
 
@@ -85,7 +90,8 @@ class Limits:
         self.terms = terms
         self.rps = min(terms.rps or DEFAULT_RPS, terms.most_rps)
         self.cap = terms.max_concurrent  # None: nobody said
-        self.not_before = -inf
+        self.not_before = -inf  # as its ``Pauses`` say
+        self.spare = 0  # places beside the guessed ones, as its ``Hangs`` say
         self.latency = 0.0  # seconds of a call, near the 95th percentile
         self.answers = 0
         self.refusals = 0  # since the last call that was served
@@ -108,19 +114,34 @@ class Limits:
             return 1
         return min(_MOST_LEARNT, max(1, math.ceil(self.rps * self.latency * 2)))
 
+    @property
+    def places(self) -> int:
+        """The same, with those for calls that hang where the number is only guessed."""
+        most = self.max_concurrent
+        return (
+            most
+            if not self.spare or self.cap is not None or self.terms.strict
+            else most + min(self.spare, _MOST_LEARNT)
+        )
+
     def ready_at(self, now: float, in_flight: int = 0) -> float:
         """Return the earliest time at which the next call may start; infinity: when one of those under way has ended.
 
         Where a provider forgives one interval to whoever comes early, a caller hardly asks for any.
         """
-        if in_flight and in_flight >= self.max_concurrent:
+        if in_flight and in_flight >= self.places:
             return inf
+        return max(self.paced_at, self.not_before)
+
+    @property
+    def paced_at(self) -> float:
+        """The earliest time at which the pace alone allows the next call."""
         fast = self.rps >= _FAST_RPS and not self.terms.strict
-        return max(self._due_at - (_CATCH_UP_FAST_S if fast else CATCH_UP_S), self.not_before)
+        return self._due_at - (_CATCH_UP_FAST_S if fast else CATCH_UP_S)
 
     def take(self, now: float) -> float:
         """Record a call that starts now; return when it may be sent: now, or a little later."""
-        at = max(now, self.ready_at(now))
+        at = max(now, self.paced_at)
         if at > self._due_at:
             self._slip(at - self._due_at)
         self._due_at += 1.0 / self.rps
@@ -162,19 +183,21 @@ class Limits:
         if info is not None:
             self.learn(now, info)
 
-    def refused(self, now: float, wait_s: float) -> None:
-        """Rest after an answer that says "too fast" and nothing else: some intervals, and each time twice as long.
+    def rest_s(self, now: float, most_s: float) -> float:
+        """Return the pause after an answer that says only "too fast": some intervals, and each time twice as long.
 
-        At most ``wait_s``. Where a second has thousands of calls, one that came too soon must not stop them all.
+        Where a second has thousands of calls, one that came too soon must not stop them all.
         """
-        if now >= self.not_before:  # else it left before that was known
-            self.refusals += 1
-            self.not_before = now + min(wait_s, _REST * 2.0 ** min(self.refusals, 30) / self.rps)
+        if now < self.not_before:  # it left before that was known
+            return 0.0
+        self.refusals += 1
+        return min(most_s, _REST * 2.0 ** min(self.refusals, 30) / self.rps)
 
     def learn(self, now: float, info: RateLimitInfo) -> None:
         """Follow the limits that an answer states: at once, up or down."""
         if info.rps is not None:
-            rps = min(max(info.rps, _LEAST_RPS), self.terms.most_rps)
+            for_now = min(info.rps_for_now, self.terms.rps or DEFAULT_RPS)
+            rps = min(max(info.rps, for_now, _LEAST_EXACT_RPS if info.is_exact else _LEAST_RPS), self.terms.most_rps)
             if rps > self.rps:  # what was booked at the old pace must not delay the new one
                 self._due_at = min(self._due_at, now + 1.0 / rps + CATCH_UP_S)
                 self._seen = min(self._seen, now + 1.0 / rps)
@@ -183,8 +206,6 @@ class Limits:
         if info.max_concurrent is not None:
             self.cap = info.max_concurrent
             self.learnt_at = now
-        if info.wait_s is not None:
-            self.not_before = max(self.not_before, now + min(info.wait_s, _LONGEST_WAIT_S))
 
     def forgettable(self, now: float, kept_s: float) -> bool:
         """Tell whether forgetting all this would change nothing, or nothing that is still worth knowing."""

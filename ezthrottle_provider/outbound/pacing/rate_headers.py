@@ -2,8 +2,9 @@
 
 Beside our own (``headers.parse``) there are the IETF's RateLimit in its drafts 6 to 12, X-RateLimit-* in seven forms,
 and the ones of single companies. They speak of two things. A *window* has so many calls left until it ends: spread over
-that time they are a pace that never meets a refusal. A *bucket* fills all the time, and its reset is when it is full
-again (OpenAI, Anthropic): the pace is what flows in, and a part of what is left.
+that time they are a pace that never meets a refusal. While a long one has more left than a minute of calls would use,
+there is no reason to save. A *bucket* fills all the time, and its reset is when it is full again (OpenAI, Anthropic):
+the pace is what flows in, and a part of what is left.
 
 Retry-After counts more than either, and a pace that is told outright more than one that is worked out. Whatever makes
 no sense is ignored and counted, and so is a pace or a wait that no API can mean. Times are compared with the answer's
@@ -12,6 +13,7 @@ own ``Date``, as clocks differ.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple, TypeGuard
 
@@ -28,6 +30,7 @@ __all__ = ["parse_rate_limit_headers"]
 _LONGEST_VALUE: Final = 1024
 _MOST_RPS: Final = 1_000_000.0  # nobody can call faster, and larger numbers overflow in what is worked out with them
 _USUAL_WINDOW_S: Final = 60.0
+_DAY_S: Final = 86_400.0
 _TOLD: Final = 0.05  # of a bucket that has to be used, so that its reset tells how fast it fills
 _SPREAD_S: Final = 60.0  # over which what is left of a bucket is used, beside what flows in
 
@@ -65,7 +68,10 @@ _BUCKETS: Final = (
         for unit in ("requests", "tokens", "input-tokens", "output-tokens")
     ),
 )
-_MARKS: Final = ("ratelimit", "rate-limit", "retry-after")
+_PACE: Final = "x-amzn-ratelimit-limit"  # calls a second
+_USAGE: Final = "x-business-use-case-usage"
+_REGAINED_IN: Final = re.compile(r'"estimated_time_to_regain_access"\s*:\s*(\d{1,4})')  # minutes
+_MARKS: Final = ("ratelimit", "rate-limit", "retry-after", _USAGE)
 _NOTHING: Final = RateLimitInfo()
 
 
@@ -74,14 +80,16 @@ class _Left(NamedTuple):
 
     pace: float | None
     wait_s: float | None
+    for_now: float = 0.0  # a higher pace that is possible for a minute
 
 
 def parse_rate_limit_headers(
-    answer: Iterable[tuple[str, str]], *, now: float, status: int | None = None
+    answer: Iterable[tuple[str, str]], *, now: float, status: int | None = None, daily: bool = False
 ) -> RateLimitInfo:
     """Read an answer's headers; ``now`` in seconds since the epoch. Raises nothing.
 
     With a ``status`` below 400 a Retry-After is that of one operation (RFC 9110, 10.2.3), and holds up no other call.
+    ``daily``: a bucket of requests is that of a day.
     """
     pairs = list(answer)
     told = headers.parse([pair for pair in pairs if pair[0].lower() != "retry-after"], now=now)
@@ -96,13 +104,17 @@ def parse_rate_limit_headers(
             )
     if not limits.keys() - {"date", "age"} and told == headers.Pace():
         return _NOTHING
-    reader = _Reader(limits, now)
+    reader = _Reader(limits, now, daily=daily)
     asked_s = reader.asked_s()
     served = status is not None and status < 400
     cached = limits.get("age", "0") != "0"  # what a cache kept says nothing of today
-    rps, wait_s = (None, None) if cached else reader.pace()
+    rps, wait_s, for_now = _Left(None, None) if cached else reader.pace()
+    exact = number(limits.get(_PACE, "")) or None
+    outright = told.rps if told.rps is not None and not fast else exact if exact and exact <= _MOST_RPS else None
     return RateLimitInfo(
-        rps=told.rps if told.rps is not None and not fast else rps,
+        rps=rps if outright is None else outright,
+        rps_for_now=for_now if outright is None else 0.0,
+        is_exact=exact is not None and outright == exact,
         max_concurrent=told.max_concurrent if told.max_concurrent is not None else reader.max_concurrent,
         wait_s=wait_s if asked_s is None or served else asked_s,
         account_queue=told.account_queue,
@@ -114,8 +126,9 @@ def parse_rate_limit_headers(
 class _Reader:
     """Reads the limits of one answer."""
 
-    def __init__(self, limits: Mapping[str, str], now: float) -> None:
+    def __init__(self, limits: Mapping[str, str], now: float, *, daily: bool) -> None:
         self._limits = limits
+        self._daily = daily
         self._now = http_date(limits.get("date", "")) or now
         self.ignored = 0
         self.max_concurrent: int | None = None
@@ -124,13 +137,18 @@ class _Reader:
     def asked_s(self) -> float | None:
         """Return the longest wait that is asked for outright; 0 and times that have passed ask for nothing."""
         asked = [self._seconds(name, unit_s) for name, unit_s in _WAITS.items() if name in self._limits]
+        asked += [60.0 * int(minutes) for minutes in _REGAINED_IN.findall(self._limits.get(_USAGE, ""))]
         return max((wait_s for wait_s in asked if wait_s), default=None)
 
-    def pace(self) -> tuple[float | None, float | None]:
+    def pace(self) -> _Left:
         """Return the pace of the tightest limit, and the longest wait where one is used up."""
         found = [*self._structured(), *self._windows(), *self._buckets()]
-        paces = [left.pace for left in found if left.pace is not None and left.pace <= _MOST_RPS]
-        return min(paces, default=None), max((left.wait_s for left in found if left.wait_s), default=None)
+        paces = [(pace, max(pace, for_now)) for pace, _, for_now in found if pace is not None and pace <= _MOST_RPS]
+        return _Left(
+            min((pace for pace, _ in paces), default=None),
+            max((left.wait_s for left in found if left.wait_s), default=None),
+            min((for_now for _, for_now in paces), default=0.0),
+        )
 
     def _windows(self) -> list[_Left]:
         found, seen = [], set[str]()
@@ -158,6 +176,10 @@ class _Reader:
                     found.append(_Left(None, reset_s))
             elif remaining < 1:
                 found.append(_Left(inflow, reset_s if inflow is None else 1.0 / inflow))
+            elif self._daily or (
+                inflow is not None and reset_s > 2 * _USUAL_WINDOW_S
+            ):  # it says nothing of what a minute may have
+                found.append(_Left(inflow or remaining / _DAY_S, None, remaining / _SPREAD_S))
             elif inflow is None:
                 found.append(_Left(remaining / max(reset_s, _SPREAD_S), None))
             else:
@@ -251,7 +273,7 @@ def _quota(unit: str, remaining: float, limit: float | None, reset_s: float) -> 
 def _of_window(remaining: float, reset_s: float) -> _Left:
     if remaining < 1:
         return _Left(None, reset_s)
-    return _Left(remaining / reset_s if reset_s > 0 else None, None)
+    return _Left(remaining / reset_s if reset_s > 0 else None, None, remaining / _SPREAD_S)
 
 
 def _is_count(value: Any) -> TypeGuard[int]:

@@ -9,7 +9,6 @@ from struct import iter_unpack
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ezthrottle_provider.outbound.http.urls import origin_of
-from ezthrottle_provider.outbound.jobs.limit_keys import shared_limit
 from ezthrottle_provider.outbound.jobs.work import AT_ONCE
 
 if TYPE_CHECKING:
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 __all__ = ["DELIVERIES", "Draft", "Drafts", "QueueName", "StoredQueue", "TiedDraft"]
 
 DELIVERIES: Final = "deliveries"
-"""The ``key`` of queues with results for webhooks: these have a pace of their own."""
+"""The ``key`` of queues with results for webhooks: each receiver is a user there, with a pace of its own."""
 
 _DRAWN_AT_ONCE: Final = 256
 
@@ -71,10 +70,10 @@ TiedDraft = tuple[Draft, "JobLink"]
 
 
 class Drafts:
-    """Makes drafts, in any thread. ``salt`` is the store's own; ``limits_per`` is what the config says of an origin."""
+    """Makes drafts, in any thread. ``salt`` is the store's own; ``limit_of`` as ``Settings`` have it."""
 
-    def __init__(self, salt: bytes, seals: JobSealer, limits_per: Callable[[str], Sequence[str]]) -> None:
-        self._limits_per = limits_per
+    def __init__(self, salt: bytes, seals: JobSealer, limit_of: Callable[[Job], str]) -> None:
+        self._limit_of = limit_of
         self._salt = salt
         self._seals = seals
         self._nonces: list[int] = []
@@ -115,8 +114,9 @@ class Drafts:
         """Return which queue a job stands in."""
         origin, account = origin_of(job.url), job.account
         if job.delivers or not job.url:
-            return QueueName(origin, DELIVERIES, account)
-        api_key = shared_limit(job.method, job.url, job.headers, job.body, self._limits_per(origin))
+            receiver = hashlib.blake2b(job.url.encode(), key=self._salt, digest_size=12).hexdigest() if job.url else ""
+            return QueueName(origin, DELIVERIES, account + receiver)
+        api_key = self._limit_of(job)
         hashed = hashlib.blake2b(api_key.encode(), key=self._salt, digest_size=12).hexdigest() if api_key else ""
         return QueueName(origin, hashed, account)
 

@@ -123,8 +123,10 @@ class QueueStore(Store, Protocol):
     def waiting_for(self, queue: int) -> tuple[int, int]:
         """Return the jobs that have not ended: of all queues, and of one."""
 
-    def read(self, queue: int, line: Line, held: Collection[int], most: int) -> tuple[list[PendingJob], bool]:
-        """Return the first jobs of a line that are not held, and whether there are more."""
+    def read(
+        self, queue: int, line: Line, held: Collection[int], most: int, *, backwards: bool = False
+    ) -> tuple[list[PendingJob], bool]:
+        """Return the first jobs of a line that are not held, or the last, and whether there are more."""
 
     def postpone(
         self, work: PendingJob, again: RetryLater, on_done: Callable[[Any, BaseException | None], None]

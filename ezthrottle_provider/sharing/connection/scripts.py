@@ -18,6 +18,7 @@ __all__ = [
     "LEASE",
     "LEASE_HOLDERS",
     "MEMORY_INFO",
+    "PAUSE",
     "PUBLISH_STATUS",
     "QUOTA_USAGE",
     "RESERVE",
@@ -59,6 +60,7 @@ RESERVE: Final = _exchange_script("reserve")
 COUNT: Final = _exchange_script("count")
 
 BUDGET: Final = _exchange_script("budget")
+PAUSE: Final = _exchange_script("pause")
 """For calls to other people's APIs, beside ``RESERVE``."""
 
 SCRIPTS: Final = (CHARGE, LEASE, RESERVE, COUNT)

@@ -42,7 +42,7 @@ class CommandBuilder:
         self._settings = settings
         self._seals = seals
         self._now = now
-        self._drafts = Drafts(encoding.salt, seals, settings.limits_per)
+        self._drafts = Drafts(encoding.salt, seals, settings.limit_of)
         self._serial = itertools.count(secrets.randbits(SERIAL_BITS))
         self.terms = lru_cache(maxsize=10_000)(self._terms_of)
 

@@ -93,6 +93,10 @@ class Queues:
         queue = self._by_number.get(number)
         return 0 if queue is None else queue.waiting
 
+    def at(self, number: int) -> StoredQueue | None:
+        """Return the queue of a number; None: it was forgotten."""
+        return self._by_number.get(number)
+
     def named(self, connection: sqlite3.Connection, name: QueueName, tier: str) -> StoredQueue:
         """Return the queue of that name; it is durable when this transaction is."""
         queue = self._by_name.get(name)

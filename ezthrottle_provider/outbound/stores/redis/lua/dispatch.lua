@@ -17,7 +17,7 @@ and starts at its end, without a message from here. If that takes too long, the 
 Invariants
     Two calls of a scheduler are an interval apart, less CATCH_UP: a delay of that length is made up for.
     If a scheduler becomes slower, jobs that were assigned but not started come back (``operations.set_pace``).
-    No scheduler has more calls at workers than ``most``, and no destination more than its own limit, except jobs that follow
+    No scheduler has more calls at workers than its ``places``, and no destination more than its own limit, except jobs that follow
     another call, of which there is at most one for each call.
     A worker that is not subscribed, or silent, gets no jobs until its next batch. If that takes too long, its jobs go back: soon
     if it is not subscribed, as a process that ends closes its connections.
@@ -33,11 +33,17 @@ local QUIET_MS, PROBED = 300, 5 -- more than usual: a batch probes whether that 
 local MOST_ASSIGNED = 200 -- jobs in one batch
 local MOST_PASSED = 20 -- refused jobs, to find one with a time behind them
 local FAST, SHORT = 2000, 250000 -- microseconds: an interval so short that calls may follow each other, and a short call
+local MOST_SPARE = 100
 local TERM_MS, SHOWN = 10000, 20
 local NO_KEY = string.rep('\0', SCHEDULER_SIZE - DESTINATION_SIZE)
 local NO_ID = string.rep('\0', 16)
 
 local assigned, has_room = 0, true -- has_room: there may be a worker with room
+
+-- Return how many calls a scheduler may have at workers.
+local function places(scheduler)
+  return scheduler.most + (scheduler.fixed == 0 and min(scheduler.spare, 2 * scheduler.busy, MOST_SPARE) or 0)
+end
 
 local function in_regions(worker, regions)
   return regions ~= '' and regions:find(',' .. worker.region .. ',', 1, true) ~= nil
@@ -220,7 +226,7 @@ local function assign_jobs(scheduler)
   end
   local leader, its_worker -- the call that the next job follows
   while true do
-    if scheduler.busy >= scheduler.most and not leader then
+    if scheduler.busy >= places(scheduler) and not leader then
       if may_follow and scheduler.busy == scheduler.most then leader, its_worker = next(scheduler.leaders) end
       if not leader then break end
       scheduler.leaders[leader] = nil
@@ -293,7 +299,7 @@ local function assign_jobs(scheduler)
       assigned = assigned + 1
       check_at = nil
       local following = 0
-      if not ends_in_time and scheduler.slot > now + ahead and scheduler.busy < scheduler.most then
+      if not ends_in_time and scheduler.slot > now + ahead and scheduler.busy < places(scheduler) then
         following = scheduler.slot - IN_TIME
       end
       local message = job_message(id, row, scheduler, slot, following, tries, mark, reroutes, follows)

@@ -1,0 +1,96 @@
+"""The pauses of keys whose schedulers are in Redis.
+
+A pause of a whole key is kept there, also one that is in doubt. The worker that began it looks for a job that tries,
+and lifts it. Names that are held are told to all workers, which put off the jobs with them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.pacing.pauses import KEY, Pauses
+from ezthrottle_provider.outbound.stores.redis.encoding import StoredJob
+
+if TYPE_CHECKING:
+    from ezthrottle_provider.outbound.jobs.work import PendingJob
+
+    from .dispatcher import Hear
+    from .redis_places import RemoteScheduler
+    from .registry import QueueRegistry
+
+__all__ = ["RedisPauses"]
+
+_Notes = tuple[str, dict[str, float]]  # the label of a key, and for how many seconds each note holds
+
+
+class RedisPauses:
+    """A part of ``RedisDispatcher``, whose ``remotes`` it reads."""
+
+    def __init__(
+        self,
+        registry: QueueRegistry,
+        remotes: Mapping[bytes, RemoteScheduler],
+        *,
+        post: Callable[..., None],
+        hear: Hear,
+    ) -> None:
+        self._registry = registry
+        self._remotes = remotes
+        self._post = post
+        self._hear = hear
+
+    def share(
+        self, remote: RemoteScheduler, news: Mapping[str, float], then_try: Callable[[], None]
+    ) -> Mapping[str, float]:
+        """Tell the store and the other workers; return what only workers know."""
+        now, scheduler = time.monotonic(), remote.scheduler
+
+        def on_done(is_first: Any, _: BaseException | None) -> None:
+            if is_first:
+                self._post(then_try)
+
+        if doubts := [until for note, until in news.items() if Pauses.is_doubt(note)]:
+            remote.doubts = True
+            remote.shard.post("doubt", remote.name, round((max(doubts) - now) * 1e6), on_done=on_done)
+        if not any(map(Pauses.is_hold, news)):
+            return {}
+        notes = {note: until for note, until in news.items() if note != KEY and not Pauses.is_doubt(note)}
+        # As news of a route at no destination, which earlier versions ignore.
+        text = msgspec.json.encode((scheduler.label, {note: until - now for note, until in notes.items()})).decode()
+        remote.shard.post("broadcast", msgspec.msgpack.encode(("", text, 0.0)), soon=not remote.doubts)
+        self._lift(remote)
+        return notes
+
+    def hear(self, text: str) -> None:
+        """Take the notes of another worker."""
+        label, notes = msgspec.json.decode(text, type=_Notes)
+        scheduler, now = self._registry.find(label), time.monotonic()
+        was_in_doubt = scheduler is not None and scheduler.pauses.in_doubt(now)
+        self._hear(label, scheduler, {note: now + holds_s for note, holds_s in notes.items()})
+        for remote in self._remotes.values() if was_in_doubt else ():
+            if remote.scheduler is scheduler:
+                self._lift(remote)
+
+    def others(self, remote: RemoteScheduler, on_found: Callable[[Sequence[PendingJob]], None]) -> None:
+        """Read some jobs that wait."""
+
+        def on_done(rows: Any, _: BaseException | None) -> None:
+            found = []
+            for raw, row in rows or ():
+                with suppress(StoreError):  # it is damaged, and ends in its turn
+                    found.append(remote.shard.commands.work(raw, StoredJob.read(row)))
+            self._post(on_found, found)
+
+        remote.shard.post("others", remote.name, on_done=on_done)
+
+    @staticmethod
+    def _lift(remote: RemoteScheduler) -> None:
+        if remote.doubts and not remote.scheduler.pauses.in_doubt(time.monotonic()):
+            remote.doubts = False
+            remote.shard.post("lift", remote.name)

@@ -1,0 +1,82 @@
+"""The table of APIs: the rows of ``apis.toml``, and before them those of a config. Finds the row of a host."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import fields, replace
+from functools import cache, lru_cache
+from importlib.resources import files
+from typing import Final
+from urllib.parse import urlsplit
+
+from ezthrottle_provider.config.apis import ApiEntry, RefusalEntry
+from ezthrottle_provider.config.hosts import HostPattern
+from ezthrottle_provider.config.kinds import did_you_mean, shown
+from ezthrottle_provider.errors import ConfigError, Problem
+
+__all__ = ["Apis", "known_apis", "known_rows"]
+
+_UNKNOWN: Final = ApiEntry()
+
+
+class Apis:
+    """The rows of a config with the known ones. Raises ``ConfigError`` for a row that is ``like`` none of these."""
+
+    def __init__(self, own: Mapping[str, ApiEntry]) -> None:
+        self._rows = [*(_completed(name, row) for name, row in own.items()), *known_rows().values()]
+        self._anywhere = tuple(form for row in self._rows for form in row.refusals if form.anywhere)
+        self._keys = [re.compile(text) for text in dict.fromkeys(row.key_in_path for row in self._rows) if text]
+        self._milliseconds = [re.compile(row.milliseconds) for row in self._rows if row.milliseconds]
+        self.at = lru_cache(maxsize=10_000)(self._at)
+
+    def _at(self, origin: str) -> ApiEntry:
+        """Return the row of an origin; an empty one if it has none."""
+        parts = urlsplit(origin)
+        host = (parts.hostname or "").rstrip(".")
+        port = parts.port or (443 if parts.scheme == "https" else 80)
+        fitting = (row for row in self._rows if any(_pattern(one).fits(host, port) for one in row.hosts))
+        return next(fitting, _UNKNOWN)
+
+    def refusals(self, row: ApiEntry) -> Sequence[RefusalEntry]:
+        """Return the forms of refusals that count for an API, in their order."""
+        return row.refusals + self._anywhere
+
+    def key_in(self, path: str) -> str:
+        """Return the API key in a path; empty: there is none."""
+        return next((found[1] or "" for pattern in self._keys if (found := pattern.search(path))), "")
+
+    def counts_milliseconds(self, path: str) -> bool:
+        """Tell whether a refusal of this path may name its wait in milliseconds."""
+        return any(pattern.search(path) for pattern in self._milliseconds)
+
+
+@cache
+def known_rows() -> Mapping[str, ApiEntry]:
+    """Return the rows that come with the package, by name."""
+    rows = tomllib.loads(files(__package__).joinpath("apis.toml").read_text(encoding="utf-8"))
+    return {
+        name: ApiEntry(**{**row, "refusals": tuple(RefusalEntry(**form) for form in row.get("refusals", ()))})
+        for name, row in rows.items()
+    }
+
+
+@cache
+def known_apis() -> Apis:
+    """Return the table without rows of a config."""
+    return Apis({})
+
+
+_pattern: Final = lru_cache(maxsize=1_000)(HostPattern.read)
+
+
+def _completed(name: str, row: ApiEntry) -> ApiEntry:
+    if not row.like:
+        return row
+    model = known_rows().get(row.like)
+    if model is None:
+        text = f"must be a known API, got {shown(row.like)}{did_you_mean(row.like, known_rows())}"
+        raise ConfigError([Problem("E006", ("outbound", "apis", name, "like"), "config", text)])
+    given = {one.name: value for one in fields(row) if (value := getattr(row, one.name)) != getattr(_UNKNOWN, one.name)}
+    return replace(model, **{**given, "hosts": row.hosts, "refusals": row.refusals + model.refusals})
