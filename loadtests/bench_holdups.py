@@ -15,6 +15,7 @@ import logging
 import secrets
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -63,7 +64,7 @@ def main() -> int:
 def _took_s(store: str | None, kind: str, trouble: str, **options: Any) -> float:
     """Return the seconds from the first call until the others have had their last."""
     served: list[float] = []
-    over = False
+    over = threading.Event()
 
     async def answer(request: web.Request) -> web.Response:
         if kind == "receivers" and not request.path.startswith("/hooks"):
@@ -72,9 +73,8 @@ def _took_s(store: str | None, kind: str, trouble: str, **options: Any) -> float
             served.append(time.monotonic())
         elif trouble == "refuses":
             return web.Response(status=429, headers={"Retry-After": "600"})
-        else:
-            while trouble == "hangs" and not over:
-                await asyncio.sleep(0.1)
+        elif trouble == "hangs":
+            await asyncio.to_thread(over.wait)
         return web.Response()
 
     with ExitStack() as stack:
@@ -97,7 +97,7 @@ def _took_s(store: str | None, kind: str, trouble: str, **options: Any) -> float
         while len(served) < (_WHO - 1) * _EACH and time.monotonic() < give_up_at:
             time.sleep(0.01)
         took_s = time.monotonic() - mock.calls[0].at
-        over = True
+        over.set()
     return took_s
 
 

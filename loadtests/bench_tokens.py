@@ -7,7 +7,7 @@ quantiles of the Azure LLM inference trace of 2023), and go through the SDK of O
 * Three rough ones: the API counts a prompt half as large again as anybody would; another program uses 20 % of the
   tokens unseen; the answers are streams. At most 0.5 % of the answers are a 429, and 90 % are used.
 * Two with Anthropic's rules and its SDK, where every call has a ``max_tokens`` of 4,096: the tokens of answers are the
-  tighter budget; or those of prompts, 95 % of which are read from the cache. At most 0.5 % are a 429, and 95 % are used.
+  tighter budget; or those of prompts, 95 % of which are read from the cache. At most 0.5 % are a 429; 95 % are used.
 * **token buckets**: the SDK behind two token buckets of `steindamm` in Redis, which know both limits and the most that
   a call may cost; as a comparison.
 * **alone**: the SDK with its own retries, as the control: it has to be refused.

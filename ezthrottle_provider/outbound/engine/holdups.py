@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 __all__ = ["Holdups"]
 
 _STUCK_S: Final = 1.0  # a job that would hang is looked at again
+_SOON_S: Final = 0.1  # the first answer may show that calls hang sooner
 _FIRST_LOOK_S: Final = 0.02  # for a job that may try; then twice as long each time,
 _LAST_LOOK_S: Final = 1.0  # up to this, or to the first for each key that looks
 
@@ -129,7 +130,8 @@ class Holdups:
         scheduler.hangs.look(now)
         if (at := scheduler.hangs.next_at) < inf:
             self._watched.add(scheduler)
-            self._loop.call_later(at - now, self._watch, place)
+            wait_s = at - now if scheduler.limits.answers else min(at - now, _SOON_S)
+            self._loop.call_later(wait_s, self._watch, place)
         else:
             self._watched.discard(scheduler)
         if scheduler.limits.spare != before:
