@@ -10,12 +10,10 @@ Nothing is stored. A body that can be read only once is never sent twice.
 
 from __future__ import annotations
 
-import json
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import cache, partial
-from math import ceil
 from typing import TYPE_CHECKING, Any
 from urllib.request import getproxies, proxy_bypass
 
@@ -123,8 +121,7 @@ class _Transport:
         library = _library(request)
         if not self._answers:
             raise library.PoolTimeout(f"{error}; raise it, or make fewer calls", request=request) from None
-        body = json.dumps({"error": {"type": "rate_limit_error", "message": str(error)}})
-        headers = {"Retry-After": str(ceil(error.wait_s)), "Content-Type": "application/json"}
+        headers, body = error.as_answer()
         return library.Response(429, headers=headers, content=body, request=request)
 
 

@@ -5,10 +5,8 @@ Nothing is stored. A body that can be read only once is never sent twice.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from io import BytesIO
-from math import ceil
 from typing import Any, Self
 from urllib.parse import urlsplit
 
@@ -121,8 +119,7 @@ class EZThrottleAdapter(HTTPAdapter):
     def _too_late(self, request: requests.PreparedRequest, error: TurnTimeoutError) -> requests.Response:
         if not self._answers:
             raise requests.ConnectTimeout(f"{error}; raise it, or make fewer calls", request=request) from None
-        body = json.dumps({"error": {"type": "rate_limit_error", "message": str(error)}}).encode()
-        headers = {"Retry-After": str(ceil(error.wait_s)), "Content-Type": "application/json"}
+        headers, body = error.as_answer()
         answer = HTTPResponse(BytesIO(body), headers, 429, reason="Too Many Requests", preload_content=False)
         return self.build_response(request, answer)
 

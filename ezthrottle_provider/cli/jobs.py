@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.records import Record
     from ezthrottle_provider.outbound.stores.interface import Reader
 
-__all__ = ["command", "open_client", "store_options"]
+__all__ = ["command", "grace_option", "open_client", "store_options"]
 
 _COLUMNS: Final = ("job", "status", "method", "url", "user", "tries|", "answer|", "reason", "age|")
 _USAGE: Final = ("month", "user", "destination", "jobs", "calls", "failed")
@@ -40,6 +40,12 @@ def store_options(command: Command) -> Command:
     )
     store = click.option("--store", metavar="URL", help="The store: sqlite:///PATH, or the URL of a Redis.")
     return config(store(command))
+
+
+def grace_option(command: Command) -> Command:
+    """Add ``--grace``."""
+    text = "After Ctrl-C or SIGTERM, wait so long for the calls in progress; default: 25. A second signal ends at once."
+    return click.option("--grace", type=click.FloatRange(0, 3600), metavar="SECONDS", help=text)(command)
 
 
 @click.group("jobs", short_help="List and change outbound jobs.")
@@ -283,15 +289,15 @@ def _facts(record: Record) -> Iterator[tuple[str, str]]:
         yield "reason", status.reason
 
 
-def _config(named: str | None, store: str | None) -> OutboundConfig:
+def _config(named: str | None, store: str | None, grace: float | None = None) -> OutboundConfig:
     from ezthrottle_provider.config.outbound import load_outbound
     from ezthrottle_provider.errors import ConfigError
 
     from .configs import config_file
 
     try:
-        options: dict[str, Any] = {} if store is None else {"store": store}
-        return load_outbound(config_file(named), **options)
+        options: dict[str, Any] = {"store": store, "grace": grace}
+        return load_outbound(config_file(named), **{key: value for key, value in options.items() if value is not None})
     except ConfigError as error:
         raise CommandError(str(error)) from None
 
@@ -323,14 +329,16 @@ def _check_exists(named: str | None, store: str | None) -> None:
         pass
 
 
-def open_client(named: str | None, store: str | None = None, *, idle: bool = False) -> EZThrottle:
+def open_client(
+    named: str | None, store: str | None = None, *, idle: bool = False, grace: float | None = None
+) -> EZThrottle:
     """Open the store; an ``idle`` client makes no calls. Raises ``CommandError``."""
     from ezthrottle_provider.errors import EZThrottleError
 
     try:
         from ezthrottle_provider.outbound.client import EZThrottle
 
-        return EZThrottle(config=_config(named, store), idle=idle)
+        return EZThrottle(config=_config(named, store, grace), idle=idle)
     except ImportError as error:
         raise _missing(error) from None
     except EZThrottleError as error:

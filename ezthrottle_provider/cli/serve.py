@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import gc
 import ipaddress
-from typing import Any, Final
+from functools import cache, partial
+from typing import Any
 
 import click
 from click.core import ParameterSource
 
+from .jobs import grace_option
 from .terminal import CommandError, Output
 
 __all__ = ["command"]
-
-_DRAIN_S: Final = 10
 
 
 @click.command("serve", short_help="Run the outbound engine with an HTTP API.")
@@ -29,6 +29,7 @@ _DRAIN_S: Final = 10
     "--port", type=click.IntRange(0, 65535), default=4000, show_default=True, help="The port; 0: any free one."
 )
 @click.option("--store", metavar="URL", help="The store for jobs: sqlite:///PATH, or the URL of a Redis.")
+@grace_option
 @click.option(
     "--api-key",
     envvar="EZTHROTTLE_API_KEY",
@@ -49,6 +50,7 @@ def command(
     host: str,
     port: int,
     store: str | None,
+    grace: float | None,
     api_key: str | None,
     allow_private: bool,
     origins: tuple[str, ...],
@@ -68,20 +70,19 @@ def command(
     from .configs import config_file
 
     try:
-        import uvicorn
-
         from ezthrottle_provider.config.outbound import load_outbound
-        from ezthrottle_provider.outbound.hosts.shared_file import in_use
+        from ezthrottle_provider.outbound.hosts.shared_file import in_use, open_engine
         from ezthrottle_provider.server.app import make_app
         from ezthrottle_provider.server.key_storage import key_storage_of
         from ezthrottle_provider.server.keys import Keyring
+        from ezthrottle_provider.server.running import run
     except ImportError as error:
         missing = f'the package {error.name} is missing. Run: pip install "ezthrottle-provider[outbound,server]"'
         raise CommandError(missing) from None
     if click.get_current_context().get_parameter_source("api_key") is ParameterSource.COMMANDLINE:
         click.echo("Other users can see the key in `ps`: set the variable EZTHROTTLE_API_KEY instead.", err=True)
     config = config_file(named)
-    options: dict[str, Any] = {"store": store, "allow_private": allow_private or None}
+    options: dict[str, Any] = {"store": store, "grace": grace, "allow_private": allow_private or None}
     options = {name: value for name, value in options.items() if value is not None}
     try:
         engine = load_outbound(config, **options)
@@ -97,12 +98,14 @@ def command(
             )
         if in_use(engine):
             raise CommandError(f"another process has {engine.place} open. Stop it, or pass another --store.")
-        app = make_app(keyring, inbound=config, allow_origins=origins, config=engine)
+        opened = cache(partial(open_engine, engine))
+        app = make_app(keyring, inbound=config, allow_origins=origins, config=engine, opened=opened)
+        opened()  # here an error is a sentence, and in the server a traceback
     except EZThrottleError as error:
         raise CommandError(str(error)) from None
     Output().line(f"store: {engine.place}; {_access(keyring)}")
     gc.freeze()  # else collections look at all that is loaded, and hold up every request for as long
-    uvicorn.run(app, host=host, port=port, lifespan="on", timeout_graceful_shutdown=_DRAIN_S, server_header=False)
+    run(app, opened(), host=host, port=port)
 
 
 def _only_here(host: str) -> bool:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import gc
 import signal
 import time
+from contextlib import suppress
 from typing import Final
 
 import click
 
-from .jobs import open_client, store_options
+from .jobs import grace_option, open_client, store_options
 from .terminal import Output, counted
 
 __all__ = ["command"]
@@ -19,8 +20,9 @@ _POLL_S: Final = 0.5
 
 @click.command("worker", short_help="Make the outbound calls of a store.")
 @store_options
+@grace_option
 @click.option("--drain", is_flag=True, help="Exit when no job is left.")
-def command(*, named: str | None, store: str | None, drain: bool) -> None:
+def command(*, named: str | None, store: str | None, grace: float | None, drain: bool) -> None:
     """Make the calls of a store's jobs until stopped (Ctrl-C or SIGTERM). Calls under way are finished first.
 
     While an app or another worker has the store open, this one waits, and takes over when the other exits.
@@ -36,7 +38,7 @@ def command(*, named: str | None, store: str | None, drain: bool) -> None:
 
     signal.signal(signal.SIGTERM, stop)
     output = Output()
-    with open_client(named, store) as client:
+    with open_client(named, store, grace=grace) as client:
         gc.freeze()  # else collections look at all that is loaded, and hold up every call for as long
         state = "another process makes the calls; this one takes over when it exits" if client.stands_by else "running"
         output.line(f"{state} ({client.store_path}); {counted(client.waiting, 'job')} to do")
@@ -46,4 +48,6 @@ def command(*, named: str | None, store: str | None, drain: bool) -> None:
         except KeyboardInterrupt:
             output.line("stopping: finishing the calls under way")
         left = client.waiting if client.stands_by else None  # a closed client cannot ask the other process
+        with suppress(KeyboardInterrupt):  # the second signal
+            client.close()
     output.line(f"{counted(client.waiting if left is None else left, 'job')} left")

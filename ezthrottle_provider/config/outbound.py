@@ -44,6 +44,7 @@ _MOST_SECONDS: Final = 3600
 Seconds = Annotated[float, kinds.number(above=0, most=_MOST_SECONDS)]
 SecondsOrNone = Annotated[float | None, kinds.optional(kinds.number(above=0, most=_MOST_SECONDS))]
 Retention = Annotated[float, kinds.number(most=366 * 86_400)]
+Grace = Annotated[float, kinds.number(most=_MOST_SECONDS)]
 Bytes = Annotated[int, kinds.number(least=2**20, most=2**46, whole=True)]
 Region = Annotated[str, kinds.text("a name without commas", r"[^,;\x00-\x1f\x7f]{0,64}")]
 Base = Annotated[str, kinds.text("http:// or https:// and a host", r"(https?://[^\s/?#@]+(/[^\s?#]*)?)?", hidden=True)]
@@ -144,6 +145,7 @@ class OutboundConfig(Table):
     rps: Annotated[Positive, "Requests per second of each API key, for APIs without a known pace."] = 2.0
     webhook_rps: Annotated[Positive, "Webhooks per second to each receiver."] = 50.0
     timeout: Annotated[Seconds, "Timeout of a call, in seconds."] = 60.0
+    grace: Annotated[Grace, "Seconds for which a stop waits for the calls in progress."] = 25.0
     allow_private: Annotated[Flag, "Allow calls to private addresses, such as 10.0.0.1."] = False
     allow_hosts: Annotated[Hosts, "Only these hosts may be called; empty: all."] = ()
     deny_hosts: Annotated[Hosts, "These hosts may not be called."] = ()

@@ -226,9 +226,12 @@ class EZThrottle(_Client):
         """Forget the secrets that were set; those of the config sign again."""
         self._host.secrets.delete()
 
-    def close(self, *, drain: float = 0.0) -> None:
-        """Stop the engine, after at most ``drain`` seconds in which waiting jobs may still end. The others are kept."""
-        self._host.close(drain)
+    def close(self, *, drain: float = 0.0, grace: float | None = None) -> None:
+        """Stop the engine, after at most ``drain`` seconds in which waiting jobs may still end. The others are kept.
+
+        Calls in progress may take ``grace`` seconds more; without it as long as the config says, 25.
+        """
+        self._host.close(drain, grace)
 
     def __enter__(self) -> Self:
         return self
@@ -320,9 +323,9 @@ class AsyncEZThrottle(_Client):
         """Forget the secrets that were set; those of the config sign again."""
         await asyncio.to_thread(self._host.secrets.delete)
 
-    async def close(self, *, drain: float = 0.0) -> None:
-        """Stop the engine, after at most ``drain`` seconds in which waiting jobs may still end. The others are kept."""
-        await asyncio.to_thread(self._host.close, drain)
+    async def close(self, *, drain: float = 0.0, grace: float | None = None) -> None:
+        """Stop the engine as ``EZThrottle.close`` does."""
+        await asyncio.to_thread(self._host.close, drain, grace)
 
     async def __aenter__(self) -> Self:
         return self

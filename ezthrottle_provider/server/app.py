@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sse_starlette.sse import AppStatus
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
+    from ezthrottle_provider.outbound.hosts.embedded import Embedded
+
     from .keys import Keyring
     from .refusals import App
 
@@ -53,19 +56,27 @@ _HOLDS: Final = (
 _IDENTIFY: Final = "ezthrottle_provider.server.keys:presented_key"
 
 
-def make_app(keyring: Keyring, *, inbound: Any = None, allow_origins: Sequence[str] = (), **outbound: Any) -> App:
+def make_app(
+    keyring: Keyring,
+    *,
+    inbound: Any = None,
+    allow_origins: Sequence[str] = (),
+    opened: Callable[[], Embedded] | None = None,
+    **outbound: Any,
+) -> App:
     """Return the server as an ASGI app. ``inbound`` configures its own queue, ``outbound`` the engine.
 
     Web pages from ``allow_origins`` may call it (CORS), with an API key.
 
-    The engine runs from the lifespan's startup to its shutdown. Raises ``ConfigError``.
+    The engine runs from the lifespan's startup to its shutdown; ``opened`` returns it, if the caller opens it.
+    Raises ``ConfigError``.
     """
 
     found = load_outbound(outbound.pop("config", None), **outbound)
 
     @asynccontextmanager
     async def lifespan(app: Starlette) -> AsyncIterator[None]:
-        host = await asyncio.to_thread(open_engine, found)
+        host = await asyncio.to_thread(opened or partial(open_engine, found))
         await asyncio.to_thread(keyring.guard, host.store)
         app.state.jobs = jobs = TenantJobs(host)
         page.show(host)

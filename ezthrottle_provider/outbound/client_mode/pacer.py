@@ -9,13 +9,14 @@ No call waits for a Redis that is gone, silent or mistaken: each process goes on
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import os
 import threading
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Sequence
-from math import inf
+from math import ceil, inf
 from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
@@ -65,6 +66,15 @@ class TurnTimeoutError(TimeoutError):
             f"the API's rate limit allows no call for {max(0.1, wait_s):.3g} s, and the timeout is shorter"
         )
         self.wait_s = wait_s
+
+    def as_answer(self) -> tuple[dict[str, str], bytes]:
+        """Return the headers and the body of a 429 that says this. Stripe's SDK repeats none without its own header."""
+        headers = {
+            "Retry-After": str(ceil(self.wait_s)),
+            "Stripe-Should-Retry": "true",
+            "Content-Type": "application/json",
+        }
+        return headers, json.dumps({"error": {"type": "rate_limit_error", "message": str(self)}}).encode()
 
 
 def link_to(redis_url: str) -> Callable[[], RedisClient]:

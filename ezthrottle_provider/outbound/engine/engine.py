@@ -102,6 +102,8 @@ class Engine:
         self._connect = connect
         self._dispatching = dispatcher
         self._running: dict[str, asyncio.Task[None]] = {}  # by the id of the job
+        self._paying: set[str] = set()  # those of them that wait for a budget
+        self._sending: set[asyncio.Task[Answer | Failure]] = set()  # requests that are no jobs
         self._draining = False
         self._ready: Future[None] = Future()
         self._thread = threading.Thread(target=self._run, name="ezthrottle-engine", daemon=True)
@@ -156,15 +158,24 @@ class Engine:
 
     def call(self, request: Request) -> Future[Answer | Failure]:
         """Send a request that is no job, from another thread."""
-        return asyncio.run_coroutine_threadsafe(self._transport.send(request), self._loop)
+        return asyncio.run_coroutine_threadsafe(self._send(request), self._loop)
 
     def destinations(self) -> list[DestinationStatus]:
         """Return what goes on at each destination; from any thread, without waiting for the engine's."""
         return self._dispatcher.statuses()
 
-    def stop(self, *, finish_s: float) -> None:
-        """Start nothing new, give the calls under way ``finish_s`` seconds to end, and stop."""
-        self._post(self._stop, finish_s)
+    def finish(self, grace_s: float) -> Future[None]:
+        """Begin no more calls, and break off those that have not ended after a time; the result is there after them.
+
+        Of several times the earliest holds.
+        """
+        return asyncio.run_coroutine_threadsafe(self._finish(grace_s), self._loop)
+
+    def stop(self) -> None:
+        """Break off all calls, save all results, and end the thread."""
+        self.finish(0.0).result()
+        self._post(self._dispatcher.close)
+        self._post(self._stopped.set)
         self._thread.join()
 
     # --- the thread
@@ -221,13 +232,16 @@ class Engine:
         try:
             held_until = self._holdups.held_until(place, work.job)
             if held_until is None and self._purses.needed(scheduler):
+                self._paying.add(work.id)
                 grant = await self._purses.pay(self._dispatcher, place, work.job)
+                self._paying.remove(work.id)
                 held_until = self._holdups.held_until(place, work.job)
             if held_until is None:
                 made = await self._call(place, work, before_send, at)
         except asyncio.CancelledError:
-            made = Attempt(Failure(CANCELLED, final=True), 0.0)
-            if self._draining:  # the job stands in the store as before: the next engine goes on with it
+            if not self._draining:
+                made = Attempt(Failure(CANCELLED, final=True), 0.0)
+            elif work.id not in self._paying:  # the job stands in the store as before: the next engine goes on with it
                 return
         except UsedUpError as error:
             scheduler.pauses.pause(time.monotonic(), error.wait_s)
@@ -241,6 +255,7 @@ class Engine:
             made = Attempt(Failure("engine_error", final=True), 0.0)
         finally:
             del self._running[work.id]
+            self._paying.discard(work.id)
             scheduler.finish()
             self._holdups.end_call(place, work, is_answered=isinstance(made.outcome, Answer))
         if made.outcome != TOO_LATE:
@@ -427,20 +442,25 @@ class Engine:
             except Exception:  # it is tried again; jobs do not depend on it
                 _log.exception("old jobs could not be deleted from the store; this is tried again")
 
-    def _stop(self, finish_s: float) -> None:
-        self._draining = True
-        self._loop.create_task(self._finish(finish_s))
-        self._dispatcher.stop()
+    async def _send(self, request: Request) -> Answer | Failure:
+        sending = self._loop.create_task(self._transport.send(request))
+        self._sending.add(sending)
+        sending.add_done_callback(self._sending.discard)
+        return await sending
 
-    async def _finish(self, finish_s: float) -> None:
+    async def _finish(self, grace_s: float) -> None:
+        if not self._draining:
+            self._draining = True
+            self._dispatcher.stop()
         await asyncio.sleep(0)  # a task that never began would clean up nothing
-        if self._running:
-            await asyncio.wait(self._running.values(), timeout=finish_s)
-        for task in list(self._running.values()):
-            task.cancel()
-        await asyncio.gather(*self._running.values(), return_exceptions=True)
-        self._dispatcher.close()
-        self._stopped.set()
+        for job_id in self._paying:
+            self._running[job_id].cancel()
+        calls = {*self._running.values(), *self._sending}
+        if calls and (late := (await asyncio.wait(calls, timeout=grace_s))[1]):
+            _log.warning("calls that had not ended were broken off by the stop (see `grace`): %d", len(late))
+            for task in late:
+                task.cancel()
+            await asyncio.wait(late)
 
 
 def _not_made(reason: str, *, final: bool = False) -> Attempt:

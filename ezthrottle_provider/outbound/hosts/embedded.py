@@ -45,7 +45,6 @@ __all__ = ["Embedded"]
 _log = logging.getLogger(__name__)
 
 _ALONE: Final[Mapping[str, Any]] = {"webhooks": (), "fallback_job": None, "on_success": None, "on_failure": None}
-_FINISH_S: Final = 5.0
 _POLL_S: Final = 0.02
 
 
@@ -228,9 +227,17 @@ class Embedded:
         self.engine.pause(origins)
         self.paused = origins
 
-    def close(self, drain_s: float, *, tell: bool = True) -> None:
+    def finish(self, grace_s: float | None = None) -> Future[None] | None:
+        """Begin no more calls, and break off those that have not ended after so long (None: as the config says)."""
+        with self._using:
+            if self._closed or self._idle:
+                return None
+            return self.engine.finish(self.settings.config.grace if grace_s is None else grace_s)
+
+    def close(self, drain_s: float, grace_s: float | None = None, *, tell: bool = True) -> None:
         """Stop, after at most ``drain_s`` seconds in which waiting jobs may still end, and tell who waits for others.
 
+        Jobs are still accepted while the last calls ``finish``; an interrupt ends that wait.
         At the end of the interpreter it does not ``tell``: threads that still wait end by themselves.
         """
         if self._pid != os.getpid():
@@ -241,8 +248,12 @@ class Embedded:
                 time.sleep(_POLL_S)
         try:
             with self._closing:  # whoever closes it too returns when it is closed
-                if not self._closed:
-                    self._stop()
+                try:
+                    if finished := self.finish(grace_s):
+                        finished.result()
+                finally:
+                    if not self._closed:
+                        self._stop()
         finally:
             if tell:
                 self.engine.events.close()
@@ -253,7 +264,7 @@ class Embedded:
         atexit.unregister(self.close)
         try:
             if not self._idle:
-                self.engine.stop(finish_s=_FINISH_S)
+                self.engine.stop()
         finally:
             self.store.close()
         if self._idle or self.settings.config.in_redis:

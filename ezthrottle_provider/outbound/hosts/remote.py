@@ -182,16 +182,16 @@ class Remote:
         """Send a request without making it a job: from this process, as the server only does jobs."""
         return self._begin(self._call, request)
 
-    def close(self, drain_s: float, *, tell: bool = True) -> None:
+    def close(self, drain_s: float, grace_s: float | None = None, *, tell: bool = True) -> None:
         """Close the connections, and ``tell`` who waits for a job. The server goes on with what it accepted."""
         if self._pid != os.getpid():
             return
-        self._leave(drain_s)
+        self._leave(drain_s, grace_s)
         for job_id, listener in tuple(self._following) if tell else ():
             with suppress(RuntimeError):  # its event loop is closed: nobody listens there any more
                 listener(JobEvent(kind="closed", job_id=job_id))
 
-    def _leave(self, drain_s: float) -> None:
+    def _leave(self, drain_s: float, grace_s: float | None) -> None:
         with self._using:
             if self._closed:
                 return

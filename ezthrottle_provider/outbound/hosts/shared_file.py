@@ -119,14 +119,16 @@ class StorePeer(Remote):
         """Whether it takes over when the engine ends."""
         return self._inherited is None
 
-    def _leave(self, drain_s: float) -> None:
+    def _leave(self, drain_s: float, grace_s: float | None) -> None:
         """Where this process had taken over, another one does."""
         if self._heir is not None:
             self._over.set()
             self._heir.join()
-        if self._inherited is not None:
-            self._inherited.close(drain_s)
-        super()._leave(drain_s)
+        try:
+            if self._inherited is not None:
+                self._inherited.close(drain_s, grace_s)
+        finally:
+            super()._leave(drain_s, grace_s)
 
     def _connected(self) -> aiohttp.ClientSession:
         _check_owner(self._path, Path(self.place))

@@ -71,7 +71,7 @@ class TenantJobs:
     async def accept(self, tenant: Tenant, jobs: Sequence[Job]) -> Sequence[Accepted]:
         """Keep jobs, all or none. Raises ``AdmissionError``, ``IdempotencyError`` and ``StoreError``."""
         try:
-            accepted = await self._unless_away(submit_async(self._host, jobs))
+            accepted = await self._unless(self._host.store.check, submit_async(self._host, jobs))
         except AdmissionError:
             self._refused[tenant] = self._refused.get(tenant, 0) + 1
             raise
@@ -207,13 +207,15 @@ class TenantJobs:
 
     def destinations(self) -> Sequence[DestinationStatus]:
         """Return jobs, calls, pace and routes of each destination. It may take a while."""
-        if self._host.store.away:
-            raise StoreError(self._host.store.away)
+        self._check_answers()
         return self._host.destinations()
 
     async def check(self) -> None:
-        """Raise ``StoreError`` if no job can be kept now."""
-        await self._ask(self._host.store.check)
+        """Raise ``StoreError`` if no job can be kept, not even after a wait for a restart."""
+        if self._host.settings.config.in_redis:  # it knows, and all threads may wait for it
+            self._host.store.check()
+        else:
+            await asyncio.to_thread(self._host.store.check)
 
     async def close(self) -> None:
         """Stop the engine; it keeps the jobs that have not ended."""
@@ -221,28 +223,33 @@ class TenantJobs:
 
     async def queues(self) -> dict[str, int]:
         """Return how many destinations have jobs, and how many jobs there are."""
-        waiting = await self._ask(self._host.store.waiting_by_origin)
+        waiting = await self._unless(self._check_answers, asyncio.to_thread(self._host.store.waiting_by_origin))
         return {"active": len(waiting), "backlog": sum(waiting.values())}
 
     async def _ask(self, ask: Callable[..., T], *arguments: Any, **options: Any) -> T:
-        """Ask the store something in another thread. Raises ``StoreError`` as soon as it is known to be away."""
-        return await self._unless_away(asyncio.to_thread(ask, *arguments, **options))
-
-    async def _unless_away(self, work: Coroutine[Any, Any, T]) -> T:
+        """Ask the store something in another thread; wait for one that restarts. Raises ``StoreError``."""
         store = self._host.store
+        while store.away:  # here, as threads are few
+            store.check()
+            await asyncio.sleep(_LOOKS_AWAY_S)
+        return await self._unless(store.check, asyncio.to_thread(ask, *arguments, **options))
+
+    async def _unless(self, check: Callable[[], None], work: Coroutine[Any, Any, T]) -> T:
+        """Return what the store answers, unless ``check`` raises an error before."""
         if not self._host.settings.config.in_redis:  # a file is always there
             return await work
-        if store.away:
-            work.close()
-            raise StoreError(store.away)
         task = asyncio.ensure_future(work)
         try:
+            check()
             while not (await asyncio.wait({task}, timeout=_LOOKS_AWAY_S))[0]:
-                if store.away:
-                    raise StoreError(store.away)
+                check()
             return task.result()
         finally:
             task.cancel()
+
+    def _check_answers(self) -> None:
+        if why := self._host.store.away:
+            raise StoreError(why)
 
     async def _within_reach(self, job: Job) -> Job:
         """Leave out the regions without a route of the destination or a worker, unless the job insists on them."""

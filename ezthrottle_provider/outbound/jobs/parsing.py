@@ -7,10 +7,11 @@ place, and nothing that was accepted can fail later for its shape.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from math import isfinite
 from types import MappingProxyType
 from typing import Any, Final
+from urllib.parse import urlencode
 
 import msgspec
 from msgspec import structs
@@ -30,6 +31,7 @@ _SPARE_LEVELS: Final = 100  # the stack of the thread that writes it again may b
 OF_THE_CONNECTION: Final = frozenset(
     {"host", "content-length", "transfer-encoding", "connection", "upgrade", "te", "trailer"}
 )
+_FORM: Final = "application/x-www-form-urlencoded"
 _ANYTHING: Final = frozenset({"headers", "body", "metadata"})
 _INTERNAL: Final = frozenset({"brief", "delivers", "known_as", "once", "parent", "stands_in", "tenant"})
 _KNOWN: Final = frozenset(Job.__struct_fields__) - _INTERNAL
@@ -195,6 +197,8 @@ def _body(given: object, headers: list[tuple[str, str]]) -> bytes:
         body = bytes(given)
     elif isinstance(given, str):
         body = _encoded("body", given)
+    elif any(name.lower() == "content-type" and value.lstrip().lower().startswith(_FORM) for name, value in headers):
+        body = _form(given)
     else:
         try:
             body = msgspec.json.encode(given)
@@ -205,6 +209,28 @@ def _body(given: object, headers: list[tuple[str, str]]) -> bytes:
     if len(body) > _MOST_BODY:
         raise BodyTooLargeError(_MOST_BODY)
     return body
+
+
+def _form(given: object) -> bytes:
+    """Return fields as a form: a list repeats its name, a mapping is ``name[inner]``, and None is left out."""
+    pairs = given.items() if isinstance(given, Mapping) else given
+    if not isinstance(pairs, Collection) or not all(isinstance(one, tuple | list) and len(one) == 2 for one in pairs):
+        raise JobError("body", "of a form must be a mapping of names to values, or a string")
+    try:
+        return urlencode([field for name, value in pairs for field in _form_fields(str(name), value)]).encode()
+    except (UnicodeEncodeError, RecursionError):
+        raise JobError("body", "must not contain itself, or lone surrogates") from None
+
+
+def _form_fields(name: str, value: object) -> Iterator[tuple[str, str | bytes]]:
+    if isinstance(value, Mapping):
+        for inner, item in value.items():
+            yield from _form_fields(f"{name}[{inner}]", item)
+    elif isinstance(value, list | tuple):
+        for place, item in enumerate(value):
+            yield from _form_fields(f"{name}[{place}]" if isinstance(item, Mapping | list | tuple) else name, item)
+    elif value is not None:
+        yield name, value if isinstance(value, bytes) else str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _millis(given: object) -> object:

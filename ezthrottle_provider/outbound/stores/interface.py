@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.job import Job
@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
     from .drafts import StoredQueue
 
-__all__ = ["QueueStore", "Reader", "SharedStore", "Store"]
+__all__ = ["RESTART_S", "QueueStore", "Reader", "SharedStore", "Store"]
+
+RESTART_S: Final = 10.0
+"""For so long a store that does not answer is taken to restart, and is waited for."""
 
 
 class Reader(Protocol):
@@ -65,7 +68,7 @@ class Store(Protocol):
         """Why the store does not answer an engine; empty while it does. Returns at once."""
 
     def check(self) -> None:
-        """Raise ``StoreError`` if no job can be kept now."""
+        """Raise ``StoreError`` if no job can be kept, not even after a wait for a restart."""
 
     def waiting_by_origin(self) -> Mapping[str, int]:
         """Return the jobs that have not ended, by destination."""

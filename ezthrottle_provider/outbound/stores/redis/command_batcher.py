@@ -16,9 +16,10 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.stores.interface import RESTART_S
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 
-from .connections import call_scripts, refused_by_store, store_unavailable
+from .connections import Caller, refused_by_store, store_unavailable
 from .scripts import BATCH
 from .store_clock import StoreClock
 
@@ -43,7 +44,6 @@ _MOST_BYTES: Final = 4 * 1024 * 1024
 _EXPIRES_S: Final = 1.5
 _WORKER_EXPIRES_S: Final = 5.0
 _OWNS_S: Final = 1.0  # for so long after a batch it certainly has them
-_WAITS_S: Final = 1.0  # so long a new job waits to be sent while the store is away
 _BRIEF_S: Final = 0.5  # a connection that breaks and comes back is not worth a word
 _HEARTBEAT_S: Final = 0.25
 
@@ -57,8 +57,6 @@ class CommandBatcher:
 
     def __init__(self, client: RedisClient, encoding: Encoding, me: str) -> None:
         self.me = me
-        self._error: StoreError | None = None  # why the store did not answer the last time
-        self._answered_at = time.monotonic()
         self.clock = StoreClock()
         self.waiting = 0
         self.useful = 0  # batches, without mere heartbeats
@@ -66,11 +64,11 @@ class CommandBatcher:
         self.lives_since, self.lives_until = inf, -inf
         self.lost: Callable[[], None] = lambda: None
         self._works = False
-        self._client = client
+        self._caller = Caller(client, self._failed)
         self._encoding = encoding
         self._number = 0
         self._changed = threading.Condition()
-        self._commands: deque[tuple[Command, OnDone, float]] = deque()  # each with the time at which it came
+        self._commands: deque[tuple[Command, OnDone]] = deque()
         self._is_urgent = False
         self._check_at = inf
         self._closed = False
@@ -98,16 +96,15 @@ class CommandBatcher:
         with self._changed:
             if self._closed:
                 raise StoreError("the store is closed")
-            self._commands.append((command, on_done, time.monotonic()))
+            self._commands.append((command, on_done))
             if soon:
                 self._is_urgent = True
                 self._changed.notify()
 
-    @property
-    def away(self) -> str:
-        """Why the store has not answered for half a second and more; empty while it answers."""
-        error = self._error
-        return "" if error is None or time.monotonic() - self._answered_at < _BRIEF_S else str(error)
+    def away(self, for_s: float = _BRIEF_S) -> str:
+        """Return why the store has not answered for so long; empty while it answers."""
+        down = self._caller.down
+        return "" if down is None or self._caller.away_s < for_s else str(store_unavailable(down))
 
     def check_at(self, at: float = -inf) -> None:
         """Send a batch at a time (now), so that the store checks which jobs are due."""
@@ -128,7 +125,7 @@ class CommandBatcher:
             self._closed = True
             self._changed.notify()
         self._thread.join()
-        self._client.close()
+        self._caller.close()
 
     def _run(self) -> None:
         last = -inf
@@ -145,7 +142,7 @@ class CommandBatcher:
                 batch: list[tuple[Command, OnDone]] = []
                 size = 0
                 while self._commands and len(batch) < _MOST and size < _MOST_BYTES:
-                    batch.append(self._commands.popleft()[:2])
+                    batch.append(self._commands.popleft())
                     size += sum(len(word) for word in batch[-1][0] if isinstance(word, str | bytes))
                 is_due = self._check_at <= time.monotonic()
                 if is_due:
@@ -161,7 +158,6 @@ class CommandBatcher:
         try:
             results = self._send([command for command, _ in batch], is_due=is_due)
         except BadReplyError as refused:
-            self._answered()
             if len(batch) > 1:  # one command may have an invalid argument, and the others none
                 for one in batch:
                     self._run_batch([one], is_due=is_due)
@@ -185,10 +181,7 @@ class CommandBatcher:
         head = [self.me, f"{self._number:016d}", int(expires_s * 1000), *place, int(is_due), len(commands)]
         words = [word for command in (head, *commands) for word in command]
         arguments = [word if isinstance(word, str | bytes) else str(word) for word in words]
-        sent_at, [reply] = call_scripts(
-            self._client, [(BATCH, encoding.keys, arguments)], patient=not self._closed, on_failure=self._failed
-        )
-        self._answered()
+        sent_at, [reply] = self._caller.call([(BATCH, encoding.keys, arguments)])
         now_us, check_us, self.waiting, gets_jobs, results = reply
         self.clock.learn(sent_at, now_us, time.monotonic())
         if sent_at > self.lives_until:
@@ -200,19 +193,14 @@ class CommandBatcher:
             self.lost()
         return list(results)
 
-    def _answered(self) -> None:
-        self._error, self._answered_at = None, time.monotonic()
-
-    def _failed(self, down: RedisUnavailableError) -> None:
-        """Refuse new jobs that have waited for too long. They were not sent, so none of them is accepted later."""
-        self._error = error = store_unavailable(down)
-        latest = time.monotonic() - _WAITS_S
-        with self._changed:
-            refused = [one for one in self._commands if one[0][0] == "accept" and one[2] < latest]
-            if refused:
-                self._commands = deque(one for one in self._commands if one not in refused)
-        for command, on_done, _ in refused:
-            _call(on_done, command, None, error)
+    def _failed(self) -> None:
+        """Refuse new jobs if this is more than a restart. They were not sent, so none of them is accepted later."""
+        if why := self.away(RESTART_S):
+            with self._changed:
+                refused = [one for one in self._commands if one[0][0] == "accept"]
+                self._commands = deque(one for one in self._commands if one[0][0] != "accept")
+            for command, on_done in refused:
+                _call(on_done, command, None, StoreError(why))
 
 
 def _call(on_done: OnDone, command: Command, result: Any, error: BaseException | None) -> None:

@@ -5,47 +5,70 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.stores.interface import RESTART_S
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall, find_cluster
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 
 from .encoding import SHARDS, Encoding
 
-__all__ = ["Connections", "call_scripts", "refused_by_store", "store_unavailable"]
+__all__ = ["Caller", "Connections", "refused_by_store", "store_unavailable"]
 
 _TIMEOUT_S: Final = 1.0  # the longest timeout that is allowed: a server may wait for its disk
-_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.4, 0.5, 0.5, 0.5, 0.5)
-_PATIENCE_S: Final = 3.0
+_FIRST_PAUSE_S: Final = 0.025
+_LONGEST_PAUSE_S: Final = 0.25
 
 
-def call_scripts(
-    client: RedisClient,
-    calls: Sequence[ScriptCall],
-    *,
-    patient: bool = True,
-    on_failure: Callable[[RedisUnavailableError], None] = lambda error: None,
-) -> tuple[float, list[Any]]:
-    """Run scripts, and return when they were sent, and their replies. ``patient``: retry for three seconds.
+class Caller:
+    """Runs scripts on a server, and waits for one that restarts. For one thread at a time.
 
-    ``on_failure`` is called after each try that failed. The scripts may run twice. Raises ``RedisUnavailableError`` and
-    ``BadReplyError``.
+    ``on_failure`` is called after each try that failed.
     """
-    down = RedisUnavailableError("closed")
-    until = time.monotonic() + _PATIENCE_S
-    for pause_s in _PAUSES_S if patient else _PAUSES_S[:1]:
-        time.sleep(pause_s)
-        at = time.monotonic()
-        try:
-            return at, client.call(calls)
-        except RedisUnavailableError as error:
-            down = error
-            on_failure(error)
-            if time.monotonic() > until:
-                break
-    raise down
+
+    def __init__(self, client: RedisClient, on_failure: Callable[[], None] = lambda: None) -> None:
+        self.down: RedisUnavailableError | None = None  # why the last try failed
+        self._client = client
+        self._on_failure = on_failure
+        self._since = self._failed_at = -inf
+
+    @property
+    def away_s(self) -> float:
+        """For how long the server has not answered; from any thread."""
+        return 0.0 if self.down is None else time.monotonic() - self._since
+
+    def call(self, calls: Sequence[ScriptCall]) -> tuple[float, list[Any]]:
+        """Return when scripts were sent, and their replies. They may run twice.
+
+        Raises ``BadReplyError``, and ``RedisUnavailableError`` once the server has been away for ``RESTART_S``.
+        """
+        pause_s = 0.0
+        while True:
+            at = time.monotonic()
+            try:
+                replies = self._client.call(calls)
+            except BadReplyError:
+                self.down = None
+                raise
+            except RedisUnavailableError as error:
+                if self.down is None or at - self._failed_at > RESTART_S:
+                    self._since = at
+                self.down, self._failed_at = error, time.monotonic()
+                self._on_failure()
+                if pause_s and self.away_s >= RESTART_S:
+                    raise
+            else:
+                self.down = None
+                return at, replies
+            time.sleep(pause_s)
+            pause_s = min(_LONGEST_PAUSE_S, max(_FIRST_PAUSE_S, 2.0 * pause_s))
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._client.close()
 
 
 def store_unavailable(error: RedisUnavailableError) -> StoreError:

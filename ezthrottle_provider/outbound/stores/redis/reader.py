@@ -17,7 +17,7 @@ from ezthrottle_provider.outbound.jobs.work import AT_ONCE
 from ezthrottle_provider.outbound.stores.encryption import PEEKED, JobSealer, Sealer
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 
-from .connections import Connections, call_scripts, refused_by_store, store_unavailable
+from .connections import Caller, Connections, refused_by_store, store_unavailable
 from .encoding import AWAY, StoredEnding, StoredJob, due_of, raw_id, text_id
 from .scripts import QUERIES
 
@@ -52,7 +52,7 @@ class RedisReader:
     """Reads all shards of a store. Thread-safe. Raises ``StoreError`` if the store cannot be reached."""
 
     def __init__(self, connections: Connections, seals: JobSealer) -> None:
-        self._client = connections.open()
+        self._caller = Caller(connections.open())
         self._encodings = connections.encodings
         self._shard_of_job = connections.encodings[0].shard_of_job
         self._seals = seals
@@ -61,7 +61,7 @@ class RedisReader:
     def close(self) -> None:
         """Close the connection."""
         with self._reading:
-            self._client.close()
+            self._caller.close()
 
     def query(self, *words: Any, shard: int = 0) -> Any:
         """Run a query (``lua/queries.lua``) on one shard."""
@@ -79,7 +79,7 @@ class RedisReader:
             calls.append((QUERIES, self._encodings[shard].keys, arguments))
         try:
             with self._reading:
-                return call_scripts(self._client, calls)[1]
+                return self._caller.call(calls)[1]
         except RedisUnavailableError as down:
             raise store_unavailable(down) from None
         except BadReplyError as refused:

@@ -57,9 +57,10 @@ class ShardedStore:
         return found[0] if all(found) else ""
 
     def check(self) -> None:
-        """Raise ``StoreError`` if no job can be stored now."""
+        """Raise ``StoreError`` if no shard answers, for longer than a restart takes."""
         if self.away:
-            raise StoreError(self.away)
+            for shard in self.shards:
+                shard.check()
 
     def waiting_by_origin(self) -> Mapping[str, int]:
         """Return how many jobs have not ended, by destination."""
