@@ -201,11 +201,14 @@ def usage(*, named: str | None, store: str | None, month: str | None, form: str 
         Output().line(f"no job has ended{f' in {month}' if month else ''}")
 
 
-@command.command("release")
+@command.command("release", short_help="Run jobs of a backup, or those behind a failed one.")
 @store_options
 @click.argument("job_ids", nargs=-1)
 def release(*, named: str | None, store: str | None, job_ids: tuple[str, ...]) -> None:
-    """Run the jobs that `ezthrottle restore` holds: those with the given ids, or all."""
+    """Run the jobs that `ezthrottle restore` holds: those with the given ids, or all.
+
+    Given a job that has failed and stops its order_key, the jobs behind it go on.
+    """
     from ezthrottle_provider.errors import EZThrottleError
 
     _check_exists(named, store)
@@ -276,7 +279,11 @@ def _facts(record: Record) -> Iterator[tuple[str, str]]:
     yield "tries", str(status.tries)
     if status.next_at:
         yield "next try", _at(status.next_at)
-    if record.job.delivers:
+    if status.waits_for:
+        yield "waits for", f"{status.waits_for}, which has the same order_key"
+    if status.event:
+        yield "event", f"{status.event} ({record.job.delivers})"
+    elif record.job.delivers:
         yield "delivers", f"the result of {record.job.delivers}"
     for webhook in record.job.webhooks:
         yield "webhook", origin_of(webhook.url)  # its path is often a secret

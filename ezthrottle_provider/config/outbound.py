@@ -51,10 +51,7 @@ Base = Annotated[str, kinds.text("http:// or https:// and a host", r"(https?://[
 Store = Annotated[str, job_store()]
 Preference = Annotated[int, kinds.number(most=1_000_000, whole=True)]
 Budget = Annotated[tuple[str, ...], kinds.listing(kinds.budget(), "budgets")]
-Costs = Annotated[
-    str | Function | None, kinds.optional(kinds.selector(function=True, expects='"module:function" or a function'))
-]
-Judge = Annotated[
+Hook = Annotated[
     str | Function | None, kinds.optional(kinds.selector(function=True, expects='"module:function" or a function'))
 ]
 Scope = Annotated[Literal["key", "user"], kinds.choice("key", "user")]
@@ -95,7 +92,7 @@ class DestinationEntry(Table):
     budget: Annotated[
         Budget, "Requests and other units that the calls with one limit may use at most, in any such period."
     ] = ()
-    cost: Annotated[Costs, "Says what a call may use; without it that is known of the APIs of language models."] = None
+    cost: Annotated[Hook, "Says what a call may use; without it that is known of the APIs of language models."] = None
     max_concurrent: Annotated[CountOrNone, "Most calls of each API key at once; absent: as many as the pace needs."] = (
         None
     )
@@ -105,7 +102,9 @@ class DestinationEntry(Table):
         Partition,
         'What has a limit of its own: "method", "path", "model", "header:NAME", "field:NAME"; empty: as known.',
     ] = ()
-    judge: Annotated[Judge, "Decides what an answer means, where its status does not tell."] = None
+    judge: Annotated[Hook, "Decides what an answer means, where its status does not tell."] = None
+    headers: Annotated[Hook, "Returns headers for each call of a job, such as a fresh token."] = None
+    allow_private: Annotated[Flag, "Jobs and webhooks may call this host although its address is private."] = False
     idempotent: Annotated[Flag, "The API supports Idempotency-Key, so every call may be repeated."] = False
     strict: Annotated[Flag, "The API refuses early calls: measure the pace from the end of the last call."] = False
     timeout: Annotated[SecondsOrNone, "Timeout of a call, in seconds."] = None
@@ -144,6 +143,10 @@ class OutboundConfig(Table):
     ] = None
     rps: Annotated[Positive, "Requests per second of each API key, for APIs without a known pace."] = 2.0
     webhook_rps: Annotated[Positive, "Webhooks per second to each receiver."] = 50.0
+    pause_receivers_after: Annotated[
+        Retention, "Seconds for which a receiver of events may fail before it is paused."
+    ] = 259_200.0
+    on_receiver_paused: Annotated[Hook, "Is told of a receiver of events that was paused, or is gone."] = None
     timeout: Annotated[Seconds, "Timeout of a call, in seconds."] = 60.0
     grace: Annotated[Grace, "Seconds for which a stop waits for the calls in progress."] = 25.0
     allow_private: Annotated[Flag, "Allow calls to private addresses, such as 10.0.0.1."] = False

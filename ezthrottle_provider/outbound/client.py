@@ -18,9 +18,10 @@ from ezthrottle_provider.outbound.hosts.shared_file import open_host
 from ezthrottle_provider.outbound.http.transport import Request
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import parse
-from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, Result
+from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, ReceiverStatus, Result
 
 if TYPE_CHECKING:
+    from datetime import datetime
     from types import TracebackType
 
     from ezthrottle_provider.config import Config
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.records import Accepted, Status
 
 __all__ = ["AsyncEZThrottle", "EZThrottle"]
+
+Receiver = str | Mapping[str, Any]
 
 
 class _Client:
@@ -207,8 +210,38 @@ class EZThrottle(_Client):
         return self._host.destinations()
 
     def release(self, job_ids: Sequence[str] = ()) -> int:
-        """Have jobs from a backup run, which `ezthrottle restore` holds: these, or all. Return how many there were."""
+        """Have jobs from a backup run, which `ezthrottle restore` holds: these, or all. Return how many there were.
+
+        Where one of these has failed and stops its ``order_key``, the jobs behind it go on.
+        """
         return self._host.release(job_ids)
+
+    def send_event(
+        self,
+        receivers: Receiver | Iterable[Receiver],
+        type: str,
+        data: Any = None,
+        *,
+        idempotent_key: str | None = None,
+        order_key: str | None = None,
+        order_stops: bool = False,
+    ) -> Sequence[dict[str, Any]]:
+        """Accept an event for receivers, as a signed webhook to each; return their receipts. Raises as ``submit_job``.
+
+        A receiver is a URL, or ``{"url": ..., "secret": ..., "headers": ...}``.
+        """
+        event = _event(
+            receivers, type=type, data=data, idempotent_key=idempotent_key, order_key=order_key, order_stops=order_stops
+        )
+        return self._host.own_events.send(event)
+
+    def receiver(self, receiver: Receiver) -> ReceiverStatus:
+        """Return whether a receiver of events is active, failing, paused or gone, and since when."""
+        return self._host.own_events.receiver(receiver)
+
+    def resend_events(self, receiver: Receiver, since: datetime | float | None = None) -> int:
+        """Have a receiver get events again, and those that it has missed since a time; return how many these are."""
+        return self._host.own_events.resend(receiver, since)
 
     def create_webhook_secret(self, primary_secret: str, secondary_secret: str | None = None) -> None:
         """Sign webhooks with a secret of at least 16 characters, and with a second one if it is given."""
@@ -262,6 +295,10 @@ class AsyncEZThrottle(_Client):
         parsed = self._parse(jobs)
         return list(map(_receipt, await submit_async(self._host, parsed), parsed))
 
+    async def call(self, job: Job, *, timeout: float) -> Answer | Failure:
+        """Make a job's call at once and once, without keeping it or waiting for its turn; ``timeout`` in seconds."""
+        return await asyncio.wrap_future(self._host.call(Request(job.method, job.url, job.headers, job.body, timeout)))
+
     async def queue_and_wait(self, url: str, *, timeout: float | None = None, **job: Any) -> Result:
         """Accept a job and return its result; ``timeout`` in seconds, after which the job goes on by itself."""
         return await self.wait((await self.submit_job(url=url, **job))["job_id"], timeout=timeout)
@@ -304,8 +341,35 @@ class AsyncEZThrottle(_Client):
         return AwaitableList(self._host.destinations)
 
     async def release(self, job_ids: Sequence[str] = ()) -> int:
-        """Have jobs from a backup run, which `ezthrottle restore` holds: these, or all. Return how many there were."""
+        """Have jobs from a backup run, which `ezthrottle restore` holds: these, or all. Return how many there were.
+
+        Where one of these has failed and stops its ``order_key``, the jobs behind it go on.
+        """
         return await asyncio.to_thread(self._host.release, job_ids)
+
+    async def send_event(
+        self,
+        receivers: Receiver | Iterable[Receiver],
+        type: str,
+        data: Any = None,
+        *,
+        idempotent_key: str | None = None,
+        order_key: str | None = None,
+        order_stops: bool = False,
+    ) -> Sequence[dict[str, Any]]:
+        """Accept an event for receivers, as a signed webhook to each; return their receipts."""
+        event = _event(
+            receivers, type=type, data=data, idempotent_key=idempotent_key, order_key=order_key, order_stops=order_stops
+        )
+        return await asyncio.to_thread(self._host.own_events.send, event)
+
+    async def receiver(self, receiver: Receiver) -> ReceiverStatus:
+        """Return whether a receiver of events is active, failing, paused or gone, and since when."""
+        return await asyncio.to_thread(self._host.own_events.receiver, receiver)
+
+    async def resend_events(self, receiver: Receiver, since: datetime | float | None = None) -> int:
+        """Have a receiver get events again, and those that it has missed since a time; return how many these are."""
+        return await asyncio.to_thread(self._host.own_events.resend, receiver, since)
 
     async def create_webhook_secret(self, primary_secret: str, secondary_secret: str | None = None) -> None:
         """Sign webhooks with a secret of at least 16 characters, and with a second one if it is given."""
@@ -334,6 +398,12 @@ class AsyncEZThrottle(_Client):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
+
+
+def _event(receivers: Receiver | Iterable[Receiver], **fields: Any) -> dict[str, Any]:
+    """Return an event as a host takes it. Receivers are read here: a query of a database belongs to its thread."""
+    is_many = isinstance(receivers, Iterable) and not isinstance(receivers, str | Mapping)
+    return {"receivers": [*receivers] if is_many else receivers, **fields}
 
 
 def _closed(event: JobEvent) -> RuntimeError:

@@ -42,6 +42,7 @@ class DestinationTerms:
     judge: Judge | None = None
     routes: tuple[RouteEntry, ...] = ()
     hedge: bool = False
+    headers: Callable[..., Any] | None = None
 
 
 class Settings:
@@ -60,6 +61,17 @@ class Settings:
         for entry in self.config.destinations.values():
             _resolved(entry.judge, "judge")
             _resolved(entry.cost, "cost")
+            _resolved(entry.headers, "headers")
+        self.on_receiver_paused()
+
+    def on_receiver_paused(self) -> Callable[..., Any] | None:
+        """Return the function that is told of such a receiver."""
+        return _resolved(self.config.on_receiver_paused, "on_receiver_paused")
+
+    def entry(self, origin: str) -> DestinationEntry:
+        """Return what the config says of an origin, without importing anything."""
+        parts = urlsplit(origin)
+        return _entry(self._destinations, parts.hostname or "", parts.port)
 
     def limit_of(self, job: Job) -> str:
         """Return what the calls that share a limit with this one have in common. It holds a secret."""
@@ -69,12 +81,16 @@ class Settings:
     def guard(self) -> Guard:
         """Return what says where calls may go."""
         config = self.config
-        return Guard(allow_private=config.allow_private, allow=config.allow_hosts, deny=config.deny_hosts)
+        return Guard(
+            allow_private=config.allow_private,
+            allow=config.allow_hosts,
+            deny=config.deny_hosts,
+            may_be_private=lambda origin: self.entry(origin).allow_private,
+        )
 
     def _terms(self, origin: str, deliveries: bool = False) -> DestinationTerms:
         config = self.config
-        parts = urlsplit(origin)
-        found = _entry(self._destinations, parts.hostname or "", parts.port)
+        found = self.entry(origin)
         usual = config.webhook_rps if deliveries else config.rps
         budgets = tuple(sorted(map(_quota, found.budget), key=lambda quota: quota.window_s))
         rps = found.rps or next((one.amount / one.window_s for one in budgets if one.unit == REQUESTS), usual)
@@ -89,7 +105,8 @@ class Settings:
             cost=_resolved(found.cost, "cost"),
             judge=_resolved(found.judge, "judge"),
             routes=found.routes,
-            hedge=found.hedge,
+            hedge=found.hedge and found.headers is None,  # a signature may be good for one call only
+            headers=None if deliveries else _resolved(found.headers, "headers"),
         )
 
 

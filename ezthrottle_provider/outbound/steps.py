@@ -7,9 +7,12 @@ never made again without a key.
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import inspect
+import time
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Self, TypeVar
 
 from ezthrottle_provider.errors import EZThrottleError
@@ -19,9 +22,10 @@ from ezthrottle_provider.outbound.jobs.answers import read_answer
 from ezthrottle_provider.outbound.jobs.parsing import parse
 from ezthrottle_provider.outbound.jobs.records import Ending
 from ezthrottle_provider.outbound.jobs.retries import judge
+from ezthrottle_provider.outbound.jobs.workflows import fallback_on
 
 if TYPE_CHECKING:
-    from .client import EZThrottle
+    from .client import AsyncEZThrottle, EZThrottle
 
 __all__ = ["ForwardToEZThrottle", "IdempotentStrategy", "Step", "StepType", "auto_forward"]
 
@@ -29,6 +33,7 @@ Parameters = ParamSpec("Parameters")
 Returned = TypeVar("Returned")
 
 _FORWARDED: Final = (429, 500, 502, 503, 504)
+_SETTLED_IN_MS: Final = 5_000
 
 
 class StepType(enum.Enum):
@@ -53,7 +58,7 @@ class Step:
         Step(client).url("https://api.example.com/report").type(StepType.FRUGAL).on_success(next_step).execute()
     """
 
-    def __init__(self, client: EZThrottle | None = None) -> None:
+    def __init__(self, client: EZThrottle | AsyncEZThrottle | None = None) -> None:
         self._client = client
         self._type = StepType.PERFORMANCE
         self._job: dict[str, Any] = {}
@@ -84,9 +89,45 @@ class Step:
         """Set the body: text, bytes, or what JSON can say."""
         return self._set("body", body)
 
+    def user_id(self, user_id: str) -> Self:
+        """Set whose queue it waits in."""
+        return self._set("user_id", user_id)
+
+    def tier(self, tier: str) -> Self:
+        """Set the tier of that user."""
+        return self._set("tier", tier)
+
+    def priority(self, priority: int) -> Self:
+        """Set its place among the jobs of that user: 0 to 9, higher first."""
+        return self._set("priority", priority)
+
+    def timeout_ms(self, timeout_ms: int) -> Self:
+        """Set how long each call of the engine may take."""
+        return self._set("timeout_ms", timeout_ms)
+
+    def cost(self, cost: Mapping[str, float]) -> Self:
+        """Set what its call uses of a budget."""
+        return self._set("cost", cost)
+
+    def order_key(self, key: str) -> Self:
+        """Set the key whose jobs are called one after another."""
+        return self._set("order_key", key)
+
+    def order_stops(self, stops: bool = True) -> Self:
+        """Have the jobs behind it wait if it fails."""
+        return self._set("order_stops", stops)
+
     def metadata(self, metadata: Mapping[str, Any]) -> Self:
         """Set what every webhook gets back."""
         return self._set("metadata", metadata)
+
+    def webhook_url(self, url: str) -> Self:
+        """Set the one place where the result goes."""
+        return self._set("webhook_url", url)
+
+    def webhook_headers(self, headers: Mapping[str, str]) -> Self:
+        """Set the headers that it gets."""
+        return self._set("webhook_headers", headers)
 
     def webhooks(self, webhooks: Iterable[Mapping[str, Any]]) -> Self:
         """Set where the result goes."""
@@ -111,6 +152,18 @@ class Step:
     def retry_policy(self, policy: Mapping[str, Any]) -> Self:
         """Set how hard to try."""
         return self._set("retry_policy", policy)
+
+    def max_retries(self, retries: int) -> Self:
+        """Set how often it is tried again."""
+        return self._set("max_retries", retries)
+
+    def execute_before(self, timestamp_ms: int) -> Self:
+        """Set a time after which it is not called (ms since the epoch)."""
+        return self._set("execute_before", timestamp_ms)
+
+    def on_failure_timeout_ms(self, timeout_ms: int) -> Self:
+        """Set after how long it fails if it has not succeeded."""
+        return self._set("on_failure_timeout_ms", timeout_ms)
 
     def retry_at(self, timestamp_ms: int) -> Self:
         """Set a time before which the job is not done (ms since the epoch)."""
@@ -157,16 +210,20 @@ class Step:
         self._otherwise = step
         return self if timeout_ms is None else self._set("on_failure_timeout_ms", timeout_ms)
 
-    def execute(self, client: EZThrottle | None = None) -> dict[str, Any]:
+    def execute(self, client: EZThrottle | AsyncEZThrottle | None = None) -> Any:
         """Run the step. Returns a job's receipt, or for a call made here its ``status``, ``status_code``, ``response``.
 
         The result of a chained step that was run here stands under ``next``. What that one raises is its own: this
         step is not run again. Nor is one whose idempotency key was used before: the receipt names the first job.
+        With an ``AsyncEZThrottle`` the result has to be awaited.
         """
         client = client or self._client
         if client is None:
             raise ValueError("a step needs a client: use Step(client) or execute(client)")
-        return self._call(client) if self._type is StepType.FRUGAL else client.submit_job(**self.build())
+        if self._type is not StepType.FRUGAL:
+            return client.submit_job(**self.build())
+        called = self._call(client)
+        return called if inspect.iscoroutinefunction(client.submit_job) else _at_once(called)
 
     def build(self) -> dict[str, Any]:
         """Return the job as ``submit_job`` takes it, with the steps that follow it."""
@@ -184,46 +241,76 @@ class Step:
         self._job[name] = value
         return self
 
-    def _call(self, client: EZThrottle) -> dict[str, Any]:
-        job = parse(self._job)
+    async def _call(self, client: EZThrottle | AsyncEZThrottle) -> Any:
+        """Waits for nothing unless the client is for event loops."""
+        job, whole = parse(self._job), parse(self.build())
         receipt: dict[str, Any] | None = None
+        if client._host.needs_engine(job):
+            return await self._submit(client)
         if job.idempotent_key:
             # The same for this call and for the job that may repeat it, so that the destination knows them for one.
             job = parse(self._set("headers", job.with_key().headers)._job)
-            called = reserved(parse(self.build()), self._timeout_s)
-            receipt = client.submit_job(**{**self.build(), **({"retry_at": called.retry_at} if called else {})})
+            called = reserved(whole, self._timeout_s)
+            receipt = await self._submit(client, **({"retry_at": called.retry_at} if called else {}))
             if called is None or receipt.get("duplicate"):
                 return receipt
-        outcome = client.call(job, timeout=self._timeout_s)
-        failure = isinstance(outcome, Failure)
-        status = 0 if isinstance(outcome, Failure) else outcome.status
-        if failure or status in self._forwarded:
+        outcome = await _result(client.call(job, timeout=self._timeout_s))
+        ending = Ending(reason=outcome.reason) if isinstance(outcome, Failure) else Ending(*outcome)
+        if isinstance(outcome, Failure) or ending.status in self._forwarded:
             met = outcome if isinstance(outcome, Failure) else read_answer(*outcome, keyed=bool(job.idempotent_key))
-            again = judge(job, met, status=status, tries=0, now_ms=0, created_ms=0, wait_s=None)
-            if again.due is not None:
+            if judge(job, met, status=ending.status, tries=0, now_ms=0, called_ms=0, wait_s=None).due is not None:
                 if receipt is None:
-                    return client.submit_job(**self.build())
-                client._host.settle(receipt["job_id"], None)
+                    return await self._submit(client)
+                await _settle(client, receipt, None)
                 return receipt
+        made = _told(ending)
+        if not ending.ok and fallback_on(whole, "", ending.status, final=True):  # the engine does all that follows
+            now_ms = int(time.time() * 1000)  # too late for it to make this call again
+            receipt = receipt or await self._submit(client, retry_at=now_ms + _SETTLED_IN_MS, execute_before=now_ms)
+            await _settle(client, receipt, ending)
+            return {**made, **receipt}
         if receipt is not None:  # what follows is run here
-            ending = Ending(reason=outcome.reason) if isinstance(outcome, Failure) else Ending(*outcome)
-            client._host.settle(receipt["job_id"], ending, alone=True)
-        if isinstance(outcome, Failure):
-            made: dict[str, Any] = {
-                "status": "failed",
-                "executed_locally": True,
-                "status_code": 0,
-                "error": outcome.reason,
-            }
-        else:
-            ok = 200 <= status < 300
-            text = outcome.body.decode("utf-8", "replace")
-            made = {"status": "success" if ok else "failed", "executed_locally": True, "status_code": status}
-            made["response" if ok else "error"] = text
-        following = self._next if made["status"] == "success" else self._otherwise
+            await _settle(client, receipt, ending, alone=True)
+        following = self._next if ending.ok else self._otherwise
         if following is not None:
-            made["next"] = following.execute(client)
+            made["next"] = await _result(following.execute(client))
         return made
+
+    async def _submit(self, client: EZThrottle | AsyncEZThrottle, **changed: Any) -> dict[str, Any]:
+        receipt: dict[str, Any] = await _result(client.submit_job(**{**self.build(), **changed}))
+        return receipt
+
+
+def _told(ending: Ending) -> dict[str, Any]:
+    """Return what ``execute`` says of a call that was made here."""
+    return {
+        "status": "success" if ending.ok else "failed",
+        "executed_locally": True,
+        "status_code": ending.status,
+        "response" if ending.ok else "error": ending.reason or ending.body.decode("utf-8", "replace"),
+    }
+
+
+async def _settle(
+    client: EZThrottle | AsyncEZThrottle, receipt: Mapping[str, Any], ending: Ending | None, *, alone: bool = False
+) -> None:
+    settle = functools.partial(client._host.settle, receipt["job_id"], ending, alone=alone)
+    await _result(asyncio.to_thread(settle) if inspect.iscoroutinefunction(client.submit_job) else settle())
+
+
+async def _result(returned: Any) -> Any:
+    """Return what a method of either client returns in the end."""
+    return await returned if inspect.isawaitable(returned) else returned
+
+
+def _at_once(work: Coroutine[Any, Any, Returned]) -> Returned:
+    """Return the result of a coroutine that waits for nothing."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        returned: Returned = end.value
+        return returned
+    raise AssertionError("a client for threads returns nothing that has to be awaited")
 
 
 class ForwardToEZThrottle(EZThrottleError):  # noqa: N818 - the family's name for it
@@ -235,18 +322,29 @@ class ForwardToEZThrottle(EZThrottleError):  # noqa: N818 - the family's name fo
 
 
 def auto_forward(
-    client: EZThrottle,
+    client: EZThrottle | AsyncEZThrottle,
 ) -> Callable[[Callable[Parameters, Returned]], Callable[Parameters, Returned | dict[str, Any]]]:
-    """Decorate a function so that a ``ForwardToEZThrottle`` that it raises becomes a job, whose receipt it returns."""
+    """Decorate a function so that a ``ForwardToEZThrottle`` that it raises becomes a job, whose receipt it returns.
 
-    def decorate(function: Callable[Parameters, Returned]) -> Callable[Parameters, Returned | dict[str, Any]]:
+    An ``async def`` stays one, with either client.
+    """
+
+    def decorate(function: Callable[Parameters, Any]) -> Callable[Parameters, Any]:
         @functools.wraps(function)
-        def run(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Returned | dict[str, Any]:
+        def run(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Any:
             try:
                 return function(*args, **kwargs)
             except ForwardToEZThrottle as forwarded:
                 return client.submit_job(**forwarded.job)
 
-        return run
+        @functools.wraps(function)
+        async def run_async(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Any:
+            try:
+                return await function(*args, **kwargs)
+            except ForwardToEZThrottle as forwarded:
+                submit = functools.partial(client.submit_job, **forwarded.job)
+                return await _result(submit() if inspect.iscoroutinefunction(submit) else asyncio.to_thread(submit))
+
+        return run_async if inspect.iscoroutinefunction(function) else run
 
     return decorate

@@ -83,6 +83,9 @@ _JOB: Final[Schema] = {
         "body": {"description": "a string, or another JSON value"},
         "execute_before": {**_MILLIS, **_OR_NONE, "description": "ms since the epoch; after it the job fails"},
         "max_retries": {**_OR_NONE, "minimum": -1, "maximum": 100, "description": "-1: until it succeeds"},
+        "order_key": {"type": "string", "maxLength": 512, "description": "such jobs are called one after another"},
+        "order_stops": {"type": "boolean", "description": "a failure stops the jobs behind it; needs an order_key"},
+        "webhook_headers": {**_HEADERS, "description": "for the webhook_url"},
     },
     "required": ["user_id", "url", "method", "idempotent_key"],
     "additionalProperties": False,
@@ -97,6 +100,32 @@ _ENVELOPE: Final[Schema] = {
     },
     "required": ["target_url", "method"],
 }
+_RECEIVER: Final[Schema] = {
+    "type": "object",
+    "properties": {
+        "url": _URL,
+        "secret": {"type": ["string", "array"], "minLength": 16, "items": {**_TEXT, "minLength": 16}, "maxItems": 2},
+        "headers": _HEADERS,
+    },
+    "required": ["url"],
+    "additionalProperties": False,
+}
+_NAME: Final[Schema] = {"type": "string", "minLength": 1, "maxLength": 256}
+_EVENT: Final[Schema] = {
+    "type": "object",
+    "properties": {
+        "receivers": {"type": "array", "items": {"anyOf": [_URL, _RECEIVER]}, "maxItems": 10_000},
+        "type": _NAME,
+        "data": {"description": "any JSON value"},
+        "idempotent_key": _NAME,
+        "order_key": _NAME,
+        "order_stops": {"type": "boolean"},
+    },
+    "required": ["receivers", "type"],
+    "additionalProperties": False,
+}
+_OF_RECEIVER: Final[Schema] = {"type": "object", "properties": {"receiver": _URL}, "required": ["receiver"]}
+_RESEND: Final[Schema] = {**_OF_RECEIVER, "properties": {"receiver": _URL, "since": _MILLIS}}
 _ID: Final = {"name": "job_id", "in": "path", "required": True, "schema": _TEXT}
 
 
@@ -107,6 +136,7 @@ def document() -> dict[str, Any]:
     anything = {"description": "the destination's response, or the events of the job that was queued instead"}
     forwarded = {"200": _json("the response to the inner request", {"type": "object"})}
     page = {"description": "the metrics", "content": {"text/plain": {"schema": _TEXT}}}
+    said = {"type": "object"}
     paths = {
         "/jobs": {"post": _operation("Submit a job", submitted, body=_JOB)},
         "/jobs/{job_id}": {
@@ -115,6 +145,15 @@ def document() -> dict[str, Any]:
         "/jobs/{job_id}/stream": {"get": _operation("Follow a job", {"200": events}, job=True)},
         "/proxy": {
             "post": _operation("Call at once, and queue the call on overload", {"default": anything}, body=_JOB)
+        },
+        "/events": {
+            "post": _operation("Send an event", {"201": _json("a receipt for each receiver", said)}, body=_EVENT)
+        },
+        "/events/receiver": {
+            "post": _operation("Get the state of a receiver", {"200": _json("its state", said)}, body=_OF_RECEIVER)
+        },
+        "/events/resend": {
+            "post": _operation("Send missed events again", {"200": _json("how many", said)}, body=_RESEND)
         },
         "/api/v1/proxy": {"post": _operation("The API of the official clients", forwarded, body=_ENVELOPE)},
         "/health": {"get": _open("How many jobs wait")},

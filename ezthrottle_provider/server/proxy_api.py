@@ -75,7 +75,7 @@ async def relay(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
     job = (await read_job(jobs, tenant, request)).with_key()
     detours: Detours = request.app.state.detours
     busy = detours.needed(time.monotonic(), job.origin) or await jobs.is_busy(job.origin)
-    called = None if busy else reserved(job, jobs.timeout_s(job))
+    called = None if busy or jobs.needs_engine(job) else reserved(job, jobs.timeout_s(job))
     job_id, known = await queue(jobs, tenant, called or job)
     why: Mapping[str, Any] | None = {"reason": "domain_degraded"} if busy else None
     if called is not None and not known:

@@ -41,6 +41,10 @@ OF_ALL_STORES = (
     "test_hostile_peers",
     "test_receivers",
     "test_holdups",
+    "test_orders",
+    "test_own_events",
+    "test_credentials",
+    "test_first_day",
     "test_self_hosted",
     "test_hosted",
 )
@@ -50,6 +54,7 @@ SELDOM = {
     "test_budgets": ("cluster",),
     "test_holdups": ("cluster",),
     "test_closing": ("cluster",),
+    "test_credentials": ("cluster",),
     "test_same_key": ("cluster",),
     "test_hostile_peers": ("redis", "cluster"),
     "test_self_hosted": ("cluster",),
@@ -106,7 +111,7 @@ def clients(kept_in: dict[str, Any], destination: API) -> Iterator[Clients]:
     with ExitStack() as stack:
 
         def make(**options: Any) -> EZThrottle:
-            defaults = {**kept_in, "allow_private": True, "rps": 10_000}
+            defaults = {**kept_in, "allow_private": True, "rps": 10_000, "grace": 2}
             client = EZThrottle(**{**defaults, **options})
             stack.callback(client.close)
             return client

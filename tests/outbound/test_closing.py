@@ -104,7 +104,7 @@ def test_a_result_that_comes_while_the_engine_stops_is_still_told(client: EZThro
     with started(lambda: client.queue_and_wait(destination.url)) as (waits,):
         until(lambda: destination.calls)
         with started(client.close):
-            until(lambda: client._host._closed)
+            until(lambda: client._host.engine._draining)
             goes_on.set()
         assert "done" == waits.result(60).text
 
@@ -156,3 +156,44 @@ def test_who_waits_hears_that_the_server_tells_nothing_more() -> None:
         server.always = answer
         with pytest.raises(RuntimeError, match="status 401"):
             waits.result(60)
+
+
+def taking(seconds: float) -> Callable[[web.Request], Any]:
+    async def answer(_: web.Request) -> web.Response:
+        await asyncio.sleep(seconds)
+        return web.Response(text="paid")
+
+    return answer
+
+
+@pytest.mark.parametrize(("grace", "reason"), [(30, ""), (0, "outcome_unknown")])
+def test_a_payment_ends_within_the_grace_and_is_never_made_twice(
+    clients: Clients, destination: API, grace: float, reason: str
+) -> None:
+    destination.always = taking(1.0)
+    client = clients(grace=0.1)
+    job_id = client.submit_job(url=destination.url, method="POST")["job_id"]
+    until(lambda: destination.calls)
+    client.close(grace=grace)
+    assert (reason, 1) == (clients().wait(job_id, 30).reason, len(destination.calls))
+
+
+def test_a_stop_does_not_wait_for_a_job_that_waits_for_its_budget(clients: Clients, destination: API) -> None:
+    client = clients(destinations={"127.0.0.1": {"budget": ["10 tokens/hour"]}})
+    first, second = (client.submit_job(url=destination.url, cost={"tokens": 8})["job_id"] for _ in range(2))
+    client.wait(first, 30)
+    until(lambda: client._host.engine._paying)
+    with started(lambda: client.close(grace=3600)) as (closed,):
+        closed.result(30)
+    assert ("queued", 1) == (clients(idle=True).status(second).status, len(destination.calls))
+
+
+def test_jobs_are_accepted_while_the_last_calls_end(clients: Clients, destination: API) -> None:
+    destination.always = taking(1.5)
+    first, second = clients(), clients(idle=True)
+    first.submit_job(url=destination.url)
+    until(lambda: destination.calls)
+    with started(first.close):
+        until(lambda: first._host.engine._draining)
+        assert "queued" == second.submit_job(url=destination.url)["status"]
+    assert 1 == len(destination.calls)

@@ -164,3 +164,17 @@ def test_our_own_idempotency_key_is_a_uuid() -> None:
         assert 4 == UUID(key).version
         assert key == str(UUID(key))
     assert sent_key() != sent_key()
+
+
+@pytest.mark.parametrize(
+    ("body", "sent"),
+    [
+        ({"token": "a b&c", "n": 5, "on": True, "none": None}, "token=a+b%26c&n=5&on=true"),
+        ({"to": ["1", "2"], "items": [{"price": "é"}]}, "to=1&to=2&items%5B0%5D%5Bprice%5D=%C3%A9"),
+        ([("a", 1), ("a", 2)], "a=1&a=2"),
+        ("as=it&is", "as=it&is"),
+    ],
+)
+def test_fields_for_a_form_are_sent_as_one(body: object, sent: str) -> None:
+    headers = {"content-type": "Application/x-www-form-urlencoded; charset=utf-8"}
+    assert sent.encode() == parse({"url": "https://a.example", "headers": headers, "body": body}).body

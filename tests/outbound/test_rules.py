@@ -33,7 +33,7 @@ def verdict(
     status = outcome if isinstance(outcome, int) else 0
     met = read_answer(status, ()) if isinstance(outcome, int) else outcome
     return judge(
-        job, met, status=status, tries=tries, now_ms=NOW_MS, created_ms=NOW_MS, wait_s=wait_s, jitter=0.5, **more
+        job, met, status=status, tries=tries, now_ms=NOW_MS, called_ms=NOW_MS, wait_s=wait_s, jitter=0.5, **more
     )
 
 

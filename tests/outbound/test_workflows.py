@@ -11,9 +11,10 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider.errors import JobError
-from ezthrottle_provider.outbound.client import EZThrottle
+from ezthrottle_provider.outbound.client import AsyncEZThrottle, EZThrottle
+from ezthrottle_provider.outbound.jobs import parsing
 from ezthrottle_provider.outbound.jobs.parsing import parse
-from ezthrottle_provider.outbound.steps import Step
+from ezthrottle_provider.outbound.steps import ForwardToEZThrottle, Step, StepType, auto_forward
 from tests.outbound.apis import API, answering, api
 from tests.outbound.conftest import Clients
 
@@ -210,3 +211,47 @@ def test_a_cycle_is_refused(client: EZThrottle) -> None:
     job["on_success"] = job
     with pytest.raises(JobError, match="is there a cycle"):
         client.submit_job(**job)
+
+
+@pytest.mark.parametrize("kind", StepType)
+@pytest.mark.parametrize("key", [None, "k"])
+def test_the_same_steps_follow_wherever_a_call_is_made(
+    client: EZThrottle, destination: API, kind: StepType, key: str | None
+) -> None:
+    def step(path: str) -> Step:
+        return Step(client).url(f"{destination.url}/{path}")
+
+    destination.always = answering(bad=500 if key is None else 404, same=304)
+    bad = step("bad").method("POST").type(kind).idempotent_key(key)
+    receipt = bad.fallback(step("backup")).on_success(step("saved")).on_failure(step("failure")).execute()
+    step("same").type(kind).on_success(step("success")).on_failure(step("failure")).execute()
+    assert "backup" == client.wait(receipt["job_id"], 30).text
+    client.close(drain=30)
+    assert ["/backup", "/bad", "/same", "/saved", "/success"] == sorted(destination.paths)
+
+
+async def test_steps_and_forwarded_calls_work_in_an_event_loop(kept_in: dict, destination: API) -> None:
+    async with AsyncEZThrottle(**kept_in, allow_private=True) as client:
+
+        @auto_forward(client)
+        async def report() -> None:
+            raise ForwardToEZThrottle(url=destination.url)
+
+        step = Step(client).url(destination.url).type(StepType.FRUGAL).idempotent_key("k")
+        done = await step.on_success(Step().url(destination.url)).execute()
+        assert 200 == done["status_code"]
+        for receipt in (done["next"], await report()):
+            assert (await client.wait(receipt["job_id"], 30)).ok
+    assert 3 == len(destination.calls)
+
+
+def test_a_step_has_a_method_for_each_field_of_a_job() -> None:
+    by_arguments = {"fallback_job", "trigger", "receiver_headers"}
+    assert set() == {name for name in parsing._KNOWN - by_arguments if not hasattr(Step, name)}
+
+
+def test_nothing_follows_a_job_that_was_cancelled(client: EZThrottle, destination: API) -> None:
+    job = {"url": destination.url, "retry_at": time.time() + 3600, "webhook_url": destination.url}
+    assert client.cancel(client.submit_job(**job, on_failure={"url": destination.url})["job_id"])
+    client.close(drain=30)
+    assert [] == destination.calls

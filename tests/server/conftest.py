@@ -71,7 +71,7 @@ def servers(kept_in: dict[str, Any], destination: API, receiver: API, keyring: K
         def start(
             key: str = "", *, inbound: Any = None, headers: Sequence[tuple[str, str]] = (), **options: Any
         ) -> httpx.Client:
-            defaults = {**kept_in, "allow_private": True, "rps": 10_000}
+            defaults = {**kept_in, "allow_private": True, "rps": 10_000, "grace": 2}
             url = stack.enter_context(serving(make_app(keyring, inbound=inbound, **{**defaults, **options})))
             own = [("authorization", f"Bearer {key}")] if key else []
             return stack.enter_context(httpx.Client(base_url=url, headers=[*own, *headers], timeout=10))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
@@ -30,7 +31,28 @@ def until_ready(client: httpx.Client, status: int) -> None:
         time.sleep(0.01)
 
 
-def test_a_server_without_its_redis_answers_at_once_and_is_not_ready(job: dict[str, str]) -> None:
+def test_a_short_absence_of_redis_goes_unnoticed(job: dict[str, str]) -> None:
+    with OwnServer(find_server(), options=DURABLE) as server, ThreadPoolExecutor(1) as thread:
+        config = load_outbound(store=server.url, plaintext=True)
+        with (
+            serving(make_app(Keyring(key_storage_of(config)), config=config)) as url,
+            httpx.Client(base_url=url, timeout=30) as client,
+        ):
+            until_ready(client, 200)
+            server.kill()
+            submitted = thread.submit(client.post, "/jobs", json={**job, "idempotent_key": "1"})
+            while "store" not in client.get("/health").json():
+                time.sleep(0.01)
+            assert (200, False) == (client.get("/ready").status_code, submitted.done())
+            server.restart()
+            assert 201 == submitted.result(30).status_code
+
+
+def test_a_server_without_its_redis_answers_at_once_and_is_not_ready(
+    job: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("store", "connections", "command_batcher"):
+        monkeypatch.setattr(f"ezthrottle_provider.outbound.stores.redis.{module}.RESTART_S", 1.5)
     with OwnServer(find_server(), options=DURABLE) as server:
         config = load_outbound(store=server.url, plaintext=True)
         _, key = Keyring(key_storage_of(config)).create("acme")

@@ -332,7 +332,7 @@ class Call:
             tries=self._tries - self._refused,
             refusals=self._refused,
             now_ms=now_ms,
-            created_ms=self._created_ms,
+            called_ms=self._created_ms,
             wait_s=info.wait_s,
             idempotent=self._idempotent,
         )

@@ -32,9 +32,9 @@ _NO_LIMITS: Final[Mapping[str, Any]] = {
 }
 _OF_ENGINES: Final = frozenset(
     "store namespace region plaintext encryption_key old_encryption_key webhook_secret old_webhook_secret webhook_rps "
-    "tell_destinations keep max_jobs max_bytes tiers".split()
+    "tell_destinations keep max_jobs max_bytes tiers grace pause_receivers_after on_receiver_paused".split()
 )
-_OF_ENGINES_AT_A_DESTINATION: Final = frozenset(("hedge", "routes"))
+_OF_ENGINES_AT_A_DESTINATION: Final = frozenset(("hedge", "routes", "headers", "allow_private"))
 
 
 def read_settings(config: Any, options: Mapping[str, Any]) -> Settings:

@@ -8,6 +8,7 @@ Read in this order:
 * ``holdups``: which jobs wait after a refusal, or beside a call that hangs; ``purses``: which wait for a budget
 * ``memory``: what of both outlives a restart
 * ``attempt``: one call: the request, its route, a second try if it is late
+* ``user_functions``: fresh headers for a call; ``webhook_calls``: what is asked and noted of a receiver
 * ``outages``: what happens while the store fails
 * ``events``: what clients that wait for a job are told; ``mailbox`` and ``timers``: tools of the loop
 * ``redis_dispatcher`` with ``redis_places`` and ``redis_pauses``: in the dispatcher's place where workers share a Redis

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.work import PendingJob
     from ezthrottle_provider.outbound.pacing.limits import Limits
     from ezthrottle_provider.outbound.pacing.routes import Choice, Route
+    from ezthrottle_provider.outbound.settings import DestinationTerms
     from ezthrottle_provider.outbound.webhooks.secrets import WebhookSecrets
 
     from .queues import KeyScheduler
@@ -82,7 +83,7 @@ class Attempts:
     ) -> Attempt:
         """Make a call that was started; ``safe``: it may be repeated. Raises only when it is cancelled."""
         destination = scheduler.destination
-        request = self._request_for(work, headers, before_send, timeout_s=destination.terms.timeout_s)
+        request = self._request_for(work, headers, before_send, destination.terms)
         if destination.hedges is None and destination.routes is None and not work.job.regions:
             began = time.monotonic()
             return Attempt(await self.transport.send(request), time.monotonic() - began)
@@ -93,24 +94,25 @@ class Attempts:
         work: PendingJob,
         more_headers: tuple[tuple[str, str], ...],
         before_send: Callable[[], Awaitable[None]],
-        *,
-        timeout_s: float,
+        terms: DestinationTerms,
     ) -> Request:
-        """Return what is sent for a job; ``timeout_s`` counts where the job has no timeout of its own.
+        """Return what is sent for a job; ``more_headers`` replace those of the same name.
 
         Every attempt of a POST or PATCH carries the same Idempotency-Key, unless its submitter chose one. A delivery is
         signed each time, since a signature is valid for minutes only.
         """
         job = work.job
+        headers = job.headers_with(work.id)
+        if more_headers:
+            replaced = {name.lower() for name, _ in more_headers}
+            headers = (*(pair for pair in headers if pair[0].lower() not in replaced), *more_headers)
         if job.delivers:
-            secrets = self._secrets.current(job.tenant)
-            message_id = job.known_as or job.delivers  # of a delivery that an earlier version has stored
-            headers = job.headers + sign(job.body, secrets, message_id=message_id, now=time.time())
-        else:
-            headers = job.headers_with(work.id) + more_headers
-        timeout_s = job.timeout_ms / 1000 if job.timeout_ms else timeout_s
-        whole = bool(job.delivers)
-        return Request(job.method, job.url, headers, job.body, timeout_s, before_send=before_send, whole=whole)
+            secrets = [secret.encode() for secret in job.secrets] or self._secrets.current(job.tenant)
+            message_id = job.known_as or job.delivers  # of an event, or a delivery that an earlier version has stored
+            headers += sign(job.body, secrets, message_id=message_id, now=time.time())
+        timeout_s = job.timeout_ms / 1000 if job.timeout_ms else terms.timeout_s
+        whole, renews = bool(job.delivers), terms.headers is not None
+        return Request(job.method, job.url, headers, job.body, timeout_s, "", before_send, whole, renews)
 
 
 class _SeveralTries:

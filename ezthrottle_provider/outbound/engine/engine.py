@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
@@ -29,8 +30,10 @@ from ezthrottle_provider.outbound.jobs.job import KEYED_METHODS, regions_of
 from ezthrottle_provider.outbound.jobs.lessons import read_lesson
 from ezthrottle_provider.outbound.jobs.records import EndedJob, Ending, RetryLater
 from ezthrottle_provider.outbound.jobs.retries import (
+    NO_CREDENTIALS,
     OVER_BUDGET,
     RECEIVER_GONE,
+    RECEIVER_PAUSED,
     RetryDecision,
     judge,
     takes_another_route,
@@ -39,7 +42,7 @@ from ezthrottle_provider.outbound.jobs.work import CANCELLED, FAILED, NEVER, YIE
 from ezthrottle_provider.outbound.pacing.limits import RateLimitInfo
 from ezthrottle_provider.outbound.pacing.pauses import KEY
 from ezthrottle_provider.outbound.stores.encryption import MissingKeyError
-from ezthrottle_provider.outbound.webhooks.receivers import GoneReceivers
+from ezthrottle_provider.outbound.webhooks.receivers import Receivers
 
 from .attempt import Attempt, Attempts
 from .dispatcher import Dispatcher, Dispatching, QueuePlace
@@ -49,9 +52,11 @@ from .mailbox import Mailbox
 from .memory import Memory
 from .purses import Purses, UsedUpError
 from .timers import PreciseTimer, new_loop
+from .user_functions import Credentials
+from .webhook_calls import WebhookCalls
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.outbound.jobs.job import Job
+    from ezthrottle_provider.outbound.jobs.job import Pairs
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus
     from ezthrottle_provider.outbound.jobs.work import PendingJob
     from ezthrottle_provider.outbound.pacing.budgets import Grant
@@ -66,6 +71,8 @@ __all__ = ["Engine"]
 _log = logging.getLogger(__name__)
 
 _HOUSEKEEPING_S: Final = 10.0
+_LATE_S: Final = 0.002
+_NOBODY_CALLED: Final = frozenset({CANCELLED, RECEIVER_GONE, RECEIVER_PAUSED, NO_CREDENTIALS.reason})
 
 
 class Engine:
@@ -98,7 +105,9 @@ class Engine:
         self._store = store
         self._settings = settings
         self._secrets = secrets
-        self.gone_receivers = GoneReceivers(store)
+        self.receivers = Receivers(store, settings.config.pause_receivers_after)
+        self._webhook_calls = WebhookCalls(store, settings, self.receivers)
+        self._credentials = Credentials()
         self._connect = connect
         self._dispatching = dispatcher
         self._running: dict[str, asyncio.Task[None]] = {}  # by the id of the job
@@ -111,6 +120,8 @@ class Engine:
     def start(self) -> None:
         """Begin with what the store holds. Raises the error that kept the engine from starting."""
         self._secrets.refresh()
+        with suppress(MissingKeyError):  # the log has it
+            self.receivers.refresh()
         self._loop = new_loop()
         self._post = Mailbox(self._loop).post
         self._precise_timer = PreciseTimer(self._loop)
@@ -206,6 +217,7 @@ class Engine:
         keeper.cancel()
         self._precise_timer.close()
         self._purses.close()
+        self._credentials.close()
         await self._memory.close()
         await self._transport.close()
 
@@ -276,34 +288,48 @@ class Engine:
         self, place: QueuePlace, work: PendingJob, before_send: Callable[[], Awaitable[None]], at: float
     ) -> Attempt:
         """Make the call of a job that nothing holds up any more."""
-        scheduler, job = place.scheduler, work.job
-        safe = scheduler.destination.terms.idempotent or job.repeatable
+        scheduler, job, terms = place.scheduler, work.job, place.scheduler.destination.terms
+        safe = terms.idempotent or job.repeatable
         if job.execute_before is not None and (reason := work.settled(int(time.time() * 1000))):
             return _not_made(reason, final=True)  # it has waited for its budget
-        if job.delivers and job in self.gone_receivers and await self._is_gone(job):
-            return _not_made(RECEIVER_GONE, final=True)
+        own: Pairs | None = ()
+        if job.delivers:
+            if reason := await self._webhook_calls.refusal(job):
+                return _not_made(reason, final=True)
+            own = await self._webhook_calls.headers(work)
+        elif terms.headers is not None:
+            own = await self._credentials.ask(terms, work)
+            if own is not None and self._is_too_near(place, at):
+                before_send = partial(self._depart_at, place, await self._dispatcher.book(place))
+        if own is None:
+            return Attempt(NO_CREDENTIALS, 0.0)
         if not safe and not await self._mark_sent(work):
             return _not_made(CANCELLED, final=True)
         informs = self._settings.config.tell_destinations and not job.delivers
-        headers = self._dispatcher.backlog(place) if informs else ()
+        backlog = self._dispatcher.backlog(place) if informs else ()
         if self.events.wanted:
             self.events.emit(JobEvent(kind="dispatching", job_id=work.id, attempt=work.tries + 1))
         self._holdups.begin_call(place, work, max(at, time.monotonic()))
-        made = await self._attempts.make(scheduler, work, before_send, safe=safe, headers=headers)
-        if job.delivers and isinstance(made.outcome, Answer) and made.outcome.status == HTTPStatus.GONE:
-            await self._loop.run_in_executor(None, self._note_gone, job)  # before the next one is sent
+        made = await self._attempts.make(scheduler, work, before_send, safe=safe, headers=own + backlog)
+        if job.delivers:
+            await self._webhook_calls.note(work, made.outcome)
+        elif own and isinstance(made.outcome, Answer) and made.outcome.status == HTTPStatus.UNAUTHORIZED:
+            own = await self._credentials.ask(terms, work, refused=own)
+            if own is None:
+                return Attempt(NO_CREDENTIALS, 0.0)
+            before_send = partial(self._depart_at, place, await self._dispatcher.book(place))
+            made = await self._attempts.make(scheduler, work, before_send, safe=safe, headers=own + backlog)
         return made
 
-    async def _is_gone(self, delivery: Job) -> bool:
-        """Tell whether a receiver still wants no results: somebody may have asked to try it again."""
-        await self._loop.run_in_executor(None, self.gone_receivers.refresh)
-        return delivery in self.gone_receivers
-
-    def _note_gone(self, delivery: Job) -> None:
-        try:
-            self.gone_receivers.add(delivery)
-        except StoreError as error:  # its next answer will say it again
-            _log.warning("a webhook's receiver has answered 410, which could not be noted: %s", error)
+    def _is_too_near(self, place: QueuePlace, at: float) -> bool:
+        """Tell whether a call needs another turn: all that have waited for a new token would leave together."""
+        scheduler, now = place.scheduler, time.monotonic()
+        if now > at + _LATE_S:
+            if now - scheduler.signed_at < 0.5 / scheduler.limits.rps:
+                return True
+            self._dispatcher.delayed(place)
+        scheduler.signed_at = max(now, at)
+        return False
 
     async def _depart(self, place: QueuePlace, started_at: float, booked: float) -> None:
         """Wait with a call while those before it were late and it would come too near. Raises ``TooLateError``."""
@@ -341,7 +367,7 @@ class Engine:
         now, now_ms = time.monotonic(), int(time.time() * 1000)
         lesson, meaning, info = None, AnswerMeaning(), RateLimitInfo()
         # Where nobody was called, nobody has failed.
-        if not (isinstance(outcome, Failure) and outcome.reason in (CANCELLED, RECEIVER_GONE)):
+        if not (isinstance(outcome, Failure) and outcome.reason in _NOBODY_CALLED):
             destination.calls[outcome.status // 100 if isinstance(outcome, Answer) else 0] += 1
         if isinstance(outcome, Answer):
             lesson = read_lesson(
@@ -361,7 +387,8 @@ class Engine:
                 destination.budget.succeeded()
         self._purses.settle(scheduler, grant, outcome, info.budgets, is_served=meaning.served != "no")
         tries = work.tries + 1
-        if meaning.limited and job.retry_policy.max_retries is None:
+        work.called_at = work.called_at or now_ms
+        if (meaning.limited or outcome is NO_CREDENTIALS) and job.retry_policy.max_retries is None:
             work.uncounted += 1
         met = outcome.status if isinstance(outcome, Answer) else outcome
         rerouted = self._reroutes(place.scheduler, work, made, met, idempotent=idempotent)
@@ -376,7 +403,7 @@ class Engine:
                 tries=tries - work.uncounted,
                 refusals=max(scheduler.limits.refusals + 1, work.uncounted),
                 now_ms=now_ms,
-                created_ms=work.created_at,
+                called_ms=work.called_at,
                 wait_s=info.wait_s,
                 idempotent=idempotent,
             )
@@ -434,7 +461,7 @@ class Engine:
                 while await self._loop.run_in_executor(None, self._store.sweep):
                     pass
                 await self._loop.run_in_executor(None, self._secrets.refresh)
-                await self._loop.run_in_executor(None, self.gone_receivers.refresh)
+                await self._loop.run_in_executor(None, self.receivers.refresh)
             except MissingKeyError:
                 pass  # the log has it, and the store does not fail
             except StoreError as error:

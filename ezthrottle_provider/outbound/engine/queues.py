@@ -303,6 +303,7 @@ class KeyScheduler:
         "queues",
         "ring",
         "second_tries",
+        "signed_at",
     )
 
     def __init__(self, name: tuple[str, str], destination: Destination, limits: Limits) -> None:
@@ -316,6 +317,7 @@ class KeyScheduler:
         self.queues = 0
         self.ring: Ring[Flow] = Ring(_QUANTUM)
         self.planned_at = inf
+        self.signed_at = -inf  # when the last call had its headers from a function, and could leave
         self.purse: KeyPace | None = None  # its budgets, if it has any
         self.second_tries: deque[Callable[[Callable[[], object]], None]] = deque()
         self._later: list[tuple[float, int, JobQueue]] = []  # a heap of queues that have nothing to do before a time

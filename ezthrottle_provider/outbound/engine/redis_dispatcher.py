@@ -100,6 +100,7 @@ class RedisDispatcher(Dispatching):
         self._assigned: dict[bytes, AssignedPlace] = {}
         # Jobs whose message was sent again: when, by the store's clock and by ours.
         self._resent: dict[bytes, tuple[int, float]] = {}
+        self._first_calls: dict[bytes, int] = {}  # of the jobs whose messages come next
         self._lag_s = 0.0
         self._draining = False
 
@@ -132,6 +133,7 @@ class RedisDispatcher(Dispatching):
         now = time.monotonic()
         self._registry.housekeep(now)
         self._resent = {raw: resent for raw, resent in self._resent.items() if resent[1] > now - _LATEST_S}
+        self._first_calls.clear()
         used = {place.remote.name for place in self._assigned.values()}
         for name in [name for name in self._remotes if name not in used]:
             if not self._registry.knows(self._remotes[name].scheduler):
@@ -143,6 +145,8 @@ class RedisDispatcher(Dispatching):
         kind = message[:1]
         if kind in (b"j", b"r"):
             self._accept(shard, AssignedJob.read(message), resent=kind == b"r")
+        elif kind == b"f":
+            self._first_calls[message[1:17]] = int(message[17:])
         elif kind == b"c":
             self._withdraw(text_id(message[1:]), Ending(reason=CANCELLED))
         elif kind == b"s":
@@ -176,6 +180,7 @@ class RedisDispatcher(Dispatching):
         work = shard.commands.work(
             assigned.id, kept, tries=assigned.tries, mark=assigned.mark % NO_WORKER, uncounted=assigned.reroutes
         )
+        work.called_at = self._first_calls.pop(assigned.id, 0)
         if work.job is LOCKED or work.job is UNREADABLE:
             self._pass_over(shard, kept.queue, work)
             return
@@ -301,6 +306,12 @@ class RedisDispatcher(Dispatching):
     def delayed(self, place: AssignedPlace) -> None:
         """Have the call of a job start now."""
         place.starts_at = time.monotonic()
+
+    async def book(self, place: AssignedPlace) -> float:
+        """Return when one more call of a job may start. Raises ``StoreError``."""
+        slot = await asyncio.wrap_future(place.shard.execute_later("book", place.remote.name))
+        place.starts_at = place.shard.ours(slot)
+        return place.starts_at
 
     def separate(self, place: AssignedPlace, apart: bool) -> None:
         """Give a queue turns of its own, or a share of the common turn."""

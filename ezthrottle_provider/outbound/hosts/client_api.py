@@ -22,7 +22,7 @@ from ezthrottle_provider.outbound.jobs.records import Ending
 from ezthrottle_provider.outbound.jobs.results import JobStatus
 
 from .remote import JobState
-from .responses import BadRequestError, answer, read_body, refusal_of
+from .responses import BadRequestError, answer, read_body, read_json, refusal_of
 from .tenant_jobs import Tenant, TenantJobs
 
 if TYPE_CHECKING:
@@ -126,14 +126,38 @@ async def _destinations(jobs: TenantJobs, tenant: Tenant, request: Request) -> R
 
 
 async def _release(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
-    """``POST /client/release``: have jobs of a backup run, by their ids (none: all); returns how many there were."""
-    if tenant.name:
-        raise BadRequestError("only the operator of the server may do this", status=403)
+    """``POST /client/release``: have jobs of a backup run, by their ids (none: all); returns how many there were.
+
+    A tenant may only name jobs of its own that have ended: the jobs behind them with their order keys go on.
+    """
     try:
         job_ids = msgspec.json.decode(await read_body(request), type=list[str])
     except msgspec.MsgspecError:
         raise BadRequestError("the body must be a list of job ids") from None
+    if tenant.name:
+        named = [await jobs.record(tenant, job_id, brief=True) for job_id in job_ids[:_MOST_LISTED]]
+        if not named or len(named) < len(job_ids) or any(record.ending is None for record in named):
+            raise BadRequestError("only the operator of the server may do this", status=403)
     return _said(await jobs.release(job_ids))
+
+
+async def _send_event(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
+    """``POST /events``: a receipt for each receiver."""
+    given = await read_json(request)
+    if not (given.get("idempotent_key") or given.get("idempotentKey")) and "idempotency-key" in request.headers:
+        given["idempotent_key"] = request.headers["idempotency-key"]
+    return answer((201, {"deliveries": await jobs.send_event(tenant, given)}))
+
+
+async def _receiver(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
+    """``POST /events/receiver``: what is known of one. Its URL may be a secret, so it stands in the body."""
+    return _said(await jobs.receiver(tenant, (await read_json(request)).get("receiver")))
+
+
+async def _resend(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
+    """``POST /events/resend``: have a receiver get what it has missed."""
+    given = await read_json(request)
+    return answer((200, {"resent": await jobs.resend_events(tenant, given.get("receiver"), given.get("since"))}))
 
 
 async def _manage_secret(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
@@ -168,6 +192,7 @@ def _said(value: Any) -> Response:
 
 ROUTES: Final[tuple[tuple[str, str, Handler], ...]] = (
     ("POST", "/client/jobs", _submit),
+    ("POST", "/client/v2/jobs", _submit),  # for jobs of which an older server would leave out fields
     ("GET", "/client/jobs", _list_jobs),
     ("GET", "/client/jobs/{job_id}", _find),
     ("GET", "/client/jobs/{job_id}/events", _events),
@@ -176,6 +201,9 @@ ROUTES: Final[tuple[tuple[str, str, Handler], ...]] = (
     ("POST", "/client/jobs/{job_id}/settle", _settle),
     ("GET", "/client/destinations", _destinations),
     ("POST", "/client/release", _release),
+    ("POST", "/events", _send_event),
+    ("POST", "/events/receiver", _receiver),
+    ("POST", "/events/resend", _resend),
     ("GET", "/client/webhook-secret", _manage_secret),
     ("POST", "/client/webhook-secret", _manage_secret),
     ("PUT", "/client/webhook-secret", _manage_secret),

@@ -30,6 +30,7 @@ from ezthrottle_provider.outbound.jobs.work import PendingJob
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.outbound.webhooks.secrets import WebhookSecrets
 
+from .event_sending import EventSending
 from .opening import open_store
 
 if TYPE_CHECKING:
@@ -65,6 +66,7 @@ class Embedded:
         self._secrets = WebhookSecrets(self.store, settings.webhook_secrets)
         connect = partial(HTTPTransport, settings.guard(), user_agent="ezthrottle-provider")
         self.engine = Engine(self.store, settings, self._secrets, connect, dispatcher)
+        self.own_events = EventSending(self)
         if not idle:
             try:
                 self.engine.start()
@@ -99,6 +101,10 @@ class Embedded:
             raise RuntimeError("the client is closed")
         if self._pid != os.getpid():
             raise StoreInUseError("this client was created before the process was forked; create one in each worker")
+
+    def needs_engine(self, job: Job) -> bool:
+        """Tell whether a job's call may only be made in its turn, and not by whoever has accepted it."""
+        return bool(job.order_key) or self.settings.entry(job.origin).headers is not None
 
     def submit(self, jobs: Sequence[Job]) -> Sequence[Accepted]:
         """Keep jobs, all or none of them."""
@@ -154,7 +160,7 @@ class Embedded:
         while not self._idle and self._holds(job_id):  # a call that was broken off: its end would end this one
             time.sleep(_POLL_S)
         if record.job.delivers:
-            self.engine.gone_receivers.remove(record.job)
+            self.engine.receivers.revive(record.job)
         return self.store.retry(job_id)
 
     def _holds(self, job_id: str) -> bool:
@@ -163,7 +169,7 @@ class Embedded:
             return self.engine.holds(job_id)
 
     def release(self, job_ids: Sequence[str]) -> int:
-        """Have jobs of a backup wait for their turn: these, or all that are held."""
+        """Have jobs of a backup wait for their turn, or those behind one that has stopped its order key."""
         self.check()
         return self.store.release(job_ids)
 

@@ -9,9 +9,10 @@ import asyncio
 import atexit
 import logging
 import os
+import secrets
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from io import BytesIO
@@ -38,8 +39,10 @@ from ezthrottle_provider.outbound.http.http1 import HTTPTransport
 from ezthrottle_provider.outbound.http.transport import Answer, Request
 from ezthrottle_provider.outbound.http.urls import check_url
 from ezthrottle_provider.outbound.jobs.job import Job
+from ezthrottle_provider.outbound.jobs.own_events import parse_event, parse_receiver
+from ezthrottle_provider.outbound.jobs.parsing import millis_of
 from ezthrottle_provider.outbound.jobs.records import Accepted, Ending
-from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus
+from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, ReceiverStatus
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.engine.events import Listener
@@ -78,6 +81,7 @@ class Remote:
         self.place = self._url = url.rstrip("/")
         self.patience_s = 0.0
         self.secrets = _Secrets(self)
+        self.own_events = _EventSending(self)
         self._door = door
         api_key = api_key.strip(" \t\r\n\"'")  # what a file of variables may leave around it
         self._headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
@@ -114,6 +118,10 @@ class Remote:
             raise RuntimeError("the client is closed")
         if self._pid != os.getpid():
             raise RuntimeError("this client was created before the process was forked; create one in each worker")
+
+    def needs_engine(self, job: Job) -> bool:
+        """Tell whether a job's call may only be made in its turn, as far as that is known here."""
+        return bool(job.order_key)
 
     def submit(self, jobs: Sequence[Job]) -> Sequence[Accepted]:
         """Have the server keep jobs, all or none of them."""
@@ -224,7 +232,8 @@ class Remote:
         return msgspec.json.decode(self._do(self._send, method, path, sent), type=type_)
 
     async def _submit(self, jobs: Sequence[Job]) -> Sequence[Accepted]:
-        return msgspec.json.decode(await self._send("POST", "/client/jobs", list(jobs)), type=list[Accepted])
+        path = "/client/v2/jobs" if any(job.is_recent for job in jobs) else "/client/jobs"
+        return msgspec.json.decode(await self._send("POST", path, list(jobs)), type=list[Accepted])
 
     def _connected(self) -> aiohttp.ClientSession:
         if self._session is None:
@@ -243,6 +252,8 @@ class Remote:
                     self._connected().request(method, self._url + path, data=_in_pieces(body)) as answer,
                 ):
                     said = await answer.read()
+                    if answer.status == 404 and path.startswith(("/client/v2/", "/events")):
+                        raise StoreError(f"the engine at {self.place} is of an older version, which cannot do this")
                     if answer.status >= 400:
                         _raise(answer.status, said)
                     return said
@@ -327,6 +338,30 @@ class _Secrets:
 
     def describe(self) -> dict[str, Any]:
         return self._remote.ask("GET", "/client/webhook-secret", dict[str, Any])
+
+
+class _EventSending:
+    """This tenant's events; as ``event_sending.EventSending``."""
+
+    def __init__(self, remote: Remote) -> None:
+        self._remote = remote
+
+    def send(self, given: Mapping[str, Any]) -> list[dict[str, Any]]:
+        event = {**given, "receivers": [_written(job) for job in parse_event(given, "", 0.0)]}
+        if self._remote.patience_s:  # it may be asked twice
+            event["idempotent_key"] = given.get("idempotent_key") or secrets.token_hex(16)
+        return self._remote.ask("POST", "/events", dict[str, list[dict[str, Any]]], event)["deliveries"]
+
+    def receiver(self, given: object) -> ReceiverStatus:
+        return self._remote.ask("POST", "/events/receiver", ReceiverStatus, {"receiver": parse_receiver(given, "").url})
+
+    def resend(self, given: object, since: object) -> int:
+        sent = {"receiver": parse_receiver(given, "").url, "since": millis_of(since)}
+        return self._remote.ask("POST", "/events/resend", dict[str, int], sent)["resent"]
+
+
+def _written(delivery: Job) -> dict[str, Any]:
+    return {"url": delivery.url, "secret": delivery.secrets, "headers": delivery.headers}
 
 
 def _path(job_id: str, what: str = "") -> str:

@@ -28,6 +28,7 @@ from ezthrottle_provider.config.outbound import OutboundConfig, load_outbound
 from ezthrottle_provider.errors import EZThrottleError, ServerUnreachableError, StoreError, StoreInUseError
 from ezthrottle_provider.outbound.engine.outages import OutageLog
 from ezthrottle_provider.outbound.jobs.records import Accepted
+from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.outbound.stores.sqlite.schema import lock_of, reason_of
 
 from .embedded import Embedded
@@ -100,6 +101,7 @@ class StorePeer(Remote):
         super().__init__("http://localhost", "", door=self._path)
         self.place = str(store)
         self._lock = lock_of(store)
+        self._settings = Settings(load_outbound(config, **options))
         self._open: Callable[[], StoreOwner] = lambda: StoreOwner(config=config, **options)
         self._inherited: StoreOwner | None = None
         self._over = threading.Event()
@@ -118,6 +120,10 @@ class StorePeer(Remote):
     def stands_by(self) -> bool:
         """Whether it takes over when the engine ends."""
         return self._inherited is None
+
+    def needs_engine(self, job: Job) -> bool:
+        """Tell whether a job's call may only be made in its turn."""
+        return super().needs_engine(job) or self._settings.entry(job.origin).headers is not None
 
     def _leave(self, drain_s: float, grace_s: float | None) -> None:
         """Where this process had taken over, another one does."""

@@ -16,7 +16,7 @@ from ezthrottle_provider.outbound.jobs.answers import AnswerMeaning, read_answer
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.parsing import parse
 from ezthrottle_provider.outbound.jobs.records import Accepted, Ending, Record
-from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus
+from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, ReceiverStatus
 from ezthrottle_provider.outbound.webhooks.secrets import WebhookSecrets
 
 from .async_calls import end_event, follow_async, submit_async
@@ -88,7 +88,7 @@ class TenantJobs:
         Raises ``JobNotFoundError``, also for jobs of others.
         """
         found = await self._ask(self._host.store.archive.find, job_id, brief=brief)
-        if found is None or not (self._all_jobs or (found.job.tenant == tenant.name and not found.job.delivers)):
+        if found is None or not (self._all_jobs or _is_own(found.job, tenant)):
             raise JobNotFoundError(
                 f"no job has the id {job_id[:32]!r}; jobs are deleted some time after their end (`keep`)"
             )
@@ -99,6 +99,22 @@ class TenantJobs:
         of_whom = None if self._all_jobs else tenant.name
         records = await self._ask(self._host.store.archive.records, status, most=most, tenant=of_whom)
         return [JobStatus.of(record) for record in records]
+
+    async def send_event(self, tenant: Tenant, given: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Keep a delivery of an event for each receiver; return their receipts."""
+        return await self._ask(self._host.own_events.send, given, tenant.name)
+
+    async def receiver(self, tenant: Tenant, given: object) -> ReceiverStatus:
+        """Return what is known of a receiver of events."""
+        return await self._ask(self._host.own_events.receiver, given, tenant.name)
+
+    async def resend_events(self, tenant: Tenant, given: object, since: object) -> int:
+        """Have a receiver get what it has missed since a time; return how many events these are."""
+        return await self._ask(self._host.own_events.resend, given, since, tenant.name)
+
+    def needs_engine(self, job: Job) -> bool:
+        """Tell whether a job's call may only be made in its turn."""
+        return self._host.needs_engine(job)
 
     async def is_busy(self, origin: str) -> bool:
         """Tell whether calls to a destination have to wait for their turn: others do, or an operator wants none."""
@@ -271,3 +287,8 @@ class TenantJobs:
             self._regions = frozenset(region for _, _, _, region in workers)
             self._regions_until = now + _LOOKS_S
         return self._regions
+
+
+def _is_own(job: Job, tenant: Tenant) -> bool:
+    """Tell whether a tenant has submitted a job: the deliveries of results are the engine's."""
+    return job.tenant == tenant.name and bool(job.event or not job.delivers)

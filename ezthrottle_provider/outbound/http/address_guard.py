@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from ezthrottle_provider.config.hosts import HostPattern
@@ -36,9 +36,18 @@ class Guard:
 
     ``allow`` and ``deny`` hold hosts and patterns (see ``config.hosts``); with ``allow``, nothing else may be called.
     An address that is denied is denied under every name that leads to it. Raises ``ValueError`` for what is no host.
+    ``may_be_private`` tells of an origin whether it is an exception.
     """
 
-    def __init__(self, *, allow_private: bool = False, allow: Sequence[str] = (), deny: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        *,
+        allow_private: bool = False,
+        allow: Sequence[str] = (),
+        deny: Sequence[str] = (),
+        may_be_private: Callable[[str], bool] = lambda origin: False,
+    ) -> None:
+        self.may_be_private = may_be_private
         self._allow_private = allow_private
         self._allow = tuple(_pattern(given) for given in allow)
         self._deny = tuple(_pattern(given) for given in deny)
@@ -50,19 +59,19 @@ class Guard:
             return True
         return bool(self._allow) and not any(pattern.fits(name, port) for pattern in self._allow)
 
-    def check(self, address: str, port: int | None = None) -> None:
-        """Raise ``AddressRefusedError`` unless an IP address may be called."""
-        if not self._allow_private and not is_public(address):
+    def check(self, address: str, port: int | None = None, *, private: bool = False) -> None:
+        """Raise ``AddressRefusedError`` unless an IP address may be called; ``private``: it may be that."""
+        if not (self._allow_private or private) and not is_public(address):
             raise AddressRefusedError
         if self._deny:
             found = str(_unwrapped(address))
             if any(pattern.fits(found, port) for pattern in self._deny):
                 raise AddressRefusedError
 
-    def socket(self, address: tuple[Any, ...]) -> socket.socket:
+    def socket(self, address: tuple[Any, ...], *, private: bool = False) -> socket.socket:
         """Make the socket for an address that a name led to. Raises ``AddressRefusedError``."""
         family, kind, protocol, _, where = address
-        self.check(where[0], where[1])
+        self.check(where[0], where[1], private=private)
         made = socket.socket(family=family, type=kind, proto=protocol)
         if family in (socket.AF_INET, socket.AF_INET6):
             made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -74,6 +74,7 @@ class _Way(NamedTuple):
     initiator: aiohttp.ClientRequest
     defaults: dict[str, str]  # lines, by lower-case name
     refused: bool  # for its name
+    private: bool  # its address may be
 
     def __repr__(self) -> str:  # a proxy's password is among the headers
         return f"<_Way {self.initiator.url}>"
@@ -126,6 +127,7 @@ class HTTPTransport:
         self._loop = asyncio.get_running_loop()
         self._deadlines = Deadlines(self._loop)
         self._connector = self._open(guard.socket)
+        self._inside = self._open(partial(guard.socket, private=True))
         self._way = lru_cache(maxsize=_MOST_WAYS)(self._way_to)
         # Proxies are the operator's own, and mostly at private addresses; where they lead is checked by itself.
         self._proxied: aiohttp.TCPConnector | None = None
@@ -153,7 +155,7 @@ class HTTPTransport:
                         return served or found
                     following = redirected(request, found) if found.status in REDIRECTS else None
                     if following is None:
-                        return served if served and _in_trouble(found.status) else found
+                        return served if served and _in_trouble(request, found.status) else found
                     if following.method != request.method:
                         served = found
                     request = following._replace(before_send=None)  # the call that was started has been sent
@@ -166,6 +168,7 @@ class HTTPTransport:
     async def close(self) -> None:
         """Close all connections."""
         await self._connector.close()
+        await self._inside.close()
         if self._proxied is not None:
             await self._proxied.close()
 
@@ -220,11 +223,15 @@ class HTTPTransport:
         initiator = aiohttp.ClientRequest("GET", URL(origin), headers=headers, loop=self._loop, proxy=through)
         lines = {name.lower(): f"{name}: {value}\r\n" for name, value in initiator.headers.items()}
         parts = urlsplit(origin)
-        return _Way(initiator, lines, self._guard.refuses(parts.hostname or "", parts.port))
+        return _Way(
+            initiator, lines, self._guard.refuses(parts.hostname or "", parts.port), self._guard.may_be_private(origin)
+        )
 
     async def _connect(self, request: Request, way: _Way) -> Connection | Failure:
         try:
-            connector = await self._proxies(request) if request.proxy else self._connector
+            connector = self._inside if way.private else self._connector
+            if request.proxy:
+                connector = await self._proxies(request, way)
             return await connector.connect(way.initiator, traces=[], timeout=_CONNECT)
         except aiohttp.InvalidURL:  # of a host that is a number, say
             return Failure("invalid_url", made=False, final=True)
@@ -233,12 +240,12 @@ class HTTPTransport:
                 return Failure("address_refused", made=False, final=True)
             return Failure("connection_failed", made=False)
 
-    async def _proxies(self, request: Request) -> aiohttp.TCPConnector:
+    async def _proxies(self, request: Request, way: _Way) -> aiohttp.TCPConnector:
         """Return what connects to proxies. Raises ``AddressRefusedError`` where one would lead to a private address."""
         parts = urlsplit(request.url)
         found = await self._loop.getaddrinfo(parts.hostname, parts.port or 0, type=SOCK_STREAM)
         for _, _, _, _, address in found:
-            self._guard.check(str(address[0]), parts.port)
+            self._guard.check(str(address[0]), parts.port, private=way.private)
         if self._proxied is None:
             self._proxied = self._open()
         return self._proxied
@@ -311,5 +318,5 @@ async def _pour(protocol: _Connection, body: bytes) -> None:
             await protocol._drain_helper()
 
 
-def _in_trouble(status: int) -> bool:
-    return status in (408, 429) or status >= 500
+def _in_trouble(request: Request, status: int) -> bool:
+    return status in (408, 429) or status >= 500 or (status == 401 and request.again_after_401)

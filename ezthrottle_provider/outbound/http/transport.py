@@ -42,6 +42,7 @@ class Request(NamedTuple):
     proxy: str = ""  # what it goes through
     before_send: Callable[[], Awaitable[None]] | None = None
     whole: bool = False
+    again_after_401: bool = False  # with new credentials
 
     def __repr__(self) -> str:  # headers, bodies and queries hold secrets
         return f"<Request {self.method} {urlsplit(self.url).hostname}>"

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import secrets
 import time
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from .bodies import packed
-from .job import UNTIL_DONE, Job, RetryPolicy
+from .job import UNTIL_DONE, Job, Pairs, RetryPolicy
 from .records import JobLink
 
 if TYPE_CHECKING:
@@ -21,13 +22,19 @@ if TYPE_CHECKING:
 
     from .records import Ending
 
-__all__ = ["HOLD_MS", "deliveries", "outcome_of"]
+__all__ = ["HOLD_MS", "deliveries", "delivery", "outcome_of"]
 
 HOLD_MS: Final = 5_000
 """How long webhooks wait while a client reads the result from an open stream: more than it takes to write it there."""
 
-_TRIED_FOR_MS: Final = 86_400_000
 _POLICY: Final = RetryPolicy(max_retries=UNTIL_DONE)
+
+
+def delivery(url: str, headers: Pairs, body: bytes, **fields: Any) -> Job:
+    """Return a job that carries JSON to a receiver, which may have headers of its own."""
+    if not any(name.lower() == "content-type" for name, _ in headers):
+        headers = (("Content-Type", "application/json"), *headers)
+    return Job(url=url, method="POST", headers=headers, body=body, retry_policy=_POLICY, **fields)
 
 
 def deliveries(work: PendingJob, ending: Ending, *, hold_ms: int = 0) -> list[tuple[Job, JobLink]]:
@@ -41,13 +48,10 @@ def deliveries(work: PendingJob, ending: Ending, *, hold_ms: int = 0) -> list[tu
     now_ms = int(time.time() * 1000)
     return [
         (
-            Job(
-                url=webhook.url,
-                method="POST",
-                headers=(("Content-Type", "application/json"),),
-                body=body,
-                retry_policy=_POLICY,
-                execute_before=now_ms + _TRIED_FOR_MS,
+            delivery(
+                webhook.url,
+                headers,
+                body,
                 retry_at=now_ms + hold_ms if hold_ms else None,
                 delivers=work.id,
                 known_as=result_id,
@@ -55,7 +59,7 @@ def deliveries(work: PendingJob, ending: Ending, *, hold_ms: int = 0) -> list[tu
             ),
             JobLink.VOTES if webhook.has_quorum_vote else JobLink.DELIVERS,
         )
-        for webhook in job.webhooks
+        for webhook, headers in zip(job.webhooks, job.receiver_headers or repeat(()), strict=False)
     ]
 
 

@@ -24,6 +24,7 @@ __all__ = [
     "UNREADABLE",
     "UNTIL_DONE",
     "Job",
+    "Pairs",
     "Regions",
     "RetryPolicy",
     "Trigger",
@@ -48,6 +49,7 @@ _KEY_AS_GIVEN: Final = re.compile(r"[!-~]{1,255}")  # what other APIs take for a
 
 _Name = Annotated[str, Meta(max_length=256, pattern=r"^[^\x00-\x1f\x7f]*$")]
 _Millis = Annotated[int, Meta(ge=0, le=2**53)]
+Pairs = tuple[tuple[str, str], ...]
 _Codes = tuple[Annotated[int, Meta(ge=100, le=599)], ...]
 
 
@@ -94,7 +96,10 @@ class Trigger(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unkn
 class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What ``submit_job`` takes. Times are milliseconds since the epoch; header names keep their case.
 
-    Only the engine sets the last seven: ``delivers`` is the id of the job whose result this one carries to a webhook,
+    ``receiver_headers`` are those of each of the ``webhooks``, or empty: older versions refuse a ``Webhook`` with more.
+
+    Only the engine sets the last nine: ``delivers`` is the id of the job whose result this one carries to a webhook,
+    or that of the ``event`` of this type, which is signed with ``secrets`` if it has any;
     ``parent`` that of the job from which this one follows or for which it ``stands_in``, and ``known_as`` the one under
     which its own result goes out then; of a delivery, the id of the result. ``tenant`` is whose API key submitted it to
     a server, ``brief`` asks for the short form of webhooks that self-hosted servers send, and ``once`` marks a
@@ -126,7 +131,12 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
     on_success: Job | None = None
     on_failure: Job | None = None
     on_failure_timeout_ms: Annotated[int, Meta(ge=1, le=2**53)] | None = None
+    order_key: Annotated[str, Meta(max_length=512)] = ""
+    order_stops: bool = False
+    receiver_headers: tuple[Pairs, ...] = ()
     delivers: str = ""
+    event: str = ""
+    secrets: tuple[str, ...] = ()
     parent: str = ""
     stands_in: bool = False
     known_as: str = ""
@@ -161,6 +171,12 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.execution_mode == "race" and len(self.regions) > 1:
             return True
         return self.stands_in or self.fallback_job is not None or self.on_failure_timeout_ms is not None
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether it has, or leads to, something that version 0.2 would leave out without a word."""
+        following = (self.fallback_job, self.on_success, self.on_failure)
+        return bool(self.order_key or self.receiver_headers) or any(one.is_recent for one in following if one)
 
     @property
     def repeatable(self) -> bool:
@@ -205,6 +221,8 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def digest(self) -> bytes:
         """A hash of the request itself, which tells a repeated submission from another one with the same key."""
         parts = (self.url, self.method, self.body, self.account, self.api_key)  # other headers may tell the time
+        if self.event:  # and so does the end of its body
+            parts = (self.url, self.method, self.body.rpartition(b',"timestamp":')[0], self.account, "")
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
 
 

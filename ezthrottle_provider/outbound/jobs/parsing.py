@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import datetime
 from math import isfinite
 from types import MappingProxyType
 from typing import Any, Final
@@ -19,9 +20,9 @@ from msgspec import structs
 from ezthrottle_provider.config.kinds import did_you_mean
 from ezthrottle_provider.errors import BodyTooLargeError, JobError
 from ezthrottle_provider.outbound.http.urls import check_url
-from ezthrottle_provider.outbound.jobs.job import Job, Trigger
+from ezthrottle_provider.outbound.jobs.job import Job, Pairs, Trigger
 
-__all__ = ["OF_THE_CONNECTION", "parse"]
+__all__ = ["OF_THE_CONNECTION", "fields_of", "headers_of_receiver", "millis_of", "parse"]
 
 _MOST_BODY: Final = 10 * 1024 * 1024
 _MOST_HEADERS: Final = 64 * 1024
@@ -32,8 +33,10 @@ OF_THE_CONNECTION: Final = frozenset(
     {"host", "content-length", "transfer-encoding", "connection", "upgrade", "te", "trailer"}
 )
 _FORM: Final = "application/x-www-form-urlencoded"
-_ANYTHING: Final = frozenset({"headers", "body", "metadata"})
-_INTERNAL: Final = frozenset({"brief", "delivers", "known_as", "once", "parent", "stands_in", "tenant"})
+_ANYTHING: Final = frozenset({"headers", "body", "metadata", "receiver_headers"})
+_INTERNAL: Final = frozenset(
+    {"brief", "delivers", "event", "known_as", "once", "parent", "secrets", "stands_in", "tenant"}
+)
 _KNOWN: Final = frozenset(Job.__struct_fields__) - _INTERNAL
 _FOLLOWING: Final = ("fallback_job", "on_success", "on_failure")
 _TIMES: Final = ("execute_before", "retry_at")
@@ -45,6 +48,7 @@ _DEEPEST: Final = 100  # jobs that lead to one another
 _MOST_JOBS: Final = 1_000  # of one workflow
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}")
 _VALUE: Final = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]*")
+_SIGNATURE: Final = re.compile(r"x-ezthrottle-signature|webhook-(id|timestamp|signature)", re.IGNORECASE)
 _CAMEL: Final = re.compile(r"(?<=[a-z0-9])[A-Z]")
 
 
@@ -84,13 +88,14 @@ def _parse(given: Mapping[str, Any], nesting: _Nesting, *, depth: int, inherited
         )
     if not isinstance(given, Mapping):
         raise JobError("", "a job must be a mapping of field names to values")
-    fields: dict[str, Any] = {}
-    for name, value in given.items():
-        if value is not None:
-            _put(fields, _snake(name), value)
+    fields = fields_of(given)
     typed = {long: short for long, short in _SHORT.items() if short in fields}  # as a mistake is named
     if "webhook_url" in fields:
         _put(fields, "webhooks", [{"url": fields.pop("webhook_url")}])
+        if "webhook_headers" in fields:
+            fields["webhooks"][0]["headers"] = headers_of_receiver("webhook_headers", fields.pop("webhook_headers"))
+    elif "webhook_headers" in fields:
+        raise JobError("webhook_headers", 'belong to a webhook_url; each of the webhooks has "headers" of its own')
     if "max_retries" in fields:
         _put(fields, "retry_policy", {"max_retries": fields.pop("max_retries")})
     _check_names(fields)
@@ -103,9 +108,11 @@ def _parse(given: Mapping[str, Any], nesting: _Nesting, *, depth: int, inherited
     headers = list(_headers(fields.get("headers", ())))
     fields["body"] = _body(fields.get("body", b""), headers)
     fields["headers"] = headers
+    if "webhooks" in fields or "receiver_headers" in fields:
+        fields["receiver_headers"] = _receiver_headers(fields.get("webhooks"), fields.get("receiver_headers"))
     for name in _TIMES:
         if name in fields:
-            fields[name] = _millis(fields[name])
+            fields[name] = millis_of(fields[name])
     if "metadata" in fields:
         fields["metadata"] = _metadata(fields["metadata"])
     if "idempotent_strategy" in fields:
@@ -130,6 +137,8 @@ def _parse(given: Mapping[str, Any], nesting: _Nesting, *, depth: int, inherited
             raise JobError(f"{name}.{error.place}" if error.place else name, error.message) from None
     if following:
         job = structs.replace(job, **following)
+    if job.order_key or job.order_stops:
+        _check_order(job, depth)
     check_url("url", job.url)
     for number, webhook in enumerate(job.webhooks):
         place = f"webhooks[{number}].url"
@@ -140,10 +149,58 @@ def _parse(given: Mapping[str, Any], nesting: _Nesting, *, depth: int, inherited
     return job
 
 
+def fields_of(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that have a value, with their names in snake_case."""
+    fields: dict[str, Any] = {}
+    for name, value in given.items():
+        if value is not None:
+            _put(fields, _snake(name), value)
+    return fields
+
+
+def headers_of_receiver(place: str, given: object) -> Pairs:
+    """Return the headers that somebody gives the receiver of a webhook. Raises ``JobError``."""
+    try:
+        headers = tuple(_headers(given or ()))
+    except JobError as error:
+        raise JobError(place + error.place.removeprefix("headers"), error.message) from None
+    for name, _ in headers:
+        if _SIGNATURE.fullmatch(name):
+            raise JobError(f"{place}.{name}", "must not be set: the engine sets it")
+    return headers
+
+
+def _receiver_headers(webhooks: object, apart: object) -> tuple[Pairs, ...]:
+    """Take the headers out of webhooks; in a job that was read before they stand ``apart``."""
+    listed = webhooks if isinstance(webhooks, list) else ()
+    given = [one.pop("headers", ()) if isinstance(one, dict) else () for one in listed]
+    if apart:
+        if not isinstance(apart, list | tuple) or len(apart) != len(given):
+            raise JobError("receiver_headers", 'is not a field of a job; each of the webhooks has "headers"')
+        given = list(apart)
+    if not any(given):
+        return ()
+    return tuple(headers_of_receiver(f"webhooks[{place}].headers", one) for place, one in enumerate(given))
+
+
+def _check_order(job: Job, depth: int) -> None:
+    if not job.order_key:
+        raise JobError("order_stops", "needs an order_key")
+    if depth > 1:
+        raise JobError("order_key", "is only allowed in the first job of a workflow")
+    trigger = job.fallback_job and job.fallback_job.trigger
+    if job.execution_mode is not None or (trigger and trigger.timeout_ms):
+        raise JobError(
+            "order_key", 'does not go with an execution_mode or a fallback "on_timeout": they would not wait'
+        )
+
+
 def _check_names(fields: Mapping[str, Any]) -> None:
     for name in fields:
         if name not in _KNOWN:
-            raise JobError(name[:64], f"is not a field of a job{did_you_mean(name, sorted(_KNOWN))}")
+            raise JobError(
+                name[:64], f"is not a field of a job{did_you_mean(name, sorted(_KNOWN - {'receiver_headers'}))}"
+            )
 
 
 def _check_trigger(trigger: Trigger | None, *, fallback: bool) -> None:
@@ -233,8 +290,10 @@ def _form_fields(name: str, value: object) -> Iterator[tuple[str, str | bytes]]:
         yield name, value if isinstance(value, bytes) else str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _millis(given: object) -> object:
+def millis_of(given: object) -> object:
     """Return a point in time in milliseconds, also if it was given in seconds, as most clocks have it."""
+    if isinstance(given, datetime):
+        return int(given.timestamp() * 1000)
     try:
         number = float(given) if isinstance(given, str | float) else given
     except ValueError:

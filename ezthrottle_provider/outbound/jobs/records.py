@@ -103,7 +103,8 @@ class RetryLater(NamedTuple):
 class Record:
     """Where a job stands. Times in milliseconds since the epoch; ``next_at``: not before it, 0 for at once.
 
-    ``taken`` webhooks have its result, ``votes`` of them with a vote.
+    ``taken`` webhooks have its result, ``votes`` of them with a vote. It ``waits_for`` the job of its order key whose
+    turn it is; lists leave that out.
     """
 
     id: str
@@ -116,6 +117,7 @@ class Record:
     ending: Ending | None = None
     taken: int = 0
     votes: int = 0
+    waits_for: str = ""
 
     @property
     def delivery(self) -> Delivery:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from multidict import CIMultiDict, CIMultiDictProxy
@@ -14,7 +14,7 @@ from ezthrottle_provider.errors import JobFailedError
 from .bodies import charset_of
 from .records import Delivery, Ending, Record, Status
 
-__all__ = ["DestinationStatus", "JobStatus", "Result"]
+__all__ = ["DestinationStatus", "JobStatus", "ReceiverState", "ReceiverStatus", "Result"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,7 +88,8 @@ class DestinationStatus:
 class JobStatus:
     """Where a job stands, without what was sent: that may hold secrets. Times in milliseconds since the epoch.
 
-    ``next_at``: not before it; 0: when its turn comes. ``tries`` counts the attempts that ended.
+    ``next_at``: not before it; 0: when its turn comes. ``tries`` counts the attempts that ended. ``event`` is the type
+    of the one that it delivers. It ``waits_for`` the job of its order key whose turn it is; lists leave that out.
     """
 
     job_id: str
@@ -103,6 +104,8 @@ class JobStatus:
     response_status: int
     reason: str
     delivery: Delivery
+    event: str = ""
+    waits_for: str = ""
 
     @classmethod
     def of(cls, record: Record) -> JobStatus:
@@ -122,4 +125,19 @@ class JobStatus:
             response_status=ending.status,
             reason=ending.reason,
             delivery=record.delivery,
+            event=job.event,
+            waits_for=record.waits_for,
         )
+
+
+ReceiverState = Literal["active", "failing", "paused", "gone"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReceiverStatus:
+    """What is known of a receiver of events. ``since`` (ms since the epoch) it fails, or is gone; 0: it is active."""
+
+    url: str = field(repr=False)  # its path is often a secret
+    state: ReceiverState
+    since: int = 0
+    tenant: str = ""

@@ -14,17 +14,25 @@ from typing import TYPE_CHECKING, Final
 from ezthrottle_provider.outbound.http.transport import Failure
 
 from .job import UNTIL_DONE
+from .work import TRIED_FOR_MS
 
 if TYPE_CHECKING:
     from .answers import AnswerMeaning
     from .job import Job
 
-__all__ = ["OVER_BUDGET", "RECEIVER_GONE", "RetryDecision", "judge", "takes_another_route"]
+__all__ = [
+    "NO_CREDENTIALS",
+    "OVER_BUDGET",
+    "RECEIVER_GONE",
+    "RECEIVER_PAUSED",
+    "RetryDecision",
+    "judge",
+    "takes_another_route",
+]
 
 _FIRST_BACKOFF_S: Final = 1.0
 _LONGEST_BACKOFF_S: Final = 60.0
 _MAX_RETRIES: Final = 4  # of a job whose submitter says nothing
-_LONGEST_MS: Final = 86_400_000  # a job without a deadline is not tried for ever
 _GONE: Final = 410
 
 OVER_BUDGET: Final = "over_budget"
@@ -32,6 +40,12 @@ OVER_BUDGET: Final = "over_budget"
 
 RECEIVER_GONE: Final = "receiver_gone"
 """The reason of a webhook whose receiver wants no more results."""
+
+RECEIVER_PAUSED: Final = "receiver_paused"
+"""The reason of an event whose receiver has failed for days."""
+
+NO_CREDENTIALS: Final = Failure("credentials_failed", made=False)
+"""The function for the headers of a call has failed. The job waits as after a refusal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +67,7 @@ def judge(
     status: int = 0,
     tries: int,
     now_ms: int,
-    created_ms: int,
+    called_ms: int,
     wait_s: float | None,
     refusals: int = 0,
     idempotent: bool = False,
@@ -62,13 +76,14 @@ def judge(
     """Decide about an attempt that ended with an answer (its meaning, and its ``status``) or a failure.
 
     ``tries`` counts it, unless a rate limit refused it; ``refusals`` are those in a row. ``wait_s`` is what the answer
-    asked for; ``idempotent``: the destination is. ``jitter`` (0..1) is drawn when it is not given.
+    asked for; ``idempotent``: the destination is. ``called_ms`` is the time of the first call.
+    ``jitter`` (0..1) is drawn when it is not given.
     """
     policy = job.retry_policy
     if isinstance(met, Failure):
         if met.final:
             return RetryDecision(reason=met.reason)
-        reason, limited, served = met.reason, False, met.made
+        reason, limited, served = met.reason, met is NO_CREDENTIALS, met.made
     else:
         if met.about == "size":
             return RetryDecision(reason=OVER_BUDGET)
@@ -89,7 +104,7 @@ def judge(
     due = now_ms + int(1000 * wait_s)
     deadline = job.execute_before
     if deadline is None and (free or most == UNTIL_DONE):
-        deadline = created_ms + _LONGEST_MS
+        deadline = called_ms + TRIED_FOR_MS
     if deadline is not None and due >= deadline:
         return RetryDecision(reason="execution_deadline_exceeded")
     return RetryDecision(due=due, outage=not limited and (isinstance(met, Failure) or served))

@@ -17,6 +17,7 @@ __all__ = [
     "SENT",
     "SUPERSEDED",
     "TIMED_OUT",
+    "TRIED_FOR_MS",
     "YIELDS",
     "Line",
     "PendingJob",
@@ -29,12 +30,14 @@ SUPERSEDED: Final = "superseded"
 
 TIMED_OUT: Final = "timed_out"
 
+TRIED_FOR_MS: Final = 86_400_000
+"""For so long after its first call a job is tried that has no limit of its own."""
 
 AT_ONCE: Final = 10
 """Below it ``due`` is no time (ms) but 9 less the priority of a job that may go at once."""
 
 NEVER: Final = 2**62
-"""The ``due`` of a job that waits for those who stand in for it."""
+"""The ``due`` of a job that waits for those who stand in for it, or for those before it with its order key."""
 
 HELD: Final = 2**61
 """What is added to the ``due`` of a job from a backup, until somebody releases it."""
@@ -64,11 +67,12 @@ class PendingJob:
     so that nobody can guess it, and never used again; ``queue`` is the number of its queue, which orders it by
     ``due`` (``AT_ONCE``); ``tries`` counts the attempts that ended, ``uncounted`` those of them that only led to
     another route or met a rate limit, and ``avoid`` names the routes that failed; ``mark`` says what is known of
-    the last attempt. ``tied`` is ``Job.tied``.
+    the last attempt. ``tied`` is ``Job.tied``; ``called_at`` is when its first call was answered (ms; 0: not known).
     """
 
     __slots__ = (
         "avoid",
+        "called_at",
         "created_at",
         "due",
         "id",
@@ -105,6 +109,7 @@ class PendingJob:
         self.tied = job.tied
         self.size = size
         self.created_at = created_at
+        self.called_at = 0
         self.tries = tries
         self.mark = mark
         self.uncounted = uncounted
@@ -124,6 +129,8 @@ class PendingJob:
         if self.mark == SENT:
             return "outcome_unknown"
         deadline = self.job.execute_before
+        if self.called_at and self.job.delivers:  # a receiver that is down gets too few calls to end them all by one
+            deadline = self.called_at + TRIED_FOR_MS
         return "execution_deadline_exceeded" if deadline is not None and deadline <= now_ms else ""
 
     def __repr__(self) -> str:

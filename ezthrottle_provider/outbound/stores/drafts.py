@@ -110,6 +110,12 @@ class Drafts:
         own = job.idempotent_key.encode() or (digest if hashed else job.once.encode())
         return hashlib.blake2b(own, key=self._salt, digest_size=16, salt=_short(job.account)).digest(), digest
 
+    def order_of(self, job: Job) -> bytes:
+        """Return the hash of a job's order key; empty: it has none."""
+        if not job.order_key:
+            return b""
+        return hashlib.blake2b(job.order_key.encode(), key=self._salt, digest_size=16, salt=_short(job.tenant)).digest()
+
     def queue_of(self, job: Job) -> QueueName:
         """Return which queue a job stands in."""
         origin, account = origin_of(job.url), job.account

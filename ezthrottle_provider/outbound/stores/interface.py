@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
@@ -92,7 +92,13 @@ class Store(Protocol):
         """Have a job that ended done once more; return whether there is one."""
 
     def release(self, job_ids: Sequence[str] = ()) -> int:
-        """Have jobs of a backup wait for their turn: these, or all that are held. Return how many there were."""
+        """Have jobs of a backup wait for their turn: these, or all that are held. Return how many there were.
+
+        Where one of these has stopped its order key, the jobs behind it go on.
+        """
+
+    def missed(self, receiver: Job, since_ms: int) -> Iterator[str]:
+        """Yield the ids of the events from a time on that did not reach the receiver of a delivery, oldest first."""
 
     def change(self, name: str, update: Callable[[bytes | None], bytes | None]) -> None:
         """Replace the sealed value of a name by what ``update`` returns for it; None: no value. No change is lost."""

@@ -78,6 +78,7 @@ class CommandBatcher:
     def execute(self, *words: Any, soon: bool = True) -> Future[Any]:
         """Run a command; return its future result, or ``StoreError`` if the store cannot be reached."""
         future: Future[Any] = Future()
+        future.set_running_or_notify_cancel()  # nobody can take it back
 
         def on_done(result: Any, error: BaseException | None) -> None:
             if error is None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.jobs.job import LOCKED, UNREADABLE, Job, regions_of
+from ezthrottle_provider.outbound.jobs.orders import is_missed, may_be_ordered, stops
 from ezthrottle_provider.outbound.jobs.records import Ending, JobLink
 from ezthrottle_provider.outbound.jobs.work import SUPERSEDED, PendingJob
 from ezthrottle_provider.outbound.jobs.workflows import beginning, following
@@ -50,6 +51,11 @@ class CommandBuilder:
         """Return the queue that a job is in."""
         return self._drafts.queue_of(job)
 
+    def queue_name(self, job: Job) -> bytes:
+        """Return the same as the scripts name it."""
+        name = self.queue_of(job)
+        return self._encoding.queue(name, self.terms(name.origin, name.key == DELIVERIES)[0])
+
     # --- to the store
 
     def draft(self, job: Job, link: JobLink | None = None) -> list[Any]:
@@ -85,11 +91,13 @@ class CommandBuilder:
         job = work.job
         ended = StoredEnding(self._now(), tries, ending.reason, self._seals.seal(ending, work.nonce))
         kind = "superseded" if ending.reason == SUPERSEDED else "failed" if ending.reason else "ok"
+        kind = "missed" if is_missed(job, ending) else kind
+        order = "" if not may_be_ordered(job) else "stop" if stops(ending) else "go"
         month = time.strftime("%Y-%m", time.gmtime(ended.at / 1000))
         usage = "" if job.delivers or not job.url else usage_name(month, job.account, job.origin)
         drafts = [self.draft(*tied) for tied in following(work, ending, hold_ms=hold_ms)]
         raw = raw_id(work.id)
-        said = (kind, served(ending.status), usage, ended.write(), note)
+        said = (kind, order, served(ending.status), usage, ended.write(), note)
         return ["end", holder, raw, queue, tries, *said, *with_count(drafts)]
 
     def postpone(
@@ -106,7 +114,7 @@ class CommandBuilder:
         status: int = 0,
     ) -> list[Any]:
         """Return the command that has a job wait, with the jobs that begin now. ``status`` is what its call met."""
-        state = (due_word(due), tries, mark_word(mark), work.uncounted, served(status))
+        state = (due_word(due), tries, mark_word(mark), work.uncounted, work.called_at, served(status))
         return ["postpone", holder, raw_id(work.id), queue, *state, note, *with_count(drafts)]
 
     # --- from the store
@@ -148,7 +156,10 @@ class CommandBuilder:
         queue, weight = self._encoding.queue(name, per_user), self._settings.weights[job.tier].weight
         regions = self._regions(job) if job.regions else ""
         tenant = self._encoding.tenant(job.tenant)
-        return NewJob(raw, queue, weight, interval_us, most, total, due, key, digest, link, regions, origin, tenant)
+        order = f"{self._drafts.order_of(job).hex()}{job.order_stops:d}" if job.order_key else ""
+        return NewJob(
+            raw, queue, weight, interval_us, most, total, due, key, digest, link, regions, origin, tenant, order
+        )
 
     def _regions(self, job: Job) -> str:
         """Return the regions in which a job wants a worker: all its regions that do not name a route."""

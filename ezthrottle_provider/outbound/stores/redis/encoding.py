@@ -18,6 +18,7 @@ from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.jobs.work import AT_ONCE, NEVER, YIELDS
 
 if TYPE_CHECKING:
+    from ezthrottle_provider.outbound.jobs.job import Job
     from ezthrottle_provider.outbound.stores.drafts import QueueName
     from ezthrottle_provider.sharing.connection.key_names import KeyNames
 
@@ -78,6 +79,10 @@ KEYS: Final = (
     ("briefs", "hash  id -> how a long ending begins"),
     ("tenants", "zset  tenant, id"),
     ("held_back", "zset  queues whose retries wait until their destination answers"),
+    ("called", "hash  id -> when its first call was answered, of a job that waits for another"),
+    ("orders", "zset  order key, place and id of jobs that have not ended, or that stop their key"),
+    ("ordered", "hash  id -> its order key, its place, whether it stops the key, and its due once it is the first"),
+    ("missed", "zset  queue and id of events that their receiver did not get"),
 )
 """Every key of a store, and what it holds. In the scripts ``K.jobs`` is the name of the first one."""
 
@@ -146,6 +151,10 @@ class Encoding:
         """Return the shard of a queue. Jobs without a URL are in this one."""
         return queue[0] % self.shards if any(queue[:DESTINATION_SIZE]) else self.shard
 
+    def home_of(self, job: Job) -> int:
+        """Return the shard that keeps a new job: that of its queue, or the one that has all with its order key."""
+        return self._hash(job.order_key, 1)[0] % self.shards if job.order_key else self.shard_at(job.origin)
+
     def shard_of_job(self, raw: bytes) -> int:
         """Return the shard of a job, from its id."""
         return raw[7] % self.shards
@@ -212,6 +221,7 @@ class NewJob(NamedTuple):
     regions: str
     url: str
     tenant: str = ""
+    order: str = ""  # the hash of its order key, and 1 if a failure stops that key
 
     def write(self) -> bytes:
         """Return it as one argument of a script: with thousands of jobs, each argument costs time."""

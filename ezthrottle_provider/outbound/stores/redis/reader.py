@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from heapq import merge
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
@@ -18,7 +19,7 @@ from ezthrottle_provider.outbound.stores.encryption import PEEKED, JobSealer, Se
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 
 from .connections import Caller, Connections, refused_by_store, store_unavailable
-from .encoding import AWAY, StoredEnding, StoredJob, due_of, raw_id, text_id
+from .encoding import AWAY, SERIAL_BITS, StoredEnding, StoredJob, due_of, raw_id, text_id
 from .scripts import QUERIES
 
 if TYPE_CHECKING:
@@ -101,8 +102,23 @@ class RedisReader:
 
     def find(self, job_id: str, *, brief: bool = False) -> Record | None:
         """Return a job; None if there is none with this id (any more); ``brief``: as ``records`` do."""
-        found = self.rows([raw_id(job_id)], listed=brief)
-        return self.record(found[0], listed=brief) if found else None
+        raw = raw_id(job_id)
+        found = self.rows([raw], listed=brief)
+        record = self.record(found[0], listed=brief) if found else None
+        if record is None or record.ending is not None or not record.job.order_key:
+            return record
+        first = self.query("first", raw, shard=self._shard_of_job(raw))
+        return record if first == raw else replace(record, waits_for=text_id(first))
+
+    def missed(self, queue: bytes, since_ms: int) -> Iterator[bytes]:
+        """Yield the ids of the events from a time on that the receiver of a queue did not get, oldest first."""
+
+        def of(shard: int) -> Iterator[bytes]:
+            found = [min(max(0, since_ms) << SERIAL_BITS, 2**63).to_bytes(8, "big")]  # an id begins with its time
+            while found := self.query("missed", queue, found[-1], shard=shard):
+                yield from found
+
+        return merge(*(of(shard) for shard in range(len(self._encodings))))
 
     def position(self, job_id: str) -> int | None:
         """Return the position of a job in its queue, from 1; None if it is not in a queue."""

@@ -9,6 +9,7 @@ from importlib.resources import files
 from typing import Final
 
 from ezthrottle_provider.outbound.jobs.deliveries import HOLD_MS
+from ezthrottle_provider.outbound.jobs.own_events import MISSED_KEPT_MS
 from ezthrottle_provider.outbound.jobs.records import JobLink
 from ezthrottle_provider.outbound.jobs.work import FAILED, SENT, YIELDS
 from ezthrottle_provider.outbound.pacing import retry_budget
@@ -55,6 +56,7 @@ _CONSTANTS: Final[dict[str, int | float | str]] = {
     # By how much calls may be early after a late one, in microseconds; how long webhooks wait for a waiting client.
     "CATCH_UP": round(CATCH_UP_S * 1e6),
     "HOLD_MS": HOLD_MS,
+    "MISSED_KEPT_MS": MISSED_KEPT_MS,
 }
 
 
@@ -66,5 +68,5 @@ def _script(name: str, *files_in_order: str) -> Script:
     return Script(name, f"local K = {{{keys}}}\n" + "".join(constants + shards))
 
 
-BATCH: Final = _script("batch", "rows", "dispatch", "operations", "batch")
+BATCH: Final = _script("batch", "rows", "dispatch", "orders", "operations", "batch")
 QUERIES: Final = _script("queries", "queries")

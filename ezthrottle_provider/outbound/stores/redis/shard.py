@@ -2,7 +2,8 @@
 
 All queues of a destination are in one shard, so its pace, its limit and its retry budget are on one node. A job is in
 the shard of its queue. But a job that follows from another one (a webhook, a fallback, the next step) is in the shard
-of that one, as they end together. If its queue is in another shard, a *ticket* takes its place there:
+of that one, as they end together, and all jobs with one order key are in one shard. If the queue of a job is in another
+shard, a *ticket* takes its place there:
 
 ``_add_ticket`` (a worker puts the ticket into the queue) -> ``_redeem`` (its turn has come: has the job ended?) -> the
 call -> ``end`` or ``postpone`` (first the job, then its ticket).
@@ -52,6 +53,10 @@ class Shard(RedisStore):
     def shard_of(self, job: Job) -> Shard:
         """Return the shard of a job's queue."""
         return self.shards[self._encoding.shard_at(job.origin)]
+
+    def home_of(self, job: Job) -> Shard:
+        """Return the shard that keeps a new job."""
+        return self.shards[self._encoding.home_of(job)]
 
     def work(self, on_message: OnMessage) -> None:
         """Receive jobs of this shard's queues, in whichever shard they are."""

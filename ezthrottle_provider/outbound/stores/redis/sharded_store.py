@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING, Any
 
@@ -123,9 +123,12 @@ class ShardedStore:
         return self.home(job_id).retry(job_id)
 
     def release(self, job_ids: Sequence[str] = ()) -> int:
-        """Return 0: Redis has backups of its own, and no job is held."""
-        del job_ids
-        return 0
+        """Have the jobs go on behind those that have stopped their order keys."""
+        return sum(self.home(job_id).release([job_id]) for job_id in job_ids)
+
+    def missed(self, receiver: Job, since_ms: int) -> Iterator[str]:
+        """Yield the ids of the events from a time on that did not reach the receiver of a delivery, oldest first."""
+        return self.shards[0].missed(receiver, since_ms)
 
     def change(self, name: str, update: Callable[[bytes | None], bytes | None]) -> None:
         """Replace a named value by what ``update`` returns."""
@@ -191,5 +194,5 @@ class ShardedStore:
         """Return the positions of the jobs of each shard."""
         by_shard: dict[Shard, list[int]] = {}
         for place, job in enumerate(jobs):
-            by_shard.setdefault(self.shards[0].shard_of(job), []).append(place)
+            by_shard.setdefault(self.shards[0].home_of(job), []).append(place)
         return by_shard

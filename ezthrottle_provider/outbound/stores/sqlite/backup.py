@@ -10,21 +10,22 @@ import os
 import shutil
 import sqlite3
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from ezthrottle_provider.errors import StoreError
-from ezthrottle_provider.outbound.jobs.work import HELD
+from ezthrottle_provider.outbound.jobs.work import HELD, NEVER
 
-from .schema import SCHEMA_VERSION, lock_file, reason_of
+from .schema import ADDITIONS, SCHEMA_VERSION, lock_file, reason_of
 
-__all__ = ["HOLDS", "back_up", "keys_in", "restore"]
+__all__ = ["HOLDS", "back_up", "keys_in", "release_held", "restore"]
 
 HOLDS: Final = "holds"
 """The name in ``meta`` under which a store has the number of jobs that are held."""
 _KEYS: Final = "api-keys"
+_RELEASE: Final = "UPDATE {} SET due = due - :held WHERE due >= :held AND due < :never"
 _STEPS: Final = 1_000  # of SQLite's machine: some hundred rows
 _PART: Final = 4 * 2**20
 
@@ -93,6 +94,19 @@ def keys_in(store: Path) -> bytes | None:
     return None if found is None else bytes(found[0])
 
 
+def release_held(connection: sqlite3.Connection, numbers: Sequence[int]) -> int:
+    """Release the jobs with these numbers, or all, inside a write; return how many were held."""
+    released = left = 0
+    bounds = {"held": HELD, "never": NEVER}
+    for table, one in (("todo", " AND queue = :id >> 32 AND id = :id"), ("ordered", " AND id = :id")):
+        rows = [{**bounds, "id": number} for number in numbers] or [bounds]
+        released += connection.executemany(_RELEASE.format(table) + one * bool(numbers), rows).rowcount
+        query = f"SELECT count(*) FROM {table} WHERE due >= :held AND due < :never"  # noqa: S608
+        left += connection.execute(query, bounds).fetchone()[0]
+    connection.execute("UPDATE meta SET value = ? WHERE name = ?", (left, HOLDS))
+    return released
+
+
 class _Pauses:
     """Has a backup write to the disk in small parts, with a pause after each.
 
@@ -120,7 +134,9 @@ def _hold(copy: sqlite3.Connection, api_keys: bytes | None = None) -> int:
     """Hold the jobs that wait in a copy; return how many."""
     copy.execute("PRAGMA journal_mode = MEMORY")  # the file is put in place when it is complete
     copy.execute("PRAGMA synchronous = OFF")
+    copy.executescript(ADDITIONS)
     copy.execute("BEGIN")
+    copy.execute("UPDATE ordered SET due = due + ? WHERE due < ?", (HELD, HELD))
     # Changing the key of each row in its place would take several times as long.
     copy.execute(
         "CREATE TEMP TABLE held AS SELECT queue, iif(due < ?, due + ?, due) AS due, id, tries, mark FROM todo",

@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.errors import AdmissionError, IdempotencyError, StoreError
+from ezthrottle_provider.outbound.jobs.orders import is_missed, may_be_ordered
 from ezthrottle_provider.outbound.jobs.records import Accepted
 from ezthrottle_provider.outbound.jobs.work import PendingJob
 from ezthrottle_provider.outbound.jobs.workflows import beginning, following
@@ -20,6 +21,8 @@ from ezthrottle_provider.outbound.stores.drafts import QueueName, StoredQueue
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.endings import SavedEnding
     from ezthrottle_provider.outbound.stores.drafts import Draft, Drafts, TiedDraft
+
+    from .orders import Orders
 
 __all__ = ["TIED", "JobWriter", "Made", "Queues", "save_ends"]
 
@@ -87,6 +90,11 @@ class Queues:
         """Return how many jobs wait in a queue."""
         queue = self._by_name.get(name)
         return 0 if queue is None else queue.waiting
+
+    def number_of(self, name: QueueName) -> int:
+        """Return the number of a queue; 0: there is none."""
+        queue = self._by_name.get(name)
+        return 0 if queue is None else queue.number
 
     def waiting_at(self, number: int) -> int:
         """Return how many jobs wait in the queue of a number."""
@@ -180,6 +188,7 @@ class JobWriter:
         connection: sqlite3.Connection,
         queues: Queues,
         drafts: Drafts,
+        orders: Orders,
         *,
         most_waiting: int,
         most_in_queue: int,
@@ -190,6 +199,7 @@ class JobWriter:
         self._unmeasured = 0  # bytes that were accepted since then
         self._queues = queues
         self._drafts = drafts
+        self._orders = orders
         self._most_waiting = most_waiting
         self._most_in_queue = most_in_queue
         self._disk_is_full = disk_is_full
@@ -268,9 +278,17 @@ class JobWriter:
             if rows is None:
                 rows = self._drafts.tied(following(end.work, end.ending), now_ms)
             made += self.follow(connection, end.work.number, rows)
+            if may_be_ordered(end.work.job):
+                made += self.waiting(self._orders.end(connection, end.work.number, end.work.nonce, end.ending))
+            if is_missed(end.work.job, end.ending):
+                connection.execute("INSERT OR IGNORE INTO missed VALUES (?)", (end.work.number,))
         for end in ended:
             self._queues.count(end.work.queue, -1)
         return made
+
+    def waiting(self, jobs: Iterable[PendingJob]) -> list[Made]:
+        """Return jobs that were written before, and begin to wait for their turn now."""
+        return [(Accepted(work.id, True), self._queues.at(work.queue), work) for work in jobs]
 
     def _known(self, draft: Draft, connection: sqlite3.Connection, new: _NewRows) -> tuple[bytes, int, int] | None:
         """Return the digest and the halves of the id of the job that was accepted under the same key."""
@@ -290,7 +308,9 @@ class JobWriter:
         number = self._queues.place(connection, queue)
         new.jobs.append((number, draft.nonce, draft.at, draft.key, draft.sealed))
         work = PendingJob(number, draft.nonce, draft.due, job, size=len(draft.sealed), created_at=draft.at)
-        new.todo.append((queue.number, draft.due, number, 0, TIED * work.tied))
+        if job.order_key:
+            self._orders.join(connection, self._drafts.order_of(job), work)
+        new.todo.append((queue.number, work.due, number, 0, TIED * work.tied))
         if draft.key is not None:
             new.keys.append((draft.key, number, draft.digest))
             new.known[draft.key] = (draft.digest, number, draft.nonce)

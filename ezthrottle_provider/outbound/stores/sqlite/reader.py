@@ -6,6 +6,7 @@ import sqlite3
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from heapq import nlargest
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +19,7 @@ from ezthrottle_provider.outbound.jobs.records import Ending, JobLink, Record, S
 from ezthrottle_provider.outbound.jobs.work import AT_ONCE, HELD
 from ezthrottle_provider.outbound.stores.encryption import PEEKED, JobSealer, Sealer
 
+from .orders import first_of_order
 from .retention import usage
 from .schema import reason_of
 
@@ -82,6 +84,13 @@ class SQLiteReader:
 
     def find(self, job_id: str, *, brief: bool = False) -> Record | None:
         """Return where a job stands; None when there is no job of that id (any more); ``brief``: as ``records`` do."""
+        found = self._find(job_id, brief=brief)
+        if found is None or found.ending is not None or not found.job.order_key:
+            return found
+        with self._reading() as connection:
+            return replace(found, waits_for=first_of_order(connection, parsed(job_id)[0]))
+
+    def _find(self, job_id: str, *, brief: bool) -> Record | None:
         if brief:
             with self._reading() as connection:
                 row = connection.execute(f"{_LISTED} j.id = ? AND j.nonce = ?", parsed(job_id)).fetchone()

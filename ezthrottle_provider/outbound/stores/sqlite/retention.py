@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.outbound.jobs.job import OF_TENANT
+from ezthrottle_provider.outbound.jobs.own_events import MISSED_KEPT_MS
 from ezthrottle_provider.outbound.jobs.records import Usage
 
 if TYPE_CHECKING:
@@ -23,6 +24,10 @@ _COUNT: Final = (
     "INSERT INTO usage SELECT month, user, origin, jobs, calls, failed FROM used WHERE id = ? ON CONFLICT DO UPDATE "
     "SET jobs = jobs + 1, calls = calls + excluded.calls, failed = failed + excluded.failed"
 )
+_NEEDED: Final = (
+    "SELECT id FROM ends e WHERE id BETWEEN :first AND :last AND (EXISTS (SELECT 1 FROM ordered WHERE id = e.id) "
+    "OR (at >= :since AND EXISTS (SELECT 1 FROM missed WHERE id = e.id)))"
+)
 _FORGET: Final = "DELETE FROM usage WHERE month < strftime('%Y-%m', ? / 1000, 'unixepoch', '-24 months')"
 _USAGE: Final = (
     "SELECT month, user, origin, sum(jobs), sum(calls), sum(failed) FROM "
@@ -34,7 +39,7 @@ _USAGE: Final = (
 class Retention:
     """Forgets jobs, their results and their idempotency keys ``kept_ms`` after their end, and queues without jobs.
 
-    What they used is kept for two years.
+    What they used is kept for two years. A job that stops its order key stays, and a missed event for two weeks.
     """
 
     def __init__(self, kept_ms: int) -> None:
@@ -52,6 +57,10 @@ class Retention:
             "SELECT id, at FROM ends WHERE id > ? ORDER BY id LIMIT ?", (self._swept, _AT_ONCE)
         ).fetchall()
         old = [number for number, at in rows if at < now_ms - self._kept_ms]
+        if old:
+            values = {"first": old[0], "last": old[-1], "since": now_ms - MISSED_KEPT_MS}
+            needed = {number for (number,) in connection.execute(_NEEDED, values)}
+            old = [number for number in old if number not in needed]
         forget_end(connection, old)
         numbers = [(number,) for number in old]
         connection.executemany("DELETE FROM keys WHERE hash = (SELECT key FROM jobs WHERE id = ?)", numbers)
@@ -68,6 +77,8 @@ def forget_end(connection: sqlite3.Connection, numbers: Iterable[int]) -> int:
     """Forget how jobs ended, but not that they were done; return how many had ended."""
     rows = [(number,) for number in numbers]
     connection.executemany(_COUNT, rows)
+    connection.executemany("DELETE FROM first_calls WHERE id = ?", rows)
+    connection.executemany("DELETE FROM missed WHERE id = ?", rows)
     return connection.executemany("DELETE FROM ends WHERE id = ?", rows).rowcount
 
 

@@ -12,7 +12,7 @@ from weakref import WeakSet
 
 from ezthrottle_provider.errors import StoreError, StoreInUseError
 
-__all__ = ["SCHEMA_VERSION", "StoreFile", "lock_file", "lock_of", "reason_of"]
+__all__ = ["ADDITIONS", "SCHEMA_VERSION", "StoreFile", "lock_file", "lock_of", "reason_of"]
 
 _SCHEMA: Final = (
     """
@@ -64,8 +64,17 @@ _SCHEMA: Final = (
 
 SCHEMA_VERSION: Final = len(_SCHEMA)
 
-# To list the newest failures. In no version of the schema: older programs can use the file all the same.
-_FAILURES: Final = "CREATE INDEX IF NOT EXISTS failures ON ends (id) WHERE reason NOT IN ('', 'superseded')"
+ADDITIONS: Final = """
+    CREATE INDEX IF NOT EXISTS failures ON ends (id) WHERE reason NOT IN ('', 'superseded');
+    CREATE TABLE IF NOT EXISTS first_calls (id INTEGER PRIMARY KEY, at INTEGER NOT NULL);
+    CREATE TABLE IF NOT EXISTS missed (id INTEGER PRIMARY KEY);
+    CREATE TABLE IF NOT EXISTS ordered (
+        place INTEGER PRIMARY KEY, key BLOB NOT NULL, id INTEGER NOT NULL UNIQUE, nonce INTEGER NOT NULL,
+        stops INTEGER NOT NULL, due INTEGER
+    );
+    CREATE INDEX IF NOT EXISTS orders ON ordered (key, place);
+"""
+"""In no version of the schema: older programs can use the file all the same."""
 
 _CACHE_KIB: Final = 64 * 1024
 _CHECKPOINT_PAGES: Final = 4_000
@@ -173,8 +182,8 @@ class StoreFile:
                 f"cannot open {self.path}: it was written by a newer version of ezthrottle-provider; upgrade this one"
             )
         for number, script in enumerate(_SCHEMA[version:], version + 1):
-            writer.executescript(f"BEGIN IMMEDIATE; {script} {_FAILURES}; PRAGMA user_version = {number}; COMMIT;")
-        writer.execute(_FAILURES)
+            writer.executescript(f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {number}; COMMIT;")
+        writer.executescript(f"BEGIN IMMEDIATE; {ADDITIONS} COMMIT;")
         writer.execute("DELETE FROM meta WHERE name = 'stretch'")
 
     def disown(self) -> None:

@@ -190,6 +190,12 @@ local function job_message(id, row, scheduler, slot, following, tries, mark, rer
     scheduler.fixed, tries, tonumber(mark) + config, reroutes) .. (follows or NO_ID) .. id .. row
 end
 
+-- Tell a worker when the first call of a job was, before it gets the job. Older workers ignore this message.
+local function tell_first_call(worker, id)
+  local called = call('HGET', K.called, id)
+  if called then call(PUBLISH, CHANNEL .. worker.name, 'f' .. id .. called) end
+end
+
 -- Return whether this server has just started. Workers are still reconnecting then, and their silence means nothing.
 local is_new_server = nil
 local function just_started()
@@ -302,6 +308,7 @@ local function assign_jobs(scheduler)
       if not ends_in_time and scheduler.slot > now + ahead and scheduler.busy < places(scheduler) then
         following = scheduler.slot - IN_TIME
       end
+      if tries > 0 then tell_first_call(worker, id) end
       local message = job_message(id, row, scheduler, slot, following, tries, mark, reroutes, follows)
       if is_deaf(worker, message) then
         return_job(worker, id)

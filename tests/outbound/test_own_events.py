@@ -1,0 +1,252 @@
+"""Events of one's own as webhooks, and the headers of receivers: with an engine here, and through a server."""
+
+from __future__ import annotations
+
+import base64
+import json
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+from aiohttp import web
+from standardwebhooks import Webhook, WebhookVerificationError
+
+from ezthrottle_provider import AsyncEZThrottle, EZThrottle
+from ezthrottle_provider.errors import IdempotencyError, JobError, JobNotFoundError
+from ezthrottle_provider.outbound.jobs import retries
+from ezthrottle_provider.outbound.jobs.own_events import parse_event
+from ezthrottle_provider.server.app import make_app
+from ezthrottle_provider.server.key_storage import FileKeyStorage
+from ezthrottle_provider.server.keys import Keyring
+from tests.outbound.apis import API, answering, api
+from tests.outbound.conftest import Clients
+from tests.outbound.test_outages import until
+from tests.server.conftest import serving
+
+OURS, NEW, OLD = ("whsec_" + base64.b64encode(letter * 32).decode() for letter in (b"a", b"b", b"c"))
+
+
+@pytest.fixture(autouse=True)
+def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retries, "_LONGEST_BACKOFF_S", 0.05)
+
+
+@pytest.fixture
+def tenants(kept_in: dict, tmp_path: Path, destination: API) -> Iterator[Callable[[str], EZThrottle]]:
+    """Makes the client of a tenant of one server."""
+    keyring, made = Keyring(FileKeyStorage(tmp_path / "keys")), []
+    keys = {name: keyring.create(name)[1] for name in ("acme", "other")}
+    with serving(make_app(keyring, **kept_in, allow_private=True, rps=1000, grace=1)) as url:
+        yield lambda name: made.append(EZThrottle(keys[name], url=url)) or made[-1]
+        for client in made:
+            client.close()
+
+
+@pytest.fixture(params=["here", "server"])
+def sender(request: pytest.FixtureRequest, kept_in: dict) -> EZThrottle:
+    client = (
+        request.getfixturevalue("client") if request.param == "here" else request.getfixturevalue("tenants")("acme")
+    )
+    client.create_webhook_secret(OURS)
+    return client
+
+
+def wait(client: EZThrottle, receipts: list[dict]) -> list[str]:
+    return [client.wait(receipt["job_id"], 30).reason for receipt in receipts]
+
+
+def numbers(destination: API, path: str = "/") -> list[int]:
+    return [json.loads(call.body)["data"] for call in destination.calls if call.path == path]
+
+
+def test_each_receiver_gets_it_signed_with_its_own_secrets_and_again_after_a_500(
+    sender: EZThrottle, destination: API
+) -> None:
+    destination.answers.append(web.Response(status=500))
+    own = {"url": f"{destination.url}/own", "secret": [NEW, OLD], "headers": {"X-Token": "theirs"}}
+    receipts = sender.send_event([f"{destination.url}/plain", own], "invoice.paid", {"invoice": 17})
+    assert (["", ""], 3) == (wait(sender, receipts), len(destination.calls))
+    calls = {call.path: (call.body, dict(call.headers)) for call in destination.calls}
+    for path, secret in (("/plain", OURS), ("/own", NEW), ("/own", OLD)):
+        event = Webhook(secret).verify(*calls[path])
+        assert ("invoice.paid", {"invoice": 17}) == (event["type"], event["data"])
+        assert receipts[0]["event_id"] == calls[path][1]["webhook-id"]
+    with pytest.raises(WebhookVerificationError):
+        Webhook(OURS).verify(*calls["/own"])
+    assert [None, "theirs"] == [calls[path][1].get("X-Token") for path in ("/plain", "/own")]
+    assert {("invoice.paid", destination.url)} == {(one.event, one.url) for one in sender.list()}
+
+
+def test_an_event_is_sent_once_for_its_key_also_when_receivers_are_added(sender: EZThrottle, destination: API) -> None:
+    urls = [f"{destination.url}/a", f"{destination.url}/b"]
+    [first] = sender.send_event(urls[0], "paid", 1, idempotent_key="k")
+    time.sleep(0.01)
+    again, added = sender.send_event(urls, "paid", 1, idempotent_key="k")
+    assert ({**first, "duplicate": True}, first["event_id"]) == (again, added["event_id"])
+    with pytest.raises(IdempotencyError):
+        sender.send_event(urls, "paid", 2, idempotent_key="k")
+    wait(sender, [first, added])
+    assert ["/a", "/b"] == sorted(destination.paths)
+    assert [] == sender.send_event([], "paid")
+
+
+def test_events_in_order_wait_only_for_their_own_receiver(sender: EZThrottle, destination: API) -> None:
+    with api() as down:
+        down.always = answering(down=503)
+        urls = [f"{down.url}/down", destination.url]
+        receipts = [sender.send_event(urls, "step", number, order_key="o") for number in range(5)]
+        wait(sender, [receipts[-1][1]])
+        until(lambda: down.calls)
+        assert (list(range(5)), {0}) == (numbers(destination), set(numbers(down, "/down")))
+        down.always = None
+        wait(sender, [receipts[-1][0]])
+        assert [0, 1, 2, 3, 4] == numbers(down, "/down")[-5:]
+
+
+def test_what_a_receiver_has_missed_is_sent_again_from_a_time_on(sender: EZThrottle, destination: API) -> None:
+    destination.always = answering(gone=410)
+    url = f"{destination.url}/gone"
+    assert ["receiver_gone"] == wait(sender, sender.send_event(url, "step", 0))
+    time.sleep(0.01)
+    since = time.time()
+    missed = [sender.send_event(url, "step", number, order_key="o")[0] for number in (1, 2)]
+    assert (["receiver_gone"] * 2, "gone", "gone") == (
+        wait(sender, missed),
+        missed[0]["receiver"],
+        sender.receiver(url).state,
+    )
+    destination.always = None
+    assert (0, 2) == (sender.resend_events(destination.url), sender.resend_events(url, since))
+    assert (["", ""], [0, 1, 2], "active") == (
+        wait(sender, missed),
+        numbers(destination, "/gone"),
+        sender.receiver(url).state,
+    )
+    assert (0, 1) == (sender.resend_events(url, since), sender.resend_events(url))
+
+
+def test_a_receiver_that_has_failed_for_long_is_paused_and_the_app_is_told(clients: Clients, destination: API) -> None:
+    destination.always = answering(down=404)
+    told, url = [], f"{destination.url}/down"
+    client = clients(webhook_secret=OURS, pause_receivers_after=0.5, on_receiver_paused=told.append, keep=0)
+    first = client.send_event(url, "step", 0)
+    until(lambda: client.receiver(url).state != "active")
+    assert ["receiver_paused"] == wait(client, first)
+    until(lambda: told)
+    assert [(url, "paused")] == [(one.url, one.state) for one in told]
+    calls = len(destination.calls)
+    second = client.send_event(url, "step", 1)
+    assert (["receiver_paused"], "paused", calls) == (
+        wait(client, second),
+        second[0]["receiver"],
+        len(destination.calls),
+    )
+    done = client.queue_and_wait(destination.url, timeout=30).job_id
+    time.sleep(0.01)
+    client._host.store.sweep()
+    with pytest.raises(JobNotFoundError):
+        client.status(done)
+    destination.always = None
+    assert 2 == client.resend_events(url)
+    assert ["", ""] == wait(client, first + second)
+
+
+def test_a_receiver_that_takes_an_event_fails_no_more(clients: Clients, destination: API) -> None:
+    destination.always = answering(down=404)
+    client, url = clients(webhook_secret=OURS, pause_receivers_after=5), f"{destination.url}/down"
+    receipts = client.send_event(url, "step")
+    until(lambda: client.receiver(url).state == "failing")
+    destination.always = None
+    assert ([""], "active") == (wait(client, receipts), client.receiver(url).state)
+
+
+def test_one_named_receiver_may_be_private(clients: Clients, destination: API) -> None:
+    named = {destination.url.removeprefix("http://"): {"allow_private": True}}
+    client = clients(webhook_secret=OURS, allow_private=False, destinations=named)
+    with api() as other:
+        assert ["", "address_refused"] == wait(client, client.send_event([destination.url, other.url], "step"))
+        destination.answers.append(web.Response(status=307, headers={"Location": other.url}))
+        assert (["address_refused"], []) == (wait(client, client.send_event(destination.url, "step")), other.calls)
+
+
+def test_the_headers_of_a_results_receiver_reach_it_alone(sender: EZThrottle, destination: API) -> None:
+    hooks = [{"url": f"{destination.url}/plain"}, {"url": f"{destination.url}/own", "headers": {"X-Token": "1"}}]
+    following = {"url": destination.url, "webhook_url": f"{destination.url}/next", "webhook_headers": {"X-Token": "2"}}
+    sender.submit_job(url=destination.url, webhooks=hooks, on_success=following)
+    until(lambda: len(destination.calls) == 5)
+    found = {call.path: call.headers.get("X-Token") for call in destination.calls}
+    assert {"/": None, "/plain": None, "/own": "1", "/next": "2"} == found
+
+
+def test_secrets_and_headers_of_receivers_are_encrypted_and_never_shown(
+    clients: Clients, destination: API, all_that_is_kept: Callable[[], bytes], caplog: pytest.LogCaptureFixture
+) -> None:
+    destination.always = answering(hidden=410)
+    client = clients(encryption_key="k" * 32)
+    receiver = {"url": f"{destination.url}/hidden", "headers": {"X-Token": "hidden"}}
+    wait(client, client.send_event({**receiver, "secret": "hidden" * 4}, "step"))
+    client.queue_and_wait(destination.url, webhooks=[receiver], timeout=30)
+    shown = f"{client.list()} {client._host.store.archive.records()} {client.receiver(receiver)} {caplog.text}"
+    assert "hidden" not in shown and b"hidden" not in all_that_is_kept()
+
+
+def test_a_tenant_reaches_only_its_own_events_and_orders(tenants: Callable, destination: API) -> None:
+    destination.always = answering(gone=410, bad=400)
+    acme, other, receiver = tenants("acme"), tenants("other"), {"url": f"{destination.url}/gone", "secret": NEW}
+    [receipt] = acme.send_event(receiver, "step")
+    wait(acme, [receipt])
+    assert ("active", 0) == (other.receiver(receiver).state, other.resend_events(receiver))
+    bad = acme.queue_and_wait(f"{destination.url}/bad", order_key="o", order_stops=True, timeout=30).job_id
+    assert other.queue_and_wait(destination.url, order_key="o", timeout=30).ok
+    for reach in (lambda: other.status(receipt["job_id"]), lambda: other.release([bad])):
+        with pytest.raises(JobNotFoundError):
+            reach()
+    assert 1 == acme.release([bad])
+
+
+def test_any_language_sends_one_with_a_post(tenants: Callable, destination: API) -> None:
+    host = tenants("acme")._host
+    event = {"receivers": [{"url": destination.url, "secret": NEW}], "type": "paid", "data": 1}
+    headers = {**host._headers, "Idempotency-Key": "k"}
+    first, second = (httpx.post(f"{host.place}/events", json=event, headers=headers) for _ in range(2))
+    assert (201, True) == (first.status_code, second.json()["deliveries"][0]["duplicate"])
+    unsigned = httpx.post(f"{host.place}/events", json={**event, "receivers": [destination.url]}, headers=host._headers)
+    assert (400, "receivers[0]") == (unsigned.status_code, unsigned.json()["place"])
+
+
+async def test_an_event_loop_sends_them_too(kept_in: dict, destination: API) -> None:
+    async with AsyncEZThrottle(**kept_in, allow_private=True, webhook_secret=OURS) as client:
+        [receipt] = await client.send_event((url for url in [destination.url]), "paid")
+        assert (await client.wait(receipt["job_id"], 30)).ok
+        assert ("active", 0) == (
+            (await client.receiver(destination.url)).state,
+            await client.resend_events(destination.url),
+        )
+
+
+@pytest.mark.parametrize(
+    ("fields", "place"),
+    [
+        ({"type": ""}, "type"),
+        ({"data": object()}, "data"),
+        ({"data": "x" * 2**20}, "data"),
+        ({"order_stops": True}, "order_stops"),
+        ({"receivers": None}, "receivers"),
+        ({"receivers": [5]}, "receivers[0]"),
+        ({"receivers": ["https://a.example"] * 2}, "receivers[1]"),
+        ({"receivers": "ftp://a.example"}, "receivers[0].url"),
+        ({"receivers": {"url": "https://a.example", "secret": "short"}}, "receivers[0].secret"),
+        ({"receivers": {"url": "https://a.example", "secrets": [NEW]}}, "receivers[0].secrets"),
+        (
+            {"receivers": {"url": "https://a.example", "headers": {"Webhook-Id": "1"}}},
+            "receivers[0].headers.Webhook-Id",
+        ),
+        ({"receivers": [f"https://a.example/{n}" for n in range(99)], "data": "x" * 10**6}, "receivers"),
+    ],
+)
+def test_a_mistake_names_its_place(fields: dict, place: str) -> None:
+    with pytest.raises(JobError) as caught:
+        parse_event({"receivers": "https://a.example", "type": "paid", **fields}, "", 0.0)
+    assert place == caught.value.place
