@@ -1,0 +1,69 @@
+"""What it would cost to call through aiohttp's public session instead of ``http1.py``, which takes hold below it.
+
+CPU time of the calling thread for 5,000 calls to loopback, 32 at once; the two take turns, five times each.
+
+    python -m loadtests.bench_transport
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from statistics import median
+from typing import Final
+
+import aiohttp
+
+from ezthrottle_provider.outbound.http.address_guard import Guard
+from ezthrottle_provider.outbound.http.http1 import HTTPTransport
+from ezthrottle_provider.outbound.http.transport import Request
+from tests.outbound.apis import api
+
+__all__ = ["main"]
+
+_AT_ONCE: Final = 32
+_EACH: Final = 156
+_HEADERS: Final = (("Authorization", "Bearer key"), ("Content-Type", "application/json"))
+
+
+async def _cost_us(call: Callable[[], Awaitable[object]]) -> float:
+    async def caller() -> None:
+        for _ in range(_EACH):
+            await call()
+
+    began = time.thread_time()
+    await asyncio.gather(*(caller() for _ in range(_AT_ONCE)))
+    return (time.thread_time() - began) * 1e6 / (_AT_ONCE * _EACH)
+
+
+async def _measure(url: str) -> list[float]:
+    guard = Guard(allow_private=True)
+    transport = HTTPTransport(guard, user_agent="ours")
+    connector = aiohttp.TCPConnector(limit=0, socket_factory=guard.socket)
+    async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as session:
+
+        async def public() -> bytes:
+            async with session.post(url, headers=_HEADERS, data=b"{}", allow_redirects=False) as answer:
+                return await answer.read()
+
+        ways = (lambda: transport.send(Request("POST", url, _HEADERS, b"{}", 60.0)), public)
+        rounds = [[await _cost_us(way) for way in ways] for _ in range(5)]
+    await transport.close()
+    return [round(median(costs)) for costs in zip(*rounds, strict=True)]
+
+
+def main() -> int:
+    """The command line; returns 0 while the session costs a quarter more: else it should be used."""
+    with api() as destination:
+        ours, public = asyncio.run(_measure(destination.url))
+    print(f"a call takes {ours} µs, and through the session {public} µs: {public / ours:.2f} times as much")
+    ok = public >= 1.25 * ours
+    print("RESULT", json.dumps({"ok": ok, "ours_us": ours, "session_us": public}))
+    return 0 if ok else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,159 @@
+"""Rolling deploys under load: three servers and three workers are replaced one after another, three times over.
+
+A client submits 20 payments a second, and tries another server when one refuses the connection. Each call takes 1 to
+20 s and is counted at the API; every other one must not be repeated. No job may be refused, called twice, or end as
+``outcome_unknown``; nor when Redis is killed in the middle and is back after 5 s. The control has ``--grace 5``.
+
+    python -m loadtests.chaos_deploys [--quick]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import logging
+import random
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+from aiohttp import web
+
+from ezthrottle_provider import EZThrottle
+from ezthrottle_provider.testing import OwnServer, find_server
+from tests.outbound.apis import api
+
+from .chaos_servers import DURABLE, _end, _free_port
+
+__all__ = ["main"]
+
+_RATE: Final = 20.0
+_AWAY_S: Final = 5.0
+_CONFIG: Final = """
+[outbound]
+store = "{url}"
+plaintext = true
+allow_private = true
+destinations."127.0.0.1" = {{ rps = 100, max_concurrent = 1000 }}
+"""
+
+
+class _Fleet:
+    """Three servers and three workers."""
+
+    def __init__(self, folder: Path, stack: ExitStack, options: tuple[str, ...]) -> None:
+        self.ports = [_free_port() for _ in range(3)]
+        self._commands = [
+            (*one, *options) for port in self.ports for one in (("serve", "--port", str(port)), ("worker",))
+        ]
+        self._running: dict[tuple[str, ...], subprocess.Popen[bytes]] = {}
+        self._logs = (folder / f"{number}.log" for number in count())
+        self._folder, self._stack = folder, stack
+
+    async def deploy(self) -> None:
+        """Stop each process, if there is one, and start it again."""
+        for command in self._commands:
+            if (process := self._running.get(command)) is not None:
+                process.terminate()
+                await asyncio.to_thread(process.wait, 30)
+            while not await self._start(command):  # without its Redis it ends, and a supervisor starts it again
+                await asyncio.sleep(1.0)
+
+    async def _start(self, command: tuple[str, ...]) -> bool:
+        log = next(self._logs)
+        with log.open("wb") as said:
+            program = [sys.executable, "-u", str(Path(sys.executable).with_name("ezthrottle")), *command]
+            process = self._running[command] = subprocess.Popen(program, stdout=said, stderr=said, cwd=self._folder)
+        self._stack.callback(_end, process)
+        while process.poll() is None and "running" not in log.read_text():
+            await asyncio.sleep(0.05)
+        return process.poll() is None
+
+
+async def _submit(session: aiohttp.ClientSession, ports: list[int], url: str, number: int) -> str:
+    """Return the id of a job; empty: it was not accepted."""
+    job = {"url": f"{url}/{number}", "method": "POST", "headers": [["Authorization", f"Bearer {number % 7}"]]}
+    path, sent = "/client/jobs", [{**job, "once": str(number)}]
+    if number % 2:
+        path, sent = "/jobs", {**job, "user_id": "anna", "idempotent_key": str(number)}
+    for tries in range(len(ports)):
+        try:
+            async with session.post(
+                f"http://127.0.0.1:{ports[(number + tries) % len(ports)]}{path}", json=sent
+            ) as answer:
+                said = await answer.json()
+                return "" if answer.status >= 400 else said["job_id"] if number % 2 else said[0][0]
+        except aiohttp.ClientConnectionError:
+            continue
+    return ""
+
+
+async def _run(fleet: _Fleet, redis: OwnServer, url: str, *, deploys: int, restart: bool) -> list[str]:
+    async def restart_redis() -> None:
+        await asyncio.sleep(25 * deploys)
+        redis.kill()
+        await asyncio.sleep(_AWAY_S)
+        await asyncio.to_thread(redis.restart)
+
+    async def deploy() -> None:
+        await asyncio.sleep(5)
+        for _ in range(deploys):
+            await fleet.deploy()
+
+    await fleet.deploy()
+    faults = asyncio.gather(deploy(), *([restart_redis()] if restart else []))
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
+        submitted, began = [], time.monotonic()
+        while not faults.done():
+            submitted.append(asyncio.create_task(_submit(session, fleet.ports, url, len(submitted))))
+            await asyncio.sleep(began + len(submitted) / _RATE - time.monotonic())
+        await faults
+        return await asyncio.gather(*submitted)
+
+
+def _measure(*options: str, deploys: int, restart: bool = False) -> dict[str, int]:
+    async def pay(request: web.Request) -> web.Response:
+        await asyncio.sleep(random.Random(request.path).uniform(1, 20))
+        return web.Response()
+
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        redis, destination = stack.enter_context(OwnServer(find_server(), options=DURABLE)), stack.enter_context(api())
+        destination.always = pay
+        (folder / "ezthrottle.toml").write_text(_CONFIG.format(url=redis.url))
+        ids = asyncio.run(
+            _run(_Fleet(folder, stack, options), redis, destination.url, deploys=deploys, restart=restart)
+        )
+        with EZThrottle(config=folder / "ezthrottle.toml", idle=True) as client:
+            failed = sum(not client.wait(job_id, 120).ok for job_id in ids if job_id)
+        twice = sum(calls > 1 for calls in Counter(destination.paths).values())
+    return {"jobs": len(ids), "not_accepted": ids.count(""), "failed": failed, "called_twice": twice}
+
+
+def main() -> int:
+    """The command line; returns 0 when every bound holds."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--quick", action="store_true", help="one deploy, with the restart of Redis")
+    quick = parser.parse_args().quick
+    logging.disable(logging.ERROR)
+    runs = {} if quick else {"deploys": _measure(deploys=3)}
+    runs["with a restart of Redis"] = _measure(deploys=1 if quick else 3, restart=True)
+    control = _measure("--grace", "5", deploys=1)
+    for name, found in {**runs, "control": control}.items():
+        print(f"{name}: {found}")
+    harmed = [run["not_accepted"] + run["failed"] + run["called_twice"] for run in runs.values()]
+    ok = not any(harmed) and control["failed"] > 0 and control["called_twice"] > 0
+    print("RESULT", json.dumps({"ok": ok, **runs, "control": control}))
+    return 0 if ok else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
