@@ -58,23 +58,23 @@ class _Fleet:
         self._logs = (folder / f"{number}.log" for number in count())
         self._folder, self._stack = folder, stack
 
-    async def deploy(self) -> None:
+    def deploy(self) -> None:
         """Stop each process, if there is one, and start it again."""
         for command in self._commands:
             if (process := self._running.get(command)) is not None:
                 process.terminate()
-                await asyncio.to_thread(process.wait, 30)
-            while not await self._start(command):  # without its Redis it ends, and a supervisor starts it again
-                await asyncio.sleep(1.0)
+                process.wait(30)
+            while not self._start(command):  # without its Redis it ends, and a supervisor starts it again
+                time.sleep(1.0)
 
-    async def _start(self, command: tuple[str, ...]) -> bool:
+    def _start(self, command: tuple[str, ...]) -> bool:
         log = next(self._logs)
         with log.open("wb") as said:
             program = [sys.executable, "-u", str(Path(sys.executable).with_name("ezthrottle")), *command]
             process = self._running[command] = subprocess.Popen(program, stdout=said, stderr=said, cwd=self._folder)
         self._stack.callback(_end, process)
         while process.poll() is None and "running" not in log.read_text():
-            await asyncio.sleep(0.05)
+            time.sleep(0.05)
         return process.poll() is None
 
 
@@ -106,9 +106,9 @@ async def _run(fleet: _Fleet, redis: OwnServer, url: str, *, deploys: int, resta
     async def deploy() -> None:
         await asyncio.sleep(5)
         for _ in range(deploys):
-            await fleet.deploy()
+            await asyncio.to_thread(fleet.deploy)
 
-    await fleet.deploy()
+    await asyncio.to_thread(fleet.deploy)
     faults = asyncio.gather(deploy(), *([restart_redis()] if restart else []))
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
         submitted, began = [], time.monotonic()

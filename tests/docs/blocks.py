@@ -106,6 +106,25 @@ client.get("/login")
 more_slots(client.get("/"), stranger.get("/"))
 """
 
+CLIENT_CERTIFICATE: Final = """
+import pathlib, shutil, tempfile
+from ezthrottle_provider.testing.certificates import Certificate
+made = Certificate.make(pathlib.Path(tempfile.mkdtemp(dir=".")))
+shutil.copy(made.certificate, "client.pem"), shutil.copy(made.key, "client.key")
+"""
+TASK_WORKERS: Final = """
+from rq import SimpleWorker
+SimpleWorker(["default"], connection=Redis()).work(burst=True)
+with EZThrottle(config="ezthrottle.toml") as client:
+    [job] = client.list()
+    assert client.wait(job.job_id, 30).ok
+worker = dramatiq.Worker(dramatiq.get_broker(), worker_timeout=100)
+worker.start()
+dramatiq.get_broker().join("default", timeout=30_000)
+worker.stop()
+assert job.job_id == send_invoice(17)["job_id"]
+"""
+
 SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
     ("README.md", "PlainTextResponse"): Run(file="app.py"),
     ("README.md", "FairQueueMiddleware, resolve="): Run(given=FASTAPI, then="verifies(app)", alone=True),
@@ -121,6 +140,11 @@ SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
     ("docs/flask.md", "def account("): Run(then=FLASK_CUSTOMERS),
     ("docs/flask.md", "errorhandler(429)"): Run(then=FLASK_VIEWS),
     ("docs/flask.md", "FakeClock"): Run(then="test_a_customer_has_one_request_a_second()"),
+    ("docs/outbound.md", "load_cert_chain"): Run(given=CLIENT_CERTIFICATE),
+    ("docs/task-queues.md", "import Celery"): Run(then="assert '/report' == fetch_report.apply().get()['path']"),
+    ("docs/task-queues.md", "def send_invoice"): Run(file="myapp/tasks.py"),
+    ("docs/task-queues.md", "import dramatiq"): Run(then=TASK_WORKERS),
+    ("docs/task-queues.md", "def hourly"): Run(then="assert 'duplicate' in [*hourly(), *hourly(), *hourly()]"),
     ("docs/page.md", "app.mount("): Run(
         given=FASTAPI, then="verifies(app)\nassert 200 == ask(app, '/-/queue/').status_code", alone=True
     ),

@@ -1,7 +1,8 @@
 """HTTP/1.1 over aiohttp's connections: aiohttp opens and keeps them (names, TLS, proxies) and reads what comes back.
 
-Its session is left out: what it makes and looks up for each call costs three times as much as the call itself. What
-comes back is a stranger's: its size, its time and the number of its redirects are bounded.
+Its session is left out: it makes each call dearer (``loadtests/bench_transport.py``), and cannot break off endless
+interim answers. What comes back is a stranger's: its size, its time and the number of its redirects
+are bounded.
 """
 
 from __future__ import annotations
