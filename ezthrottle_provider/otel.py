@@ -198,6 +198,8 @@ class _TracedTransport:
         self._duration = duration
 
     async def send(self, request: Request) -> Answer | Failure:
+        from ezthrottle_provider.outbound.http.urls import shown_url
+
         url = urlsplit(request.url)
         attributes: dict[str, str | int] = {
             "http.request.method": request.method,
@@ -205,8 +207,7 @@ class _TracedTransport:
             "server.port": url.port or (443 if url.scheme == "https" else 80),
         }
         began = time.monotonic()
-        # Without the query, where keys often are.
-        shown = {**attributes, "url.full": f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path}"}
+        shown = {**attributes, "url.full": shown_url(f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path}")}
         with self._tracer.start_as_current_span(
             request.method, _extract(request.headers), kind=SpanKind.CLIENT, attributes=shown
         ) as span:

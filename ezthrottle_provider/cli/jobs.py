@@ -9,7 +9,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import click
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.config.outbound import OutboundConfig
     from ezthrottle_provider.outbound.client import EZThrottle
     from ezthrottle_provider.outbound.jobs.records import Record
+    from ezthrottle_provider.outbound.jobs.results import JobStatus
     from ezthrottle_provider.outbound.stores.interface import Reader
 
 __all__ = ["command", "grace_option", "open_client", "store_options"]
@@ -66,7 +67,7 @@ def command() -> None:
 @click.option("--limit", type=click.IntRange(1, 100_000), default=50, show_default=True, help="Most jobs to list.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON document for each job.")
 def list_jobs(*, named: str | None, store: str | None, status: Any, limit: int, as_json: bool) -> None:
-    """List the newest jobs. The queries of URLs, headers and bodies are left out, because they may hold secrets."""
+    """List the newest jobs. Left out, as they may hold secrets: headers, bodies, queries, long parts of paths."""
     _print_list(named, store, status, limit, as_json=as_json)
 
 
@@ -237,9 +238,7 @@ def _change(change: Callable[[str], bool], job_ids: Sequence[str]) -> int:
 
 def _print_list(named: str | None, store: str | None, status: Any, limit: int, *, as_json: bool) -> None:
     with _archive(named, store) as archive:
-        from ezthrottle_provider.outbound.jobs.results import JobStatus
-
-        found = [JobStatus.of(record) for record in archive.records(status, most=limit)]
+        found = [_shown(record) for record in archive.records(status, most=limit)]
     if as_json:
         for one in found:
             click.echo(json.dumps({name: getattr(one, name) for name in one.__slots__}))
@@ -265,11 +264,18 @@ def _print_list(named: str | None, store: str | None, status: Any, limit: int, *
     output.sheet(Sheet(_COLUMNS, rows))
 
 
-def _facts(record: Record) -> Iterator[tuple[str, str]]:
-    from ezthrottle_provider.outbound.http.urls import origin_of
+def _shown(record: Record) -> JobStatus:
+    from ezthrottle_provider.outbound.http.urls import shown_url
     from ezthrottle_provider.outbound.jobs.results import JobStatus
 
     status = JobStatus.of(record)
+    return replace(status, url=shown_url(status.url))
+
+
+def _facts(record: Record) -> Iterator[tuple[str, str]]:
+    from ezthrottle_provider.outbound.http.urls import origin_of
+
+    status = _shown(record)
     yield "job", status.job_id
     yield "status", status.status
     yield "call", f"{status.method} {status.url}"
@@ -377,12 +383,12 @@ def _batches(file: Any, first: int) -> Iterator[_Batch]:
         if number < first or not line.strip():
             continue
         try:
-            job = json.loads(line)
+            job = json.loads(line.decode("utf-8-sig"))
         except (ValueError, RecursionError):
             job = None
         batch.read, batch.end = read, number
         if not isinstance(job, dict):
-            batch.mistake = "not a JSON object"
+            batch.mistake = _wrong_with(line)
             break
         batch.jobs.append(job)
         batch.lines.append(number)
@@ -392,6 +398,23 @@ def _batches(file: Any, first: int) -> Iterator[_Batch]:
             batch = _Batch()
     if batch.jobs or batch.mistake:
         yield batch
+
+
+def _wrong_with(line: bytes) -> str:
+    """Say why a line is not a job."""
+    try:
+        text = line.decode("utf-8-sig").strip()
+    except UnicodeDecodeError:
+        text = "\0"
+    if "\0" in text:
+        return "not UTF-8; save the file in that encoding"
+    if text.startswith("["):
+        return "a list, not a JSON object; write one job on each line: jq -c '.[]'"
+    if text.endswith("},"):
+        return "not a JSON object: remove the comma after it"
+    if text.startswith("{") and not text.endswith("}"):
+        return "not a JSON object: it does not end here; write each job on one line: jq -c ."
+    return "not a JSON object"
 
 
 def _accept(client: EZThrottle, batch: _Batch, before: int) -> int:

@@ -58,4 +58,6 @@ def _line(record: Record, role: str, shown: Record) -> str:
 
 
 def _call(job: Job) -> str:
-    return f"{job.method} {job.url.partition('?')[0]}"
+    from ezthrottle_provider.outbound.http.urls import shown_url
+
+    return f"{job.method} {shown_url(job.url)}"

@@ -216,6 +216,10 @@ class EZThrottle(_Client):
         """
         return self._host.release(job_ids)
 
+    def forget(self, customer: str) -> int:
+        """Cancel and remove the jobs of a ``user_id`` or a tenant, with results and usage. Return their number."""
+        return self._host.forget(customer)
+
     def send_event(
         self,
         receivers: Receiver | Iterable[Receiver],
@@ -346,6 +350,10 @@ class AsyncEZThrottle(_Client):
         Where one of these has failed and stops its ``order_key``, the jobs behind it go on.
         """
         return await asyncio.to_thread(self._host.release, job_ids)
+
+    async def forget(self, customer: str) -> int:
+        """Cancel and remove the jobs of a ``user_id`` or a tenant, with results and usage. Return their number."""
+        return await asyncio.to_thread(self._host.forget, customer)
 
     async def send_event(
         self,

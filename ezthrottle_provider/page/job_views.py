@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
+from ezthrottle_provider.outbound.http.urls import shown_url
+
 from .html import Element, element, fragment
 from .parts import Actions, cell, fact_list, quoted, table
 
@@ -89,7 +91,7 @@ def main_job(view: JobView, actions: Actions) -> Element:
         ("why", _reason(job)),
     ]
     return fragment(
-        element("h1", f"{job.method} {job.url}"),
+        element("h1", f"{job.method} {shown_url(job.url)}"),
         fact_list(facts),
         actions.form("retry", {"job": job.job_id}, label="Do again")
         if ended
@@ -105,7 +107,9 @@ def _percent(part: float) -> str:
 
 
 def _job_link(job: JobStatus, base: str) -> Element:
-    return element("a", f"{job.method} {job.url}", href=f"{base}/job?id={quoted(job.job_id)}", id=f"j-{job.job_id}")
+    return element(
+        "a", f"{job.method} {shown_url(job.url)}", href=f"{base}/job?id={quoted(job.job_id)}", id=f"j-{job.job_id}"
+    )
 
 
 def _reason(job: JobStatus) -> str:

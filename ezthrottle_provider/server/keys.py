@@ -32,6 +32,7 @@ _HERE: Final = re.compile(
     r"(localhost|host\.(docker|containers)\.internal|127(\.[0-9]{1,3}){3}|0\.0\.0\.0|\[::1?\])?(:[0-9]*)?"
 )
 _OPERATOR: Final = "operator"
+_FORGOTTEN: Final = "(forgotten)"
 _TENANT: Final = " (tenant)"
 _ASKS: Final = "asks-for-keys"  # a name in the store
 _AROUND: Final = b" \t\r\n\"'"  # of a key in a file of variables
@@ -153,6 +154,24 @@ class Keyring:
 
         self._change(change)
         return revoked
+
+    def forget(self, tenant: str) -> int:
+        """Revoke the keys of a tenant and remove its name; return how many there were.
+
+        Their entries stay, as a server without any is open to this machine.
+        """
+
+        def change(entries: list[KeyEntry]) -> None:
+            now = int(time.time())
+            for place, entry in enumerate(entries):
+                if entry.tenant == tenant:
+                    entries[place] = KeyEntry(id=entry.id, tenant=_FORGOTTEN, hash="", created_at=now, revoked_at=now)
+
+        self._read()
+        own = sum(entry.tenant == tenant for entry in self._entries)
+        if own:
+            self._change(change)
+        return own
 
     def _find(self, key: bytes) -> Tenant | None:
         hashed = public_hash(key)

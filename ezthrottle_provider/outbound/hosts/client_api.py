@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from starlette.applications import Starlette
@@ -141,6 +141,17 @@ async def _release(jobs: TenantJobs, tenant: Tenant, request: Request) -> Respon
     return _said(await jobs.release(job_ids))
 
 
+async def _forget(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
+    """``POST /client/forget``: remove all of the user or tenant that the body names; returns the number of its jobs."""
+    if tenant.name:
+        raise BadRequestError("only the operator of the server may do this", status=403)
+    try:
+        name = msgspec.json.decode(await read_body(request), type=Annotated[str, msgspec.Meta(min_length=1)])
+    except msgspec.MsgspecError:
+        raise BadRequestError("the body must be the name of a user or a tenant, as JSON") from None
+    return _said(await jobs.forget(name))
+
+
 async def _send_event(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
     """``POST /events``: a receipt for each receiver."""
     given = await read_json(request)
@@ -201,6 +212,7 @@ ROUTES: Final[tuple[tuple[str, str, Handler], ...]] = (
     ("POST", "/client/jobs/{job_id}/settle", _settle),
     ("GET", "/client/destinations", _destinations),
     ("POST", "/client/release", _release),
+    ("POST", "/client/forget", _forget),
     ("POST", "/events", _send_event),
     ("POST", "/events/receiver", _receiver),
     ("POST", "/events/resend", _resend),

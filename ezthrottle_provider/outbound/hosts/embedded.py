@@ -46,6 +46,8 @@ __all__ = ["Embedded"]
 _log = logging.getLogger(__name__)
 
 _ALONE: Final[Mapping[str, Any]] = {"webhooks": (), "fallback_job": None, "on_success": None, "on_failure": None}
+_MOST_ROUNDS: Final = 5
+_FORGOTTEN_AT_ONCE: Final = 500  # other writes wait meanwhile
 _POLL_S: Final = 0.02
 
 
@@ -172,6 +174,26 @@ class Embedded:
         """Have jobs of a backup wait for their turn, or those behind one that has stopped its order key."""
         self.check()
         return self.store.release(job_ids)
+
+    def forget(self, name: str) -> int:
+        """Cancel and remove the jobs of a user or a tenant, with its usage and secrets; return their number."""
+        self.check()
+        if not name:
+            raise ValueError("name a user or a tenant")
+        jobs = self.store.archive.of_customer(name)
+        for _ in range(_MOST_ROUNDS):  # the end of a job may begin others, such as its webhooks
+            if all(jobs.values()):
+                break
+            for job_id in [job_id for job_id, has_ended in jobs.items() if not has_ended]:
+                self.cancel(job_id)
+            jobs = self.store.archive.of_customer(name)
+        ended = [job_id for job_id, has_ended in jobs.items() if has_ended]
+        for first in range(0, len(ended) or 1, _FORGOTTEN_AT_ONCE):
+            self.store.forget(name, ended[first : first + _FORGOTTEN_AT_ONCE])
+        self.secrets.delete(tenant=name)
+        if len(ended) < len(jobs):
+            raise StoreError("new jobs of this customer keep coming: stop what submits them, and try again")
+        return len(ended)
 
     def listen(self, job_id: str, listener: Listener, *, attended: bool = False) -> None:
         """Call ``listener`` with what happens to a job, from another thread; ``attended``: its webhooks wait a moment.

@@ -162,6 +162,10 @@ class Remote:
         """Have jobs of a backup wait for their turn; only the operator may ask."""
         return self._ask("POST", "/client/release", int, list(job_ids))
 
+    def forget(self, name: str) -> int:
+        """Remove all of a user or a tenant; only the operator may ask."""
+        return self._ask("POST", "/client/forget", int, name)
+
     def destinations(self) -> Sequence[DestinationStatus]:
         """Return what the engine does at each destination; only the operator may ask."""
         return self._ask("GET", "/client/destinations", list[DestinationStatus])

@@ -221,6 +221,10 @@ class TenantJobs:
         """Have jobs of a backup wait for their turn: these, or all that are held."""
         return await self._ask(self._host.release, job_ids)
 
+    async def forget(self, name: str) -> int:
+        """Remove all of a user or a tenant."""
+        return await self._ask(self._host.forget, name)
+
     def destinations(self) -> Sequence[DestinationStatus]:
         """Return jobs, calls, pace and routes of each destination. It may take a while."""
         self._check_answers()

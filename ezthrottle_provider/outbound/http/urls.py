@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 
 from ezthrottle_provider.errors import JobError
 
-__all__ = ["check_url", "origin_of", "target_of"]
+__all__ = ["check_url", "origin_of", "shown_url", "target_of"]
 
 _LONGEST_URL: Final = 8192
 
@@ -29,6 +29,18 @@ _LONE_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _NETLOC: Final = re.compile(
     r"(?:(?:[A-Za-z0-9_-]{1,63}\.)*[A-Za-z0-9_-]{1,63}\.?|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{0,5})?"
 )
+
+# Random text has digits or both cases. Tokens are longer than most words and numbers in a path.
+_MAY_BE_SECRET: Final = re.compile(
+    r"(?<=/)(?=[^/]{16})(?=[^/]*(?:[0-9]|[A-Z][^/]*[A-Z][^/]*[A-Z][^/]*[A-Z])|[^/_.-]{24})[^/]+"
+)
+
+
+def shown_url(url: str) -> str:
+    """Return a URL for people: without its query, and with ``***`` for each part of its path that may be a secret."""
+    head = _HEAD.match(url)
+    start = 0 if head is None else head.end()
+    return url[:start] + _MAY_BE_SECRET.sub("***", url[start:].partition("?")[0].partition("#")[0])
 
 
 def origin_of(url: str) -> str:

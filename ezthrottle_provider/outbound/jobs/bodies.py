@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import codecs
+import json
 from base64 import b64decode, b64encode
-from typing import Final
+from typing import Any, Final
 
-__all__ = ["BASE64", "bytes_of", "charset_of", "packed"]
+__all__ = ["BASE64", "bytes_of", "charset_of", "json_of", "packed"]
 
 BASE64: Final = "base64"
 """The ``body_encoding`` of a body that is not text."""
@@ -45,3 +46,11 @@ def packed(content: bytes, content_type: str) -> dict[str, str]:
 def bytes_of(body: str, encoding: str, content_type: str) -> bytes:
     """Return the bytes that were ``packed``. Raises ``ValueError`` for a body that was not."""
     return b64decode(body, validate=True) if encoding == BASE64 else body.encode(charset_of(content_type))
+
+
+def json_of(body: bytes | str) -> Any:
+    """Read a body as HTTP clients do: also with a byte-order mark, in UTF-16, or with NaN. Raises ``ValueError``."""
+    try:
+        return json.loads(body.removeprefix("\ufeff") if isinstance(body, str) else body)
+    except RecursionError:
+        raise ValueError("the JSON in the body is nested too deeply") from None

@@ -6,12 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-import msgspec
 from multidict import CIMultiDict, CIMultiDictProxy
 
 from ezthrottle_provider.errors import JobFailedError
 
-from .bodies import charset_of
+from .bodies import charset_of, json_of
 from .records import Delivery, Ending, Record, Status
 
 __all__ = ["DestinationStatus", "JobStatus", "ReceiverState", "ReceiverStatus", "Result"]
@@ -50,10 +49,7 @@ class Result:
         """The body as JSON. Raises ``ValueError`` when it is not JSON, and when there was no answer."""
         if not self.status_code:
             raise ValueError(str(JobFailedError(self)))
-        try:
-            return msgspec.json.decode(self.content)
-        except RecursionError:
-            raise ValueError("the JSON in the body is nested too deeply") from None
+        return json_of(self.content)
 
     def raise_for_status(self) -> Result:
         """Return this result, or raise ``JobFailedError`` unless it is ``ok``."""

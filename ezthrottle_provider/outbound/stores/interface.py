@@ -45,6 +45,9 @@ class Reader(Protocol):
     def notes(self, record: Record) -> list[tuple[int, str]]:
         """Return which way each try of a job went and why."""
 
+    def of_customer(self, name: str) -> dict[str, bool]:
+        """Return the ids of all jobs of a user or a tenant, and of those made for them, with whether each has ended."""
+
     def usage(self, month: str | None = None) -> list[Usage]:
         """Return what each user called."""
 
@@ -96,6 +99,9 @@ class Store(Protocol):
 
         Where one of these has stopped its order key, the jobs behind it go on.
         """
+
+    def forget(self, name: str, job_ids: Sequence[str]) -> None:
+        """Remove those of some jobs that have ended, and what a user or a tenant has used."""
 
     def missed(self, receiver: Job, since_ms: int) -> Iterator[str]:
         """Yield the ids of the events from a time on that did not reach the receiver of a delivery, oldest first."""

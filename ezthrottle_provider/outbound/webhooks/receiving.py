@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from ezthrottle_provider.errors import SignatureError
-from ezthrottle_provider.outbound.jobs.bodies import bytes_of, charset_of
+from ezthrottle_provider.outbound.jobs.bodies import bytes_of, charset_of, json_of
 
 from .signatures import SIGNATURE_HEADER, Headers, signed_id, try_verify_with_secrets
 
@@ -39,7 +39,7 @@ class Delivery:
 
     def json(self) -> Any:
         """The body as JSON. Raises ``ValueError`` when it is not JSON."""
-        return msgspec.json.decode(self.body)
+        return json_of(self.body)
 
 
 def receive(headers: Headers, body: bytes, secret: str | Sequence[str]) -> Delivery:

@@ -166,6 +166,30 @@ class RedisReader:
 
         return merge(*(of(shard) for shard in range(len(self._encodings))), reverse=True)
 
+    def of_customer(self, name: str) -> dict[str, bool]:
+        """Return the ids of all jobs of a user or a tenant, and of those made for them, with whether each has ended.
+
+        It reads all jobs, as only they say whose they are.
+        """
+        own = []
+        for shard in range(len(self._encodings)):
+            cursor = None
+            while cursor != b"0":
+                cursor, ids = self.query("scan", cursor or 0, shard=shard)
+                rows = self.rows(ids, listed=True)
+                own += [row for row in rows if _is_named(self.record(row, listed=True).job.account, name)]
+        found: dict[bytes, bool] = {}
+        while own:
+            found |= {row.id: row.ended is not None for row in own}
+            made = [child for row in own for child, _ in self.children(row.id) if child not in found]
+            own = self.rows(made, listed=True)
+        return {text_id(raw): has_ended for raw, has_ended in found.items()}
+
+    def counts_of(self, name: str, shard: int) -> list[bytes]:
+        """Return the names under which a shard counts the calls of a user or a tenant."""
+        names = self.query("usage", shard=shard)[::2]
+        return [one for one in names if _is_named(one.decode("utf-8", "replace").split(_SEPARATOR)[1], name)]
+
     def tied(self, record: Record) -> list[tuple[JobLink, Record]]:
         """Return the jobs that follow from a job or run in its place, without its webhooks."""
         links = {
@@ -250,6 +274,10 @@ class RedisReader:
 def open_archive(config: OutboundConfig) -> RedisReader:
     """Open the reader of the store that a config names."""
     return RedisReader(Connections(config.store, config.namespace), JobSealer(Sealer.of(config)))
+
+
+def _is_named(account: str, name: str) -> bool:
+    return account.partition(OF_TENANT)[0] == name
 
 
 def usage_name(month: str, user: str, origin: str) -> str:

@@ -126,6 +126,11 @@ class ShardedStore:
         """Have the jobs go on behind those that have stopped their order keys."""
         return sum(self.home(job_id).release([job_id]) for job_id in job_ids)
 
+    def forget(self, name: str, job_ids: Sequence[str]) -> None:
+        """Remove those of some jobs that have ended, and what a user or a tenant has used."""
+        for shard in self.shards:
+            shard.forget(name, [job_id for job_id in job_ids if self.home(job_id) is shard])
+
     def missed(self, receiver: Job, since_ms: int) -> Iterator[str]:
         """Yield the ids of the events from a time on that did not reach the receiver of a delivery, oldest first."""
         return self.shards[0].missed(receiver, since_ms)

@@ -20,7 +20,7 @@ from ezthrottle_provider.outbound.jobs.work import AT_ONCE, HELD
 from ezthrottle_provider.outbound.stores.encryption import PEEKED, JobSealer, Sealer
 
 from .orders import first_of_order
-from .retention import usage
+from .retention import jobs_of, usage
 from .schema import reason_of
 
 __all__ = ["SQLiteReader", "find_todo", "parsed", "unreadable"]
@@ -107,6 +107,11 @@ class SQLiteReader:
                 return None
             row = connection.execute(_BEFORE, (number >> 32, found[0], number, _FURTHEST)).fetchone()
         return int(row[0]) + 1
+
+    def of_customer(self, name: str) -> dict[str, bool]:
+        """Return the ids of all jobs of a user or a tenant, and of those made for them, with whether each has ended."""
+        with self._reading() as connection:
+            return jobs_of(connection, name)
 
     def has_queue(self, origin: str, now_ms: int) -> bool:
         """Tell whether there are jobs for a destination that do not have to wait for a time."""

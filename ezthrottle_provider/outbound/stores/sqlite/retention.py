@@ -7,7 +7,7 @@ and round. Nor does a job pay for being counted: who used how much is what was f
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.outbound.jobs.job import OF_TENANT
@@ -17,7 +17,7 @@ from ezthrottle_provider.outbound.jobs.records import Usage
 if TYPE_CHECKING:
     from .job_writer import Queues
 
-__all__ = ["Retention", "forget_end", "usage"]
+__all__ = ["Retention", "forget_customer", "forget_end", "jobs_of", "usage"]
 
 _AT_ONCE: Final = 500
 _COUNT: Final = (
@@ -29,6 +29,18 @@ _NEEDED: Final = (
     "OR (at >= :since AND EXISTS (SELECT 1 FROM missed WHERE id = e.id)))"
 )
 _FORGET: Final = "DELETE FROM usage WHERE month < strftime('%Y-%m', ? / 1000, 'unixepoch', '-24 months')"
+_IS_NAMED: Final = f"(user = :name OR instr(user, :name || '{OF_TENANT}') = 1)"
+_FORGET_USE: Final = " ".join(("DELETE FROM usage WHERE", _IS_NAMED))
+_JOBS_OF: Final = " ".join(
+    (
+        "WITH RECURSIVE own (id) AS (SELECT j.id FROM queues q "
+        "CROSS JOIN jobs j ON j.id BETWEEN q.id << 32 AND (q.id << 32) + 0xFFFFFFFF WHERE",
+        _IS_NAMED,
+        "OR (q.key = 'deliveries' AND substr(user, 1, length(user) - 24) = :name) "  # before the hash of a receiver
+        "UNION SELECT c.id FROM own JOIN children c ON c.parent = own.id) "
+        "SELECT j.id, j.nonce, e.id IS NOT NULL FROM own JOIN jobs j ON j.id = own.id LEFT JOIN ends e ON e.id = j.id",
+    )
+)
 _USAGE: Final = (
     "SELECT month, user, origin, sum(jobs), sum(calls), sum(failed) FROM "
     "(SELECT * FROM usage UNION ALL SELECT month, user, origin, jobs, calls, failed FROM used) "
@@ -61,16 +73,37 @@ class Retention:
             values = {"first": old[0], "last": old[-1], "since": now_ms - MISSED_KEPT_MS}
             needed = {number for (number,) in connection.execute(_NEEDED, values)}
             old = [number for number in old if number not in needed]
-        forget_end(connection, old)
-        numbers = [(number,) for number in old]
-        connection.executemany("DELETE FROM keys WHERE hash = (SELECT key FROM jobs WHERE id = ?)", numbers)
-        connection.executemany("DELETE FROM jobs WHERE id = ?", numbers)
-        connection.executemany("DELETE FROM children WHERE parent = ?", numbers)
-        connection.executemany("DELETE FROM attempts WHERE id = ?", numbers)
+        _forget_jobs(connection, queues, old)
         if not self._swept:
             connection.execute(_FORGET, (now_ms,))
-        queues.forget(connection, {number >> 32 for number in old})
         self._swept = rows[-1][0] if len(rows) == _AT_ONCE else 0
+
+
+def jobs_of(connection: sqlite3.Connection, name: str) -> dict[str, bool]:
+    """Return the ids of the jobs of a user or a tenant, and of those made for them, with whether each has ended."""
+    rows = connection.execute(_JOBS_OF, {"name": name})
+    return {f"{number:016x}{nonce:016x}": bool(has_ended) for number, nonce, has_ended in rows}
+
+
+def forget_customer(connection: sqlite3.Connection, queues: Queues, name: str, numbers: Sequence[int]) -> None:
+    """Remove jobs that have ended, and what a user or a tenant has used; their bytes in the file are overwritten."""
+    [before] = connection.execute("PRAGMA secure_delete").fetchone()
+    connection.execute("PRAGMA secure_delete = ON")
+    try:
+        _forget_jobs(connection, queues, numbers)
+        connection.execute(_FORGET_USE, {"name": name})
+    finally:
+        connection.execute(f"PRAGMA secure_delete = {('OFF', 'ON', 'FAST')[before]}")
+
+
+def _forget_jobs(connection: sqlite3.Connection, queues: Queues, numbers: Sequence[int]) -> None:
+    forget_end(connection, numbers)
+    rows = [(number,) for number in numbers]
+    connection.executemany("DELETE FROM keys WHERE hash = (SELECT key FROM jobs WHERE id = ?)", rows)
+    connection.executemany("DELETE FROM jobs WHERE id = ?", rows)
+    connection.executemany("DELETE FROM children WHERE parent = ?", rows)
+    connection.executemany("DELETE FROM attempts WHERE id = ?", rows)
+    queues.forget(connection, {number >> 32 for number in numbers})
 
 
 def forget_end(connection: sqlite3.Connection, numbers: Iterable[int]) -> int:
