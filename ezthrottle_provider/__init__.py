@@ -19,6 +19,7 @@ from .errors import ConfigError, EZThrottleError
 
 if TYPE_CHECKING:
     from ezthrottle_provider.inbound.asgi import ASGIFairQueue
+    from ezthrottle_provider.inbound.handlers import set_cost, set_customer, take_quota, take_quota_async
     from ezthrottle_provider.inbound.nested import nested_headers
     from ezthrottle_provider.inbound.provider import Provider
     from ezthrottle_provider.inbound.wsgi import WSGIFairQueue
@@ -44,6 +45,10 @@ __all__ = [
     "__version__",
     "auto_forward",
     "nested_headers",
+    "set_cost",
+    "set_customer",
+    "take_quota",
+    "take_quota_async",
     "verify_webhook_signature",
 ]
 
@@ -61,6 +66,10 @@ _MODULES = MappingProxyType(
         "WSGIFairQueue": "inbound.wsgi",
         "auto_forward": "outbound.steps",
         "nested_headers": "inbound.nested",
+        "set_cost": "inbound.handlers",
+        "set_customer": "inbound.handlers",
+        "take_quota": "inbound.handlers",
+        "take_quota_async": "inbound.handlers",
         "verify_webhook_signature": "outbound.webhooks.signatures",
     }
 )

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from .headers import NESTED_CALL
-from .instrumentation import describe_error
+from .instrumentation import describe_error, shown
 
 __all__ = [
     "NESTED",
@@ -32,7 +32,11 @@ __all__ = [
     "appearance",
     "check_key_strength",
     "hash_key",
+    "is_name",
+    "is_timezone",
     "key_extractor",
+    "name_of_user",
+    "or_credentials",
     "public_hash",
 ]
 
@@ -48,46 +52,89 @@ MAX_KEY_LENGTH: Final = 8192
 """Longer than any token in use (servers refuse header lines of 8 to 64 KiB); what is longer counts as no key."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Customer:
-    """The account behind a key: what ``resolve`` returns.
+    """The account behind a key: what an app names, or ``resolve`` returns.
 
-    ``id`` names the account in metrics, pages and Redis, so it must not be the key. ``tier`` names a configured tier
-    (empty: the one called ``default``). ``weight`` (> 0) replaces the tier's; ``priority`` (0-9, higher first) orders
-    this customer's own requests and never those of others.
+    ``id`` names the account in metrics, pages and Redis, so it must not be the key; a number or a UUID counts as its
+    text. ``tier`` names a configured tier (empty: the one called ``default``). ``weight`` (> 0) replaces the tier's;
+    ``priority`` (0-9, higher first) orders this customer's own requests and never those of others. Its quotas go by
+    the days of its ``timezone``, and its months begin on its ``billing_day`` (1-31); without them as in the config.
 
     Raises ``TypeError`` or ``ValueError`` for other values.
     """
 
     id: str
     _: KW_ONLY
-    tier: str = ""
-    weight: float | None = None
-    priority: int = 5
+    tier: str
+    weight: float | None
+    priority: int
+    timezone: str
+    billing_day: int | None
 
-    def __post_init__(self) -> None:
-        _check_label("id", self.id, at_most=256)
-        if not self.id:
-            raise ValueError("a customer's id must not be empty; for an unknown key, return None instead of a Customer")
-        _check_label("tier", self.tier, at_most=64)
-        if self.weight is not None:
-            if isinstance(self.weight, bool) or not isinstance(self.weight, (int, float)):
-                raise TypeError("a customer's weight must be a number above 0, or None")
-            if not (self.weight > 0 and math.isfinite(self.weight)):
-                raise ValueError("a customer's weight must be a number above 0, or None")
-        if isinstance(self.priority, bool) or not isinstance(self.priority, int):
-            raise TypeError("a customer's priority must be a whole number from 0 to 9")
-        if not 0 <= self.priority <= 9:
-            raise ValueError("a customer's priority must be a whole number from 0 to 9")
+    def __init__(
+        self,
+        id: str | int | UUID,
+        *,
+        tier: str = "",
+        weight: float | None = None,
+        priority: int = 5,
+        timezone: str = "",
+        billing_day: int | None = None,
+    ) -> None:
+        if isinstance(id, int | UUID) and not isinstance(id, bool):
+            id = str(id)
+        _check_label("id", id, at_most=256)
+        if not id:
+            raise shown(ValueError("a customer's id must not be empty; for an unknown key, return None instead"))
+        _check_label("tier", tier, at_most=64)
+        if weight is not None:
+            _check_number(
+                weight, (int, float), lambda: 0 < weight < math.inf, "weight must be a number above 0, or None"
+            )
+        _check_number(priority, (int,), lambda: 0 <= priority <= 9, "priority must be a whole number from 0 to 9")
+        if billing_day is not None:
+            _check_number(billing_day, (int,), lambda: 1 <= billing_day <= 31, "billing_day must be from 1 to 31")
+        if timezone and not is_timezone(timezone):
+            raise shown(ValueError('a customer\'s timezone must be a name such as "Europe/Berlin"'))
+        values = (id, tier, weight, priority, timezone, billing_day)
+        for name, value in zip(_FIELDS, values, strict=True):
+            object.__setattr__(self, name, value)
+
+
+_FIELDS: Final = ("id", "tier", "weight", "priority", "timezone", "billing_day")
+# Log lines, metric labels and Redis keys contain names: control characters, line ends and lone surrogates do harm
+# there, and so do the marks that turn the direction of the text after them.
+_HARMFUL: Final = re.compile("[\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff]")
+
+
+def is_name(text: str) -> bool:
+    """Tell whether a text has only characters that a name may have."""
+    return text.isprintable() or not _HARMFUL.search(text)
+
+
+def is_timezone(name: object) -> bool:
+    """Tell whether this machine knows a time zone of that name."""
+    from zoneinfo import ZoneInfo  # most apps need none
+
+    try:
+        return isinstance(name, str) and bool(ZoneInfo(name))
+    except (LookupError, OSError, ValueError):
+        return False
 
 
 def _check_label(name: str, value: object, *, at_most: int) -> None:
     if not isinstance(value, str):
-        raise TypeError(f"a customer's {name} must be a str, not {type(value).__name__}")
-    # Printable: log lines, metric labels and Redis keys contain it, where control characters and lone surrogates do
-    # harm. The message does not quote the value, because it may be a key.
-    if len(value) > at_most or not value.isprintable():
-        raise ValueError(f"a customer's {name} must be printable and at most {at_most} characters")
+        raise shown(TypeError(f"a customer's {name} must be a str, not {type(value).__name__[:60]}"))
+    if len(value) > at_most or not is_name(value):  # the message does not quote it, because it may be a key
+        raise shown(ValueError(f"a customer's {name} must be printable and at most {at_most} characters"))
+
+
+def _check_number(value: object, kinds: tuple[type, ...], fits: Callable[[], bool], rule: str) -> None:
+    if isinstance(value, bool) or not isinstance(value, kinds):
+        raise shown(TypeError(f"a customer's {rule}"))
+    if not fits():
+        raise shown(ValueError(f"a customer's {rule}"))
 
 
 # Hashes
@@ -257,8 +304,28 @@ def _bearer_token(headers: Headers, scope: Mapping[str, Any]) -> bytes | None:
     return value[7:].strip(b" \t") or None
 
 
+_cookies: Final = _value_of(b"cookie")
+_SESSION: Final = re.compile(rb"(?:^|[;,]\s*)(session(?:id)?=[^;,]{1,4096})")  # Flask's and Django's
+
+
+def or_credentials(key_of: KeyExtractor) -> KeyExtractor:
+    """The function that takes the Authorization of a request without a key, or else its session cookie."""
+
+    def extract(headers: Headers, scope: Mapping[str, Any]) -> Key | None:
+        key = key_of(headers, scope) or _authorization(headers, scope)
+        if key is None and (session := _SESSION.search(_cookies(headers, scope) or b"")):
+            return session[1]
+        return key
+
+    return extract
+
+
 def _framework_user(headers: Headers, scope: Mapping[str, Any]) -> Key | None:
-    user = scope.get("user")
+    return name_of_user(scope.get("user"))
+
+
+def name_of_user(user: Any) -> str | None:
+    """Return what identifies a user of Django or Starlette; None unless it is logged in."""
     # "is True", for a user class on which it is a method would make everybody authenticated.
     if user is None or getattr(user, "is_authenticated", None) is not True:
         return None

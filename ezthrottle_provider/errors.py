@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from ezthrottle_provider.inbound.refusals import Refusal
     from ezthrottle_provider.outbound.jobs.results import Result
 
 __all__ = [
@@ -46,6 +47,7 @@ __all__ = [
     "NoSecretError",
     "OverBudgetError",
     "Problem",
+    "QuotaExceededError",
     "ServerUnreachableError",
     "SignatureError",
     "StoreError",
@@ -165,6 +167,14 @@ class OverBudgetError(EZThrottleError, ValueError):
         self.unit = unit
         self.cost = cost
         self.amount = amount
+
+
+class QuotaExceededError(EZThrottleError):
+    """Too little is left of a quota for what a handler wants to take. The queue answers it with its ``refusal``."""
+
+    def __init__(self, refusal: Refusal) -> None:
+        super().__init__(f"too little is left of a quota; try again in {refusal.retry_after_s:.0f} s")
+        self.refusal = refusal
 
 
 class StoreError(EZThrottleError):

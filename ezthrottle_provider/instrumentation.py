@@ -11,7 +11,7 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 from traceback import walk_tb
-from typing import TYPE_CHECKING, Protocol, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Protocol, TypeAlias, TypedDict, TypeVar
 
 if TYPE_CHECKING:
     from ezthrottle_provider.scheduling import Ticket
@@ -31,6 +31,7 @@ __all__ = [
     "LimiterFailed",
     "PoolSnapshot",
     "Queued",
+    "QuotaNearlyUsed",
     "Refused",
     "RequestEvent",
     "ResolverFailed",
@@ -40,9 +41,12 @@ __all__ = [
     "Snapshot",
     "describe_error",
     "event_fields",
+    "shown",
 ]
 
 _log = logging.getLogger(__name__)
+
+_Error = TypeVar("_Error", bound=BaseException)
 
 
 # --- events of one request
@@ -149,17 +153,25 @@ class SlowReader(RequestEvent):
 # ``error`` has the class of an exception and the line that raised it, never its text: the text may quote a key.
 
 
+def shown(error: _Error) -> _Error:
+    """Mark an error of this library whose text holds no value of anybody's, so that it may be logged."""
+    error.__dict__["is_shown"] = True
+    return error
+
+
 def describe_error(error: BaseException) -> str:
     """Return ``KeyError at auth.py:12``: the class of an exception and the line that raised it, without its text.
 
-    An error that this library raises in a user's function, such as one of ``Customer``, has the line of that function.
+    An error that this library raises in a user's function, such as one of ``Customer``, has the line of that function,
+    and its text if that is ``shown``.
     """
     frames = [(frame.f_globals.get("__name__", ""), frame.f_code, line) for frame, line in walk_tb(error.__traceback__)]
     users = [frame for frame in frames if frame[0].partition(".")[0] != __package__]
     if not frames:
         return type(error).__name__
     _, code, line = (users or frames)[-1]
-    return f"{type(error).__name__} at {Path(code.co_filename).name}:{line}"
+    text = f": {error}" if "is_shown" in error.__dict__ else ""
+    return f"{type(error).__name__} at {Path(code.co_filename).name}:{line}{text}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -250,6 +262,23 @@ class LimitEnded:
     limited_s: float
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QuotaNearlyUsed:
+    """A customer has ``used`` 80 % of the ``amount`` of a quota, which is whole again in ``reset_s``.
+
+    Once in each ``period``, from each process that serves the customer then.
+    """
+
+    at: float
+    customer: str
+    quota: str
+    period: str
+    unit: str
+    amount: int
+    used: int
+    reset_s: float
+
+
 Event: TypeAlias = (
     Queued
     | Granted
@@ -262,6 +291,7 @@ Event: TypeAlias = (
     | Hinted
     | CapacityFound
     | LimitEnded
+    | QuotaNearlyUsed
     | ConfigReloaded
     | SharingLost
     | SharingResumed

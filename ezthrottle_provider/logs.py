@@ -15,6 +15,7 @@ from .instrumentation import (
     Hinted,
     LimitEnded,
     LimiterFailed,
+    QuotaNearlyUsed,
     Refused,
     ResolverFailed,
     SharingLost,
@@ -177,7 +178,7 @@ def _summary(customer: str, reasons: Counter[str], *, enforced: bool) -> str:
 
 def _level(event: Event) -> int | None:
     match event:
-        case Refused() | SlowReader() | CapacityFound() | LimitEnded():
+        case Refused() | SlowReader() | CapacityFound() | LimitEnded() | QuotaNearlyUsed():
             return logging.INFO
         case Hinted(id="W033"):  # which may well be as it should
             return logging.INFO
@@ -194,6 +195,8 @@ def _level(event: Event) -> int | None:
 def _line(event: Event) -> str:
     # Names that came from outside are quoted (!r): a line feed in one must not start a forged line.
     match event:
+        case QuotaNearlyUsed():
+            return f"customer {event.customer!r} has used {event.used} of its {event.amount} {event.unit}"
         case Refused():
             verb = "refused" if event.enforced else "would have refused (shadow mode)"
             place = "" if event.position is None else f", place {event.position}"
@@ -204,13 +207,15 @@ def _line(event: Event) -> str:
         case SlowReader():
             whose = f"customer {event.customer!r} on {event.route!r}"
             return f"closed a transfer of {whose} after {event.held_s:.1f} s: it was slow, and others needed its place"
+        case QuotaNearlyUsed():
+            return f"customer {event.customer!r} has used {event.used} of {event.amount} {event.unit} ({event.period})"
         case Hinted():
             return f"{event.id}: {event.text}"
         case ResolverFailed():
             if event.error.startswith("identify: "):
                 return f"the request counts as one without a key, because identify failed: {event.error[10:]}"
             if event.error == "UnknownTier":
-                return "resolve returned a tier that is not in the config, so the customer gets the tier default"
+                return "a customer has a tier that is not in the config, so it gets the tier default"
             reason = _RESOLVE.get(event.error, event.error)
             return f"the caller counts as last known or as unverified, because resolve failed: {reason}"
         case SharingLost():
@@ -222,6 +227,10 @@ def _line(event: Event) -> str:
             if event.where == "cost":
                 text = "the cost function failed or returned no valid number, so the request is charged the average"
                 return f"{text}: {event.error}"
+            if event.where == "customer":
+                return f"the app has named no valid customer, so the caller counts as before: {event.error}"
+            if event.where == "refusal":
+                return f"the app's own answer to a refusal failed, so the usual one is sent: {event.error}"
             if event.where == "on_wait":
                 return f"the wait of a request could not be reported: {event.error}"
             return f"the limiter failed and let the request pass (step {event.where}): {event.error}; please report it"

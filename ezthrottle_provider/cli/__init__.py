@@ -28,10 +28,13 @@ _COMMANDS: Final = MappingProxyType(
         "check": "check",
         "demo": "demo",
         "doctor": "doctor",
+        "forget": "forget",
         "hash-key": "keys",
         "jobs": "jobs",
         "keys": "api_keys",
         "metrics": "metrics",
+        "off": "switch",
+        "on": "switch",
         "page": "page",
         "restore": "restore",
         "serve": "serve",
@@ -41,7 +44,7 @@ _COMMANDS: Final = MappingProxyType(
         "worker": "worker",
     }
 )
-"""The module of each command; it holds the command under the name ``command``."""
+"""The module of each command; it holds the command under the name ``command``, or under its own."""
 
 # What mypyc's modules share, see ``hatch_build.py``. Looked for and not imported, as that would take longer.
 _BUILD: Final = " (compiled)" if find_spec("ezthrottle_provider__mypyc") is not None else ""
@@ -55,7 +58,8 @@ class _Commands(click.Group):
         if cmd_name not in _COMMANDS:
             near = get_close_matches(cmd_name, _COMMANDS, 1)
             ctx.fail(f"there is no command {cmd_name!r}{f'; did you mean {near[0]!r}?' if near else ''}")
-        command: click.Command = importlib.import_module(f".{_COMMANDS[cmd_name]}", __name__).command
+        module = importlib.import_module(f".{_COMMANDS[cmd_name]}", __name__)
+        command: click.Command = getattr(module, "command", None) or getattr(module, cmd_name)
         return command
 
 
@@ -72,6 +76,7 @@ def main() -> None:
       ezthrottle doctor http://localhost:8000/   examine a running deployment
       ezthrottle status                          show all processes that share one Redis
       ezthrottle page                            show the same in a browser, live
+      ezthrottle off                             let nobody wait or be refused, until `ezthrottle on`
       ezthrottle usage --month 2026-11           show the usage of each customer
       ezthrottle worker                          make the outbound calls of a store
       ezthrottle jobs list --status failed       list outbound jobs that failed

@@ -61,6 +61,7 @@ def command(
     """Print the effective config, and all errors and warnings with their ids and places.
 
     FILE defaults to EZTHROTTLE_CONFIG, then to ezthrottle.toml. Environment variables apply as they do for the app.
+    What the app passes in its code cannot be seen here: add it with --set.
     The functions named in the config (resolve, cost, identify) are imported from the current directory.
 
     Exit code: 0 no errors, 1 errors (with --strict also warnings), 2 the file cannot be read.
@@ -330,6 +331,7 @@ def _print_text(
             styles=[style],
         )
     out.line()
+    out.line("not seen here: what the app passes in its code, which wins; add that with --set", "dim")
     tally = f"{counted(len(problems), 'error')}, {counted(len(warnings), 'warning')}"
     first = next((problem.id for problem in (*problems, *warnings)), None)
     hint = f"; `ezthrottle check --explain {first}` explains the first" if first else ""

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 __all__ = [
     "DEFAULT_FILE",
     "SharedStore",
+    "app_of",
     "app_store",
-    "config_and_store",
     "config_file",
     "shared_store",
     "without_secrets",
@@ -77,8 +77,10 @@ class SharedStore:
             return
         from ezthrottle_provider.inbound.counts import Quota
 
+        config = self.config
+        calendar = (own and own.timezone) or config.timezone, (own and own.billing_day) or config.billing_day or 1
         for text in (quota,) if isinstance(quota, str) else quota:
-            window = Quota(text, time.time).window()
+            window = Quota(text, time.time).window(calendar)
             yield text, window.amount, window.label
 
 
@@ -86,6 +88,24 @@ def shared_store(*, named: str | None, redis_url: str | None, namespace: str | N
     """Find the shared Redis in the options, else in the config and the environment.
 
     Raises ``CommandError`` when the config has errors or no ``redis_url``, ``click.UsageError`` without any config.
+    """
+    import click
+
+    store, file = app_of(named=named, redis_url=redis_url, namespace=namespace)[1], config_file(named)
+    if store is None and file is None:
+        missing = f"there is no {DEFAULT_FILE} in this directory, and EZTHROTTLE_CONFIG is not set"
+        raise click.UsageError(f"{missing}. Pass --config or --redis-url.")
+    if store is None:
+        raise CommandError(f"{file} has no redis_url, so its processes share nothing. Set it, or pass --redis-url.")
+    return store
+
+
+def app_of(
+    *, named: str | None, redis_url: str | None = None, namespace: str | None = None
+) -> tuple[InboundConfig, SharedStore | None]:
+    """Return the config of an app, the defaults without a file, and the Redis that its processes share, if any.
+
+    Raises ``CommandError`` when the config has errors.
     """
     import click
 
@@ -102,30 +122,10 @@ def shared_store(*, named: str | None, redis_url: str | None, namespace: str | N
     if found.config is None:
         raise _mistaken(file, found.problems)
     url = found.config.redis_url
-    if url is None and file is None:
-        missing = f"there is no {DEFAULT_FILE} in this directory, and EZTHROTTLE_CONFIG is not set"
-        message = f"{missing}. Pass --config or --redis-url."
-        raise click.UsageError(message)
     if url is None:
-        raise CommandError(f"{file} has no redis_url, so its processes share nothing. Set it, or pass --redis-url.")
+        return found.config, None
     places = {setting.key: _as_typed(setting.place, "redis_url") for setting in found.settings}
-    return SharedStore(url, redacted_url(url), places["inbound.redis_url"], found.config)
-
-
-def config_and_store(named: str | None) -> tuple[InboundConfig, SharedStore | None]:
-    """Return the config of an app, and the Redis that its processes share, if any. Raises as ``shared_store`` does."""
-    import click
-
-    from ezthrottle_provider.config import examine
-
-    file = config_file(named)
-    if file is None:
-        raise click.UsageError(f"there is no {DEFAULT_FILE} in this directory. Pass --config.")
-    found = examine(file, secret=_ANY_SECRET)
-    if found.config is None:
-        raise _mistaken(file, found.problems)
-    shares = found.config.redis_url is not None
-    return found.config, shared_store(named=named, redis_url=None, namespace=None) if shares else None
+    return found.config, SharedStore(url, redacted_url(url), places["inbound.redis_url"], found.config)
 
 
 def app_store(

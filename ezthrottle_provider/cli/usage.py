@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from .configs import config_and_store, config_file, without_secrets
+from .configs import DEFAULT_FILE, app_of, config_file, without_secrets
 from .terminal import CommandError, Output, Sheet, cell_text
 
 if TYPE_CHECKING:
@@ -113,11 +113,15 @@ def give_credit(*, customer: str, amount: int, unit: str, route: str, named: str
     from ezthrottle_provider.inbound.pricing import account_of
     from ezthrottle_provider.inbound.quotas import Quotas
 
-    config, store = config_and_store(named)
+    if config_file(named) is None:
+        raise click.UsageError(f"there is no {DEFAULT_FILE} in this directory. Pass --config.")
+    config, store = app_of(named=named)
     account = account_of(customer)
     quotas = Quotas(config.tiers)
     routes = [quota for one in config.routes if (quota := RouteQuota.of(one)) is not None]
-    quotas.update(config.tiers, customers=config.customers, routes=routes)
+    quotas.update(
+        config.tiers, customers=config.customers, routes=routes, calendar=(config.timezone, config.billing_day or 1)
+    )
     try:
         windows = quotas.windows(unit, account, route=route)
     except ValueError as error:
@@ -138,7 +142,7 @@ def give_credit(*, customer: str, amount: int, unit: str, route: str, named: str
 
 def _write_credit(path: str, account: str, windows: Mapping[str, float | None], amount: int) -> tuple[str, ...]:
     from ezthrottle_provider.inbound.counts import CREDIT
-    from ezthrottle_provider.inbound.usage import Ledger
+    from ezthrottle_provider.inbound.usage import Ledger, has_used
 
     if not path:
         raise CommandError(
@@ -147,6 +151,11 @@ def _write_credit(path: str, account: str, windows: Mapping[str, float | None], 
     ends = {label: end for label, end in windows.items() if end is not None}
     if not ends:
         raise CommandError("without redis_url, quotas for less than a day are in the memory of the app only.")
+    try:
+        if not has_used(path, account):
+            raise CommandError(f"{path} knows no {account}: `ezthrottle usage` lists the customers.")
+    except sqlite3.Error as error:
+        raise CommandError(f"cannot read the usage file {path}: {error}") from None
     ledger = Ledger(path)
     for label, end in ends.items():
         ledger.use(account, label + CREDIT, end, amount)

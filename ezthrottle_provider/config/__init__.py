@@ -102,6 +102,9 @@ Namespace = Annotated[str, kinds.text("1 to 64 letters, digits, dots, dashes or 
 Families = Annotated[tuple[str, ...], kinds.listing(kinds.choice(*FAMILIES), "header families")]
 Networks = Annotated[tuple[Network, ...], kinds.listing(kinds.network(), "networks")]
 Header = Annotated[str, kinds.token("the name of exactly one header", lower=True)]
+Enforce = Annotated[bool | tuple[str, ...], kinds.enforcement()]
+Zone = Annotated[str, kinds.timezone()]
+DayOrNone = Annotated[int | None, kinds.optional(kinds.number(least=1, most=31, whole=True))]
 FilePath = Annotated[str, kinds.text("the path of a file", r"[^\x00-\x1f\x7f]{0,1024}", path_like=True)]
 
 
@@ -114,7 +117,7 @@ class Tier(Table):
     max_concurrent: Annotated[CountOrNone, "Most requests at once, over all processes; absent: no limit."] = None
     shared_queue: Annotated[Flag, "All customers of the tier share one queue."] = False
     quota: Annotated[
-        Quota, "Most requests, or units of their cost, of each customer per calendar period (UTC); absent: no limit."
+        Quota, "Most requests, or units of their cost, of each customer per calendar period; absent: no limit."
     ] = None
     overage: Annotated[Overage, "Requests above the quota: refuse them, or allow and count them."] = "reject"
     overage_price: Annotated[Price, "Price of each request above the quota, for the usage report."] = 0.0
@@ -130,13 +133,15 @@ class CustomerEntry(Table):
     rps: Annotated[PositiveOrNone, "Replaces the tier's rps."] = None
     max_concurrent: Annotated[CountOrNone, "Replaces the tier's max_concurrent."] = None
     quota: Annotated[Quota, "Replaces the tier's quota."] = None
+    timezone: Annotated[Zone, "Replaces the time zone of quotas."] = ""
+    billing_day: Annotated[DayOrNone, "Replaces the billing day."] = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route(Table):
     """Settings for the requests of a path. Raises ``ConfigError`` when a value is wrong."""
 
-    path: Annotated[Pattern, "Pattern of the path; * matches any text, slashes included."]
+    path: Annotated[Pattern, "Pattern of the path; * matches any text, slashes included, and {id} one segment."]
     methods: Annotated[Methods, "HTTP methods; empty: all."] = ()
     cost: Annotated[Positive, "Factor by which the cost of a request is multiplied."] = 1.0
     hold: Annotated[Hold, "When the slot is released: at the end of the body, at its first byte, or before it."] = (
@@ -191,9 +196,12 @@ class InboundConfig(Table):
     headers: Annotated[Families, "Families of headers in responses."] = ("ezthrottle", "ratelimit")
     trusted_proxies: Annotated[Networks, "Proxies whose client header is believed."] = ()
     client_header: Annotated[Header, "Header in which trusted proxies pass the client's address."] = "x-forwarded-for"
-    enforce: Annotated[Flag, "false: report decisions, but never delay or refuse a request."] = True
+    enforce: Annotated[Enforce, "false: only report decisions. Or for whom they hold: a share, paths, tiers."] = True
     enabled: Annotated[Flag, "false: no request queues."] = True
     usage_db: Annotated[FilePath, "SQLite file for usage and quota counts; empty: memory only."] = ""
+    timezone: Annotated[Zone, "Time zone of the days, months and years of quotas; empty: UTC."] = ""
+    billing_day: Annotated[DayOrNone, "Day on which the months of quotas begin; absent: the first."] = None
+    state_dir: Annotated[FilePath, "Folder for the switch of `ezthrottle off`; empty: TMPDIR, else /var/tmp."] = ""
     tiers: Annotated[Tiers, "Terms by tier."] = field(default_factory=dict)
     customers: Annotated[Customers, "Customers that need no resolve function."] = field(default_factory=dict)
     routes: Annotated[Routes, "Settings for some paths; the first match counts."] = ()

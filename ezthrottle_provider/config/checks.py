@@ -8,14 +8,24 @@ from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.errors import Problem
 
-from .kinds import did_you_mean, shown
+from .kinds import did_you_mean, percent_of, shown
 from .tables import MISSING, Layer, Table, origin
 
 if TYPE_CHECKING:
     from . import InboundConfig
     from .secrets import Secret
 
-__all__ = ["COMMON_POOL", "NEEDS_SECRET", "PROBLEMS", "WITHOUT_EFFECT", "about_secret", "conflicts", "warnings_about"]
+__all__ = [
+    "COMMON_POOL",
+    "NEEDS_SECRET",
+    "PROBLEMS",
+    "UNVERIFIED_KEYS",
+    "WITHOUT_EFFECT",
+    "about_secret",
+    "conflicts",
+    "counted_apart",
+    "warnings_about",
+]
 
 PROBLEMS: Final[Mapping[str, str]] = MappingProxyType(
     {
@@ -83,7 +93,8 @@ PROBLEMS: Final[Mapping[str, str]] = MappingProxyType(
         "W026": "The app has two fair queues, one inside the other, each with its own config. The outer one decides "
         "alone. Remove one; to give some routes slots of their own, set pools and routes.",
         "W027": "identify reads a key, but nothing verifies it, so it counts for nothing, and callers are told apart "
-        "by their address. Set resolve, or key_hashes of customers, or trust_keys if a gateway has verified the keys.",
+        "by their address. Name the account in the app (set_customer), or set resolve, or key_hashes of customers, or "
+        "trust_keys if a gateway has verified the keys.",
         "W028": "There is an ezthrottle.toml in the directory where the app starts, but the app does not read it, "
         "because neither config nor EZTHROTTLE_CONFIG names it.",
         "W029": "A request queues before it is known who the user is, so users are not told apart. Authentication and "
@@ -96,17 +107,25 @@ PROBLEMS: Final[Mapping[str, str]] = MappingProxyType(
         "WEB_CONCURRENCY to their number, or redis_url: then they count each other.",
         "W034": "The threads of the server are all busy most of the time, so requests wait in the server itself, where "
         "the order is not fair. Start it with more: --threads.",
+        "W035": "An operator has switched the queue off: nobody waits or is refused. `ezthrottle on` ends that.",
+        "W036": "A command has named a customer that is not known. Check the spelling: capitals count.",
+        "W037": "The secret has a line end, blanks or quotes around it. They are a part of it, so all processes need "
+        "the same. Without them, customers that are known by their key get other names.",
     }
 )
-"""Every id with its explanation; ids are stable. E023, E024, W010, W020 to W026 and W029 on occur only at run time."""
+"""Every id with its explanation; ids are stable. Only at run time: E023, E024, W010, W020 to W026, W029 to W036."""
 
 
-WITHOUT_EFFECT: Final = frozenset({"W005", "W012", "W013", "W015", "W016", "W018", "W027", "W028"})
+WITHOUT_EFFECT: Final = frozenset({"W005", "W012", "W013", "W015", "W016", "W018", "W027", "W028", "W037"})
 """Warnings about settings that do nothing. They are logged when the app starts, too."""
 
 COMMON_POOL: Final = "default"
 """The pool of all routes without a ``pool``; its size is ``max_concurrent``, not a table under ``pools``."""
 
+UNVERIFIED_KEYS: Final = (
+    "reads a key that nothing verifies, so it counts for nothing unless the app names its account: call set_customer, "
+    "or set resolve, key_hashes or trust_keys"
+)
 NEEDS_SECRET: Final = "needs a secret too: keys are hashed with it before they are stored in Redis"
 _LONG_WAIT_S: Final = 60.0  # beyond it gunicorn (30 s), nginx (60 s) and most load balancers (60 s) have given up
 _LONG_HOLD_S: Final = 300.0
@@ -130,6 +149,10 @@ def conflicts(config: InboundConfig, faulty: frozenset[str]) -> Iterator[Problem
             if owners.setdefault(key_hash, name) != name:
                 message = f"item {place} is already a key of the customer {shown(owners[key_hash])}"
                 yield problem("E014", message, "customers", name, "key_hashes")
+    for chosen in () if isinstance(config.enforce, bool) or "tiers" in faulty else config.enforce:
+        tier = chosen.removeprefix("tier:")
+        if percent_of(chosen) is None and not chosen.startswith(("/", "*", "id:", "ip:")) and tier not in config.tiers:
+            yield problem("E015", f"there is no tier {shown(tier)}{_to_define('tiers', tier, config.tiers)}", "enforce")
     if COMMON_POOL in config.pools:
         yield problem("E022", "is the common pool; set its size with max_concurrent", "pools", COMMON_POOL)
     for index, route in enumerate(config.routes):
@@ -220,6 +243,9 @@ def _about_identity(config: InboundConfig, layers: Sequence[Layer], warning: _Wa
             yield warning("W006", f"item {place} trusts every address", "trusted_proxies")
     if config.secret is not None:
         yield from about_secret(("inbound", "secret"), config.secret, layers)
+        if config.secret.is_padded:
+            message = "has a line end, blanks or quotes around it: a process that reads it without them has another one"
+            yield warning("W037", message, "secret")
     elif config.usage_db and (config.trust_keys or config.identify == "user"):
         message = "needs a secret: without one, customers known by their key get another name after each restart"
         yield warning("W019", message, "usage_db")
@@ -264,12 +290,15 @@ def _about_unreachable(config: InboundConfig, layers: Sequence[Layer], warning: 
     reads_key = config.identify not in ("ip", "user")
     listed = {customer.tier for customer in config.customers.values() if customer.key_hashes and reads_key}
     verifies = config.trust_keys or config.identify == "user"
+    unless = ", unless the app names it" if reads_key and not verifies else ""
     if reads_key and not verifies and not listed and _is_set(layers, "identify"):
-        message = "reads a key that nothing verifies, so it counts for nothing: set resolve, key_hashes or trust_keys"
+        message = UNVERIFIED_KEYS
         yield warning("W027", message, "identify")
     for name, customer in config.customers.items():
-        if not customer.key_hashes:
-            yield warning("W016", "is never used: it has no key_hashes, and resolve is not set", "customers", name)
+        if not customer.key_hashes and not name.startswith(("ip:", "key:", "user:")):
+            yield warning(
+                "W016", f"is never used: it has no key_hashes, and resolve is not set{unless}", "customers", name
+            )
     led_to = {customer.tier for customer in config.customers.values()} - {"default"} | listed
     if verifies:
         led_to.add("default")
@@ -278,9 +307,12 @@ def _about_unreachable(config: InboundConfig, layers: Sequence[Layer], warning: 
     for name, tier in config.tiers.items():
         if name in led_to or (name in ("default", "unverified") and tier == type(tier)()):
             continue
-        message = "is never used: no customer has this tier, and resolve is not set"
+        message = f"is never used: no customer has this tier, and resolve is not set{unless}"
         if name == "default" and not listed:
-            message = "is never used, because no caller is verified: set resolve, key_hashes or trust_keys"
+            message = (
+                "is never used, because no caller is verified: name accounts in the app, or set resolve, key_hashes or "
+                "trust_keys"
+            )
         elif name == "unverified":
             message = (
                 'is never used: with trust_keys and identify = "ip" each address is a customer of the tier default'
@@ -291,6 +323,18 @@ def _about_unreachable(config: InboundConfig, layers: Sequence[Layer], warning: 
 def _is_set(layers: Sequence[Layer], key: str) -> bool:
     """Whether a source has the key; a finished table has all keys, and says nothing of who set them."""
     return any(layer.at((key,)) is not MISSING for layer in layers if not isinstance(layer.tree, Table))
+
+
+def counted_apart(config: InboundConfig, processes: int) -> Iterator[Problem]:
+    """A warning for the first limit that is meant for all processes, of which there are several without a Redis."""
+    keys = ("rps", "max_concurrent", "quota")
+    tables: list[tuple[tuple[str | int, ...], object]] = [(("tiers", name), one) for name, one in config.tiers.items()]
+    tables += [(("customers", name), one) for name, one in config.customers.items()]
+    tables += [(("routes", place), one) for place, one in enumerate(config.routes)]
+    paths = [(*path, key) for path, table in tables for key in keys if getattr(table, key, None)]
+    for path in ([("max_concurrent_total",)] * bool(config.max_concurrent_total) + paths)[:1]:
+        message = f"counts in each of {processes} processes by itself, as all such limits do without redis_url"
+        yield Problem("W014", ("inbound", *path), "config", message)
 
 
 def _about_counts(config: InboundConfig, warning: _Warn) -> Iterator[Problem]:

@@ -18,6 +18,8 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol
 
+from ezthrottle_provider.customers import is_name, is_timezone
+
 __all__ = [
     "Kind",
     "Report",
@@ -226,6 +228,47 @@ def text(
 def token(expects: str, *, lower: bool = False, upper: bool = False) -> Kind:
     """The name of a header or an HTTP method (a token of RFC 9110, section 5.6.2)."""
     return text(expects, _TOKEN, lower=lower, upper=upper)
+
+
+def enforcement() -> Kind:
+    """True, false, or for whom: a share of the customers, path patterns and names, one or a list."""
+    expects = 'true, false, a share such as "5%", a path, a tier, or a list of these'
+    flag = boolean()
+
+    def parse(text: str) -> object:
+        found = flag.from_text(text)
+        return found if isinstance(found, bool) else [part.strip() for part in text.split(",")]
+
+    def check(value: object, report: Report) -> bool | tuple[str, ...]:
+        if isinstance(value, bool) or (isinstance(value, str) and isinstance(flag.from_text(value), bool)):
+            return bool(flag.check(value, report))
+        given = value if isinstance(value, list | tuple) else [value]
+        for one in given or [value]:
+            if not isinstance(one, str) or not 0 < len(one.strip()) <= 1024 or (percent_of(one) or 0.0) > 100.0:
+                report("E005", f"must be {expects}, got {shown(one)}")
+                return True
+        return tuple(str(one).strip() for one in given)
+
+    return Kind(expects, check, parse)
+
+
+def percent_of(text: str) -> float | None:
+    """Read ``5%`` or ``0.5 %``; None for any other text."""
+    found = re.fullmatch(r"\s*([0-9]{1,4}(?:\.[0-9]{1,6})?)\s*%\s*", text)
+    return None if found is None else float(found[1])
+
+
+def timezone() -> Kind:
+    """The name of a time zone, or none."""
+    expects = 'a time zone such as "Europe/Berlin"'
+
+    def check(value: object, report: Report) -> str:
+        if value == "" or is_timezone(value):
+            return str(value)
+        report("E004", f"must be {expects}, got {shown(value)}; if this machine knows none, pip install tzdata")
+        return ""
+
+    return Kind(expects, check)
 
 
 def path_pattern() -> Kind:
@@ -446,7 +489,7 @@ def named(table: type[Any], *, blank: Callable[[], object], always: tuple[str, .
             value = {}
         for name, entry in value.items():
             step = name if isinstance(name, str) else shown(name)
-            if name != step or not (0 < len(step) <= longest and step.isprintable() and step.strip() == step):
+            if name != step or not (0 < len(step) <= longest and is_name(step) and step.strip() == step):
                 report("E021", f"is not a valid name: use 1 to {longest} printable characters", step)
             if not isinstance(entry, table):
                 report("E008", f"must be a table, got {sort_of(entry)}", step)

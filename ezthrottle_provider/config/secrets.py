@@ -31,6 +31,11 @@ class Secret:
         """The bytes, for use as the key of a hash; never print or store them."""
         return self._value
 
+    @property
+    def is_padded(self) -> bool:
+        """Whether it is a text with what files of variables leave around one."""
+        return self._value.isascii() and self._value.strip(b" \t\r\n\"'") != self._value
+
     def __eq__(self, other: object) -> bool:
         return hmac.compare_digest(self._value, other._value) if isinstance(other, Secret) else NotImplemented
 

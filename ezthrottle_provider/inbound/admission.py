@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 from ezthrottle_provider.scheduling import State, admit
 
 from .disconnects import wsgi_disconnect_check, wsgi_hang_up
+from .handlers import CUSTOMER, absorb, named_in
 from .loops import running_loop
-from .policies import PASSES, is_preflight
+from .policies import FREE_POOL, PASSES, freed, is_preflight
 from .pricing import COST
 from .refusals import CLIENT_LEFT
 from .responses import SMALL_BODY, Transfer, UploadStream
@@ -41,6 +42,7 @@ __all__ = ["MARK", "Admission", "Passage", "Request", "arrive", "pass_on"]
 MARK: Final = "ezthrottle"
 """The key of an ASGI scope that holds the request's ticket. A WSGI environ has ``environ.TICKET``."""
 
+_ERRORS: Final = 400
 _GRANTED: Final = State.GRANTED
 _WAITING: Final = State.WAITING
 _FINISHED: Final = State.FINISHED
@@ -125,7 +127,12 @@ class Passage:
         self.caller = caller
         if policy.plain and not self._stream:
             return None
+        provider.look_at_switch()
+        if provider.rollout is not None and not provider.rollout.chooses(caller, policy):
+            policy = self.policy = freed(policy)
         refusal = provider.objection(caller, policy, stream=self._stream)
+        if refusal is not None and refusal.reason == "quota":
+            provider.directory.ask_again(self.scope)
         if refusal is not None and not refusal.enforced:
             self._is_over, refusal = True, None
         self._counted = refusal is None and (self._stream or policy.hold != "body")
@@ -135,14 +142,21 @@ class Passage:
         """Submit the request to the gate."""
         provider, scope = self.provider, self.scope
         gate = provider.gate
-        if gate.shadow is not None:
+        is_free = self.policy.pool == FREE_POOL
+        if is_free or gate.shadow is not None:
             ticket = self.ticket = scope[MARK] = gate.acquire_at_once(now, caller, self.policy)
-            if not self._is_over and provider.marker.read(scope["headers"]) is None:
+            if (
+                gate.shadow is not None
+                and not (is_free or self._is_over)
+                and provider.marker.read(scope["headers"]) is None
+            ):
                 gate.shadow.submit(now, ticket)
             return ticket
         ticket = self.ticket = scope[MARK] = gate.acquire(now, caller, self.policy)
         if ticket.state is not _GRANTED and provider.marker.read(scope["headers"]) is not None:
             gate.overrule(ticket)  # a nested call never waits
+        elif ticket.state is _WAITING and provider.rollout is not None:
+            gate.spare(ticket)
         return ticket
 
     def pass_after(self, error: Exception) -> None:
@@ -226,6 +240,12 @@ class Admission(Passage):
         if ticket is None or (ticket.state is not _GRANTED and ticket.state is not _FINISHED):
             return ()
         try:
+            if ticket.told is not None:
+                absorb(ticket, self.scope)
+            if provider.learns:
+                code, named = int(str(status)[:3]), named_in(self.scope)
+                if named != ticket.caller.named or code >= _ERRORS:
+                    provider.learn(ticket, self.scope, code, named)
             if provider.priced:
                 encoded = [(name.lower().encode("latin-1"), value.encode("latin-1")) for name, value in headers]
                 provider.begin_response(ticket, self.scope, {"status": int(str(status)[:3]), "headers": encoded})
@@ -304,12 +324,22 @@ class Request(Passage):
         kind = message["type"]
         if kind == "http.response.start":
             try:
+                scope = self.scope
+                if ticket.told is not None:
+                    absorb(ticket, scope)
+                if provider.learns and (
+                    ticket.caller.named is not None
+                    or message["status"] >= _ERRORS
+                    or CUSTOMER in scope
+                    or "user" in scope
+                ):
+                    provider.learn(ticket, scope, message["status"], named_in(scope))
                 if provider.priced:
-                    provider.begin_response(ticket, self.scope, message)
+                    provider.begin_response(ticket, scope, message)
                 headers = [*message.get("headers", ()), *provider.advisor.headers(ticket)]
                 message = {**message, "headers": headers}
-                pass_on(self.scope, self.outer)
-                if COST in self.scope:
+                pass_on(scope, self.outer)
+                if COST in scope:
                     provider.priced = True  # so that ``done`` looks for it
                 if "trailers" in message:
                     self.lengthen()

@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 from ezthrottle_provider.headers import Advice, Policy, render
 from ezthrottle_provider.scheduling import State, share_of, slots_of
 
+from .policies import FREE_POOL
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -112,7 +114,7 @@ class Advisor:
         shown: Shown | None = customer.context
         if shown is None or now >= shown.renewed_at:
             shown = self._renew(now, ticket, shown)
-        if self._limit_families and (policies := self._policies(ticket)):
+        if self._limit_families and ticket.kind.pool != FREE_POOL and (policies := self._policies(ticket)):
             advice = Advice(1.0, 1, True, policies)
             if any(policy.remaining is not None or policy.reset_s is not None for policy in policies):
                 shown = shown.completed(tuple(render(advice, self._limit_families)))
@@ -131,7 +133,8 @@ class Advisor:
             rps = min(rps, before.rps * 2.0 ** min(now - before.at, 64.0))  # beyond 1023 it overflows
         # With three digits, as in the header, so that the cache of rendered headers finds equal ones.
         pace = _render_pace(format(rps, ".3g"), max_concurrent, ticket.caller.account_queue, self._pace_families)
-        return Shown(now, rps, max_concurrent, pace)
+        # A client that obeys them would wait because of us.
+        return Shown(now, rps, max_concurrent, () if ticket.kind.pool == FREE_POOL else pace)
 
     def _policies(self, ticket: Ticket) -> tuple[Policy, ...]:
         """Only enforced limits: the share of the slots is advice, and a customer that exceeds it only waits."""

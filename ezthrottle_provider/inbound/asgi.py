@@ -11,14 +11,17 @@ from asyncio import CancelledError, Queue
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from ezthrottle_provider.errors import QuotaExceededError
 from ezthrottle_provider.scheduling import State
 
 from .admission import MARK, Admission, arrive, pass_on
+from .handlers import absorb, named_in
 from .loops import run_in_thread
 from .mistakes import fail_startup, is_called_by_server, log_mistake, mounted_middleware, refuse_misconfigured
 from .provider import Provider
 from .refusals import TOO_SLOW, refuse
 from .responses import Upload
+from .starlette_apps import find_app, prepare, rendered
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
@@ -51,6 +54,7 @@ class ASGIFairQueue:
         try:
             self.provider = _make_provider(provider=provider, config=config, **options)
             self.provider.check_order(app)
+            prepare(app)
         except Exception as error:  # of any kind: the server would take each of them for "no lifespan", and start
             if not is_called_by_server(sys._getframe(1)):
                 raise
@@ -71,7 +75,7 @@ class ASGIFairQueue:
             if ticket is None:
                 refusal = await acquire(request)
                 if refusal is not None:
-                    await answer_refusal(scope, send, refusal)
+                    await self._refuse(scope, receive, send, refusal)
                     return
                 ticket = request.ticket
                 if ticket is None:
@@ -88,6 +92,8 @@ class ASGIFairQueue:
                 raise
             # The server stops, and gives its requests no time: this one has not begun, and its client may repeat it.
             await answer_refusal(scope, send, refuse("draining", wait_s=1.0, status=503))
+        except QuotaExceededError as error:
+            await self._refuse(scope, receive, request.send, error.refusal)
         except Exception:  # it goes on to the server, unless it is about an upload that we have closed
             pass_on(scope, outer)  # it may have failed before its response
             if upload is None or not upload.closed:
@@ -104,8 +110,20 @@ class ASGIFairQueue:
                     provider.transfers.done(request.delivery)
             if upload is not None:
                 provider.transfers.done(upload)
+            if ticket is not None:
+                ticket.told = None  # which may hold the ticket
         if upload is not None and upload.closed and is_unanswered:
             await answer_refusal(scope, send, TOO_SLOW)
+
+    async def _refuse(self, scope: Scope, receive: Receive, send: Send, refusal: Refusal) -> None:
+        """Answer as the app's own exception handler does, if it has one."""
+        app, response = find_app(self.app) or find_app(scope.get("app")), None
+        try:
+            if app is not None and refusal.reason:
+                response = await rendered(app, scope, refusal)
+        except Exception as error:  # it is the user's
+            self.provider.report_failure("refusal", error)
+        await (answer_refusal(scope, send, refusal) if response is None else response(scope, receive, send))
 
     # -- lifespan and WebSockets ---------------------------------------------------------------------------------
 
@@ -160,6 +178,9 @@ class ASGIFairQueue:
             if message["type"] != "websocket.send":
                 pass_on(scope, outer)
             if ticket is not None and message["type"] == "websocket.accept":
+                if provider.learns:
+                    absorb(ticket, scope)
+                    provider.learn(ticket, scope, 101, named_in(scope))
                 message = {**message, "headers": [*message.get("headers", ()), *provider.advisor.headers(ticket)]}
             await send(message)
             if ticket is not None:
@@ -173,6 +194,8 @@ class ASGIFairQueue:
                 await self.app(scope, receive, answer)
         finally:
             admission.release()
+            if admission.ticket is not None:
+                admission.ticket.told = None
 
 
 class _Misconfigured(ASGIFairQueue):

@@ -10,13 +10,17 @@ from __future__ import annotations
 
 import math
 import time
+from calendar import monthrange
 from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
+from zoneinfo import ZoneInfo
 
 from ezthrottle_provider.config.kinds import read_quota
+
+from .pricing import account_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -29,6 +33,8 @@ if TYPE_CHECKING:
 __all__ = [
     "CALENDAR_UNITS",
     "CREDIT",
+    "USUAL",
+    "Calendar",
     "Charge",
     "ConfiguredQuotas",
     "Count",
@@ -36,6 +42,7 @@ __all__ = [
     "Quota",
     "SharedCount",
     "Tally",
+    "Uses",
     "Window",
     "calendar_clock",
     "period_at",
@@ -45,12 +52,16 @@ CALENDAR_UNITS: Final = ("day", "month", "year")
 CREDIT: Final = " credit"
 """Follows the name of a period where the units are counted that were given back to an account in it."""
 
-_EPOCH: Final = date(1970, 1, 1).toordinal()
-_DAY_S: Final = 86_400
+Calendar = tuple[str, int]
+"""A time zone (empty: UTC), and the day on which months begin."""
+USUAL: Final[Calendar] = ("", 1)
+
+_MOST_ROUTES: Final = 2_000
 _NAMED: Final = {"year": 4, "month": 7, "day": 10}  # characters of a date
 _COMPARED: Final = 8
 _EXACT_S: Final = 1e-6  # two sums of floats that mean the same second since 1970 may differ by less
 _MOST_COST: Final = 10**12  # of one request: a count stays below 2^53 also after many of them
+_OVERRUNS: Final = 3
 _SPAN: Final = 8  # requests over which the typical cost follows a change
 _SETTLES_S: Final = 1.0  # after which an estimate has probably been replaced
 
@@ -70,26 +81,32 @@ class Period:
         return self.starts <= moment < self.ends
 
 
-def period_at(moment: float, unit: str, multiples: int = 1) -> Period:
+def period_at(moment: float, unit: str, multiples: int = 1, calendar: Calendar = USUAL) -> Period:
     """Return the period of ``multiples`` calendar units (one of ``CALENDAR_UNITS``) that contains ``moment``.
 
     Periods of several units are counted from the year 0 (days: from a Monday), so 3 months are a quarter of the year,
-    7 days a week from Monday, and 10 years a decade.
+    7 days a week from Monday, and 10 years a decade. A month that is too short for the billing day has it on its last.
     """
-    today = datetime.fromtimestamp(moment, UTC)
+    zone_name, day = calendar
+    zone = ZoneInfo(zone_name) if zone_name else UTC
+    today = datetime.fromtimestamp(moment, zone).date()
     if unit == "day":
-        first = (today.toordinal() - 1) // multiples * multiples + 1
-        last = first + multiples
+        ordinal = (today.toordinal() - 1) // multiples * multiples + 1
+        first, last, day = date.fromordinal(ordinal), date.fromordinal(ordinal + multiples), 1
     else:
         months = multiples * 12 if unit == "year" else multiples
-        index = (today.year * 12 + today.month - 1) // months * months
-        first, last = _first_of(index), _first_of(index + months)
-    name = date.fromordinal(first).isoformat()[: _NAMED[unit]]
-    return Period(name, float(first - _EPOCH) * _DAY_S, float(last - _EPOCH) * _DAY_S)
+        month = today.year * 12 + today.month - 1
+        index = (month - (today < _day_of(month, day))) // months * months
+        first, last = _day_of(index, day), _day_of(index + months, day)
+    name = first.isoformat()[: _NAMED[unit] if day == 1 else None] + (
+        f" {quote(zone_name, safe='')}" if zone_name else ""
+    )
+    return Period(name, *(datetime(one.year, one.month, one.day, tzinfo=zone).timestamp() for one in (first, last)))
 
 
-def _first_of(month: int) -> int:
-    return date(month // 12, month % 12 + 1, 1).toordinal()
+def _day_of(month: int, day: int) -> date:
+    year, number = month // 12, month % 12 + 1
+    return date(year, number, min(day, monthrange(year, number)[1]))
 
 
 def calendar_clock(clock: Callable[[], float]) -> Callable[[], float]:
@@ -135,12 +152,13 @@ class Quota:
 
     __slots__ = (
         "_clock",
-        "_period",
+        "_periods",
         "_prefix",
         "_text",
         "_window",
         "amount",
         "costs_later",
+        "in_unit",
         "name",
         "rejects",
         "statuses",
@@ -170,25 +188,27 @@ class Quota:
         self.costs_later = bool(self.statuses) or self.unit != "requests"
         self.typical = 1.0  # cost of a request, of all accounts
         self._clock = clock
-        self._period: Period | None = None
+        self._periods: dict[Calendar, tuple[Period, Window]] = {}
+        self.in_unit = self.unit != "requests" and not route and not self.statuses  # so not every request uses it
         counted = "+".join(map(str, sorted(self.statuses))) or ("" if self.unit == "requests" else self.unit)
         self._prefix = "".join(f"{part} " for part in (quote(route, safe="*"), counted) if part)
         self._window = Window(read.amount, f"{self._prefix}{read.multiple} {read.period}", read.length_s, None)
         period = read.period if read.multiple == 1 else f"{read.multiple}-{read.period}"
         self.name = name or f"{f'{title} ' if title else ''}{counted or self.unit}-per-{period}"
 
-    def window(self) -> Window:
+    def window(self, calendar: Calendar = USUAL) -> Window:
         """Return the present window."""
         multiple, unit = self._text.multiple, self._text.period
         if unit not in CALENDAR_UNITS:
             return self._window
         now = self._clock() + _EXACT_S
-        period = self._period
+        period, window = self._periods.get(calendar, (None, self._window))
         if period is None or not period.starts <= now < period.ends:
-            self._period = period = period_at(now, unit, multiple)
+            period = period_at(now, unit, multiple, calendar)
             label = f"{self._prefix}{multiple} {unit} from {period.name}"
-            self._window = Window(self.amount, label, round(period.ends - period.starts), period.ends)
-        return self._window
+            window = Window(self.amount, label, round(period.ends - period.starts), period.ends)
+            self._periods[calendar] = period, window
+        return window
 
     def cost_of(self, costs: Mapping[str, float], status: int) -> int:
         """Return what a request has used of this quota, in whole units, rounded up."""
@@ -215,6 +235,7 @@ class ConfiguredQuotas:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.costs_later = False
+        self.calendar = USUAL
 
     def replace(
         self, tiers: Mapping[str, Tier], customers: Mapping[str, CustomerEntry], routes: Iterable[RouteQuota]
@@ -222,8 +243,13 @@ class ConfiguredQuotas:
         """Replace all quotas; those of a view follow when it is called."""
         rejects = {name: tier.overage == "reject" for name, tier in tiers.items()}
         self._by_tier = {name: self._read(tier.quota, rejects=rejects[name]) for name, tier in tiers.items()}
+        self._calendars = {
+            account_of(name): (one.timezone, one.billing_day)
+            for name, one in customers.items()
+            if one.timezone or one.billing_day
+        }
         self._by_account = {
-            f"id:{name}": self._read(customer.quota, rejects=rejects.get(customer.tier, True))
+            account_of(name): self._read(customer.quota, rejects=rejects.get(customer.tier, True))
             for name, customer in customers.items()
             if customer.quota
         }
@@ -241,7 +267,14 @@ class ConfiguredQuotas:
             self._by_route = {**self._by_route, route: own}  # another thread may iterate over the old one
         return quotas + own
 
-    def windows(self, unit: str, account: str, route: str) -> Iterable[Window]:
+    def calendar_of(self, account: str, own: tuple[str, int | None] | None) -> Calendar:
+        """Return the calendar of an account: its ``own``, else that of its entry, else that of all."""
+        if own is None and not self._calendars:
+            return self.calendar
+        zones, days = zip(own or ("", None), self._calendars.get(account, ("", None)), self.calendar, strict=True)
+        return next(filter(None, zones), ""), next(filter(None, days))  # type: ignore[return-value]
+
+    def windows(self, unit: str, account: str, route: str, calendar: Calendar) -> Iterable[Window]:
         """Return the present windows of an account's quotas in a unit, or of those of a route.
 
         Raises ``ValueError`` without any.
@@ -252,7 +285,7 @@ class ConfiguredQuotas:
             own = self._by_account.get(account)
             # The tier of a customer is known only while it sends requests.
             found = [*own] if own else [quota for quotas in self._by_tier.values() for quota in quotas]
-        windows = [quota.window() for quota in found if unit == ("requests" if quota.statuses else quota.unit)]
+        windows = [quota.window(calendar) for quota in found if unit == ("requests" if quota.statuses else quota.unit)]
         if not windows:
             raise ValueError(f"there is no quota in {unit}{f' for the route {route}' if route else ''}")
         return {window.label: window for window in windows}.values()
@@ -277,26 +310,55 @@ class ConfiguredQuotas:
         return read
 
 
+class Uses:
+    """Which routes use which units, by their labels: a quota in a unit stops only those.
+
+    A route whose handler takes from the quota itself is refused there. Of a new route nothing is known.
+    """
+
+    def __init__(self) -> None:
+        self._routes: dict[tuple[str, str], bool | None] = {}  # None: it takes
+
+    def is_stopped(self, quota: Quota, label: str | None, count: Count | None) -> bool:
+        """Tell whether a used-up quota stops the requests of a route before they run."""
+        if not quota.in_unit or label is None:
+            return True
+        # Who has used the unit again and again on new routes makes their paths up.
+        return bool(self._routes.get((quota.unit, label), count is not None and count.overruns >= _OVERRUNS))
+
+    def may_use(self, quota: Quota, label: str | None) -> bool:
+        """Tell whether something should be set aside for a request of a route while it runs."""
+        return not quota.in_unit or label is None or bool(self._routes.get((quota.unit, label), True))
+
+    def note(self, unit: str, label: str, *, uses: bool | None) -> None:
+        """Note that a request has used a unit, or was served without; None: it has taken it."""
+        if self._routes.get((unit, label), False) is False or uses is None:
+            if len(self._routes) >= _MOST_ROUTES:
+                del self._routes[next(iter(self._routes))]
+            self._routes[unit, label] = uses
+
+
 class Count:
     """The units that one account ``used`` in one window.
 
     ``estimated`` are those of requests that still run, ``credit`` counts the units that were given back, and
-    ``typical`` is the cost of a request. ``admitted`` is the number of requests of this process.
+    ``typical`` is the cost of a request. ``admitted`` is the number of requests of this process, and ``overruns``
+    those that used more after it was used up. ``is_told``: that little is left.
     """
 
-    __slots__ = ("admitted", "begins", "credit", "ends", "estimated", "typical", "used")
+    __slots__ = ("admitted", "begins", "credit", "ends", "estimated", "is_told", "overruns", "typical", "used")
 
     def __init__(self, begins: float, ends: float) -> None:
         self.begins = begins
         self.ends = ends
-        self.used = self.admitted = self.estimated = 0
+        self.used = self.admitted = self.estimated = self.overruns = 0
+        self.is_told = False
         self.typical = 0.0
         self.credit: Count | None = None  # a count of its own, since totals of several processes may only grow
 
     def holds(self, now: float) -> bool:
         """Tell whether the window has not ended."""
-        # Also compared with its beginning: if the clock is set back, the count could otherwise live too long.
-        return self.begins <= now < self.ends - _EXACT_S
+        return now < self.ends - _EXACT_S
 
     @property
     def credited(self) -> int:
@@ -315,16 +377,16 @@ class Count:
 class Charge:
     """What one request uses of a quota. Its ``cost`` is None until it is known; so long it is ``estimated``.
 
-    ``place`` is its number among the requests in the count.
+    ``place`` is its number among the requests in the count. Its handler has ``taken`` so much, which is counted.
     """
 
-    __slots__ = ("cost", "count", "estimated", "place", "quota")
+    __slots__ = ("cost", "count", "estimated", "place", "quota", "taken")
 
     def __init__(self, quota: Quota, count: Count) -> None:
         self.quota = quota
         self.count = count
         self.place = count.admitted
-        self.estimated = 0
+        self.estimated = self.taken = 0
         self.cost: int | None = None
 
 
@@ -387,6 +449,8 @@ class Tally:
     def left_s(self, window: Window, count: Count | None) -> float:
         """Return the seconds until a count is reset: above 0, at most the window's length."""
         now = self._clock()
+        if window.ends is None and count is not None:  # the clock may have been set back
+            count.ends = min(count.ends, now + window.length_s)
         ends = window.ends if window.ends is not None else now if count is None else count.ends
         return min(ends - now, float(window.length_s)) if ends > now else float(window.length_s)
 
@@ -413,6 +477,13 @@ class Tally:
         if isinstance(count, SharedCount):
             used = max(0, used - (count.used - count.untold - count.sent))
         count.used += used
+
+    def forget(self, is_meant: Callable[[str], bool]) -> None:
+        """Forget the counts of the accounts that a function names."""
+        for name in [name for name in self._counts if is_meant(name.rpartition("/")[0])]:
+            count = self._counts.pop(name)
+            for one in (count, count.credit or count):
+                one.ends = -math.inf  # so that nothing of it is sent to Redis
 
     def _begin(self, name: str, now: float, ends: float) -> Count:
         if name not in self._counts and len(self._counts) >= self._most:

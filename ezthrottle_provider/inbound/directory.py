@@ -1,8 +1,11 @@
 """The directory: finds the caller (for the scheduler) by the key and the address of a request.
 
 The customer of a key is, in this order: the one in the config that lists the key's hash; the one that the user's
-``resolve`` returns; the key itself, if a gateway or the framework has verified it. Otherwise the caller is unverified,
-and counts by its address. The result is cached for at most a minute, so that most requests cost one look-up. Raw keys
+``resolve`` returns; the key itself, if a gateway or the framework has verified it; without any of the last two, the one
+that the app has named (``answers``). Otherwise the caller is unverified, and counts by its address. Where the app is
+all that tells callers apart, those that it serves without an account are visitors, who compete like customers.
+
+The result is cached for at most a minute, so that most requests cost one look-up. Raw keys
 are kept in memory as the keys of that cache, and nowhere else.
 """
 
@@ -29,9 +32,11 @@ from ezthrottle_provider.customers import (
     is_async,
     key_bytes,
     key_extractor,
+    or_credentials,
     public_hash,
 )
 from ezthrottle_provider.errors import ConfigError, Problem
+from ezthrottle_provider.inbound.answers import REFUSALS, Answers
 from ezthrottle_provider.inbound.loops import then
 from ezthrottle_provider.inbound.nested import Payer
 from ezthrottle_provider.inbound.own_terms import OwnTerms
@@ -44,6 +49,7 @@ __all__ = ["CustomerLike", "Directory", "TierLike", "directory_of", "function_or
 MAX_REMEMBERED: Final = 10_000
 MAX_CUSTOMERS: Final = 100_000  # some 600 bytes each: with less, most requests of so many would be identified again
 REMEMBERED_FOR_S: Final = 60.0
+_ASKED_AGAIN_S: Final = 2.0
 _FORGETTING_STEPS: Final = 4  # for each new caller; a bounded number, so that no request takes long
 MAX_INDEX_LENGTH: Final = 256
 """Longer keys are cached by their hash, because callers may fill the caches with keys of any length."""
@@ -121,6 +127,9 @@ class Directory:
         self._by_ip = identify == "ip"
         self._verified_prefix = "user:" if identify == "user" else "key:" if trust_keys else ""
         self._trust_addresses = trust_keys and self._by_ip
+        self.answers = Answers() if resolve is None and not self._verified_prefix and not self._by_ip else None
+        self._is_wide = False  # whether other credentials count as keys
+        self.accounts: OrderedDict[str, Customer] = OrderedDict()  # as they were last named or resolved, by their ids
         self._secret = secret
         self._on_failure = on_failure
         self._clock = clock
@@ -222,20 +231,126 @@ class Directory:
                     del self._terms[name]
             for identity, own in list(self._own_terms.items()):
                 self._settle_own(identity, own)
-            self.by_key.clear()
-            self._by_address.clear()
-            self._by_look.clear()
-            self._by_look_and_address.clear()
+            self._clear()
+
+    def _clear(self) -> None:
+        for cache in (self.by_key, self._by_address, self._by_look, self._by_look_and_address):
+            cache.clear()
+
+    # -- what the app says, and what changes
+
+    def learn(self, scope: Mapping[str, Any], customer: Customer | None, status: int) -> Caller | None:
+        """Note an answer of the app, and whom it has named; return the caller of such a request from now on.
+
+        None: the answer says nothing, as the config has the key, or the call is a nested one.
+        """
+        answers = self.answers
+        assert answers is not None
+        look = self._look(scope["headers"], scope)
+        key, address = self.presented(scope)
+        if look == NESTED or self._listed_id(key) is not None:
+            return None
+        with self._lock:
+            now, told_apart = self._clock(), answers.tells_apart
+            if customer is not None and key is None and not self._is_wide:
+                self._is_wide, told_apart = True, False
+                self.key_of = or_credentials(self.key_of)
+                self._look = appearance("", self.key_of)
+                key = self.key_of(scope["headers"], scope)
+            hashed = None if key is None else self._hash(key)
+            if customer is not None:
+                self._note(customer)
+                answers.named(hashed, customer.id, now)
+            elif status in REFUSALS:
+                answers.refused(hashed, address, status, now)
+            else:
+                answers.served(address, now)
+            if answers.tells_apart and not told_apart:
+                self._clear()
+            caller = self._unresolved(hashed, address)
+            known = self.by_key.get(self._index(key)) or self._by_address.get((self._index(key), address))
+            if known is not None and _is_same(known[1], caller):
+                return known[1]
+            client = scope.get("client")
+            self._by_look.pop(look, None)
+            self._by_look_and_address.pop((look, client[0] if client else None), None)
+            self._remember(key, address, caller, now, now + REMEMBERED_FOR_S)
+        if customer is not None and customer.tier and customer.tier != caller.tier and customer.tier not in self._terms:
+            self._report_tier(customer.tier)
+        return caller
+
+    def caller_now(self, caller: Caller) -> Caller:
+        """Return who an unverified caller is after all that was learnt."""
+        if not caller.account.startswith("ip:"):
+            return caller
+        with self._lock:
+            return self._unresolved(caller.key if caller.account_queue else None, caller.account[3:])
+
+    def caller_of(self, customer: Customer | str) -> Caller:
+        """Return a customer, or an account as it was last known, as a caller without a key."""
+        with self._lock:
+            if not isinstance(customer, str):
+                return self._of_customer(customer, "-")
+            if customer.startswith("id:"):
+                return self._of_customer(self.accounts.get(customer[3:]) or Customer(customer[3:]), "-")
+            return self._unresolved(None, customer[3:]) if customer.startswith("ip:") else self._make(customer, "-")
+
+    def knows(self, account: str) -> bool:
+        """Tell whether an account is no slip of the pen, as far as this process can."""
+        return not account.startswith("id:") or account[3:] in self.accounts or account[3:] in self._customers
+
+    def change(self, customer: Customer) -> None:
+        """Have new terms of a customer count from its next request on."""
+        with self._lock:
+            if self.accounts.get(customer.id, customer) != customer:
+                self._note(customer)
+                self._drop_callers("id:" + customer.id)
+        if self.resolver is not None:
+            self.resolver.expire(customer.id)
+
+    def ask_again(self, scope: Mapping[str, Any]) -> None:
+        """Have ``resolve`` asked again soon for the key of a request that was refused: its plan may have changed."""
+        key = self.key_of(scope["headers"], scope)
+        if self.resolver is not None and key is not None and self.resolver.expire_key(key, _ASKED_AGAIN_S):
+            with self._lock:
+                self.by_key.pop(self._index(key), None)
+                self._by_look.pop(self._look(scope["headers"], scope), None)
+
+    def forget(self, is_meant: Callable[[str], bool]) -> None:
+        """Forget the accounts that a function names."""
+        with self._lock:
+            ids = [id_ for id_ in self.accounts if is_meant("id:" + id_)]
+            for id_ in ids:
+                del self.accounts[id_]
+                self._drop_callers("id:" + id_)
+                if self.answers is not None:
+                    self.answers.forget(id_)
+        for id_ in ids if self.resolver is not None else ():
+            assert self.resolver is not None
+            self.resolver.expire(id_)
+
+    def _note(self, customer: Customer) -> None:
+        self.accounts.pop(customer.id, None)
+        if len(self.accounts) >= MAX_CUSTOMERS:
+            self.accounts.popitem(last=False)
+        self.accounts[customer.id] = customer
+
+    def _drop_callers(self, account: str) -> None:
+        for cache in (self.by_key, self._by_look):
+            for index in [index for index, (_, caller) in cache.items() if caller.account == account]:
+                del cache[index]
+
+    # -- callers
 
     def _classify(self, key: Key | None, address: str, now: float) -> Caller | None:
         with self._lock:
-            id_ = self._ids.get(public_hash(key_bytes(key))) if key is not None and self._ids else None
+            id_ = self._listed_id(key)
             if id_ is not None:
                 caller = self._make("id:" + id_, self._hash(key), tier=self._customers[id_].tier)
             elif self.resolver is not None and (key is not None or self._by_ip):
                 return None
             else:
-                caller = self._unresolved(key, address)
+                caller = self._unresolved(None if key is None else self._hash(key), address)
             self._remember(key, address, caller, now, now + REMEMBERED_FOR_S)
         return caller
 
@@ -244,24 +359,40 @@ class Directory:
         customer = answer.customer
         with self._lock:
             if customer is None:
-                caller = self._unresolved(key, address)
+                caller = self._unresolved(None if key is None else self._hash(key), address)
             else:
-                listed = self._customers.get(customer.id)
-                tier = customer.tier or (listed.tier if listed is not None else "")
-                identity, hashed = "id:" + customer.id, self._hash(key)
-                caller = self._make(identity, hashed, tier=tier, weight=customer.weight, priority=customer.priority)
+                self._note(customer)
+                caller = self._of_customer(customer, self._hash(key))
             self._remember(key, address, caller, self._clock(), answer.until)
         if customer is not None and customer.tier and customer.tier != caller.tier:
             self._report_tier(customer.tier)
         return caller
 
-    def _unresolved(self, key: Key | None, address: str) -> Caller:
-        hashed = self._hash(key)
-        if key is not None and self._verified_prefix:
-            return self._make(self._verified_prefix + hashed, hashed)
+    def _listed_id(self, key: Key | None) -> str | None:
+        """Return the customer of the config with this key, which may stand behind a word such as "Bearer"."""
+        if key is None or not self._ids:
+            return None
+        raw = key_bytes(key)
+        return self._ids.get(public_hash(raw)) or self._ids.get(public_hash(raw.partition(b" ")[2].strip()))
+
+    def _of_customer(self, customer: Customer, hashed: str) -> Caller:
+        listed = self._customers.get(customer.id)
+        tier = customer.tier or (listed.tier if listed is not None else "")
+        return self._make("id:" + customer.id, hashed, tier=tier, weight=customer.weight, priority=customer.priority)
+
+    def _unresolved(self, hashed: str | None, address: str) -> Caller:
+        answers, key = self.answers, hashed or "-"
+        if hashed is not None and self._verified_prefix:
+            return self._make(self._verified_prefix + key, key)
         if self._trust_addresses:
-            return self._make("ip:" + address, hashed)
-        return self._make("ip:" + address, hashed, tier="unverified", verified=False)
+            return self._make("ip:" + address, key)
+        if answers is None or not answers.tells_apart:
+            return self._make("ip:" + address, key, tier="unverified", verified=False)
+        if (customer := self.accounts.get(answers.owner(key, self._clock()))) is not None:
+            return self._of_customer(customer, key)
+        return self._make(
+            "ip:" + address, key, tier="unverified", verified=not (self._ids or answers.turns_away(address))
+        )
 
     def _on_behalf_of(self, payer: Payer) -> Caller:
         with self._lock:
@@ -287,8 +418,11 @@ class Directory:
         if tier not in self._terms:
             tier = "default"
         terms, settings = self._terms[tier], self._tiers.get(tier)
+        visitor = verified and tier == "unverified" and identity.startswith("ip:")
+        known = self.accounts.get(identity[3:]) if identity.startswith("id:") else None
+        calendar = (known.timezone, known.billing_day) if known and (known.timezone or known.billing_day) else None
         if settings is not None and settings.shared_queue:
-            return Caller("tier:" + tier, identity, verified, terms, priority, tier, account_queue=False)
+            return Caller("tier:" + tier, identity, verified, terms, priority, tier, False, visitor, calendar)
         own = self._own_terms.get(identity)
         if own is not None and own.tier != tier:
             own = None  # new terms, so that the scheduler checks again the requests that the old limits held back
@@ -297,7 +431,7 @@ class Directory:
         if own is not None:
             own.tier, own.own_weight = tier, weight
             self._settle_own(identity, own)
-        return Caller(identity, key, verified, terms if own is None else own, priority, tier)
+        return Caller(identity, key, verified, terms if own is None else own, priority, tier, True, visitor, calendar)
 
     def _settle_own(self, identity: str, own: OwnTerms) -> None:
         # Each value is assigned only once: the scheduler may read it at any time, and must not see a wrong one.
@@ -310,7 +444,8 @@ class Directory:
             own.max_concurrent = _first(listed.max_concurrent, tier.max_concurrent)
 
     def _listed(self, identity: str) -> CustomerLike | None:
-        return self._customers.get(identity[3:]) if identity.startswith("id:") else None
+        own = self._customers.get(identity[3:]) if identity.startswith("id:") else None
+        return own or self._customers.get(identity)  # as logs name it
 
     def _remember(self, key: Key | None, address: str, caller: Caller, now: float, until: float) -> None:
         for cache in (self.by_key, self._by_address, self._by_look, self._by_look_and_address):
@@ -318,7 +453,7 @@ class Directory:
         index = self._index(key)
         self.by_key.pop(index, None)
         self._by_address.pop((index, address), None)
-        if key is not None and caller.verified:
+        if key is not None and caller.verified and not caller.visitor:
             _put(self.by_key, index, (until, caller), MAX_CUSTOMERS)
         else:
             _put(self._by_address, (index, address), (until, caller), MAX_REMEMBERED)
@@ -333,10 +468,13 @@ class Directory:
     def _report_tier(self, name: str) -> None:
         if name not in self._unknown_tiers and len(self._unknown_tiers) < _MAX_REPORTED:
             self._unknown_tiers.add(name)
-            logger.warning(
-                "resolve returned the unknown tier %r: add it to tiers; until then it counts as default", name
-            )
+            logger.warning("a customer has the unknown tier %r: add it to tiers; until then it counts as default", name)
         self._on_failure("UnknownTier")
+
+
+def _is_same(one: Caller, other: Caller) -> bool:
+    same_terms = one.terms is other.terms and (one.priority, one.calendar) == (other.priority, other.calendar)
+    return same_terms and (one.account, one.verified) == (other.account, other.verified)
 
 
 def _put(cache: _Cache, index: object, known: tuple[float, Caller], most: int) -> None:

@@ -18,16 +18,17 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.instrumentation import Abandoned, Finished, Granted, Queued, event_fields
-from ezthrottle_provider.scheduling import SOON_S, State, dismiss
+from ezthrottle_provider.scheduling import SOON_S, State, dismiss, share_of
 
 from .loops import running_loop, wait
+from .policies import FREE_POOL
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Collection, Coroutine
 
     from ezthrottle_provider.instrumentation import Hooks
-    from ezthrottle_provider.scheduling import Caller, Scheduler, Ticket
+    from ezthrottle_provider.scheduling import Caller, Flow, Scheduler, Ticket
 
     from .loops import Future, Loop
     from .policies import Policy
@@ -40,6 +41,7 @@ _GRANTED: Final = State.GRANTED
 _WAITING: Final = State.WAITING
 TICK_S: Final = 0.25  # how often waiting requests and slow transfers are checked
 _BUSY_TICK_S: Final = 0.01  # while there is much to forget
+_LONGEST_TICK_S: Final = 1.0  # each tick looks at the switch
 _FORGETTING_STEPS: Final = 500  # of every tick, at most: about 2 ms
 
 
@@ -102,7 +104,7 @@ class Gate:
             scheduler = self.scheduler
             ticket = scheduler.submit(now, caller, policy)
             if ticket.state is not _GRANTED:
-                scheduler.overrule(now, ticket)
+                scheduler.overrule(now, ticket, is_paced=policy.pool != FREE_POOL)
             scheduler.pools[policy.pool].book()  # else ``release`` might not tell the shadow queue of its end
             settled = scheduler.refused()
         return self._submitted(now, ticket, settled, at_once=True)
@@ -192,6 +194,28 @@ class Gate:
             self.scheduler.overrule(now, ticket)
         if self._hooks.active:
             self._emit_granted(ticket)
+
+    def spare(self, ticket: Ticket) -> None:
+        """Let a waiting request run at once unless its customer has its share of the slots, or meets its own limit."""
+        customer = ticket.flow.customer
+        with self.lock:
+            share = max(1.0, ticket.pool.slots * share_of(ticket.pool, customer, here=True))
+            is_spared = customer.waiting == 1 and not customer.parked and customer.in_flight + 1 <= share
+        if is_spared:
+            self.overrule(ticket)
+
+    def regroup(self, flow: Flow | None, caller_now: Callable[[Caller], Caller]) -> None:
+        """Move the waiting requests of a flow, or of all, whose callers are others now: nobody may have two queues."""
+        with self.lock:
+            now, scheduler = self.clock(), self.scheduler
+            for ticket in _waiting_in(scheduler, flow):
+                before, caller = ticket.caller, caller_now(ticket.caller)
+                if ticket.state is _WAITING and (caller.customer, caller.verified) != (
+                    before.customer,
+                    before.verified,
+                ):
+                    scheduler.move(now, ticket, caller)
+        self.poll()
 
     def detach(self, ticket: Ticket) -> None:
         """Take the slot from a request that goes on without one."""
@@ -380,7 +404,7 @@ class Gate:
         if any(pool.in_flight or pool.streams for pool in scheduler.pools.values()):
             return TICK_S
         litter_at = scheduler.litter_at()
-        return max(TICK_S, litter_at - now) if litter_at < inf else None
+        return min(_LONGEST_TICK_S, max(TICK_S, litter_at - now)) if litter_at < inf else None
 
     def keep_time(self) -> None:
         """Tick where no event loop does: threads call this when they release a slot and while they wait."""
@@ -416,6 +440,19 @@ class Gate:
     def _emit_granted(self, ticket: Ticket) -> None:
         at = ticket.granted_at
         self._hooks.emit(Granted(wait_s=at - ticket.submitted_at, **event_fields(ticket, at)))
+
+
+def _waiting_in(scheduler: Scheduler, flow: Flow | None) -> list[Ticket]:
+    """Return the waiting tickets of a flow, or all."""
+    if flow is not None and flow.ring is not None:
+        keys = flow.ring.children.values() if flow.waiting else ()
+        return [ticket for key in keys for ticket in _waiting_in(scheduler, key)]
+    found = []
+    ticket = scheduler.waiting.oldest if flow is None else flow.head
+    while ticket is not None:
+        found.append(ticket)
+        ticket = ticket.newer if flow is None else ticket.next
+    return found
 
 
 class LoopWaker:

@@ -161,13 +161,12 @@ class Hints:
         return median(ratios or [1.0])
 
     def _look_for_proxy(self, pool: Pool, now: float) -> None:
-        addresses = pool.strangers.children
-        if len(addresses) != 1 or pool.ring.children:
+        if len(pool.strangers.children) + len(pool.ring.children) != 1:
             return
-        (flow,) = addresses.values()
+        (flow,) = (*pool.strangers.children.values(), *pool.ring.children.values())
         several_keys = flow.ring is not None and flow.profile is not None and flow.profile.count >= _BEHIND_PROXY
         address = flow.id.removeprefix("ip:")
-        if several_keys and (address == "local" or _is_private(address)):
+        if several_keys and flow.tier == "unverified" and (address == "local" or _is_private(address)):
             self._hint(
                 "W010",
                 now,

@@ -13,12 +13,15 @@ from __future__ import annotations
 import sys
 import time
 from heapq import nlargest
+from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.instrumentation import CapacityFound, LimitEnded
 from ezthrottle_provider.page.reading import cause_of, evidence_of
 from ezthrottle_provider.scheduling import SOON_S, Scheduler, candidates
+
+from .policies import FREE_POOL
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,6 +37,7 @@ __all__ = ["CatchingUp", "Limits", "scheduler_of", "totals_of"]
 
 _NEWS_EVERY_S: Final = 60.0
 _NAMED: Final = 3
+_NO_LIMIT: Final = 1_000_000
 
 _FULL: Final = 0.95  # of a core
 _LEFT: Final = 8  # requests, since the last tick
@@ -65,8 +69,11 @@ class Limits:
         self._held_back = HeldBack()
         self._catching_up = CatchingUp(gate)
 
-    def apply(self, config: InboundConfig, *, alone: bool) -> None:
-        """Replace the limits by those of a config; ``alone``: no other process shares them."""
+    def apply(self, config: InboundConfig, *, alone: bool, frees: bool = False) -> None:
+        """Replace the limits by those of a config; ``alone``: no other process shares them.
+
+        ``frees``: they do not hold for all requests.
+        """
         gate, scheduler, hosting = self._gate, self._gate.scheduler, self._hosting
         slots = self._slots(config)
         for warning in hosting.warnings(config, slots["default"], gate.clock()):
@@ -75,6 +82,8 @@ class Limits:
         with gate.lock:
             self._simulate(config)
             self._limit(scheduler, config, slots)
+            if frees:
+                scheduler.resize({FREE_POOL: _NO_LIMIT})
             for name, pool in scheduler.pools.items():
                 first = hosting.threads(config) or 0
                 pool.make_room(gate.clock(), self._bounds(config, name), first=first, epoch_s=epoch_s)
@@ -142,6 +151,8 @@ class Limits:
 
     def _bounds(self, config: InboundConfig, name: str) -> tuple[int, float] | None:
         """Return the bounds of a pool's slots, if their number is automatic; a removed pool keeps its slots."""
+        if name == FREE_POOL:
+            return _NO_LIMIT, inf
         of = config if name == "default" else config.pools.get(name)
         return None if of is None else self._hosting.bounds(config, of.max_concurrent)
 

@@ -12,12 +12,11 @@ import hmac
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from binascii import Error as NotBase64
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ezthrottle_provider.headers import NESTED_CALL
 
-from .environ import TICKET
+from .handlers import ticket_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -46,9 +45,10 @@ class Payer(NamedTuple):
 class Marker:
     """Signs and checks markers. ``clock`` returns seconds since the epoch, as another process may get the call."""
 
-    __slots__ = ("_clock", "_secret")
+    __slots__ = ("_clock", "_secret", "owner")
 
-    def __init__(self, secret: bytes, clock: Callable[[], float]) -> None:
+    def __init__(self, secret: bytes, clock: Callable[[], float], owner: Callable[[], Any] = lambda: None) -> None:
+        self.owner = owner  # the provider, which a handler finds through its ticket
         self._secret = secret
         self._clock = clock
 
@@ -101,10 +101,7 @@ def nested_headers(request: Any) -> dict[str, str]:
     ``request`` is the framework's request, an ASGI scope or a WSGI environ. Calls with the header do not wait, and
     count for the customer of ``request``. Send it only to your own API: for 30 s, any caller with it skips the queue.
     """
-    scope = request
-    if not isinstance(request, Mapping):
-        scope = getattr(request, "scope", None) or getattr(request, "environ", {})
-    ticket = scope.get("ezthrottle") or getattr(scope.get(TICKET), "value", None)
+    ticket = ticket_of(request)
     if ticket is None:
         return {}
     marker: Marker = ticket.pool.context

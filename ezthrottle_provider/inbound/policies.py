@@ -18,7 +18,18 @@ if TYPE_CHECKING:
 
     Scope = Mapping[str, Any]
 
-__all__ = ["DEFAULT_EXEMPT", "PASSES", "Hold", "Override", "Policies", "Policy", "RouteQuota", "is_preflight"]
+__all__ = [
+    "DEFAULT_EXEMPT",
+    "FREE_POOL",
+    "PASSES",
+    "Hold",
+    "Override",
+    "Policies",
+    "Policy",
+    "RouteQuota",
+    "freed",
+    "is_preflight",
+]
 
 Hold = Literal["body", "first-byte", "none"]
 
@@ -28,6 +39,9 @@ DEFAULT_EXEMPT: Final = (
     *("/livez", "/readyz", "/ready", "/metrics", "/-/*"),
 )
 """Whole segments only: ``/healthcare`` and ``/health-records`` are pages of customers."""
+
+FREE_POOL: Final = "not-enforced"
+"""The pool, without a limit, of requests that run whatever the limits say: they take no slot from those that do not."""
 
 _BODILESS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _CACHED_PATHS: Final = 4096
@@ -85,7 +99,7 @@ class Policy(Kind):
 
     ``hold``: when the response releases the slot. ``passes``: a request may not need to queue, because the path is
     ``exempt``, or because the method is OPTIONS and it may be a CORS preflight. ``plain``: a request with a slot needs
-    no further checks. ``uploads``: it may have a body.
+    no further checks. ``uploads``: it may have a body. ``chosen``: ``enforce`` names the path.
     """
 
     hold: Hold = "body"
@@ -94,6 +108,13 @@ class Policy(Kind):
     plain: bool = False
     uploads: bool = False
     quota: RouteQuota | None = None
+    chosen: bool = False
+
+
+@lru_cache(maxsize=_CACHED_PATHS)
+def freed(policy: Policy) -> Policy:
+    """Return the same policy for a request to which no limit applies."""
+    return replace(policy, pool=FREE_POOL)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,16 +172,23 @@ class Policies(dict[tuple[str, ...], Policy]):
 
     The prefix is ASGI's ``root_path`` and WSGI's ``SCRIPT_NAME``, and the path begins with it, as ASGI's does. The
     first route that matches wins; exempt patterns come before all. ``defaults``: ``DEFAULT_EXEMPT`` is exempt too.
-    ``picky``: a request with a slot may still be refused.
+    ``picky``: a request with a slot may still be refused. ``chosen`` are the patterns in ``enforce``.
 
     A dict that computes missing entries, so that a request to a known path costs no call. Bounded: it is cleared when
     it is full, so invented paths take no memory.
     """
 
     def __init__(
-        self, routes: Iterable[Route], exempt: Iterable[str], *, defaults: bool = True, picky: bool = False
+        self,
+        routes: Iterable[Route],
+        exempt: Iterable[str],
+        *,
+        defaults: bool = True,
+        picky: bool = False,
+        chosen: Iterable[str] = (),
     ) -> None:
         super().__init__()
+        self._chosen = [_Pattern(pattern) for pattern in chosen]
         self._picky = picky
         routes = tuple(routes)
         written = frozenset(route.path for route in routes)
@@ -190,19 +218,18 @@ class Policies(dict[tuple[str, ...], Policy]):
     def __missing__(self, request: tuple[str, ...]) -> Policy:
         sent, path, *below = request
         method, prefix = sent.upper(), (below and below[0]) or ""  # Django and Flask read methods in any case
-        policy = self._find(method, path, prefix)
+        paths = _single_slashes(_below(prefix, path)), _single_slashes(path), _first_segment(prefix)
+        policy, chosen = self._find(method, path, *paths), any(pattern.matches(*paths) for pattern in self._chosen)
         passes = policy.passes or method == "OPTIONS"
         plain = not (passes or self._picky or policy.hold != "body" or policy.quota)
-        policy = replace(policy, passes=passes, plain=plain, uploads=method not in _BODILESS)
+        policy = replace(policy, passes=passes, plain=plain, uploads=method not in _BODILESS, chosen=chosen)
         if len(method) + len(path) + len(prefix) <= _CACHED_LENGTH:
             if len(self) >= _CACHED_PATHS:
                 self.clear()
             self[request] = policy
         return policy
 
-    def _find(self, method: str, path: str, prefix: str) -> Policy:
-        whole, routed = _single_slashes(path), _single_slashes(_below(prefix, path))
-        first = _first_segment(prefix)
+    def _find(self, method: str, path: str, routed: str, whole: str, first: str) -> Policy:
         if any(pattern.matches(routed, whole, first) for pattern in self._exempt):
             return PASSES
         found = [
@@ -221,13 +248,13 @@ class _Pattern:
 
     A pattern whose first segment is that of the prefix was written for the whole path, and matches that too. Doubled
     slashes count as one, ``%20`` as the character, and a slash at the end makes no difference, unless the other
-    spelling is among the ``others`` as well.
+    spelling is among the ``others`` as well. A placeholder, as any framework writes it, stands for one segment.
     """
 
     __slots__ = ("_first", "_match")
 
     def __init__(self, pattern: str, others: Collection[str] = ()) -> None:
-        bare = _single_slashes(pattern)
+        bare = _single_slashes(_PLACEHOLDER.sub(_marked, pattern.strip()))
         self._first = _first_segment(bare)
         end = ""
         if not bare.endswith("*") and bare != "/":
@@ -236,7 +263,7 @@ class _Pattern:
                 bare, end = bare.rstrip("/"), "/?"
         text = translate(bare)[:-2]  # without the anchor, which is written differently from Python 3.14 on
         text = _ESCAPED.sub(lambda escaped: re.escape(unquote(escaped[0])), text)
-        self._match = re.compile(text + end).fullmatch
+        self._match = re.compile(text.replace(_SEGMENT, "[^/]+") + end).fullmatch
 
     def matches(self, routed: str, whole: str, first: str) -> bool:
         """``routed``: the path below the prefix; ``first``: the first segment of the prefix, empty without one."""
@@ -247,6 +274,12 @@ class _Pattern:
 
 _ESCAPED: Final = re.compile("(?:%[0-9A-Fa-f]{2})+")
 _SLASHES: Final = re.compile("//+")
+_PLACEHOLDER: Final = re.compile(r"\{\w+(?::\w+)?\}|<(?:\w+(?:\([^()]*\))?:)?\w+>|(?<=/):\w+(?=/|$)")
+_SEGMENT: Final = "\x01"  # which no pattern has
+
+
+def _marked(placeholder: re.Match[str]) -> str:
+    return "*" if placeholder[0].startswith("<path:") or placeholder[0].endswith(":path}") else _SEGMENT
 
 
 def _single_slashes(path: str) -> str:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.config import resolve_reference
+from ezthrottle_provider.instrumentation import shown
 
 if TYPE_CHECKING:
     from collections.abc import Callable, MutableMapping
@@ -53,9 +54,10 @@ def is_told(scope: Mapping[str, Any]) -> bool:
     return COST in scope or COST in getattr(scope.get("headers"), "environ", ())
 
 
-def account_of(customer: str) -> str:
+def account_of(customer: str | int) -> str:
     """Return the account of a customer that is named by its id, or as logs name it: ``id:acme``, ``ip:192.0.2.7``."""
-    return customer if customer.startswith(_ACCOUNTS) else f"id:{customer}"
+    name = str(customer)
+    return name if name.startswith(_ACCOUNTS) else f"id:{name}"
 
 
 def credits_of(cost: int | Mapping[str, int]) -> Mapping[str, int]:
@@ -149,13 +151,13 @@ class Pricer:
     def _by_unit(self, told: Any) -> Costs:
         costs = {self._unit: float(told)} if not isinstance(told, Mapping) else _numbers(told)
         if not all(math.isfinite(cost) and cost >= 0.0 for cost in costs.values()):
-            raise ValueError("a cost must be a finite number >= 0, or such numbers by unit")
+            raise shown(ValueError("a cost must be a finite number >= 0, or such numbers by unit"))
         return costs
 
 
 def _numbers(told: Mapping[Any, Any]) -> Costs:
     if len(told) > _MOST_UNITS:
-        raise ValueError(f"a request may have costs in at most {_MOST_UNITS} units")
+        raise shown(ValueError(f"a request may have costs in at most {_MOST_UNITS} units"))
     return {str(unit): float(cost) for unit, cost in told.items()}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -40,6 +41,11 @@ class Refusal:
     def phrase(self) -> str:
         """The reason phrase of the status line."""
         return "Client Closed Request" if self.status == _CLIENT_CLOSED else HTTPStatus(self.status).phrase
+
+    @property
+    def detail(self) -> str:
+        """A sentence for the client."""
+        return str(json.loads(self.body)["detail"]) if self.body else ""
 
     def text_headers(self) -> list[tuple[str, str]]:
         """Return the headers as strings."""

@@ -162,6 +162,20 @@ class Lookups:
             lookup.answer = LookupResult(None, now + BAD_FOR_S)
             self._remember(self._bad, lookup.key, lookup.answer)
 
+    def expire(self, key: str, now: float, older_s: float = 0.0) -> bool:
+        """Use the good result of a key only as a fallback from now on, if it is so old; return whether it was."""
+        known = self._good.get(key)
+        if known is None or now < known.until - GOOD_FOR_S + older_s:
+            return False
+        if older_s and known.until - now <= RETRY_AFTER_S:  # soon enough; and this may be a fallback
+            return False
+        self._good[key] = replace(known, until=now)
+        return True
+
+    def keys_of(self, id_: str) -> list[str]:
+        """Return the keys whose good result is this customer."""
+        return [key for key, known in self._good.items() if known.customer is not None and known.customer.id == id_]
+
     def give_up(self, lookup: Lookup, now: float) -> bool:
         """Give an overdue lookup a fallback result; return True for the call that does so."""
         if lookup.answer is not None or now < lookup.deadline:
@@ -242,6 +256,18 @@ class Resolver:
         self._threads = _Threads()
         # Results are kept for minutes, so they are stored under a hash and not under the raw key.
         self._secret = secrets.token_bytes(32)
+
+    def expire(self, id_: str) -> None:
+        """Ask again for the keys of a customer, when they come next."""
+        with self._lock:
+            for key in self._lookups.keys_of(id_):
+                self._lookups.expire(key, self._clock())
+
+    def expire_key(self, key: bytes | str, older_s: float) -> bool:
+        """Ask again for a key, if its result is so old; return whether it is."""
+        name = hash_key(key_bytes(key if isinstance(key, str) else key.decode("latin-1")), self._secret)
+        with self._lock:
+            return self._lookups.expire(name, self._clock(), older_s)
 
     async def resolve(self, key: bytes | str, address: str) -> LookupResult:
         """The customer of a key, within twice the time limit. Raises nothing but ``CancelledError``."""

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from .counts import Period
 
-__all__ = ["Ledger", "QuotaUse", "UsageRow", "read_usage"]
+__all__ = ["Ledger", "QuotaUse", "UsageRow", "forget_usage", "has_used", "read_usage"]
 
 _INTERVAL_S: Final = 5.0
 _BUSY_S: Final = 1.0
@@ -110,6 +110,27 @@ def read_usage(
         return [_priced(prices or {}, *row) for row in db.execute(_READ_USAGE, {"month": month})]
 
 
+def has_used(path: str, account: str) -> bool:
+    """Tell whether a file has counts of an account. Raises ``sqlite3.Error``."""
+    with closing(sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=rw", uri=True, timeout=_BUSY_S)) as db:
+        queries = (
+            "SELECT 1 FROM ezthrottle_quotas WHERE account = ?",
+            "SELECT 1 FROM ezthrottle_usage WHERE customer = ?",
+        )
+        return any(db.execute(query, (account,)).fetchone() for query in queries)
+
+
+def forget_usage(path: str, account: str) -> int:
+    """Remove all counts of an account from a file; return how many rows these were. Raises ``sqlite3.Error``."""
+    with closing(sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=rw", uri=True, timeout=5 * _BUSY_S)) as db, db:
+        db.execute("PRAGMA secure_delete = ON")
+        for statement in _SCHEMA:
+            db.execute(statement)
+        tables = (("usage", "customer"), ("quotas", "account"), ("credits", "account"))
+        queries = (f"DELETE FROM ezthrottle_{table} WHERE {column} = ?" for table, column in tables)  # noqa: S608
+        return sum(db.execute(query, (account,)).rowcount for query in queries)
+
+
 class Ledger:
     """Counts the requests of customers. Thread-safe; for one process (see ``Quotas`` for forks).
 
@@ -157,6 +178,12 @@ class Ledger:
         with self._lock:
             self._add_used((account, period, ends), amount)
         self.watch()
+
+    def forget(self, is_meant: Callable[[str], bool]) -> None:
+        """Forget the counts, not yet written, of the accounts that a function names."""
+        with self._lock:
+            self._usage = {key: counted for key, counted in self._usage.items() if not is_meant(key[1])}
+            self._used = {key: counted for key, counted in self._used.items() if not is_meant(key[0])}
 
     def watch(self) -> None:
         """Exchange counts with the file every few seconds from now on."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
+from ezthrottle_provider.errors import QuotaExceededError
+
 from .admission import Admission
 from .bodies import body_of
 from .environ import TICKET, EnvironValue
@@ -75,7 +77,10 @@ def serve(app: App, environ: Environ, start_response: StartResponse, admission: 
         return start_response(status, [*headers, *admission.headers(status, headers)], *exc_info)
 
     try:
-        chunks = app(environ, start)
+        try:
+            chunks = app(environ, start)
+        except QuotaExceededError as error:
+            chunks = answer_refusal(environ, start, error.refusal)
         wrapper = environ.get("wsgi.file_wrapper")
         if isinstance(wrapper, type) and isinstance(chunks, wrapper):
             _release_on_close(chunks, admission)

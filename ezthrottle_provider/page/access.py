@@ -53,6 +53,7 @@ class Access:
     def __init__(
         self, *, token: str | None, authorize: Callable[[Any], object] | None, secret: bytes | None = None
     ) -> None:
+        token = token and token.strip(" \t\r\n\"'")  # what a file of variables may leave around it
         if token is not None and len(token) < SHORTEST_TOKEN:
             raise ValueError(f"the token of the page must have at least {SHORTEST_TOKEN} characters")
         self._token = token

@@ -21,7 +21,7 @@ from .moments import CustomerMoment, Finding, Level, Moment, PoolMoment, display
 from .pauses import give_way
 from .route_changes import RouteChanges, compare_routes
 
-__all__ = ["diagnose", "refusals", "restore", "worst"]
+__all__ = ["SWITCHED_OFF", "diagnose", "refusals", "restore", "worst"]
 
 _RECENT_S: Final = 4.0  # an incident must be named within 5 s, and a reading is up to 1 s old
 _BEFORE_S: Final = 6.0  # what is older is normal, until it is shown to be slower than the best of it
@@ -47,6 +47,12 @@ _RANK: Final = (
     "quota refused calm"
 ).split()
 _LEVELS: Final[tuple[Level, ...]] = ("alarm", "notice", "calm")
+SWITCHED_OFF: Final = Finding(
+    "off",
+    "alarm",
+    "the queue is switched off: nobody waits or is refused, whatever it sends",
+    "An operator has done that. `ezthrottle on` switches it on again.",
+)
 _ABSENT: Final = CustomerMoment()
 
 

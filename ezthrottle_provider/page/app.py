@@ -218,6 +218,7 @@ class Page:
                 answers=outbound is None or outbound.answers,
                 held=None if outbound is None else outbound.paused,
                 paused=() if self._operator is None else sorted(self._operator.paused),
+                is_off=None if self._operator is None else self._operator.is_off,
             )
             if len(self._rendered) >= _MOST_RENDERED:
                 self._rendered.clear()
@@ -233,7 +234,7 @@ class Page:
         if self._monitor is None:
             return ""
         first = self._monitor.findings[0]
-        return f"{first.kind} {first.customer}"
+        return f"{first.kind} {first.customer} {self._operator is not None and self._operator.is_off}"
 
     def _is_fresh(self, known: _Rendered) -> bool:
         return time.monotonic() < known.until and known.cause == self._cause
@@ -272,6 +273,9 @@ class Page:
         try:
             if action == "limits" and self._operator is not None:
                 done, back = self._set_limits(self._operator, form), f"{request.base}/"
+            elif action in ("off", "on") and self._operator is not None:
+                getattr(self._operator, action)()
+                done, back = f"the queue: switched {action}", f"{request.base}/"
             elif action in ("pause", "resume") and "destination" in form and self.outbound is not None:
                 done, back = self.outbound.pause(action, form["destination"]), f"{request.base}/"
             elif action in ("pause", "resume") and self._operator is not None:
@@ -299,8 +303,8 @@ class Page:
 
     def _set_limits(self, operator: Operator, form: Mapping[str, str]) -> str:
         customer = form.get("customer", "")
-        if not customer.startswith("id:"):
-            raise ValueError("only customers that the config or resolve names can be changed")
+        if not customer.startswith(("id:", "ip:", "key:", "user:")):
+            raise ValueError("only a single customer or address can be changed")
         values: dict[str, float | int | None] = {}
         for name in ("weight", "rps", "max_concurrent"):
             if name not in form:

@@ -8,6 +8,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, get_args
 
+from ezthrottle_provider.inbound.notices import SWITCH
+
 from .history import CHART_S, EVERY_S, ChartPoint
 from .moments import Cause, CustomerMoment, Finding
 from .pauses import give_way, in_steps
@@ -43,6 +45,21 @@ class ClusterOperator:
     def exchange(self) -> None:
         """Ask Redis for the paused customers, and send it what it has missed. Raises as its client does."""
         self._ask(self._changes.exchange)
+
+    @property
+    def is_off(self) -> bool:
+        """Whether the queue is switched off."""
+        return self._changes.notices.is_off
+
+    def off(self) -> None:
+        """Let nobody wait or be refused."""
+        self._changes.notices.post(SWITCH, "off")
+        self._tell()
+
+    def on(self) -> None:
+        """Let the limits hold again."""
+        self._changes.notices.post(SWITCH, "on")
+        self._tell()
 
     def pause(self, customer: str) -> None:
         """Refuse the requests of a customer."""

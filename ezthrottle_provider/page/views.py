@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
+from .analysis import SWITCHED_OFF
 from .html import HOLE, Content, Element, Template, element, fragment
 from .job_views import destination_table, failed_jobs
 from .moments import display_name
@@ -72,14 +73,16 @@ def main_overview(
     answers: bool = True,
     held: frozenset[str] | None = None,
     paused: Sequence[str] = (),
+    is_off: bool | None = None,
 ) -> Element:
     """Return the first screen: the sentence, four numbers, the chart, the customers, the outbound jobs.
 
     ``answers``: the outbound engine does. ``held`` are its paused destinations; None: it can pause none.
-    ``paused`` are accounts of customers.
+    ``paused`` are accounts of customers. ``is_off`` is None where the queue cannot be switched.
     """
     return fragment(
-        _findings(view.findings, base),
+        _findings([SWITCHED_OFF] if is_off else view.findings, base),
+        actions.form("on", {}, label="Switch the queue on") if is_off else None,
         element("p", "Limits are not enforced: this shows what would happen.", class_="hint")
         if not view.enforce
         else None,
@@ -94,6 +97,9 @@ def main_overview(
         else element("p", "The outbound engine does not answer. Its jobs are shown as last known.", class_="hint"),
         destination_table(destinations, view.findings, held, actions) if destinations else None,
         failed_jobs(failed, actions, base) if failed else None,
+        actions.form("off", {}, label="Switch the queue off", title="Nobody waits or is refused, in any process")
+        if is_off is False
+        else None,
     )
 
 
@@ -343,7 +349,7 @@ def main_customer(details: CustomerDetails, actions: Actions, *, paused: bool = 
     if state is not None:
         facts += [
             ("tier", state.tier or "–"),
-            ("key", "verified" if state.verified else "not verified"),
+            ("key", "verified" if state.verified and state.tier != "unverified" else "not verified"),
             ("weight", f"{state.weight:g}"),
             ("limits", _limits(state)),
             ("fair share", f"{100 * state.share:.0f} %"),
@@ -418,7 +424,7 @@ def _pause(customer: str, actions: Actions, *, paused: bool) -> Content:
 
 
 def _settings(details: CustomerDetails, state: CustomerMoment | None, actions: Actions) -> Content:
-    if not actions.allowed or state is None or not details.customer.startswith("id:"):
+    if not actions.allowed or state is None or details.customer.startswith("tier:"):
         return None
     hidden = {"customer": details.customer}
 

@@ -35,6 +35,9 @@ class Caller:
     larger share. Neither may be a raw key, because snapshots and metrics contain both.
     ``priority`` (0-9, higher first) orders the requests inside one key. ``account_queue`` is false when all customers
     of the tier share one queue; then ``customer`` names the tier and ``key`` the customer.
+
+    The last three are not for the scheduler. A ``visitor`` is an address that competes like a customer. ``calendar`` is
+    a time zone and a billing day; ``named`` is whom the app has named last for this caller, ``...`` before any answer.
     """
 
     customer: str
@@ -45,6 +48,9 @@ class Caller:
     tier: str = ""
     account_queue: bool = True
     flow: Any = field(default=None, init=False, repr=False)
+    visitor: bool = False
+    calendar: tuple[str, int | None] | None = None
+    named: Any = field(default=..., init=False, repr=False)
 
     @property
     def account(self) -> str:

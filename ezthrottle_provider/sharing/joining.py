@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import threading
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from ezthrottle_provider.config.checks import NEEDS_SECRET
 from ezthrottle_provider.errors import ConfigError, Problem
 from ezthrottle_provider.instrumentation import Hinted
 
 from .connection.client import RedisClient
+from .connection.errors import BadReplyError, RedisUnavailableError
 from .connection.key_names import KeyNames
+from .credits import read_counts
 from .operator_changes import OperatorChanges
 from .overview import read_overview
-from .status import status_of
+from .status import marks_of, status_of
 from .sync_thread import SyncThread
 
 if TYPE_CHECKING:
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 
     from ezthrottle_provider.config import InboundConfig
     from ezthrottle_provider.inbound.gate import Gate
+    from ezthrottle_provider.inbound.notices import Notices
     from ezthrottle_provider.inbound.quotas import Quotas
     from ezthrottle_provider.instrumentation import Event
     from ezthrottle_provider.page.moments import Finding
@@ -31,13 +35,21 @@ if TYPE_CHECKING:
 
 __all__ = ["Joined", "join"]
 
+Answer = TypeVar("Answer")
+
 
 class Joined(NamedTuple):
-    """What a process has once it shares; ``overview`` reads the state of all processes."""
+    """What a process has once it shares; ``overview`` reads the state of all processes.
+
+    ``announce`` sends its notices at once, and ``counts`` reads those of quotas by their names. All three block, and
+    raise ``ConnectionError`` or as ``RedisClient.call`` does.
+    """
 
     thread: SyncThread
     changes: OperatorChanges
     overview: Callable[[], Overview]
+    announce: Callable[[], None]
+    counts: Callable[[Sequence[str]], Mapping[str, tuple[int, float]]]
 
 
 def join(
@@ -46,6 +58,8 @@ def join(
     config: InboundConfig,
     client: Any,
     *,
+    notices: Notices,
+    settings: Callable[[], InboundConfig],
     totals: Callable[[], dict[str, int]],
     summary: Callable[[], tuple[Counter[str], Sequence[Finding]]],
     on_paused: Callable[[frozenset[str]], None],
@@ -54,7 +68,7 @@ def join(
 ) -> Joined:
     """Share the gate and the quotas through ``redis_url``, or through a ``client`` of the user.
 
-    ``totals`` and ``summary`` return the limits over all processes, and the refusals and findings of this one.
+    ``settings``, ``totals`` and ``summary`` return its config, the limits of all, and its refusals and findings.
     ``on_paused`` and ``on_limits`` get what somebody changes in another process. Raises ``ConfigError``.
     """
     if config.secret is None:  # with a client and no redis_url
@@ -74,14 +88,31 @@ def join(
             refused=refusals.total(),
             refusals=refusals,
             findings=findings,
+            is_off=notices.is_off,
+            settings=marks(settings()),
         )
+
+    def ask(question: Callable[[RedisClient], Answer]) -> Answer:
+        try:
+            with asking:
+                return question(asker)
+        except (RedisUnavailableError, BadReplyError) as error:
+            raise ConnectionError(f"Redis cannot be used ({getattr(error, 'reason', error)})") from None
+
+    marked: list[Any] = [None, {}]
+
+    def marks(config: InboundConfig) -> Mapping[str, str]:
+        if marked[0] is not config:
+            marked[:] = config, marks_of(config)
+        return cast("Mapping[str, str]", marked[1])
 
     trial = connect()  # to raise its errors here, and not in a thread
     trial.close()
     for warning in trial.warnings:
         report(Hinted(at=gate.clock(), id="W022", text=warning))
     reader = connect()  # it connects when the page is opened
-    changes = OperatorChanges(names, on_paused=on_paused, on_limits=on_limits)
+    asker, asking = connect(), threading.Lock()
+    changes = OperatorChanges(names, notices=notices, on_paused=on_paused, on_limits=on_limits)
     thread = SyncThread(
         gate,
         names=names,
@@ -92,4 +123,10 @@ def join(
         quotas=quotas.share(gate),
         changes=changes,
     )
-    return Joined(thread, changes, lambda: read_overview(reader, names))
+    return Joined(
+        thread,
+        changes,
+        lambda: read_overview(reader, names),
+        lambda: ask(OperatorChanges(names, notices=notices).exchange),
+        lambda counts: ask(lambda link: read_counts(link, names, counts)),
+    )

@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from math import isfinite
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+
+from ezthrottle_provider.inbound.notices import Notices, is_over
 
 from .connection.errors import BadReplyError
 from .connection.scripts import CHANGES
@@ -24,6 +28,7 @@ __all__ = ["OperatorChanges"]
 _KEPT_MS: Final = 24 * 3600 * 1000  # after the last process has ended
 _PAUSE: Final = "pause/"
 _LIMITS: Final = "limits/"
+_NOTICE: Final = "notice/"
 _REVISION: Final = "revision"
 
 _log = logging.getLogger("ezthrottle_provider")
@@ -33,17 +38,19 @@ class OperatorChanges:
     """The changes of one namespace. ``on_paused`` gets all paused customers, ``on_limits`` a customer's new limits.
 
     Both are called by ``exchange``. ``pause`` and ``limit`` may be called from any thread: the next exchange sends what
-    they change, however long Redis is away until then.
+    they change, however long Redis is away until then. It exchanges the ``notices`` too.
     """
 
     def __init__(
         self,
         names: KeyNames,
         *,
+        notices: Notices | None = None,
         on_paused: Callable[[frozenset[str]], None] = lambda paused: None,
         on_limits: Callable[[str, Mapping[str, Any]], None] = lambda customer, limits: None,
     ) -> None:
         self._key = names.key("changes")
+        self.notices = notices or Notices()
         self._on_paused = on_paused
         self._on_limits = on_limits
         self._unsent: dict[str, str] = {}
@@ -57,8 +64,33 @@ class OperatorChanges:
         """Change the weight and the limits of a customer in all processes."""
         self._unsent[_LIMITS + customer] = msgspec.json.encode(limits).decode()
 
+    def forget(self, customer: str) -> None:
+        """Take back all that was changed for a customer."""
+        for name in (customer, customer.removeprefix("id:")):
+            self._unsent[_PAUSE + name] = self._unsent[_LIMITS + name] = ""
+
     def exchange(self, client: RedisClient) -> None:
         """Send what was changed here, and adopt what was changed elsewhere. Raises as ``RedisClient.call`` does."""
+        if self._compare_notices(self._exchange(client)):
+            self._exchange(client)
+
+    def _compare_notices(self, changes: Mapping[str, tuple[int, str]] | None) -> bool:
+        """Adopt the notices in Redis; return whether there are later ones to be sent, or old ones to be removed."""
+        if changes is None:
+            return False
+        kept = {}
+        for name, (_, text) in changes.items():
+            at, _, value = text.partition(" ")
+            with suppress(ValueError):
+                if name.startswith(_NOTICE) and isfinite(float(at)):
+                    kept[name.removeprefix(_NOTICE)] = float(at), value
+        self.notices.merge(kept)
+        news = {name: "" for name, (at, _) in kept.items() if is_over(name, at)}
+        news |= {name: f"{one[0]!r} {one[1]}" for name, one in self.notices.entries.items() if one != kept.get(name)}
+        self._unsent.update({_NOTICE + name: text for name, text in news.items()})
+        return bool(news)
+
+    def _exchange(self, client: RedisClient) -> Mapping[str, tuple[int, str]] | None:
         sent = dict(self._unsent)
         words = [word for change in sent.items() for word in change]
         [reply] = client.call([(CHANGES, [self._key], [str(_KEPT_MS), *words])])
@@ -67,7 +99,7 @@ class OperatorChanges:
                 del self._unsent[name]
         if reply == 0:
             _log.warning("a change of an operator holds in this process only: 1,000 others hold in Redis")
-            return
+            return None
         changes, last = _parse(reply)
         if self._seen is not None and last < self._seen:
             self._seen = 0  # Redis has lost its data
@@ -80,6 +112,7 @@ class OperatorChanges:
             if name.startswith(_LIMITS) and self._seen is not None and revision > self._seen:
                 self._adopt_limits(name.removeprefix(_LIMITS), value)
         self._seen = last
+        return changes
 
     def _adopt_limits(self, customer: str, value: str) -> None:
         try:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from ezthrottle_provider.inbound.counts import CREDIT
-from ezthrottle_provider.page.analysis import restore, worst
+from ezthrottle_provider.page.analysis import SWITCHED_OFF, restore, worst
 from ezthrottle_provider.page.pauses import give_way
 
 from .connection.errors import BadReplyError
@@ -162,8 +162,8 @@ class Overview:
 
     ``findings`` say in a sentence each how things are, the most important first. ``refusals`` are those of the last
     minute, by customer.
-    ``works``: there are processes, and none is alone or silent. ``verdict`` says it in a sentence. ``notes`` are
-    warnings about the server and the clocks, and say what is not listed.
+    ``works``: there are processes, and none is alone or silent, and their configs agree. ``verdict`` says it in a
+    sentence. ``notes`` are warnings about the server and the clocks, and say what is not listed.
     """
 
     namespace: str
@@ -197,6 +197,8 @@ def read_overview(client: RedisClient, names: KeyNames, quotas: Quotas = lambda 
     processes = _processes(told, *_read_expiries(expiries))
     server = _server(info, _memory(client, names))
     works, verdict = _verdict(processes)
+    if works and (difference := _difference(told.values())):
+        works, verdict = False, difference
     return Overview(
         namespace=names.namespace,
         works=works,
@@ -211,7 +213,7 @@ def read_overview(client: RedisClient, names: KeyNames, quotas: Quotas = lambda 
         quotas=_quotas(counted.values(), replies[-1]) if counted else (),
         notes=(*_warnings(server), *_notes(processes, told.values())),
         told=told,
-        findings=_findings(told.values()),
+        findings=(SWITCHED_OFF,) if any(one.is_off for one in told.values()) else _findings(told.values()),
         pools=_pools(told.values()),
         refusals=_refusals(told.values()),
     )
@@ -335,6 +337,21 @@ def _verdict(processes: Sequence[ProcessRow]) -> tuple[bool, str]:
             others = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
             return False, f"sharing does not work everywhere: {names[0]}{others} {why}"
     return True, f"sharing works: {len(processes)} {'process' if len(processes) == 1 else 'processes'}"
+
+
+def _difference(told: Iterable[ProcessStatus]) -> str:
+    """Return a sentence on processes whose configs differ where they must not; empty if there are none."""
+    effects = {
+        "secret": "have different secrets, so one key may be two customers",
+        "limits": "have different limits (tiers, routes or totals)",
+        "enforce": "differ in enforce or enabled",
+    }
+    for part, effect in effects.items():
+        kinds = {status.settings[part]: status.process for status in told if part in status.settings}
+        if len(kinds) > 1:
+            two = " and ".join(sorted(kinds.values())[:2])
+            return f"{two} {effect}; unless a deploy is under way, correct their config"
+    return ""
 
 
 def _notes(processes: Sequence[ProcessRow], told: Iterable[ProcessStatus]) -> Iterable[str]:

@@ -6,14 +6,15 @@
     EZTHROTTLE = {"config": BASE_DIR / "ezthrottle.toml", "max_wait": 5}
 
 It takes every key of the config, the path of a config file as ``config``, and the other arguments of a ``Provider``:
-``redis`` for your own client (also of a Sentinel or a Cluster), and ``clock`` for tests. The setting wins over
-environment variables, and these over the file. Without a ``secret``, one is derived from Django's ``SECRET_KEY``.
+``redis`` for your own client (also of a Sentinel or a Cluster), and ``clock`` for tests. ``on_refusal`` is a view,
+or its dotted path, that answers in the place of a refusal: it gets the request and the ``Refusal``. The setting wins
+over environment variables, and these over the file. Without a ``secret``, one is derived from Django's ``SECRET_KEY``.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from django.conf import settings
@@ -27,11 +28,13 @@ from ezthrottle_provider.inbound.signals import close_at_exit
 
 from .connections import closing_connections
 
-__all__ = ["SETTING", "arguments", "make_provider", "provider"]
+__all__ = ["SETTING", "arguments", "make_provider", "provider", "refusal_view"]
 
 SETTING: Final = "EZTHROTTLE"
 
 _OBJECTS: Final = ("redis", "clock")  # keywords of a Provider that are no keys of the config
+
+_ON_REFUSAL: Final = "on_refusal"
 
 _lock: Final = threading.Lock()
 _current: Provider | None = None
@@ -63,10 +66,19 @@ def arguments() -> dict[str, Any]:
         return {"config": None, "framework": given}
     objects = {name: given[name] for name in _OBJECTS if name in given}
     config = given.get("config")  # separately, so that the provider can read the file again on SIGHUP
-    framework = {name: value for name, value in given.items() if name not in _OBJECTS}
+    framework = {name: value for name, value in given.items() if name not in (*_OBJECTS, _ON_REFUSAL)}
     if _lacks_secret(config, framework):
         framework["secret"] = salted_hmac(__name__, "secret", algorithm="sha256").hexdigest()
     return {"config": config, "framework": framework, **objects}
+
+
+def refusal_view() -> Callable[..., Any] | None:
+    """Return the view that answers in the place of a refusal. Raises ``ConfigError`` for one that is not there."""
+    given = getattr(settings, SETTING, None)
+    view = given.get(_ON_REFUSAL) if isinstance(given, Mapping) else None
+    if isinstance(view, str):
+        return resolve_reference(view if ":" in view else ":".join(view.rsplit(".", 1)), key=_ON_REFUSAL)
+    return view
 
 
 def _lacks_secret(config: Any, framework: Mapping[str, Any]) -> bool:

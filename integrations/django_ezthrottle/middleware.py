@@ -13,19 +13,22 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.http import HttpRequest, HttpResponse
 from django.utils.functional import LazyObject
 
+from ezthrottle_provider.errors import QuotaExceededError
 from ezthrottle_provider.inbound.admission import MARK, Admission
 from ezthrottle_provider.inbound.asgi import acquire
 from ezthrottle_provider.inbound.bodies import AsyncBody, Body, BufferedBody
 from ezthrottle_provider.inbound.environ import ADMISSION, TICKET, EnvironValue
+from ezthrottle_provider.inbound.handlers import CUSTOMER, user_of
+from ezthrottle_provider.inbound.pricing import COST
 from ezthrottle_provider.inbound.responses import SMALL_BODY
 from ezthrottle_provider.inbound.wsgi import scope_of
 from ezthrottle_provider.instrumentation import Hinted
 
-from .conf import provider
+from .conf import provider, refusal_view
 from .decorators import policy_of
 
 if TYPE_CHECKING:
@@ -62,6 +65,7 @@ class FairQueueMiddleware:
         self._knows_users = True  # until a request without one shows that nothing authenticates
         provider().hosting.look(sys._getframe())
         provider().listen()
+        refusal_view()  # so that a mistake stops the start
 
     def __call__(self, request: HttpRequest) -> Any:
         """Serve one request; its slot is released whatever happens."""
@@ -90,6 +94,10 @@ class FairQueueMiddleware:
             _release(request)
             raise
         return _finish(request, response)
+
+    def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        """Answer for a view that could not take from a quota."""
+        return _response_to(request, error.refusal) if isinstance(error, QuotaExceededError) else None
 
     def _admit(self, request: HttpRequest, view: Callable[..., Any], *arguments: object) -> HttpResponse | None:
         admission = _begin(request, view)
@@ -121,6 +129,8 @@ class FairQueueMiddleware:
             self._check_user(request, admission.provider)
             admission.scope["user"] = await _user_of(request, admission)
         refusal = await acquire(admission)
+        if refusal is not None and refusal_view() is not None:  # it may ask the database
+            return await sync_to_async(_response_to)(request, refusal)
         return None if refusal is None else _response_to(request, refusal)
 
     def _check_user(self, request: HttpRequest, provider: Provider) -> None:
@@ -177,6 +187,15 @@ async def _user_of(request: HttpRequest, admission: Admission) -> Any:
 def _response_to(request: HttpRequest, refusal: Refusal) -> HttpResponse:
     body, headers = refusal.content(request.method or "GET"), dict(refusal.text_headers())
     response = HttpResponse(body, status=refusal.status, reason=refusal.phrase, headers=headers)
+    try:
+        if refusal.reason and (view := refusal_view()) is not None:
+            own = (async_to_sync(view) if iscoroutinefunction(view) else view)(request, refusal)
+            for name, value in headers.items():
+                if not name.startswith("content-"):
+                    own.headers.setdefault(name, value)
+            response = own
+    except Exception as error:  # it is the user's
+        provider().report_failure("refusal", error)
     # Django would log every refusal, and a flood would fill the disk. The provider logs a few refusals a minute.
     response._has_been_logged = True  # type: ignore[attr-defined]
     return response
@@ -192,6 +211,10 @@ def _finish(request: HttpRequest, response: HttpResponseBase) -> HttpResponseBas
         return response
     try:
         headers = response.headers
+        if admission.provider.learns and (user := user_of(request)) is not None:
+            admission.scope["user"] = user
+        if hasattr(request, "scope"):  # ASGI, where the queue does not see META
+            admission.scope.update({key: request.META[key] for key in (COST, CUSTOMER) if key in request.META})
         # Setting headers[name] checks each character: for three headers that is a fifth of this middleware's time.
         store = getattr(headers, "_store", None)
         for pair in admission.headers(response.status_code, headers.items() if admission.provider.priced else ()):

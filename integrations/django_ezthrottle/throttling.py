@@ -28,10 +28,10 @@ class FairQueueThrottle(BaseThrottle):
     twice.
 
     The middleware refuses a request before its view: neither ``throttled()`` nor your exception handler is called, and
-    the body is problem+json, whatever the renderer. ``throttle_scope`` and ``DEFAULT_THROTTLE_RATES`` have no effect:
-    set ``tiers`` and ``routes`` in ``EZTHROTTLE``, or use ``@policy``. REST framework checks tokens inside the view,
-    after the queue has decided: so set ``identify`` to the key itself (``"bearer"``, ``"header:authorization"``), not
-    to ``"user"``, which knows only users with a session.
+    the body is problem+json, or that of ``on_refusal``. ``throttle_scope`` and ``DEFAULT_THROTTLE_RATES`` have no
+    effect: set ``tiers`` and ``routes`` in ``EZTHROTTLE``, or use ``@policy``. REST framework checks tokens inside the
+    view, after the queue has decided: so leave ``identify`` unset, and the user counts from a token's second request
+    on. ``"user"`` knows only users with a session.
 
     Raises ``ImproperlyConfigured`` if the middleware is missing, since then no request would be limited.
     """

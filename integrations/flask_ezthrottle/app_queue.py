@@ -25,6 +25,7 @@ from ezthrottle_provider.inbound.wsgi import scope_of, serve
 
 from .policies import overrides_of
 from .refusals import refused
+from .settings import PREFIX
 from .users import LoggedIn
 
 if TYPE_CHECKING:
@@ -49,6 +50,7 @@ class AppQueue:
         self._inner: Callable[..., Iterable[bytes]] = app.wsgi_app
         self._process_response: Callable[..., Response] = app.process_response
         self._provider: Provider | None = None
+        self._read: dict[str, Any] | None = None  # our settings when the provider was made, until the first request
         self._lock = threading.Lock()
         self._overrides: dict[tuple[str, str], tuple[Override, ...]] = {}  # a cache, by view and method
 
@@ -58,6 +60,7 @@ class AppQueue:
         if self._provider is None:
             with self._lock:
                 if self._provider is None:
+                    self._read = self._app.config.get_namespace(PREFIX)
                     self._provider = self.settings.make_provider(self._app)
         return self._provider
 
@@ -71,6 +74,9 @@ class AppQueue:
         if TICKET in environ:  # another queue around this one has already decided
             return self._inner(environ, start_response)
         provider = self._provider or self.provider
+        if self._read is not None:
+            read, self._read = self._read, None
+            self.settings.catch_up(self._app, provider, read)
         if provider.hosting.looks:
             provider.hosting.look(sys._getframe())
         provider.transfers.release_dropped()

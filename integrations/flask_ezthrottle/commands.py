@@ -1,4 +1,4 @@
-"""``flask ezthrottle status``: the same as ``ezthrottle status``, with the settings of the app."""
+"""``flask ezthrottle status``, ``off`` and ``on``: those of ``ezthrottle``, with the settings of the app."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from flask.cli import AppGroup
 
 __all__ = ["commands"]
 
-commands = AppGroup("ezthrottle", help="Show the fair queues of this app.")
+commands = AppGroup("ezthrottle", help="Show or switch the fair queues of this app.")
 
 
 @commands.command("status", short_help="Show all processes that share one Redis.")
@@ -25,3 +25,23 @@ def status(ctx: click.Context, *, as_json: bool) -> None:
 
     app: Any = current_app
     ctx.exit(print_status(app.extensions["ezthrottle"].settings.store(app), as_json=as_json))
+
+
+@commands.command("off")
+def off() -> None:
+    """Let nobody wait or be refused, in all processes of this app."""
+    _tell("off", is_heard=current_app.extensions["ezthrottle"].provider.off())
+
+
+@commands.command("on")
+def on() -> None:
+    """Let the limits hold again."""
+    _tell("on", is_heard=current_app.extensions["ezthrottle"].provider.on())
+
+
+def _tell(word: str, *, is_heard: bool) -> None:
+    from ezthrottle_provider.cli.terminal import CommandError
+
+    if not is_heard:
+        raise CommandError("some processes may not hear of it")
+    click.echo(f"the queue is {word}")

@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flask import current_app
 
+from ezthrottle_provider.errors import QuotaExceededError
 from ezthrottle_provider.inbound.signals import reload_on_hangup
 
 from .app_queue import AppQueue
 from .commands import commands
 from .policies import exempt, policy
+from .refusals import refused
 from .settings import Settings
 
 if TYPE_CHECKING:
@@ -65,6 +67,7 @@ class FairQueue:
         app.process_response = queue.process_response  # type: ignore[assignment, method-assign]
         # Before all other functions: their work is part of the request, so it waits for the slot too.
         app.before_request_funcs.setdefault(None, []).insert(0, queue.admit)
+        app.register_error_handler(QuotaExceededError, lambda error: app.handle_user_exception(refused(error.refusal)))
         app.cli.add_command(commands)
 
     @property

@@ -12,6 +12,7 @@ from ezthrottle_provider import ConfigError, Provider
 from ezthrottle_provider.config import examine, load, resolve_reference
 from ezthrottle_provider.customers import is_async
 from ezthrottle_provider.errors import Problem
+from ezthrottle_provider.instrumentation import ConfigReloaded
 
 if TYPE_CHECKING:
     from flask import Flask
@@ -66,6 +67,20 @@ class Settings:
         if config.resolve is not None:
             options["resolve"] = _within(app, config.resolve)
         return Provider(self.config, framework=_of(app), **options)
+
+    def catch_up(self, app: Flask, provider: Provider, read: Mapping[str, Any]) -> None:
+        """Apply the settings that were made after the provider, which a page needs early; log those that cannot be."""
+        changed = {
+            name: value for name, value in _of(app).items() if read.get(name) != value and name not in self.options
+        }
+        if changed.get("resolve") is not None:
+            changed["resolve"] = _within(app, changed["resolve"])
+        try:
+            if changed:
+                provider.update(**changed)
+        except ConfigError as error:
+            text = f"make the settings in app.config before provider_of(app): {error}"
+            provider.report(ConfigReloaded(at=provider.gate.clock(), ok=False, text=text))
 
     def store(self, app: Flask) -> SharedStore:
         """Find the Redis that the app's processes share. Raises ``CommandError`` if there is none."""

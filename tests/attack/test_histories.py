@@ -241,7 +241,7 @@ class Histories(RuleBasedStateMachine):
                 (flow.ring, None) for ring, _ in rings for flow in ring.children.values() if flow.ring is not None
             ]
             for ring, group in rings:
-                standing = [flow for bucket in (ring._alone, *ring.buckets.values()) for flow in listed(bucket)]
+                standing = [flow for bucket in ring.buckets.values() for flow in listed(bucket)]
                 assert ring.filed == len(standing)
                 assert all(ring.buckets.values())
                 assert all(flow.waiting and not flow.parked for flow in standing)

@@ -59,6 +59,10 @@ PUBLIC = (
     "__version__",
     "auto_forward",
     "nested_headers",
+    "set_cost",
+    "set_customer",
+    "take_quota",
+    "take_quota_async",
     "verify_webhook_signature",
 )
 

@@ -23,8 +23,8 @@ from ezthrottle_provider.customers import check_key_strength, public_hash
 from ezthrottle_provider.inbound.usage import Ledger, QuotaUse
 
 COMMANDS = (
-    *("backup", "check", "demo", "doctor", "hash-key", "jobs", "keys"),
-    *("metrics", "page", "restore", "serve", "status", "top", "usage", "worker"),
+    *("backup", "check", "demo", "doctor", "forget", "hash-key", "jobs", "keys"),
+    *("metrics", "off", "on", "page", "restore", "serve", "status", "top", "usage", "worker"),
 )
 KEY = "sk_live_PXk5nbUVZM9YBZdDk5V4Q8L1x2s0uA7f"
 WEAK = "hunter2-hunter2"
@@ -496,6 +496,10 @@ def test_the_file_can_be_given_without_a_config() -> None:
 
 def test_a_credit_is_written_to_the_file() -> None:
     write('[inbound]\nusage_db = "usage.db"\n[inbound.tiers.pro]\nquota = ["9/month", "5 tokens/day", "2/minute"]\n')
+    ledger = Ledger("usage.db")
+    ledger.count("id:acme", "pro", over_quota=False)
+    ledger.close()
+    assert "knows no id:amce" in run("usage", "credit", "amce", "5").output
     result = run("usage", "credit", "acme", "5")
     assert (0, True) == (result.exit_code, result.output.startswith("id:acme has 5 requests more: 1 month from "))
     restored: list[QuotaUse] = []

@@ -141,6 +141,9 @@ DOUBTS: list[tuple[dict[str, Any], str, str]] = [
 ]
 # E001, E002, W007 in a file, W013: from sources, below. E020: resolve_reference. The others: found at run time.
 ELSEWHERE = {
+    "W035",
+    "W036",
+    "W037",
     "E025",
     "E026",
     "E001",
@@ -237,7 +240,8 @@ def test_all_mistakes_of_all_sources_are_reported_at_once(tmp_path: Path) -> Non
         f'E009 inbound.routes[0].path ({path}:8): is missing; set it to a pattern that starts with "/" or "*"',
         'E003 inbound.max_hold (environment EZTHROTTLE_MAX_HOLD): must be a number >= 0, got "soon"',
         "E003 inbound.max_queue (keyword): must be a whole number > 0, got 0",
-        "E005 inbound.enforce (framework settings): must be true or false, got 1",
+        'E005 inbound.enforce (framework settings): must be true, false, a share such as "5%", a path, a tier, or a '
+        "list of these, got 1",
         f'E015 inbound.customers.acme.tier ({path}:6): there is no tier "gold"; '
         "define it in the table inbound.tiers.gold",
     ]

@@ -45,7 +45,7 @@ def test_a_customer_is_a_value_with_named_options():
     customer = Customer("acme", tier="pro", weight=2, priority=9)
 
     assert customer == Customer("acme", tier="pro", weight=2, priority=9)
-    assert "Customer(id='acme', tier='pro', weight=2, priority=9)" == repr(customer)
+    assert "Customer(id='acme', tier='pro', weight=2, priority=9, timezone='', billing_day=None)" == repr(customer)
     with pytest.raises(AttributeError):
         customer.tier = "free"
     with pytest.raises(TypeError):
@@ -78,7 +78,8 @@ def test_a_customer_with_a_value_out_of_range_is_refused(id_, options):
     ("id_", "options"),
     [
         (b"acme", {}),
-        (7, {}),
+        (7.5, {}),
+        (True, {}),
         (None, {}),
         ("a", {"tier": None}),
         ("a", {"weight": "2"}),

@@ -283,10 +283,11 @@ def test_names_of_tiers_that_are_gone_do_not_pile_up():
     assert {"default", "unverified", "tier 99"} == set(known._terms)
 
 
-def test_a_listed_name_does_not_reach_callers_that_only_look_like_it():
+def test_an_entry_may_name_an_address_as_logs_do():
     known = directory(customers={"ip:203.0.113.9": CustomerEntry(weight=100)})
 
-    assert 1 == known.caller(None, ADDRESS).terms.weight
+    assert 100 == known.caller(None, ADDRESS).terms.weight
+    assert 1 == known.caller(None, "203.0.113.10").terms.weight
 
 
 # The cache

@@ -376,7 +376,7 @@ def test_a_pace_is_kept_although_the_next_tick_was_planned_for_later():
     house.gate.release(house.acquire("gone"))
     house.gate.ticker(loop)
     loop.fire()
-    assert loop.delay > 1.0, "nobody waits: there is only something to forget"
+    assert 1.0 == loop.delay, "nobody waits: there is only the switch to look at"
     paced = Caller("paced", "key of paced", True, Terms(rps=2.0))
     tickets = [house.gate.acquire(house.clock(), paced, POLICY) for _ in range(3)]
     for ticket in tickets[:2]:

@@ -19,6 +19,7 @@ from ezthrottle_provider.instrumentation import (
     LimitEnded,
     LimiterFailed,
     Queued,
+    QuotaNearlyUsed,
     Refused,
     ResolverFailed,
     SharingLost,
@@ -56,6 +57,7 @@ def refused(
 
 WHOSE = {"at": 0.0, "customer": "acme", "key": "hash", "tier": "pro", "route": "/v1/*", "pool": "default"}
 EVENTS: tuple[Event, ...] = (
+    QuotaNearlyUsed(at=1.0, customer="id:acme", quota="q", period="p", unit="requests", amount=10, used=8, reset_s=5.0),
     Queued(**WHOSE, depth=3),
     Granted(**WHOSE, wait_s=0.5),
     Finished(**WHOSE, cost=0.1, held_s=0.1, wait_s=0.5),
@@ -200,6 +202,7 @@ def lines_of(caplog: pytest.LogCaptureFixture, hook: Hook, *events: Event, level
 def test_what_an_operator_should_know_is_logged_at_a_fitting_level(caplog: pytest.LogCaptureFixture):
     lines_of(caplog, LoggingHook(), *EVENTS, ConfigReloaded(at=0.0, ok=False, text="E003"))
     assert [
+        logging.INFO,  # nearly used
         logging.INFO,  # refused
         logging.INFO,  # slow reader
         logging.WARNING,  # resolver

@@ -296,8 +296,7 @@ def test_a_setting_without_effect_is_told_when_the_app_starts(caplog, monkeypatc
     monkeypatch.setenv("EZTHROTTLE_MAX_WIAT", "5")
     Provider(identify="bearer", tiers={"gold": {"rps": 5}}, max_wait=0)
     told = [record.getMessage() for record in caplog.records]
-    assert ["W013", "W027", "W016"] == [text.partition(":")[0] for text in told]
-    assert "set resolve, key_hashes or trust_keys" in told[1]
+    assert ["W013"] == [text.partition(":")[0] for text in told], "whether the app names accounts is not known yet"
     caplog.clear()
     monkeypatch.delenv("EZTHROTTLE_MAX_WIAT")
     Provider(identify="bearer", resolve=lambda key: None, tiers={"gold": {"rps": 5}}, max_wait=0)

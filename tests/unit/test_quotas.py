@@ -225,6 +225,8 @@ def test_a_clock_that_is_set_back_locks_nobody_out_for_longer_than_a_window():
     assert [None, 60.0] == spent(subject, caller(), 2)
 
     now = NOON
+    assert [60.0] == spent(subject, caller()), "it forgets nothing"
+    now = NOON + 60
 
     assert [None, 60.0] == spent(subject, caller(), 2)
 

@@ -147,6 +147,23 @@ class RedisClient:
         shown = [(process.decode("utf-8", "replace"), rows[process]) for process in sorted(alive & rows.keys())]
         return {process: text for process, text in shown[:_MOST_STATUSES] if len(text) <= _LARGEST_STATUS}
 
+    def find_keys(self, near: str, pattern: str) -> set[str]:
+        """Return the keys that fit a pattern, on the server of a key. For commands: it looks at all keys there."""
+        cursor = b"0"
+        found: set[str] = set()
+        while True:
+            [reply] = self._send([(near, ("SCAN", cursor, "MATCH", pattern, "COUNT", "1000"))])
+            self._check(reply, "scan")
+            cursor, keys = reply
+            found.update(key.decode("utf-8", "replace") for key in keys)
+            if int(cursor) == 0:
+                return found
+
+    def delete(self, keys: Sequence[str]) -> None:
+        """Remove keys. Raises as ``call`` does."""
+        for reply in self._send([(key, ("DEL", key)) for key in keys]):
+            self._check(reply, "del")
+
     def server_info(self, key: str = "") -> ServerInfo:
         """Run INFO; on a cluster, on the node that has ``key`` (by default the statuses). Raises as ``call`` does."""
         [reply] = self._send([(key or self._names.key("status"), ("INFO",))])

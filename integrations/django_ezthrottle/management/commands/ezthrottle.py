@@ -1,4 +1,4 @@
-"""``manage.py ezthrottle status``: what all processes of this project do now, and whether sharing works."""
+"""``manage.py ezthrottle``: ``status`` shows what all processes of this project do, ``off`` and ``on`` switch them."""
 
 from __future__ import annotations
 
@@ -9,29 +9,36 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from django_ezthrottle.conf import arguments
+from django_ezthrottle.conf import arguments, provider
 from ezthrottle_provider.cli import configs, status, terminal
 
 __all__ = ["Command"]
 
 
 class Command(BaseCommand):
-    """Shows what ``ezthrottle status`` shows, for the Redis that the setting ``EZTHROTTLE`` names."""
+    """Does what these commands of ``ezthrottle`` do, with the setting ``EZTHROTTLE``."""
 
-    help = "Fair queues: what all processes that share through one Redis do now."
+    help = "Fair queues: show all processes that share one Redis, or switch the queue."
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Add the one thing that there is to show."""
-        shown = parser.add_subparsers(dest="shown", required=True, metavar="status")
+        """Add the commands."""
+        shown = parser.add_subparsers(dest="shown", required=True, metavar="status|off|on")
+        shown.add_parser("off", help="let nobody wait or be refused")
+        shown.add_parser("on", help="let the limits hold again")
         text = "processes, customers with demand, leases, paces and quotas, over all processes"
         details = "Exit code: 0 sharing works, 1 a process is alone or silent or there is none, 2 it cannot be seen."
         shown.add_parser("status", help=text, description=details).add_argument(
             "--json", action="store_true", dest="as_json", help="print one JSON document"
         )
 
-    def handle(self, *args: Any, as_json: bool = False, **options: Any) -> None:
-        """Print it. Raises ``CommandError`` when there is nothing to look into, or it cannot be reached."""
+    def handle(self, *args: Any, shown: str = "status", as_json: bool = False, **options: Any) -> None:
+        """Raise ``CommandError`` when there is nothing to look into, or it cannot be reached."""
+        if shown != "status":
+            if not (provider().off() if shown == "off" else provider().on()):
+                raise CommandError("some processes may not hear of it", returncode=2)
+            self.stdout.write(f"the queue is {shown}")
+            return
         given = arguments()
         given.pop("clock", None)
         output: Any = self.stdout

@@ -1,0 +1,106 @@
+"""``ezthrottle forget``: removes what is stored about a customer, in both directions."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from .cluster import Watch, store_options
+from .configs import app_of, config_file
+from .switch import post
+from .terminal import CommandError, Output, counted
+
+if TYPE_CHECKING:
+    from ezthrottle_provider.config import InboundConfig
+
+    from .configs import SharedStore
+
+__all__ = ["command"]
+
+_HEARD_S: Final = 2.5  # until then a process may still write what it has counted
+
+
+@click.command("forget", short_help="Remove what is stored about a customer.")
+@click.argument("customer")
+@store_options
+@click.option("--store", metavar="URL", help="The store of jobs, instead of the config's.")
+def command(
+    *, customer: str, named: str | None, redis_url: str | None, namespace: str | None, store: str | None
+) -> None:
+    """Remove what is stored about a customer: in running processes, in Redis, in usage_db and in the store of jobs.
+
+    CUSTOMER is its id, or an account as in logs (ip:192.0.2.7). Its counts of quotas, its usage, a pause and changed
+    limits go. So do the jobs, results, usage and API keys of the user_id or tenant of that name; jobs that wait are
+    cancelled. It cannot be undone: bill the usage first. Logs, backups and the config are not changed.
+
+    Exit code: 0 removed, 1 nothing was stored under this name, 2 a store cannot be used.
+
+    \b
+    Examples:
+      ezthrottle forget acme
+    """
+    from ezthrottle_provider.errors import EZThrottleError
+    from ezthrottle_provider.inbound.pricing import account_of
+
+    config, shared = app_of(named=named, redis_url=redis_url, namespace=namespace)
+    try:
+        account = account_of(customer)
+        found = [*_inbound(config, shared, account), *_outbound(named, store, account.removeprefix("id:"))]
+    except (EZThrottleError, ValueError) as error:
+        raise CommandError(str(error)) from None
+    output = Output()
+    for place, number, what in found:
+        output.line(f"{place}: {counted(number, what)} removed")
+    if account.removeprefix("id:") in config.customers:
+        output.line("the config still names this customer")
+    if not any(number for _, number, _ in found):
+        output.line(f"no store has anything about {account}; running processes have forgotten what they knew")
+        raise click.exceptions.Exit(1)
+
+
+def _inbound(config: InboundConfig, shared: SharedStore | None, account: str) -> Iterator[tuple[str, int, str]]:
+    from ezthrottle_provider.inbound.notices import FORGET, tag_of
+    from ezthrottle_provider.inbound.usage import forget_usage
+
+    post(config, shared, FORGET + tag_of(account, config), "1")
+    if shared is not None or config.usage_db:
+        time.sleep(_HEARD_S)
+    if shared is not None:
+        from ezthrottle_provider.sharing.credits import forget_counts
+        from ezthrottle_provider.sharing.operator_changes import OperatorChanges
+
+        with Watch(shared) as redis:
+            changes = OperatorChanges(redis.names)
+            changes.forget(account)
+            redis.ask(lambda link, names: changes.exchange(link))
+            yield shared.shown, redis.ask(lambda link, names: forget_counts(link, names, account)), "count"
+    if config.usage_db:
+        try:
+            yield config.usage_db, forget_usage(config.usage_db, account), "row"
+        except sqlite3.Error as error:
+            raise CommandError(f"cannot change the usage file {config.usage_db}: {error}") from None
+
+
+def _outbound(named: str | None, store: str | None, name: str) -> Iterator[tuple[str, int, str]]:
+    from ezthrottle_provider.config.outbound import load_outbound
+
+    from .jobs import open_client
+
+    options: dict[str, Any] = {} if store is None else {"store": store}
+    config = load_outbound(config_file(named), **options)
+    if not config.in_redis and not Path(config.place).exists():
+        return
+    if find_spec("starlette") is not None:  # else there is no server. First, so that no more jobs come
+        from ezthrottle_provider.server.key_storage import key_storage_of
+        from ezthrottle_provider.server.keys import Keyring
+
+        if keys := Keyring(key_storage_of(config)).forget(name):
+            yield config.place, keys, "API key"
+    with open_client(named, store, idle=True) as client:
+        yield config.place, client.forget(name), "job"

@@ -1,0 +1,103 @@
+"""What an app's own answers say about its callers, where nothing else verifies keys. Pure; time is an argument.
+
+1. A key belongs to the account that the app has named for a request with it, for ten minutes after each such answer. A
+   key for which it names two accounts is built into an app, and belongs to nobody.
+2. An address that the app only refuses (401, 403) is turned away until it is served.
+
+That a key was accepted makes it no customer: one cheap account can have hundreds of tokens. Nor is anything read from a
+token that the app has not accepted: anybody could spend the share of a victim.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from math import inf
+from typing import Final, TypeVar
+
+__all__ = ["REFUSALS", "Answers"]
+
+REFUSALS: Final = (401, 403)
+
+_GOOD_FOR_S: Final = 600.0
+_MOST_KEYS: Final = 100_000
+_MOST_KEYS_EACH: Final = 1_000  # so that no account pushes out the keys of others
+_MOST_ADDRESSES: Final = 10_000
+_ONLY_REFUSED: Final = 3  # a browser asks once before it has a password
+
+T = TypeVar("T")
+
+
+class Answers:
+    """Keys are keyed hashes. ``has_names``: an account was named; ``tells_apart``: that, or an address was turned away.
+
+    Not thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self.has_names = self.tells_apart = False
+        self._owners: OrderedDict[str, tuple[str, float]] = OrderedDict()  # "": nobody's; the last confirmed at the end
+        self._keys_of: Counter[str] = Counter()
+        self._refused: OrderedDict[str, int] = OrderedDict()  # how often, since it was served
+        self._served: OrderedDict[str, float] = OrderedDict()
+
+    def owner(self, key: str, now: float) -> str:
+        """Return the id of the account whose key this is; empty: that is not known."""
+        owner, at = self._owners.get(key, ("", now))
+        return owner if now - at < _GOOD_FOR_S else ""
+
+    def turns_away(self, address: str) -> bool:
+        """Tell whether the app has only refused an address."""
+        return self._refused.get(address, 0) >= _ONLY_REFUSED
+
+    def named(self, key: str | None, owner: str, now: float) -> None:
+        """Note whose a request was."""
+        self.has_names = self.tells_apart = True
+        if key is None:
+            return
+        before, at = self._owners.get(key, (owner, now))
+        if before != owner and now - at < _GOOD_FOR_S:
+            owner = ""
+        self._drop(key)
+        while self._owners:
+            oldest, (_, at) = next(iter(self._owners.items()))
+            if len(self._owners) < _MOST_KEYS and now - at < _GOOD_FOR_S:
+                break
+            self._drop(oldest)
+        if not owner or self._keys_of[owner] < _MOST_KEYS_EACH:
+            self._keys_of[owner] += 1
+            self._owners[key] = owner, now
+
+    def refused(self, key: str | None, address: str, status: int, now: float) -> None:
+        """Note a refusal for which the app has named nobody."""
+        if key is not None and self.owner(key, now):
+            if status != REFUSALS[0]:  # the key may be good for other things
+                return
+            self._drop(key)
+        if now - self._served.get(address, -inf) >= _GOOD_FOR_S:  # else others have the same address
+            _put(self._refused, address, self._refused.get(address, 0) + 1)
+            self.tells_apart |= self.turns_away(address)
+
+    def served(self, address: str, now: float) -> None:
+        """Note a good answer for which the app has named nobody."""
+        self._refused.pop(address, None)
+        _put(self._served, address, now)
+
+    def forget(self, owner: str) -> None:
+        """Forget the keys of an account."""
+        for key in [key for key, (whose, _) in self._owners.items() if whose == owner]:
+            self._drop(key)
+
+    def _drop(self, key: str) -> None:
+        known = self._owners.pop(key, None)
+        if known is not None:
+            self._keys_of[known[0]] -= 1
+            if not self._keys_of[known[0]]:
+                del self._keys_of[known[0]]
+
+
+def _put(table: OrderedDict[str, T], address: str, value: T) -> None:
+    """Add the last entry, in place of the first if there are too many."""
+    table.pop(address, None)
+    if len(table) >= _MOST_ADDRESSES:
+        table.popitem(last=False)
+    table[address] = value

@@ -1,0 +1,158 @@
+"""What a handler can tell the queue about its request, and ask of it. Without a queue these functions do nothing.
+
+``request`` is the framework's request, an ASGI scope or a WSGI environ. What is said goes to the request's ticket,
+which is the same in every copy of these.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Mapping, MutableMapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from ezthrottle_provider.customers import name_of_user
+from ezthrottle_provider.errors import QuotaExceededError
+
+from .environ import TICKET
+from .loops import create_event, running_loop, timeout
+from .pricing import COST, credits_of
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from ezthrottle_provider.customers import Customer
+    from ezthrottle_provider.scheduling import Ticket
+
+    from .provider import Provider
+
+__all__ = [
+    "CUSTOMER",
+    "absorb",
+    "named_in",
+    "set_cost",
+    "set_customer",
+    "take_quota",
+    "take_quota_async",
+    "ticket_of",
+    "user_of",
+]
+
+CUSTOMER: Final = "ezthrottle.customer"
+"""The key of a scope, or of a WSGI environ, in which an app says whose request it is."""
+
+_TOLD: Final = (COST, CUSTOMER, "ezthrottle.hold", "user")
+_LOOKS_S: Final = 0.002
+_MOST_LOOKS: Final = 150
+
+
+def set_customer(request: Any, customer: Customer | str | int | UUID) -> None:
+    """Name the account of a request that the app has authenticated: its key is that customer's from now on."""
+    _tell(request, CUSTOMER, customer)
+
+
+def set_cost(request: Any, cost: float | Mapping[str, float]) -> None:
+    """Say what a request costs in all, as in ``{"tokens": 1200}``; the last value counts."""
+    _tell(request, COST, cost)
+
+
+def take_quota(request: Any, cost: Mapping[str, int]) -> None:
+    """Take from the caller's quotas before the work, as in ``{"signups": 1}``: all of it, or nothing.
+
+    Raises ``QuotaExceededError``, which the queue answers with a 429. Near the end of a quota that processes share, it
+    waits a moment for Redis; not in an event loop, where ``take_quota_async`` does.
+    """
+    steps = _taking(request, cost)
+    try:
+        running_loop()
+    except (RuntimeError, ImportError):
+        for _ in steps:
+            time.sleep(_LOOKS_S)
+    else:
+        for _ in steps:
+            pass
+
+
+async def take_quota_async(request: Any, cost: Mapping[str, int]) -> None:
+    """Do as ``take_quota`` in an event loop."""
+    for _ in _taking(request, cost):
+        with suppress(TimeoutError):
+            async with timeout(_LOOKS_S):
+                await create_event().wait()
+
+
+def _taking(request: Any, cost: Mapping[str, int]) -> Generator[None, None, None]:
+    """Yield whenever the answer of Redis is worth a wait."""
+    if not isinstance(cost, Mapping) or "requests" in cost:
+        raise ValueError('name the unit of what is taken, as in {"signups": 1}; requests are counted by the queue')
+    amounts = {unit: amount for unit, amount in cost.items() if amount}
+    ticket = ticket_of(request)
+    provider: Provider | None = None if ticket is None else ticket.pool.context.owner()
+    if ticket is None or provider is None or not amounts:
+        return
+    credits_of(amounts)
+    if provider.learns:  # else each new token could take once
+        named = named_in(ticket.told or {}) or named_in(_scope_of(request)) or name_of_user(user_of(request))
+        provider.learn(ticket, _as_asgi(_scope_of(request)), 0, named)
+    is_enforced = provider.enforces(ticket.kind)
+    taking = provider.quotas.take(ticket, amounts, is_enforced=is_enforced)
+    shares = provider.sharing()
+    for _ in range(_MOST_LOOKS if is_enforced and shares is not None and not shares.alone else 0):
+        if provider.quotas.is_heard(taking):
+            break
+        yield
+    if (wait_s := provider.quotas.confirm(ticket, taking, is_enforced=is_enforced)) is not None:
+        provider.directory.ask_again(_as_asgi(_scope_of(request)))
+        raise QuotaExceededError(provider.refuse_taking(ticket, wait_s))
+
+
+def ticket_of(request: Any) -> Ticket | None:
+    """Return the ticket of a request; None outside the queue."""
+    scope = _scope_of(request)
+    ticket: Ticket | None = scope.get("ezthrottle") or getattr(scope.get(TICKET), "value", None)
+    return ticket
+
+
+def named_in(scope: Mapping[str, Any]) -> Any:
+    """Return whom the app has named in a scope, or its framework has; None: nobody."""
+    named = scope.get(CUSTOMER)
+    if named is None:
+        named = getattr(scope.get("headers"), "environ", scope).get(CUSTOMER)
+    return name_of_user(scope["user"]) if named is None and "user" in scope else named
+
+
+def absorb(ticket: Ticket, scope: MutableMapping[str, Any]) -> None:
+    """Note in the queue's own scope what the app has said elsewhere."""
+    told = ticket.told
+    if told is not None and told is not scope:
+        for key in _TOLD:
+            if key in told:
+                scope[key] = told[key]
+
+
+def _tell(request: Any, key: str, value: object) -> None:
+    ticket = ticket_of(request)
+    if ticket is not None:
+        if ticket.told is None:
+            ticket.told = {}
+        ticket.told[key] = value
+
+
+def _scope_of(request: Any) -> Mapping[str, Any]:
+    return (
+        request if isinstance(request, Mapping) else getattr(request, "scope", None) or getattr(request, "environ", {})
+    )
+
+
+def user_of(request: Any) -> Any:
+    """Return the user of a request of Django, if that is known without a query."""
+    known = getattr(getattr(request, "_request", request), "__dict__", {})
+    user = known.get("user")
+    is_lazy = hasattr(type(user), "_setup")
+    return known.get("_cached_user", known.get("_acached_user")) if is_lazy else user
+
+
+def _as_asgi(scope: Mapping[str, Any]) -> Mapping[str, Any]:
+    from .wsgi import scope_of  # which needs the provider, and that this module
+
+    return scope_of(dict(scope)) if "REQUEST_METHOD" in scope else scope

@@ -1,0 +1,99 @@
+"""Naming: what follows when an app has answered a caller whom nothing else verifies, and perhaps named its account."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+from ezthrottle_provider.config.checks import UNVERIFIED_KEYS
+from ezthrottle_provider.customers import Customer
+from ezthrottle_provider.errors import Problem
+
+from .answers import REFUSALS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from ezthrottle_provider.scheduling import Caller, Ticket
+
+    from .provider import Provider
+
+__all__ = ["Naming"]
+
+_ERRORS: Final = 400
+_PATIENCE_S: Final = 60.0
+
+
+class Naming:
+    """Of one provider. ``doubts`` are warnings that ``warn`` gets if it turns out that the app names no accounts."""
+
+    def __init__(self, provider: Provider, warn: Callable[[Problem], None]) -> None:
+        self.doubts: list[Problem] = []
+        self._provider = provider
+        self._warn = warn
+        self._keys: set[str] = set()  # the first two that were served without a name
+        self._doubted_at = inf
+
+    def learn(self, ticket: Ticket, scope: Mapping[str, Any], status: int, named: Any) -> None:
+        """Learn from an answer; ``status`` 0: there is none yet. Raises for a name that no ``Customer`` may have."""
+        provider, before = self._provider, ticket.caller
+        if named is None and status not in REFUSALS and not (before.named is ... and 0 < status < _ERRORS):
+            return
+        if named is not None and named == before.named:
+            return
+        directory, answers = provider.directory, provider.directory.answers
+        if answers is None:
+            return
+        customer = None if named is None else self._customer(named)
+        told_apart = answers.tells_apart
+        caller = directory.learn(scope, customer, status)
+        if caller is None:
+            before.named = named
+            return
+        if customer is not None and caller.account == "id:" + customer.id:
+            caller.named = named
+        elif customer is None and status < _ERRORS:
+            caller.named = None
+            self._notice_unnamed(caller)
+        if answers.tells_apart != told_apart:
+            provider.gate.regroup(None, directory.caller_now)
+        elif (caller.account, caller.verified) != (before.account, before.verified):
+            flow = ticket.flow
+            provider.gate.regroup(flow if customer is not None else flow.customer, directory.caller_now)
+        if customer is not None and provider.quotas.active and before.account != "id:" + customer.id:
+            provider.quotas.count_costs(ticket, {}, 0)  # this request is the account's too
+            ticket.caller = directory.caller_of(customer)
+            policy: Any = ticket.kind
+            provider.quotas.spend(ticket.caller, ticket, policy.quota, is_enforced=False)
+
+    def on_tick(self, now: float) -> None:
+        """Warn of settings for accounts, if the app has served for a while and named none."""
+        if now >= self._doubted_at:
+            self._give_up()
+
+    def _customer(self, named: Any) -> Customer:
+        """Return whom a name stands for. An id alone says nothing new about the terms of its account."""
+        provider = self._provider
+        if not isinstance(named, Customer):
+            customer = Customer(named)
+            return provider.directory.accounts.get(customer.id, customer)
+        known = provider.directory.accounts.get(named.id, named)
+        if (known.tier, known.weight) != (named.tier, named.weight):
+            provider.change(named)
+        return named
+
+    def _notice_unnamed(self, caller: Caller) -> None:
+        self._doubted_at = min(self._doubted_at, self._provider.gate.clock() + _PATIENCE_S) if self.doubts else inf
+        if caller.key != "-" and len(self._keys) < 2:
+            self._keys.add(caller.key)
+            if len(self._keys) == 2:
+                if not any(one.key_hashes for one in self._provider.config.customers.values()):
+                    self.doubts = [one for one in self.doubts if one.id != "W027"]
+                    self.doubts.insert(0, Problem("W027", ("inbound", "identify"), "as keys come", UNVERIFIED_KEYS))
+                self._give_up()
+
+    def _give_up(self) -> None:
+        doubts, self.doubts, self._doubted_at = self.doubts, [], inf
+        answers = self._provider.directory.answers
+        for doubt in doubts if answers is not None and not answers.has_names else ():
+            self._warn(doubt)

@@ -1,0 +1,47 @@
+"""For whom the limits hold: for all, for those that ``enforce`` chooses, or, while the queue is off, for nobody."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from hashlib import blake2b
+from typing import TYPE_CHECKING
+
+from ezthrottle_provider.config.kinds import percent_of
+
+from .policies import FREE_POOL
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from ezthrottle_provider.scheduling import Caller, Pool, Scheduler
+
+    from .policies import Policy
+
+__all__ = ["Rollout", "pools_in_use"]
+
+
+class Rollout:
+    """Chooses a request that fits any of some words: a share, ``paths``, tiers, accounts."""
+
+    def __init__(self, words: Iterable[str]) -> None:
+        self.paths = [word for word in words if word.startswith(("/", "*"))]
+        self._share = max((percent_of(word) or 0.0 for word in words), default=0.0) / 100.0
+        self._tiers = {word.removeprefix("tier:") for word in words}
+        self._accounts = {word for word in words if word.startswith(("id:", "ip:"))}
+
+    def chooses(self, caller: Caller, policy: Policy) -> bool:
+        """Tell whether the limits hold for a request. Whom a share has chosen, a larger one chooses too."""
+        account = caller.account
+        return policy.chosen or caller.tier in self._tiers or account in self._accounts or _place(account) < self._share
+
+
+@lru_cache(maxsize=10_000)
+def _place(account: str) -> float:
+    """Return a number from 0 to 1 that is the same in all processes."""
+    return int.from_bytes(blake2b(account.encode(), digest_size=4).digest()) / 2**32
+
+
+def pools_in_use(scheduler: Scheduler) -> list[Pool]:
+    """Return the pools to be shown: that of requests without limits only while it has customers."""
+    pools = tuple(scheduler.pools.values())
+    return [pool for pool in pools if pool.name != FREE_POOL or any(ring.children for ring in pool.rings)]
