@@ -22,7 +22,7 @@ _GOOD_FOR_S: Final = 600.0
 _MOST_KEYS: Final = 100_000
 _MOST_KEYS_EACH: Final = 1_000  # so that no account pushes out the keys of others
 _MOST_ADDRESSES: Final = 10_000
-_ONLY_REFUSED: Final = 3  # a browser asks once before it has a password
+_ONLY_REFUSED: Final = 3  # times without a key: a browser asks once before it has a password
 
 T = TypeVar("T")
 
@@ -74,7 +74,7 @@ class Answers:
                 return
             self._drop(key)
         if now - self._served.get(address, -inf) >= _GOOD_FOR_S:  # else others have the same address
-            _put(self._refused, address, self._refused.get(address, 0) + 1)
+            _put(self._refused, address, self._refused.get(address, 0) + (1 if key is None else _ONLY_REFUSED))
             self.tells_apart |= self.turns_away(address)
 
     def served(self, address: str, now: float) -> None:
