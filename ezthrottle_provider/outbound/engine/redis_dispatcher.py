@@ -100,7 +100,7 @@ class RedisDispatcher(Dispatching):
         self._assigned: dict[bytes, AssignedPlace] = {}
         # Jobs whose message was sent again: when, by the store's clock and by ours.
         self._resent: dict[bytes, tuple[int, float]] = {}
-        self._first_calls: dict[bytes, int] = {}  # of the jobs whose messages come next
+        self._first_calls: dict[bytes, tuple[int, float]] = {}  # of jobs whose messages come next; and when it was told
         self._lag_s = 0.0
         self._draining = False
 
@@ -133,7 +133,7 @@ class RedisDispatcher(Dispatching):
         now = time.monotonic()
         self._registry.housekeep(now)
         self._resent = {raw: resent for raw, resent in self._resent.items() if resent[1] > now - _LATEST_S}
-        self._first_calls.clear()
+        self._first_calls = {raw: told for raw, told in self._first_calls.items() if told[1] > now - _LATEST_S}
         used = {place.remote.name for place in self._assigned.values()}
         for name in [name for name in self._remotes if name not in used]:
             if not self._registry.knows(self._remotes[name].scheduler):
@@ -146,7 +146,7 @@ class RedisDispatcher(Dispatching):
         if kind in (b"j", b"r"):
             self._accept(shard, AssignedJob.read(message), resent=kind == b"r")
         elif kind == b"f":
-            self._first_calls[message[1:17]] = int(message[17:])
+            self._first_calls[message[1:17]] = int(message[17:]), time.monotonic()
         elif kind == b"c":
             self._withdraw(text_id(message[1:]), Ending(reason=CANCELLED))
         elif kind == b"s":
@@ -180,7 +180,7 @@ class RedisDispatcher(Dispatching):
         work = shard.commands.work(
             assigned.id, kept, tries=assigned.tries, mark=assigned.mark % NO_WORKER, uncounted=assigned.reroutes
         )
-        work.called_at = self._first_calls.pop(assigned.id, 0)
+        work.called_at = self._first_calls.pop(assigned.id, (0, 0.0))[0]
         if work.job is LOCKED or work.job is UNREADABLE:
             self._pass_over(shard, kept.queue, work)
             return
