@@ -98,7 +98,7 @@ def make_app(
             Route("/openapi.json", _describe),
         ],
         lifespan=lifespan,
-        exception_handlers={HTTPException: _explain},
+        exception_handlers=dict.fromkeys((404, 405), _explain),
     )
     provider = Provider(inbound, identify=_IDENTIFY, resolve=keyring.customer, routes=_HOLDS)
     page = page_api.make_page(provider, keyring)

@@ -200,7 +200,8 @@ def test_retries_wait_for_a_destination_that_is_down_and_go_on_when_it_answers(
 ) -> None:
     monkeypatch.setattr(retry_budget, "FIRST_PROBE_S", 3600.0)  # no retry would find out by itself in time
     monkeypatch.setitem(scripts._CONSTANTS, "FIRST_PROBE_MS", 3_600_000)
-    monkeypatch.setattr(command_batcher, "BATCH", scripts._script("batch", "rows", "dispatch", "operations", "batch"))
+    parts = ("rows", "dispatch", "orders", "operations", "batch")
+    monkeypatch.setattr(command_batcher, "BATCH", scripts._script("batch", *parts))
     monkeypatch.setattr(retries, "_FIRST_BACKOFF_S", 0.01)
     down = threading.Event()
     down.set()

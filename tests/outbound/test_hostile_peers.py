@@ -107,7 +107,8 @@ def test_every_reason_is_documented_and_no_other() -> None:
         given.update(re.findall(r'(?:Failure\(|_not_made\(|reason ?= ?)"([a-z_]+)"', path.read_text()))
     given |= set(re.findall(r'"([a-z_]+)"', inspect.getsource(PendingJob.settled)))  # those that end without a call
     given -= {"too_late"}  # such a call gets another turn
-    assert given | {"receiver_gone", "judged_failed", "over_budget", CANCELLED, SUPERSEDED, TIMED_OUT} == documented()
+    given |= {"receiver_gone", "receiver_paused"}
+    assert given | {"judged_failed", "over_budget", CANCELLED, SUPERSEDED, TIMED_OUT} == documented()
 
 
 _AS_IT_COMES = "invalid_response, connection_lost"  # the one if too much comes with the head, else the other

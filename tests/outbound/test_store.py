@@ -105,7 +105,7 @@ def test_a_commit_is_on_the_disk_before_anybody_hears_of_it(store: SQLiteStore) 
     assert writer.execute("PRAGMA journal_mode").fetchone()[0] == "wal"
 
 
-COMMITS = 20
+COMMITS = 60  # well above the ten syncs that make a new file
 SUBMITTER = f"""
 import sys
 from ezthrottle_provider.outbound.jobs.job import Job
