@@ -119,8 +119,9 @@ def test_the_limits_of_a_customer_hold_over_both_versions(apps: Apps, released: 
     old, old_url = apps.start(released)
     _, new_url = apps.start(TODAY)
     with flood(old_url, new_url) as served:
+        until(lambda: min(served[old_url], served[new_url]) > 20)  # a limit is listed once it is in use
         told = [apps.status(version) for version in (released, TODAY)]
-        until(lambda: not any(one.runs for one in told) and min(served[old_url], served[new_url]) > 20)
+        until(lambda: not any(one.runs for one in told))
     assert CAP == apps.most("capped")
     for one in told:
         assert 0 == one.process.returncode, one.said

@@ -164,6 +164,7 @@ class RedisDispatcher(Dispatching):
         # The remaining kind, ``p``, only checks whether this process is subscribed.
 
     def _accept(self, shard: RedisStore, assigned: AssignedJob, *, resent: bool) -> None:
+        called_at, _ = self._first_calls.pop(assigned.id, (0, 0.0))  # it is about this message alone
         # Each assignment has one message. A job may come back for its next try before this thread knows that the last
         # one was saved, so having it already proves nothing. But after a message that was sent again, the first one may
         # still come, and must not start the job twice.
@@ -180,7 +181,7 @@ class RedisDispatcher(Dispatching):
         work = shard.commands.work(
             assigned.id, kept, tries=assigned.tries, mark=assigned.mark % NO_WORKER, uncounted=assigned.reroutes
         )
-        work.called_at = self._first_calls.pop(assigned.id, (0, 0.0))[0]
+        work.called_at = called_at
         if work.job is LOCKED or work.job is UNREADABLE:
             self._pass_over(shard, kept.queue, work)
             return
