@@ -48,6 +48,8 @@ def command(
     from ezthrottle_provider.errors import EZThrottleError
     from ezthrottle_provider.inbound.pricing import account_of
 
+    if not customer.strip():
+        raise click.BadParameter("is empty", param_hint="CUSTOMER")
     config, shared = app_of(named=named, redis_url=redis_url, namespace=namespace)
     try:
         account = account_of(customer)
