@@ -55,9 +55,9 @@ def switch(config: InboundConfig, store: SharedStore | None, *, is_off: bool) ->
     word = "off" if is_off else "on"
     post(config, store, SWITCH, word)
     whom = "on this machine that use no Redis" if store is None else f"that share {store.shown}"
-    Output().line(f"the queue is {word} in all processes of the namespace {config.namespace} {whom}")
+    Output().line(f"switched {word} for the processes of the namespace {config.namespace} {whom}")
     if is_off:
-        Output().line("each of them says so in its log (W035); `ezthrottle on` switches it on again")
+        Output().line("whether your app has heard it shows in its log (W035); `ezthrottle on` switches it on again")
 
 
 def post(config: InboundConfig, store: SharedStore | None, name: str, value: str) -> None:

@@ -325,9 +325,9 @@ class Directory:
                 self._drop_callers("id:" + id_)
                 if self.answers is not None:
                     self.answers.forget(id_)
-        for id_ in ids if self.resolver is not None else ():
-            assert self.resolver is not None
-            self.resolver.expire(id_)
+        if self.resolver is not None:
+            for id_ in ids:
+                self.resolver.expire(id_)
 
     def _note(self, customer: Customer) -> None:
         self.accounts.pop(customer.id, None)

@@ -150,5 +150,5 @@ async def _explain(request: Request, error: Exception) -> Response:
         404: "there is no such path; /openapi.json lists all paths",
         405: f"this path does not accept the method {request.method[:16]}",
     }
-    text = texts.get(error.status_code, error.detail)
+    text = texts[error.status_code]
     return answer((error.status_code, {"error": text}), error.headers)

@@ -94,6 +94,7 @@ def test_a_crowd_that_is_refused_gets_a_fifth_and_visitors_lose_nothing():
     found = turns(300)
     assert share(found, "refused", 15) <= 0.2
     assert share(found, "visitor", 15) >= 0.95 * share(found, "customer", 15)
+    assert share(found, "refused", 0, 5) > 0.9, "the control: before it is known to be refused"
 
 
 def times_of(enforce):

@@ -111,10 +111,12 @@ def test_all_keys_of_an_account_use_one_quota(serve):
     assert 200 == ask("ben")
 
 
-def test_an_app_that_names_nobody_is_told_so(caplog):
-    ask = asker(TestClient(fast_api(with_quota("1/day", identify="bearer"), names=False)))
+@pytest.mark.parametrize("names", [False, True])
+def test_only_an_app_that_names_nobody_is_told_that_keys_and_tiers_have_no_effect(names, caplog):
+    ask = asker(TestClient(fast_api(with_quota("9/day", identify="bearer"), names=names)))
     assert [200] * 3 == [ask("anna-1"), ask("ben"), ask("ben")]
-    assert "W027" in caplog.text
+    told = ("W027", "W016", "set resolve, key_hashes or trust_keys")
+    assert [not names] * 3 == [words in caplog.text for words in told]
 
 
 def test_only_who_is_refused_and_never_served_is_unverified():
