@@ -208,11 +208,13 @@ class SharingLost:
     """Redis does not answer: each process goes on with its own queue and its part of every shared limit.
 
     ``reason`` is one word (``timeout``, ``refused``, ...); ``processes`` is how many there were when last heard of.
+    ``advice`` says the cause and the cure in a sentence, if they are known.
     """
 
     at: float
     reason: str
     processes: int
+    advice: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -220,7 +220,8 @@ def _line(event: Event) -> str:
             return f"the caller counts as last known or as unverified, because resolve failed: {reason}"
         case SharingLost():
             part = f"1/{event.processes} of the shared limits"
-            return f"sharing lost: Redis cannot be used ({event.reason}); until it answers, this process uses {part}"
+            text = f"sharing lost: Redis cannot be used ({event.reason}); until it answers, this process uses {part}"
+            return f"{text}. The cause: {event.advice}" if event.advice else text
         case SharingResumed():
             return f"sharing resumed after {event.away_s:.1f} s, with {event.processes} processes"
         case LimiterFailed():

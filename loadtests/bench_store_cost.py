@@ -15,21 +15,24 @@ import json
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from rich.console import Console
 from rich.table import Table
 
 from ezthrottle_provider import Provider
+from ezthrottle_provider.sharing.redis_time import CORE, LEAST_ACCOUNTS, LONGEST_PAUSE_S
 from ezthrottle_provider.testing import Proxy, RedisServer, redis_server
-from loadtests.harness.script_calls import FEW, MANY, Cost, Costs, cost_of, costs_of, further, script_us, url_of
+from loadtests.harness.script_calls import FEW, MANY, Costs, cost_of, costs_of, further, script_us, url_of
 
 __all__ = ["main"]
 
 _MOST_PART: Final = 0.25  # of a call of one account that each account of a call of 100 may take
 _MOST_BYTES: Final = 140  # to the store and back, for each further account
 _MOST_OFF: Final = 0.35  # by which the computation may be wrong
+_MOST_GROWTH: Final = {"charge": 1.3, "lease": 8.0}  # from one process to a thousand
+_LEAST_PROCESSES: Final = {"charge": 1_500, "lease": 400}
 _SLOTS: Final = 8
 _SERVICE_S: Final = 0.02
 _CUSTOMERS: Final = 10
@@ -38,11 +41,6 @@ _REQUESTS_PER_CALL: Final = 20
 _CALM: Final = 4.0  # exchanges per second of a process where nobody waits
 _LEAST: Final = 1 / 0.12  # and where requests wait
 _MOST: Final = 50.0
-_PACES: Final = {
-    _CALM: "nobody waits",
-    _LEAST: "the least while requests wait",
-    _MOST: "the most: 1,000 requests/s each",
-}
 _CORE: Final = 0.7  # of a core: beyond it latency grows
 
 
@@ -91,6 +89,7 @@ _LOADS: Final = (
     Load(64, 50, 20_000, waiting=False),
     Load(64, 400, 20_000, waiting=True),
     Load(256, 50, 100_000, waiting=True),
+    Load(1_000, 50, 100_000, waiting=True),
 )
 
 
@@ -112,12 +111,17 @@ def main(argv: Sequence[str] | None = None) -> int:
     part, control = hundred.us / 100 / single.us, costs["one by one", 100].us / 100 / single.us
     more = further(costs, "charge")
     ok = part <= _MOST_PART < control and more.bytes_in + more.bytes_out <= _MOST_BYTES and off <= _MOST_OFF
+    ends, growth = _where_it_ends(costs), _growth(costs)
+    ok = ok and all(growth[kind] <= _MOST_GROWTH[kind] and ends[kind] >= _LEAST_PROCESSES[kind] for kind in ends)
     _show(name, costs, {"measured": found, "computed": expected, f"measured, max_concurrent = {_CAP}": capped})
     result = {
         "ok": ok,
         "server": name,
         "us": {f"{kind} {size}": round(cost.us, 1) for (kind, size), cost in costs.items()},
         "account_of_100_over_call_of_1": round(part, 3),
+        "growth_with_processes": {kind: round(one, 2) for kind, one in growth.items()},
+        "processes": ends["charge"],
+        "processes_with_a_total": ends["lease"],
         "control": round(control, 3),
         "bytes_in_per_account": round(more.bytes_in, 1),
         "bytes_out_per_account": round(more.bytes_out, 1),
@@ -134,40 +138,46 @@ def main(argv: Sequence[str] | None = None) -> int:
 # -- a deployment ----------------------------------------------------------------------------------------------------
 
 
-def _charge_of(costs: Costs, load: Load) -> Cost:
-    """Return what an exchange costs in a deployment: the store goes through the rows of all processes, too."""
-    few, many = costs["charge", 10].us, costs[f"charge, {MANY[-1]} processes", 10].us
-    cost = cost_of(costs, "charge", load.customers)
-    return replace(cost, us=cost.us + (many - few) / (MANY[-1] - FEW) * (load.processes - FEW))
-
-
 def _expected(load: Load, costs: Costs) -> Work:
     """Compute what a store has to do: one pool, no shared limits; requests of equal cost and weights of 1.
 
     While requests wait an exchange is due every 20 requests of a process, but every 20 to 120 ms; else every 250 ms.
-    Each process also tells its status once a second, of at most 50 customers.
+    If that is more than all may take, they make longer pauses, and then shorter messages. Each process also makes two
+    short calls a second: its status, and what operators have changed.
     """
     each_per_s = load.requests_per_s / load.processes
     per_s = min(_MOST, max(_LEAST, each_per_s / _REQUESTS_PER_CALL)) if load.waiting else _CALM
-    charge, status = _charge_of(costs, load), cost_of(costs, "status", min(50, load.customers))
+    status, accounts = costs["status", 0], load.customers
+    part_us = CORE * 1e6 / load.processes - 2 * status.us
+    per_s = max(1 / LONGEST_PAUSE_S, min(per_s, part_us / cost_of(costs, "charge", accounts).us))
+    while accounts > LEAST_ACCOUNTS and per_s * cost_of(costs, "charge", accounts).us > part_us + 1:
+        accounts -= 1
+    charge = cost_of(costs, "charge", accounts)
     return Work(
         requests_per_s=load.requests_per_s,
-        calls_per_s=load.processes * (per_s + 1),
+        calls_per_s=load.processes * (per_s + 2),
         bytes_in_per_s=load.processes * (per_s * charge.bytes_in + status.bytes_in),
         bytes_out_per_s=load.processes * (per_s * charge.bytes_out + status.bytes_out),
-        core=load.processes * (per_s * charge.us + status.us) / 1e6,
+        core=load.processes * (per_s * charge.us + 2 * status.us) / 1e6,
     )
 
 
-def _where_it_ends(costs: Costs, customers: int, per_s: float) -> int:
-    """Compute how many processes one server carries that make so many exchanges per second each."""
-    processes = 1
-    while processes < 10_000:
-        load = Load(processes + 1, customers, (processes + 1) * per_s * _REQUESTS_PER_CALL, waiting=per_s > _CALM)
-        if _expected(load, costs).core > _CORE:
-            break
-        processes += 1
-    return processes
+def _where_it_ends(costs: Costs) -> dict[str, int]:
+    """Compute how many processes one server carries with the least that they send, without and with a total."""
+    charge_us, lease_us = costs[f"charge, {MANY[-1]} processes", 10].us, costs[f"lease, {MANY[-1]} processes", 1].us
+    charge_us -= (10 - LEAST_ACCOUNTS) * further(costs, "charge").us
+    return {
+        kind: int(_CORE * 1e6 / (us / LONGEST_PAUSE_S + 2 * costs["status", 0].us))
+        for kind, us in (("charge", charge_us), ("lease", charge_us + lease_us))
+    }
+
+
+def _growth(costs: Costs) -> dict[str, float]:
+    """Return how much more a call costs at worst than with one process."""
+    return {
+        kind: max(costs[f"{kind}, {many} processes", size].us for many in MANY) / costs[f"{kind}, 1 processes", size].us
+        for kind, size in (("charge", 10), ("lease", 1))
+    }
 
 
 async def _measured(server: RedisServer, proxy: Proxy, *, seconds: float, **options: Any) -> Work:
@@ -258,13 +268,12 @@ def _show(server: str, costs: Costs, tries: Mapping[str, Work]) -> None:
             *work.cells(),
         )
     console.print(computed)
-    ends = Table(title=f"Computed: processes at which the scripts take {_CORE:.0%} of a core", title_justify="left")
-    ends.add_column("customers each", justify="right")
-    for per_s, when in _PACES.items():
-        ends.add_column(f"{per_s:.1f} exchanges/s\n({when})", justify="right")
-    for customers in (10, 50, 400):
-        ends.add_row(str(customers), *(str(_where_it_ends(costs, customers, per_s)) for per_s in _PACES))
-    console.print(ends)
+    ends, growth = _where_it_ends(costs), _growth(costs)
+    console.print(
+        f"Computed: the scripts take {_CORE:.0%} of a core with {ends['charge']:,} processes, and with "
+        f"{ends['lease']:,} that share a total.\nWith up to {MANY[-1]:,} processes a charge costs "
+        f"{growth['charge']:.2f} times as much as with one, a lease {growth['lease']:.2f} times.\n"
+    )
     tried = Table(title=f"Tried: {FEW} providers, {_CUSTOMERS} customers that wait", title_justify="left")
     for column in ("", "requests/s", "calls/s", "per request", "KB/s to it", "back", "of a core"):
         tried.add_column(column, justify="right")

@@ -22,20 +22,6 @@ if TYPE_CHECKING:
 __all__ = ["StoreAwayError", "Watch", "limit_name", "short_names", "store_options"]
 
 _TIMEOUT_S: Final = 1.0
-_WHY: Final = {
-    "refused": "connection refused; is the server running, and is the port right?",
-    "timeout": f"no answer within {_TIMEOUT_S:g} s",
-    "closed": "the server closed the connection; check whether it needs TLS (rediss://) or not (redis://)",
-    "loading": "the server is still loading its data; try again later",
-    "auth": "access denied; check the user, the password and the user's permissions",
-    "busy": "the server is busy with a script of another program; try again later",
-    "clusterdown": "the cluster is down: some of its servers are missing",
-    "other:gaierror": "the host name cannot be resolved",
-    "other:SSLCertVerificationError": "the server's certificate is not trusted",
-    "other:FileNotFoundError": "the socket does not exist",
-    "other:InvalidResponse": "the server is not a Redis server",
-    "other:ResponseError": "the server refused the connection; does the database in the URL exist?",
-}
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 Answer = TypeVar("Answer")
@@ -64,13 +50,14 @@ class Watch:
     def __init__(self, store: SharedStore) -> None:
         """Raise ``CommandError`` when its URL cannot be used."""
         from ezthrottle_provider.errors import ConfigError
+        from ezthrottle_provider.sharing.connection.client import RedisClient
         from ezthrottle_provider.sharing.connection.key_names import KeyNames
 
         self.store = store
         self.names = KeyNames(store.namespace)
         self._using = threading.Lock()
         try:
-            self._link = self._link_by(store.url, store.client)
+            self._link = RedisClient(store.url, store.client, names=self.names, timeout_s=_TIMEOUT_S)
         except ConfigError as error:
             first = error.problems[0]
             raise CommandError(f"{first.id} inbound.redis_url ({store.place}): {first.message}") from None
@@ -98,34 +85,14 @@ class Watch:
         from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 
         try:
-            try:
-                return question(self._link, self.names)
-            except RedisUnavailableError as down:
-                if down.reason != "moved" or not self._follow_cluster():
-                    raise
             return question(self._link, self.names)
         except RedisUnavailableError as down:
-            why = _WHY.get(down.reason, down.reason.removeprefix("other:"))
-            raise StoreAwayError(f"cannot read Redis at {self.store.shown} ({self.store.place}): {why}") from None
+            raise StoreAwayError(
+                f"cannot read Redis at {self.store.shown} ({self.store.place}): {down.advice}"
+            ) from None
         except BadReplyError as error:
             text = f"invalid reply of Redis at {self.store.shown} ({self.store.place}): {error}"
             raise StoreAwayError(one_line(text)) from None
-
-    def _link_by(self, url: str | None, client: Any) -> RedisClient:
-        from ezthrottle_provider.sharing.connection.client import RedisClient
-
-        return RedisClient(url, client, names=self.names, timeout_s=_TIMEOUT_S, connect_timeout_s=_TIMEOUT_S)
-
-    def _follow_cluster(self) -> bool:
-        """If the URL is that of a cluster's node, connect to the cluster; return whether it is one."""
-        from ezthrottle_provider.sharing.connection.client import find_cluster
-
-        cluster = None if self.store.url is None else find_cluster(self.store.url, timeout_s=_TIMEOUT_S)
-        if cluster is None:
-            return False
-        self._link.close()
-        self._link = self._link_by(None, cluster)
-        return True
 
 
 def short_names(processes: Sequence[str]) -> dict[str, str]:

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from .configs import without_secrets
+from .configs import app_of, without_secrets
 from .terminal import Output, counted
 
 if TYPE_CHECKING:
-    from .findings import Finding
+    from collections.abc import Iterable, Iterator
+
+    from .findings import Finding, Verdict
 
 __all__ = ["command"]
 
@@ -51,7 +53,8 @@ def command(
 
     Checks that the middleware is installed, that its headers are valid, that health checks and CORS preflights do not
     queue, that forged addresses and invented keys are not believed, and that a small burst is answered. Use the URL of
-    an ordinary, cheap page of the API while the server is idle; otherwise some checks end as "unknown".
+    an ordinary, cheap page of the API while the server is idle; otherwise some checks end as "unknown". If the config
+    names a Redis, it also looks whether the processes share it.
 
     Exit code: 0 no problems, 1 problems (with --strict also warnings), 2 no response.
 
@@ -87,7 +90,7 @@ def command(
     if not as_json:
         out.line(prober.shown, "bold")
     findings: list[Finding] = []
-    for finding in Doctor(prober, config=config, identify=identify, key=key).findings():
+    for finding in _all(Doctor(prober, config=config, identify=identify, key=key).findings(), file):
         findings.append(finding)
         if not as_json:
             cells = [_SHOWN[finding.verdict], finding.check, finding.text]
@@ -103,6 +106,30 @@ def command(
     if len(findings) == 1:
         ctx.exit(2)
     ctx.exit(1 if counts["problem"] or (strict and counts["doubt"]) else 0)
+
+
+def _all(from_outside: Iterable[Finding], file: str | None) -> Iterator[Finding]:
+    """Return the findings, and if the app has answered and its config names a Redis, what ``status`` says first."""
+    from .cluster import StoreAwayError, Watch
+    from .findings import Finding
+
+    found = 0
+    for finding in from_outside:
+        found += 1
+        yield finding
+    if file is None or found == 1:
+        return
+    try:
+        store = app_of(named=file, redis_url=None, namespace=None)[1]
+        if store is not None:
+            with Watch(store) as watch:
+                overview = watch.look()
+            verdict: Verdict = "problem" if not overview.works else "doubt" if overview.hints else "ok"
+            yield Finding("sharing", verdict, "; ".join(overview.hints) if verdict == "doubt" else overview.verdict)
+    except StoreAwayError as error:  # the app may reach it all the same
+        yield Finding("sharing", "unknown", error.message)
+    except click.ClickException:
+        return  # its address or password is not known here
 
 
 def _checked(identify: str) -> str:

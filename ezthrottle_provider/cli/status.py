@@ -41,7 +41,7 @@ def command(
     Says in a sentence how things are, as the live page does. Lists the processes, the customers with demand, the shared
     limits, paces and quotas. Each process reports its state once a second. Then follows the outbound engine of the same
     config: its workers, and the jobs of each destination.
-    The command changes nothing.
+    The command only leaves a note that somebody looks, and waits up to two seconds for the details.
 
     Exit code: 0 all works, 1 no process, a process without a connection or an engine is missing, 2 Redis cannot be
     read.

@@ -112,7 +112,8 @@ class Allowance:
     more than ``target``, its fair part, are running, no request starts, so that the excess can be returned.
 
     ``is_short``: more requests are here than it may run, so other processes use the rest. ``frozen_until``: until then
-    the lease stays as it is, since the others may not have told yet what runs there.
+    the lease stays as it is, since the others may not have told yet what runs there. ``is_scarce``: there are more
+    processes than slots, so none keeps a slot for its next request.
     """
 
     amount: int
@@ -121,6 +122,7 @@ class Allowance:
     until: float = -inf
     frozen_until: float = -inf
     is_short: bool = False
+    is_scarce: bool = False
     part: int | None = None  # the part while processes cannot share
     asked: int = 0  # the number that this process has asked for
     idle_since: float | None = None

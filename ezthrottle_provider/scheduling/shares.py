@@ -64,7 +64,9 @@ class Shares:
     def give_back(self, customer: Flow, pool: PoolState) -> None:
         """Note that a request has ended; ask for an exchange if its slot can be returned to other processes."""
         known, total = self.allowances.get(customer.id), self.totals.get(pool.name)
-        if (known is not None and known[0].held > known[0].target) or (total is not None and total.held > total.target):
+        if known is not None and known[0].held > known[0].target:
+            self.urgent = True
+        if total is not None and (total.held > total.target or (total.is_scarce and not pool.in_flight + pool.waiting)):
             self.urgent = True
 
     def be_alone(self, processes: int) -> None:

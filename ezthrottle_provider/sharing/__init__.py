@@ -4,7 +4,8 @@
 that carries all messages of a process:
 
 1. ``sync_thread``: the background thread that makes the exchanges; ``breaker`` says when Redis is not asked.
-2. ``process_state``: which messages an exchange has, and what the replies change in this process. Each part of it has a
+2. ``process_state``: which messages an exchange has, when (``redis_time``), and what the replies change in this
+process. Each part of it has a
    module: ``shared_usage`` (what customers used), ``leases`` (limits), ``reserved_times`` (paces), ``quota_sync``.
 3. ``messages``: the requests and replies as values; ``lua/`` has the scripts that Redis runs for them.
 4. ``status`` (what a process publishes of itself) and ``overview`` (all processes together): ``ezthrottle status``.

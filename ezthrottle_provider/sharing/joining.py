@@ -78,7 +78,7 @@ def join(
     def connect() -> RedisClient:
         return RedisClient(config.redis_url, client, names=names)
 
-    def status(state: ProcessState) -> bytes:
+    def status(state: ProcessState, is_brief: bool, hint: str) -> bytes:
         refusals, findings = summary()
         return status_of(
             state,
@@ -90,14 +90,18 @@ def join(
             findings=findings,
             is_off=notices.is_off,
             settings=marks(settings()),
+            is_brief=is_brief,
+            hint=hint,
         )
 
     def ask(question: Callable[[RedisClient], Answer]) -> Answer:
         try:
             with asking:
                 return question(asker)
-        except (RedisUnavailableError, BadReplyError) as error:
-            raise ConnectionError(f"Redis cannot be used ({getattr(error, 'reason', error)})") from None
+        except RedisUnavailableError as error:
+            raise ConnectionError(f"Redis cannot be used ({error.reason}): {error.advice}") from None
+        except BadReplyError as error:
+            raise ConnectionError(f"Redis cannot be used ({error})") from None
 
     marked: list[Any] = [None, {}]
 

@@ -21,8 +21,9 @@ if TYPE_CHECKING:
     from ezthrottle_provider.scheduling.limits import Allowance
     from ezthrottle_provider.scheduling.shares import Shares
 
-__all__ = ["MARGIN_S", "Leases"]
+__all__ = ["FEW", "MARGIN_S", "Leases"]
 
+FEW: Final = 32  # processes; among more, ``lease.lua`` deals the shares in rounds
 MARGIN_S: Final = 0.1  # a lease ends earlier here by this time, as clocks drift
 _IDLE_FOR_S: Final = 1.0  # so long an idle customer keeps one slot
 _MOST: Final = 200  # limits in a message; the others follow in the next one
@@ -38,6 +39,7 @@ class Leases:
         self._process = process
         self._number = _FIRST
         self._wanted: list[tuple[Allowance, int, int]] = []  # of the current message: running requests, and use
+        self.processes = 1
         self.live = False  # there are leases to renew
         self.leaving = False  # the process ends: it keeps what its requests use, and wants nothing
 
@@ -49,6 +51,8 @@ class Leases:
             want = 0 if self.leaving else _want(now, allowance, use)
             if now >= allowance.until:
                 keep = min(running, allowance.amount)  # the lease ended; Redis grants again what is still free
+            elif allowance.is_scarce and not use:
+                keep = 0
             elif allowance.held > allowance.target:
                 keep = min(allowance.held, max(running, 0 if self.leaving else allowance.target))
             else:
@@ -98,7 +102,9 @@ class Leases:
         for name, allowance in shares.totals.items():
             pool = scheduler.pools[name]
             busy = pool.in_flight + scheduler.waiting.count
-            yield "t/" + name, allowance, pool.in_flight, min(busy + 1, pool.slots) if busy else 0
+            allowance.is_scarce = self.processes > max(FEW, allowance.amount)
+            ahead = 0 if allowance.is_scarce else 1
+            yield "t/" + name, allowance, pool.in_flight, min(busy + ahead, pool.slots) if busy else 0
         known = shares.allowances
         for id_ in tuple(islice(known, _MOST)):
             allowance, customer = known.pop(id_)
@@ -116,7 +122,7 @@ class Leases:
 
 def _want(now: float, allowance: Allowance, use: int) -> int:
     """Return how much to ask for: what can be used, and one for a while after that, for the next request."""
-    if use:
+    if use or allowance.is_scarce:
         allowance.idle_since = None
         return min(allowance.amount, use)
     if allowance.idle_since is None:

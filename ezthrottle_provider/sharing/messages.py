@@ -38,6 +38,7 @@ __all__ = [
     "UsageRequest",
 ]
 
+_POOL_KEYS: Final = ("processes", "tags", "busy", "known", "weights", "sums", "clocks:c", "clocks:u")
 _LAST: Final = 2**53  # no count or time is larger, and every float holds the integers below it
 
 
@@ -84,7 +85,7 @@ class ChargeRequest:
 
     def keys(self, names: KeyNames) -> list[str]:
         """Return the KEYS of ``charge.lua``."""
-        return [names.pool(self.pool, what) for what in ("processes", "tags", "busy", "known", "weights", "sums")]
+        return [names.pool(self.pool, what) for what in _POOL_KEYS]
 
     def arguments(self) -> list[str]:
         """Return the ARGV of ``charge.lua``."""
@@ -162,8 +163,9 @@ class LeaseRequest:
     wants: tuple[LimitDemand, ...]
 
     def keys(self, names: KeyNames) -> list[str]:
-        """Return the KEYS of ``lease.lua``: one for each limit, and the statuses."""
-        return [*(names.key("lease:" + want.limit) for want in self.wants), names.key("status")]
+        """Return the KEYS of ``lease.lua``: the limits, the statuses, and the lines."""
+        limits, lines = ([names.key(kind + want.limit) for want in self.wants] for kind in ("lease:", "line:"))
+        return [*limits, names.key("status"), *lines]
 
     def arguments(self, names: KeyNames) -> list[str]:
         """Return the ARGV of ``lease.lua``."""

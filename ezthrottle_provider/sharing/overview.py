@@ -1,14 +1,15 @@
 """All processes of a namespace at one moment, for ``ezthrottle status`` and ``top``.
 
 It combines the statuses of the processes, which are up to a second and a half old, with the leases and quotas in Redis.
-Each limit is read in one step, so its sum is exact. Changes nothing.
+Each limit is read in one step, so its sum is exact. Processes publish their details only while somebody looks, so
+the first look waits for them.
 """
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -16,14 +17,14 @@ from ezthrottle_provider.inbound.counts import CREDIT
 from ezthrottle_provider.page.analysis import SWITCHED_OFF, restore, worst
 from ezthrottle_provider.page.pauses import give_way
 
-from .connection.errors import BadReplyError
-from .connection.scripts import LEASE_HOLDERS, MEMORY_INFO, QUOTA_USAGE, STATUS_EXPIRY
+from .connection.errors import BadReplyError, RedisUnavailableError
+from .connection.scripts import LEASE_HOLDERS, QUOTA_USAGE, WATCH
 from .status import STATUS_TTL_S, PoolStatus, ProcessStatus, read_statuses
 
 if TYPE_CHECKING:
     from ezthrottle_provider.page.moments import Finding
 
-    from .connection.client import RedisClient, ScriptCall, ServerInfo
+    from .connection.client import RedisClient, ScriptCall, ServerInfo, Statuses
     from .connection.key_names import KeyNames
 
 __all__ = [
@@ -49,6 +50,8 @@ _SILENT_AFTER_S: Final = 2.5  # a process that shares writes its status every 1 
 _MOST_LIMITS: Final = 200  # that are read from Redis, and as many quotas
 _OLDEST: Final = (7, 0)
 _SKEWED_S: Final = 2.0
+_DETAILS_S: Final = 2.0  # within which every process has heard that somebody looks
+_POLL_S: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,22 +184,28 @@ class Overview:
     pools: tuple[PoolRow, ...] = ()
     refusals: Mapping[str, int] = field(default_factory=dict)
 
+    @property
+    def hints(self) -> tuple[str, ...]:
+        """What processes lack in Redis, although they share."""
+        return tuple(dict.fromkeys(status.hint for status in self.told.values() if status.hint))
+
 
 def read_overview(client: RedisClient, names: KeyNames, quotas: Quotas = lambda customer, tier: ()) -> Overview:
     """Read everything in a few round trips. Raises ``RedisUnavailableError`` and ``BadReplyError``."""
     info = client.server_info()
-    told = {status.process: status for status in read_statuses(client.read_statuses())}
+    statuses, told, refused = _look(client, names)
     amounts, customers = _amounts(told.values()), _customers(told.values())
     counted = _counted(customers, quotas)
-    requests: list[ScriptCall] = [(STATUS_EXPIRY, [names.key("status:expiry")], [])]
-    requests += [(LEASE_HOLDERS, [names.key("lease:" + limit)], []) for limit in amounts]
+    requests: list[ScriptCall] = [(LEASE_HOLDERS, [names.key("lease:" + limit)], []) for limit in amounts]
     if counted:
         kept = [*counted, *(name + CREDIT for name in counted)]
         requests.append((QUOTA_USAGE, [names.key(f"quota:{name}") for name in kept], []))
-    expiries, *replies = client.call(requests)
-    processes = _processes(told, *_read_expiries(expiries))
-    server = _server(info, _memory(client, names))
+    replies = client.call(requests)
+    processes = _processes(told, statuses.now_ms, statuses.ends_ms)
+    server = _server(info)
     works, verdict = _verdict(processes)
+    if refused is not None and not refused.lacks:  # this user may have fewer rights than those of the processes
+        works, verdict = False, f"sharing does not work: {refused.advice}"
     if works and (difference := _difference(told.values())):
         works, verdict = False, difference
     return Overview(
@@ -211,7 +220,7 @@ def read_overview(client: RedisClient, names: KeyNames, quotas: Quotas = lambda 
         ),
         paces=_paces(told.values()),
         quotas=_quotas(counted.values(), replies[-1]) if counted else (),
-        notes=(*_warnings(server), *_notes(processes, told.values())),
+        notes=(*_warnings(server), *_notes(processes, told.values()), *_unseen(info, refused)),
         told=told,
         findings=(SWITCHED_OFF,) if any(one.is_off for one in told.values()) else _findings(told.values()),
         pools=_pools(told.values()),
@@ -222,13 +231,31 @@ def read_overview(client: RedisClient, names: KeyNames, quotas: Quotas = lambda 
 # -- what the store says ---------------------------------------------------------------------------------------------
 
 
-def _read_expiries(reply: Any) -> tuple[int, dict[str, float]]:
+def _look(
+    client: RedisClient, names: KeyNames
+) -> tuple[Statuses, dict[str, ProcessStatus], RedisUnavailableError | None]:
+    """Ask for the details and wait for them; return the statuses, and why Redis has refused the request, if it has."""
+    refused, until = None, 0.0
     try:
-        now_ms, *pairs = reply
-        ends = {name.decode("utf-8", "replace"): float(end) for name, end in zip(pairs[::2], pairs[1::2], strict=True)}
-        return int(now_ms), ends
-    except (AttributeError, TypeError, ValueError):
-        raise BadReplyError("status_expiry: the reply has the wrong form") from None
+        [watched_ms] = client.call([(WATCH, [names.key("watched")], [])])
+        until = time.monotonic() + _DETAILS_S - watched_ms / 1000.0
+    except RedisUnavailableError as error:
+        if error.reason in ("timeout", "closed", "refused"):
+            raise
+        refused = error
+    while True:
+        statuses = client.read_statuses()
+        told = {status.process: status for status in read_statuses(statuses.rows)}
+        if time.monotonic() >= until or not any(status.is_brief for status in told.values()):
+            return statuses, told, refused
+        time.sleep(_POLL_S)
+
+
+def _unseen(info: ServerInfo, refused: RedisUnavailableError | None) -> Iterable[str]:
+    if info.hidden:
+        yield "INFO is not allowed, so the server's memory and its maxmemory-policy are not known; add +info to the ACL"
+    if refused is not None and refused.lacks:
+        yield f"customers and limits are listed only while somebody else looks: {refused.advice}"
 
 
 def _limit(limit: str, amount: int, reply: Any) -> LimitRow:
@@ -264,24 +291,9 @@ def _quotas(rows: Iterable[QuotaRow], reply: Any) -> tuple[QuotaRow, ...]:
     return tuple(sorted(found, key=lambda row: (-row.used / max(1, row.amount), row.customer)))
 
 
-def _memory(client: RedisClient, names: KeyNames) -> Mapping[str, str]:
-    with suppress(BadReplyError):  # some managed servers do not allow INFO in a script
-        [reply] = client.call([(MEMORY_INFO, [names.key("status")], [])])
-        if isinstance(reply, bytes):
-            lines = (line.partition(":") for line in reply.decode("utf-8", "replace").splitlines())
-            return {name: value[:64] for name, _, value in lines}
-    return {}
-
-
-def _server(info: ServerInfo, memory: Mapping[str, str]) -> RedisServerInfo:
-    most = memory.get("maxmemory", "")
+def _server(info: ServerInfo) -> RedisServerInfo:
     return RedisServerInfo(
-        product=info.product,
-        version=info.version,
-        role=info.role,
-        used_memory_bytes=info.used_memory_bytes,
-        maxmemory_bytes=int(most) if most.isdecimal() else None,
-        eviction=memory.get("maxmemory_policy"),
+        info.product, info.version, info.role, info.used_memory_bytes, info.maxmemory_bytes, info.eviction
     )
 
 
@@ -366,6 +378,7 @@ def _notes(processes: Sequence[ProcessRow], told: Iterable[ProcessStatus]) -> It
     unseen = max((status.processes for status in statuses), default=0) - len(statuses)
     if unseen > 0:
         yield f"{unseen} more {'process shares, but has' if unseen == 1 else 'processes share, but have'} no status"
+    yield from dict.fromkeys(status.hint for status in statuses if status.hint)
     omitted = sum(status.omitted for status in statuses)
     if omitted:
         yield f"only the busiest customers and limits of each process are listed; {omitted} are not"

@@ -29,6 +29,7 @@ from .messages import (
     UsageReply,
     UsageRequest,
 )
+from .redis_time import RedisTime
 from .reserved_times import ReservedTimes
 from .shared_usage import SharedUsage
 
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
 __all__ = ["PROCESS_TTL_MS", "Exchange", "ExchangeReply", "ProcessState"]
 
 PROCESS_TTL_MS: Final = 1_500  # a process that sends nothing for so long does not count, and has no leases
-REPLY_S: Final = 0.05  # the longest time for a reply; later, the exchange has failed
+REPLY_S: Final = 0.05  # the longest time for a reply of a near Redis; later, the exchange has failed
 _SHORTEST_S: Final = 0.02
 _BUSY_S: Final = 0.12  # with one status a second, at most ten calls a second
 _CALM_S: Final = 0.25
@@ -96,6 +97,8 @@ class ProcessState:
         self.alone = False
         self.processes = 1  # that were alive at the last reply
         self.exchanges = self.calls = 0
+        self.reply_s = REPLY_S
+        self._redis_time = RedisTime()
         self._scheduler = scheduler
         self._quotas = quotas
         self.shares = scheduler.share(totals or {})
@@ -109,12 +112,13 @@ class ProcessState:
         self._last_at = float("-inf")
 
     def due_at(self) -> float:
-        """Return when the next exchange is due: now if a message is urgent."""
+        """Return when the next exchange is due: now if a message is urgent, and Redis has time for it."""
         if self.shares.urgent and not self.alone:
-            return float("-inf")
+            return self._redis_time.not_before(urgent=True)
+        due_at = self._next_at
         if self._scheduler.waiting.count:  # it may have been planned while no request waited
-            return min(self._next_at, self._last_at + _BUSY_S)
-        return self._next_at
+            due_at = min(due_at, self._last_at + _BUSY_S)
+        return max(due_at, self._redis_time.not_before(urgent=False))
 
     def compose(self, now: float) -> Exchange:
         """Return the next exchange."""
@@ -123,13 +127,18 @@ class ProcessState:
         for name, pool in pools.items():
             if name not in self._usages:
                 self._usages[name] = SharedUsage(pool, self.process)
+        self._redis_time.processes = self.leases.processes = self.processes
+        due = [usage for usage in self._usages.values() if usage.due(now)]
+        for usage in due:
+            usage.most = max(1, self._redis_time.accounts(now) // len(due))
         exchange = Exchange(
             now,
-            tuple(usage.compose(PROCESS_TTL_MS) for usage in self._usages.values() if usage.due(now)),
+            tuple(usage.compose(PROCESS_TTL_MS) for usage in due),
             self.leases.compose(now, PROCESS_TTL_MS),
             self.reserved_times.compose(now),
             None if self._quotas is None else self._quotas.compose(self.process),
         )
+        self._redis_time.spend(exchange)
         self.exchanges += 1
         self.calls += len(exchange)
         pause_s = self._pause_s(now)
@@ -161,7 +170,7 @@ class ProcessState:
             if exchange.reserve is not None and replies.reserved is not None:
                 # After a pause of this process a reply is read late, and its times may have passed. They are used all
                 # the same: a busy process may read every reply late, and would start no request otherwise.
-                received_at = min(now, exchange.composed_at + REPLY_S)
+                received_at = min(now, exchange.composed_at + self.reply_s)
                 self.reserved_times.adopt(received_at, exchange.reserve, replies.reserved)
         if exchange.count is not None and replies.counted is not None and self._quotas is not None:
             self._quotas.adopt(exchange.count, replies.counted)

@@ -53,6 +53,7 @@ class SharedUsage:
     def __init__(self, pool: Pool, process: str) -> None:
         self.pool = pool
         self.reported = 0.0  # normalised service in the last message, from which the next interval follows
+        self.most = _MOST  # accounts in the next message, as far as Redis has time for them
         self._process = process
         self._number = 0
         self._replied_at = -inf
@@ -75,7 +76,8 @@ class SharedUsage:
         post(pool)
         accounts = []
         self.reported = 0.0
-        for flow in islice(self._flows(), _MOST):
+        most = min(self.most, _MOST)
+        for flow in islice(self._flows(most), most):
             base, tag = flow.base, flow.tag
             ring = flow.parent
             weight = flow.counted if ring is pool.ring or ring is pool.strangers else 0.0
@@ -143,13 +145,13 @@ class SharedUsage:
             amount = within
         ring.adopt(flow, amount)
 
-    def _flows(self) -> Iterator[Flow]:
+    def _flows(self, most: int) -> Iterator[Flow]:
         """Return the flows to report, each once: charged ones, waiting ones, and those with recent demand."""
         pool = self.pool
         touched = pool.touched
         assert touched is not None, "the pool's scheduler shares"
         seen: set[Flow] = set()
-        for flow in tuple(islice(touched, _MOST)):
+        for flow in tuple(islice(touched, most)):
             del touched[flow]
             customer = flow.customer
             # Not the keys of a forgotten customer: it may be back, with new flows of the same names.

@@ -50,6 +50,7 @@ _LONGEST_SLEEP_S: Final = 0.5
 _STATUS_EVERY_S: Final = 1.0
 _LONGEST_PAUSE_S: Final = 0.5  # between two probes, so that all processes reconnect within that time
 _JOIN_S: Final = 1.0
+_DEAF_S: Final = 60.0  # after which a user without channels tries again
 
 _log = logging.getLogger("ezthrottle_provider")
 
@@ -58,8 +59,8 @@ class SyncThread:
     """Shares one gate's scheduler with the processes of a namespace. ``connect`` is called in the thread.
 
     ``totals`` returns the limits of pools over all processes. ``on_event`` is called when the process begins or stops
-    to share. ``status`` returns what ``ezthrottle status`` shows of this process, as JSON, once a second. As often it
-    looks for ``changes`` by operators.
+    to share. ``status`` returns what ``ezthrottle status`` shows of this process, as JSON, once a second: brief or not,
+    and with a hint. As often it looks for ``changes`` by operators.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class SyncThread:
         connect: Callable[[], RedisClient],
         totals: Callable[[], Mapping[str, int]],
         on_event: Callable[[Event], None],
-        status: Callable[[ProcessState], bytes],
+        status: Callable[[ProcessState, bool, str], bytes],
         quotas: SharedQuotas | None = None,
         changes: OperatorChanges | None = None,
     ) -> None:
@@ -87,6 +88,9 @@ class SyncThread:
         self._pid = os.getpid()
         self._stopping = False
         self._awake = False
+        self._is_watched = False
+        self._hint = ""
+        self._listens_at = 0.0
         self.state = self._new_state()
         self._is_new = True  # no message was sent under this name yet
         gate.urge = self.wake
@@ -209,7 +213,7 @@ class SyncThread:
                         now = clock()
                     if breaker.allows(now):
                         self._exchange(client, breaker, leaving=stopping)
-                        if breaker.due is None and listener is None and not stopping:
+                        if breaker.due is None and listener is None and not stopping and now >= self._listens_at:
                             listener = self._listen(client, breaker, selector)
                         if breaker.due is None and (now >= status_at or stopping):
                             status_at = now + _STATUS_EVERY_S
@@ -252,7 +256,13 @@ class SyncThread:
         except RedisUnavailableError as error:
             if error.reason == "timeout":  # other errors show at once in the next exchange
                 self._go_alone(error, breaker)
+            elif error.lacks:
+                self._listens_at = self._gate.clock() + _DEAF_S
+                if not self._hint:
+                    self._hint = f"sharing works, but slots move between processes more slowly: {error.advice}"
+                    _log.warning("%s", self._hint)
             return None
+        self._hint = ""
         selector.register(listener, selectors.EVENT_READ)
         self.state.shares.urgent = True  # messages that were published before are lost
         return listener
@@ -267,25 +277,27 @@ class SyncThread:
             replies = self._call_scripts(client, exchange)
             now = gate.clock()
             with gate.lock:
+                state.reply_s = client.usual_timeout_s
                 state.adopt(now, exchange, replies)
         except Exception as error:  # also our own mistakes: without this thread no request would start
-            self._go_alone(error, breaker)
+            self._go_alone(error, breaker, asked_at=exchange.composed_at)
             return
         breaker.succeeded(now)
         gate.tick_by(gate.poll())
         if was_alone and not state.alone:
             self._on_event(SharingResumed(at=now, away_s=now - state.lost_at, processes=state.processes))
 
-    def _go_alone(self, error: Exception, breaker: Breaker) -> None:
+    def _go_alone(self, error: Exception, breaker: Breaker, asked_at: float | None = None) -> None:
         """Go on alone after the first failed call: waiting requests must not wait for a second one."""
         gate, state = self._gate, self.state
         was_alone, now = state.alone, gate.clock()
-        breaker.failed(now)
+        breaker.failed(asked_at if was_alone and asked_at is not None else now)  # a long probe delays no other
         with gate.lock:
             state.failed(now, refused=not isinstance(error, RedisUnavailableError))
         gate.tick_by(gate.poll())
         if not was_alone:
-            self._on_event(SharingLost(at=now, reason=_reason_of(error), processes=state.processes))
+            advice = error.advice if isinstance(error, RedisUnavailableError) else ""
+            self._on_event(SharingLost(at=now, reason=_reason_of(error), processes=state.processes, advice=advice))
 
     def _call_scripts(self, client: RedisClient, exchange: Exchange) -> ExchangeReply:
         requests: list[tuple[Script, Sequence[str], Sequence[str]]] = []
@@ -306,10 +318,13 @@ class SyncThread:
         )
 
     def _publish(self, client: RedisClient, breaker: Breaker, ttl_s: float) -> None:
+        is_brief = not self._is_watched
         with self._gate.lock:
-            status = self._status(self.state)
+            status = self._status(self.state, is_brief, self._hint)
         try:
-            client.publish_status(self.state.process, status, ttl_s)
+            self._is_watched = client.publish_status(self.state.process, status, ttl_s)
+            if is_brief and self._is_watched:
+                self._publish(client, breaker, ttl_s)
         except RedisUnavailableError as error:
             self._go_alone(error, breaker)
         except BadReplyError:

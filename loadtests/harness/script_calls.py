@@ -35,11 +35,12 @@ from ezthrottle_provider.testing import Proxy, RedisServer
 __all__ = ["FEW", "MANY", "Cost", "Costs", "cost_of", "costs_of", "further", "script_us", "url_of"]
 
 FEW: Final = 4  # processes, unless the kind of a call says how many
-MANY: Final = (64, 256)
+MANY: Final = (1, 64, 256, 1000)
 
 _SIZES: Final = (1, 10, 100, 400)
 _ROUNDS: Final = 5
 _SLOTS: Final = 8
+_FIRST: Final = 2**52  # number of a lease message
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +65,10 @@ def costs_of(server: RedisServer, proxy: Proxy, *, calls: int) -> Costs:
     asks: dict[tuple[str, int], Ask] = {("charge", size): _calling(_charge, size) for size in _SIZES}
     for name, requests in (("lease", _lease), ("reserve", _reserve), ("count", _count)):
         asks |= {(name, size): _calling(requests, size) for size in (1, 10, 100)}
-    asks |= {("status", size): partial(_publish, size=size) for size in (10, 50)}
+    asks |= {("status", size): partial(_publish, size=size) for size in (0, 10, 50)}
     for processes in MANY:
         asks[f"charge, {processes} processes", 10] = _calling(partial(_charge, processes=processes), 10)
+        asks[f"lease, {processes} processes", 1] = _calling(partial(_lease, processes=processes), 1)
     asks["one by one", 100] = _calling(_one_by_one, 100)
     taken: dict[tuple[str, int], list[Cost]] = {kind: [] for kind in asks}
     number = 0
@@ -77,11 +79,12 @@ def costs_of(server: RedisServer, proxy: Proxy, *, calls: int) -> Costs:
                 for _ in range(_warm_up(kind[0])):  # the script is loaded, and its keys hold all that they will
                     ask(client, names, number := number + 1)
                 passed, begun = (proxy.bytes_in, proxy.bytes_out), script_us(server)
-                for _ in range(calls):
+                made = calls * 8 if "processes" in kind[0] else calls  # long enough for all rows to be counted anew
+                for _ in range(made):
                     ask(client, names, number := number + 1)
                 us = script_us(server) - begun
                 cost = Cost(us, proxy.bytes_in - passed[0], proxy.bytes_out - passed[1])
-            taken[kind].append(Cost(cost.us / calls, cost.bytes_in / calls, cost.bytes_out / calls))
+            taken[kind].append(Cost(cost.us / made, cost.bytes_in / made, cost.bytes_out / made))
     fields = ("us", "bytes_in", "bytes_out")
     return {
         kind: Cost(*(median(getattr(cost, field) for cost in rounds) for field in fields))
@@ -94,7 +97,7 @@ def _calling(requests: Callable[[KeyNames, int, int], list[ScriptCall]], size: i
 
 
 def _warm_up(kind: str) -> int:
-    return next((number for number in MANY if f" {number} " in kind), 8)
+    return 8 + next((number for number in MANY if f" {number} " in kind), 0)
 
 
 def url_of(proxy: Proxy) -> str:
@@ -129,9 +132,10 @@ def _one_by_one(names: KeyNames, number: int, size: int) -> list[ScriptCall]:
     return [request for place in range(size) for request in _charge(names, size * number + place, 1, first=place)]
 
 
-def _lease(names: KeyNames, number: int, size: int) -> list[ScriptCall]:
-    wants = tuple(LimitDemand(f"c/id:customer-{place:05}", 10, 2, 5) for place in range(size))
-    message = LeaseRequest(_process(number), number, 1_500, wants)
+def _lease(names: KeyNames, number: int, size: int, *, processes: int = FEW) -> list[ScriptCall]:
+    amount = max(5, processes * 5 // 2)  # not enough for all, so that slots move
+    wants = tuple(LimitDemand(f"c/id:customer-{place:05}", amount, 2, 5) for place in range(size))
+    message = LeaseRequest(_process(number, processes), _FIRST + number, 1_500, wants)
     return [(LEASE, message.keys(names), message.arguments(names))]
 
 

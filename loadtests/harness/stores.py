@@ -56,6 +56,6 @@ def statuses(server: RedisServer, namespace: str) -> list[ProcessStatus]:
     """Return what the processes of a namespace told of themselves in the last seconds."""
     client = RedisClient(server.url, None, names=KeyNames(namespace))
     try:
-        return read_statuses(client.read_statuses())
+        return read_statuses(client.read_statuses().rows)
     finally:
         client.close()

@@ -2,7 +2,8 @@
 
 It answers every message as ``sharing/lua`` does, to the last bit of every float; ``test_scripts`` replays the same
 random histories through both. The time comes in with each call, in µs of the store's clock, and nothing else is read:
-the same calls give the same answers. Messages are taken to be well-formed, which the scripts check.
+the same calls give the same answers. Messages are taken to be well-formed, which the scripts check. Of
+leases it knows the rule for few processes only; ``crowds`` runs the real scripts for many.
 
 Where a script asks whether anything has ended, the model mostly knows that nothing has: ``busy_low`` and ``known_low``
 are never above the lowest time in their dict.
@@ -42,7 +43,8 @@ _KNOWN: Final = 200_000
 
 _ROTATION_MS: Final = 250
 _LIMIT_MS: Final = 10_000
-_PROCESSES: Final = 1_000
+_FEW: Final = 32
+_PROCESSES: Final = 10_000
 
 _LONGEST_HORIZON_US: Final = 60_000_000
 _LATE_US: Final = 50_000
@@ -318,8 +320,7 @@ def _settle(
         own = None
     if own is not None and own.number >= message.number:
         return min(own.held, amount), min(own.told, amount)
-    if own is None and alive >= _PROCESSES:
-        return 0, 0
+    assert alive <= _FEW, "there is no model of the rule for many processes: see crowds.py"
 
     targets: dict[str, int] = {}
     if own is None or own.want != want or alive < len(rows) or amount != before:

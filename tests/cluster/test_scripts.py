@@ -1,8 +1,7 @@
 """The four scripts on a real server: the answers of the model, bit for bit, and what must be true whatever is said.
 
-A server's clock cannot be set. So the copies that replay histories read the time, set what ends and read when it ends,
-and publish, through functions of ours, which know the time that the history is at (``SEAMS``). Tests that need no
-certain time run the scripts as they are shipped.
+Histories are replayed at a time of their own (``replayed``). Tests that need no certain time run the scripts as they
+are shipped.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ import pytest
 import redis
 from redis.crc import key_slot
 
+from cluster.replayed import NAMES, START_US, WAKE, Replay, changed, parts
 from cluster.store import Store
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import CHARGE, COUNT, LEASE, RESERVE, SCRIPTS, Script
+from ezthrottle_provider.sharing.connection.scripts import CHARGE, COUNT, LEASE, RESERVE, SCRIPTS
 from ezthrottle_provider.sharing.messages import (
     Account,
     ChargeReply,
@@ -34,34 +33,9 @@ from ezthrottle_provider.sharing.messages import (
     UsageRequest,
 )
 
-NAMES = KeyNames("ns")
-WAKE = NAMES.key("wake:")
 PROCESSES = ("p1", "p2", "p3", "p4")
 SEEDS = range(6)
 STEPS = 400
-START_US = 1_763_984_761_234_567
-
-PRELUDE = """
-local test_clock = redis.call('HMGET', 'test:clock', 's', 'us')
-local test_now = test_clock[1] * 1000 + math.floor(test_clock[2] / 1000)
-for _, key in ipairs(KEYS) do
-  if test_now > tonumber(redis.call('HGET', 'test:ends', key) or test_now) then redis.call('DEL', key) end
-end
-local function test_end(key, ms)
-  if redis.call('PEXPIRE', key, 3600000) == 1 then
-    redis.call('HSET', 'test:ends', key, string.format('%.0f', test_now + ms))
-  end
-end
-local function test_left(key) return redis.call('HGET', 'test:ends', key) - test_now end
-local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', channel .. ' ' .. message) end
-"""
-# What is replaced, and how often each script must have it: a script that reads another clock is not under test.
-SEAMS = {
-    "redis.call('TIME')": ("test_clock", {"charge": 1, "lease": 1, "reserve": 1, "count": 0}),
-    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "lease": 1, "reserve": 2, "count": 3}),
-    "redis.call('PTTL', ": ("test_left(", {"charge": 0, "lease": 0, "reserve": 0, "count": 1}),
-    "redis.call('PUBLISH', ": ("test_wake(", {"charge": 0, "lease": 1, "reserve": 0, "count": 0}),
-}
 
 
 @pytest.fixture
@@ -70,48 +44,10 @@ def client(every_server):
         yield connected
 
 
-def changed(script, old, new):
-    """The script with one line altered; the line must be there, once."""
-    assert 1 == script.source.count(old), old
-    return Script(script.name, script.source.replace(old, new))
-
-
 def call(client, script, message):
     """Run a script as it is shipped, on its own."""
     keys, arguments = parts(message)
     return client.eval(script.source, len(keys), *keys, *arguments)
-
-
-def parts(message):
-    arguments = message.arguments(NAMES) if isinstance(message, LeaseRequest) else message.arguments()
-    return message.keys(NAMES), arguments
-
-
-class Replay:
-    """The scripts on a server whose clock is the test's."""
-
-    def __init__(self, client, *scripts):
-        client.flushall()
-        self.client = client
-        self._shas = {}
-        for script in scripts:
-            source = script.source
-            for seam, (ours, due) in SEAMS.items():
-                assert due[script.name] == source.count(seam), (script.name, seam)
-                source = source.replace(seam, ours)
-            assert "'TTL'" not in source
-            self._shas[script.name] = client.script_load(PRELUDE + source)
-
-    def run(self, now_us, script, message):
-        """Return what the script answers at that time, and whom it wakes."""
-        keys, arguments = parts(message)
-        with self.client.pipeline(transaction=False) as pipe:
-            pipe.hset("test:clock", mapping={"s": now_us // 1_000_000, "us": now_us % 1_000_000})
-            pipe.evalsha(self._shas[script.name], len(keys), *keys, *arguments)
-            pipe.lrange("test:wakes", 0, -1)
-            pipe.delete("test:wakes")
-            answer, wakes = pipe.execute()[1:3]
-        return answer, [wake.removeprefix(WAKE).removesuffix(" lease") for wake in wakes]
 
 
 # -- the same histories through both ---------------------------------------------------------------------------------
@@ -259,18 +195,22 @@ def test_a_script_and_the_model_answer_alike(client, script, seed):
             "local LONGEST_TTL_MS, REMEMBERED_MS = 60000, 60000",
             "local LONGEST_TTL_MS, REMEMBERED_MS = 60000, 0",
         ),
-        (CHARGE, "if expires > now then", "if expires >= now then"),
+        (CHARGE, "elseif expires > now then", "elseif expires >= now then"),
         (CHARGE, "base > tag and (reported_at", "(reported_at"),
         (CHARGE, "(reported_at[name] or -1) < now - DEMAND_MS", "true"),
         (CHARGE, "base = math.min(base, lowest_verified)", "base = base"),
         (CHARGE, "base = math.min(base, lowest_strangers)", "base = base"),
         (CHARGE, "if #quiet == busy then", "if false then"),
         (CHARGE, "(weight - (before or 0))", "weight"),
-        (CHARGE, "if name ~= process then", "if true then"),
+        (CHARGE, "lowest[1] == process and 4 or 2", "2"),
+        (CHARGE, "if own and ends > tonumber(counted) then", "if own then"),
+        (CHARGE, "holds = math.min(holds, now + ttl)", ""),
+        (CHARGE, "or now < tonumber(at) ", ""),
+        (CHARGE, "redis.call('DEL', CLOCKS_C, CLOCKS_U)", ""),
         (CHARGE, "sums[ring] = within(sums[ring] - (tonumber(weighed[i]) or 0), 0)", ""),
         (CHARGE, "known - KNOWN)", "known - 3)"),
-        (LEASE, "has and expires > now and", "has and expires >= now and"),
-        (LEASE, "own.number >= number", "own.number > number"),
+        (LEASE, "row and row.expires > now and", "row and row.expires >= now and"),
+        (LEASE, "own.number >= number then return", "own.number > number then return"),
         (LEASE, "math.min(own.held, keep, most)", "math.min(keep, most)"),
         (LEASE, "math.max(0, math.min(keep, most, amount - held))", "keep"),
         (LEASE, "math.min(own.target - own.held, amount - held)", "own.target - own.held"),
@@ -278,7 +218,7 @@ def test_a_script_and_the_model_answer_alike(client, script, seed):
         (LEASE, "row.held > row.target and row.target < target", "row.held > row.target"),
         (LEASE, "amount = math.min(amount, other)", "amount = amount"),
         (LEASE, "or amount ~= before then", "then"),
-        (LEASE, "and not (other and expires > now + LONGEST_TTL_MS)", ""),
+        (LEASE, "and not (other and row.expires > now + LONGEST_TTL_MS)", ""),
         (LEASE, "place % remaining", "(place + math.floor(now / ROTATION_MS)) % remaining"),
         (
             RESERVE,
@@ -346,29 +286,23 @@ def test_more_accounts_than_a_pool_remembers_push_out_the_one_longest_untold(cli
     assert 50 + 1 == client.hlen(NAMES.pool("main", "tags"))
 
 
-@pytest.mark.promise
-@pytest.mark.slow
-def test_a_limit_has_at_most_a_thousand_processes(client):
-    replay, store = Replay(client, LEASE), Store()
-    for i in range(1001):
-        message = LeaseRequest(f"p{i:04}", 1, 1500, (LimitDemand("c/a", 2000, 0, 1),))
-        answer, woken = replay.run(START_US, LEASE, message)
-        leased = LeaseReply.parse(answer, message)
-        assert (leased, woken) == store.lease(START_US, message)
-    assert LeaseReply(START_US // 1000, (0,), (0,)) == leased
-    message = replace(message, number=2)
-    later_us = START_US + 1_500_000  # those before have ended by then
-    answer, _ = replay.run(later_us, LEASE, message)
-    assert (1,) == LeaseReply.parse(answer, message).held == store.lease(later_us, message)[0].held
+def test_a_limit_has_at_most_ten_thousand_processes(client):
+    replay, ends_ms = Replay(client, LEASE), START_US // 1000 + 1500
+    client.hset(NAMES.key("lease:c/a"), mapping={f"p{i}": f"1 1 {ends_ms} {2**52} 1" for i in range(10_000)})
+    message = LeaseRequest("one more", 2**52, 1500, (LimitDemand("c/a", 20_000, 0, 1),))
+    held = [LeaseReply.parse(replay.run(START_US + us, LEASE, message)[0], message).held for us in (0, 2_500_000)]
+    assert [(0,), (1,)] == held  # the others have ended by the next round
 
 
-def test_the_numbers_of_at_most_a_thousand_processes_are_known(client):
+def test_the_numbers_of_at_most_ten_thousand_processes_are_known(client):
     replay, store = Replay(client, COUNT), Store()
-    for i in (*range(1001), 0, 1000):  # the first is forgotten by then, the last is not
+    client.hset(NAMES.key("counted"), mapping={f"other{i}": 1 for i in range(9998)})
+    store._counted, store._counted_ends_ms = {f"other{i}": 1 for i in range(9998)}, START_US
+    for i in (0, 1, 2, 0, 2):  # the first is forgotten by then, the last is not
         message = UsageRequest(f"p{i}", 1, (UnsentUsage("a", "2025", 60_000, 1),))
         answer = UsageReply.parse(replay.run(START_US, COUNT, message)[0], message)
         assert answer == store.count(START_US, message)
-    assert 1002 == answer.used[0][0]
+    assert 4 == answer.used[0][0]
     assert 2 == client.hlen(NAMES.key("counted"))
 
 
@@ -640,12 +574,13 @@ def test_a_row_that_makes_no_sense_counts_as_none(client):
     call(client, CHARGE, MESSAGES["charge"])
     call(client, LEASE, MESSAGES["lease"])
     client.hset(NAMES.pool("main", "processes"), "p2", "99999999999999 1 8 8 x 1 y 1")
+    client.hset(NAMES.pool("main", "processes"), "", "nor does the census")
     client.hset(NAMES.key("lease:c/a"), "p2", "5 5 nonsense")
     message = replace(MESSAGES["charge"], number=2)
     assert 1 == ChargeReply.parse(call(client, CHARGE, message), message).processes
     message = replace(MESSAGES["lease"], number=2)
     assert (3, 4) == LeaseReply.parse(call(client, LEASE, message), message).held
-    assert ["p1"] == client.hkeys(NAMES.pool("main", "processes"))
+    assert ["", "p1"] == sorted(client.hkeys(NAMES.pool("main", "processes")))
     assert ["=5", "p1"] == sorted(client.hkeys(NAMES.key("lease:c/a")))
 
 

@@ -29,7 +29,7 @@ __all__ = ["Client", "Observer", "Sampler", "Span", "Worker", "Workers", "held_b
 _ROOT = Path(__file__).resolve().parents[2]
 _PIPE_BYTES = 1 << 20
 _F_SETPIPE_SZ = 1031  # only on Linux
-_STARTS_WITHIN_S = 30.0
+_STARTS_WITHIN_S = 90.0
 _ATTEMPTS = 3
 
 

@@ -494,7 +494,7 @@ def test_the_users_own_client(server: OwnServer, names: KeyNames, options: dict[
     with client, closing(RedisClient(None, client, names=names)) as ours:
         assert [[b"ez:{n}:a", b"a"]] == ours.call([echo("a")])
         ours.publish_status("p1", b"{}", 10.0)
-        assert {"p1": b"{}"} == ours.read_statuses()
+        assert {"p1": b"{}"} == ours.read_statuses().rows
         with closing(ours.listen(names.key("wake:p"))) as listener:
             server.ask("PUBLISH", names.key("wake:p"), "lease")
             assert _hears(listener, 1.0)
@@ -558,7 +558,7 @@ def test_a_cluster() -> None:
                 assert [turn] * 12 == ours.call([(ADD, [key], ["1"]) for key in keys])
                 assert 12 == cluster.calls() - before
             ours.publish_status("p1", b"{}", 10.0)
-            assert {"p1": b"{}"} == ours.read_statuses()
+            assert {"p1": b"{}"} == ours.read_statuses().rows
 
             # Wherever it was published, and whatever node hears it.
             channel = names.key("wake:p")
@@ -623,13 +623,13 @@ def test_sentinels_that_are_asked_with_patience_are_a_doubt() -> None:
 def test_statuses_are_read_until_they_expire(every_server: OwnServer, names: KeyNames) -> None:
     status = json.dumps({"slots": 8, "name": "é"}).encode()
     with client_of(every_server.url, names) as client:
-        assert {} == client.read_statuses()
+        assert {} == client.read_statuses().rows
         client.publish_status("p1", status, 10.0)
         client.publish_status("p2", b"old", 10.0)
         client.publish_status("p2", b"new", 10.0)
         client.publish_status("gone", b"{}", 0.001)
         time.sleep(0.002)
-        assert {"p1": status, "p2": b"new"} == client.read_statuses()
+        assert {"p1": status, "p2": b"new"} == client.read_statuses().rows
         assert 3 == every_server.ask("HLEN", names.key("status"))
         client.publish_status("p1", status, 10.0)  # whoever publishes clears up
         assert (
@@ -643,13 +643,13 @@ def test_statuses_are_bounded(every_server: OwnServer, names: KeyNames) -> None:
     with client_of(every_server.url, names) as client:
         with pytest.raises(ValueError, match="at most 65536"):
             client.publish_status("p", b"x" * 65_537, 10.0)
-        every_server.ask("HSET", names.key("status"), *[word for i in range(1000) for word in (f"p{i}", "{}")])
-        with pytest.raises(BadReplyError, match="already has 1000 statuses"):
+        every_server.ask("HSET", names.key("status"), *[word for i in range(10_000) for word in (f"p{i}", "{}")])
+        with pytest.raises(BadReplyError, match="already has 10,000 statuses"):
             client.publish_status("one more", b"{}", 10.0)
         client.publish_status("p7", b"{}", 10.0)
         every_server.ask("ZADD", names.key("status:expiry"), "9e15", "p8")
         every_server.ask("HSET", names.key("status"), "p8", "x" * 70_000)
-        assert {"p7": b"{}"} == client.read_statuses()
+        assert {"p7": b"{}"} == client.read_statuses().rows
         every_server.ask("SET", names.key("status"), "something else")
         with pytest.raises(BadReplyError, match="status: WRONGTYPE"):
             client.read_statuses()
@@ -658,7 +658,8 @@ def test_statuses_are_bounded(every_server: OwnServer, names: KeyNames) -> None:
 def test_what_a_server_is(every_server: OwnServer) -> None:
     with client_of(every_server.url) as client:
         info = client.server_info()
-    assert ServerInfo(info.product, info.version, "master", info.used_memory_bytes) == info
+    memory = {"maxmemory_bytes": 0, "eviction": "noeviction"}
+    assert ServerInfo(info.product, info.version, "master", info.used_memory_bytes, **memory) == info
     told = every_server.info("server")
     assert told.get(f"{info.product}_version", told["redis_version"]) == info.version
     assert info.used_memory_bytes > 100_000

@@ -386,7 +386,7 @@ def test_namespaces_do_not_see_each_other(store_server: RedisServer, namespace: 
     assert 1 == status(store_server, namespace + "x").exit_code
 
 
-def test_looking_changes_nothing(own_server: OwnServer) -> None:
+def test_looking_only_notes_that_somebody_looks(own_server: OwnServer) -> None:
     tell(own_server, "n", a_status(limits=[LimitStatus("c/a", 5, 1, 1)], customers=[a_customer(tier="capped")]))
     Path("ezthrottle.toml").write_text(CONFIG.format(url=own_server.url, namespace="n"))
     before = own_server.commands()
@@ -395,7 +395,8 @@ def test_looking_changes_nothing(own_server: OwnServer) -> None:
     asked = {name for name, number in after.items() if number > before.get(name, 0)}
     assert {"evalsha", "zrange", "hgetall", "mget"} <= asked
     reading = {"evalsha", "eval", "script|load", "info", "time", "zrange", "hgetall", "mget", "pttl"}
-    assert asked <= reading | {"client|setinfo", "client|setname", "hello", "select", "auth", "ping"}
+    assert {"ez:{n}:status", "ez:{n}:status:expiry", "ez:{n}:watched"} == set(own_server.ask("KEYS", "*"))
+    assert asked <= reading | {"get", "set"} | {"client|setinfo", "client|setname", "hello", "select", "auth", "ping"}
 
 
 def test_it_works_on_every_server(every_server: OwnServer) -> None:

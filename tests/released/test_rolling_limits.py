@@ -8,15 +8,19 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from itertools import accumulate
 from pathlib import Path
 
 import httpx
 import pytest
 
-from ezthrottle_provider.testing import RedisServer
+from ezthrottle_provider.sharing import KeyNames, RedisClient
+from ezthrottle_provider.sharing.connection.scripts import LEASE, Script
+from ezthrottle_provider.sharing.messages import LeaseRequest, LimitDemand
+from ezthrottle_provider.testing import OwnServer, RedisServer
 
+from .history import FIRST
 from .programs import LISTENS, PATIENCE_S, TODAY, Program, Programs, until
 
 CAP = 3
@@ -174,3 +178,41 @@ def test_what_customers_have_used_goes_from_version_to_version_in_a_file(
             used += 1
             app.terminate()
             until(lambda app=app: not app.runs)
+
+
+@pytest.mark.slow
+def test_both_versions_count_each_other_and_keep_their_parts_while_redis_is_away(
+    programs: Programs, tmp_path: Path, own_server: OwnServer, released: Path
+) -> None:
+    apps = Apps(programs, tmp_path, own_server)
+    urls = [apps.start(one, max_concurrent_total=4, tiers={"capped": {}})[1] for one in (released, TODAY)]
+
+    def slots_told(url: str) -> str:
+        return httpx.get(f"{url}/?0", headers={"x-api-key": "capped"}).headers["X-EZTHROTTLE-MAX-CONCURRENT"]
+
+    with flood(*urls) as served:
+        for harm in (lambda: None, own_server.kill, own_server.restart):
+            harm()
+            before = served.copy()
+            until(lambda before=before: all(served[url] > before[url] + 60 for url in urls))
+    # The first release takes all that a restarted Redis calls free, without waiting for the others to come back.
+    assert 4 <= apps.most("capped") <= (6 if FIRST in str(released) else 4)
+    others = Apps(programs, tmp_path, own_server)
+    urls = [others.start(one, tiers={"capped": {}})[1] for one in (released, TODAY)]
+    until(lambda: ["16", "16"] == [slots_told(url) for url in urls], hear)
+
+
+def test_a_message_of_an_older_version_among_many_newer_ones_is_counted(own_server: OwnServer, released: Path) -> None:
+    [old] = released.rglob("lease.lua")
+    head = "".join(f"local NAME = 'lease'\n{one.read_text()}" for one in old.parent.glob("arguments.lua"))
+    names = KeyNames("n")
+
+    def held(process: str, want: int, script: Script = LEASE) -> int:
+        message = LeaseRequest(process, 2**52 if script is LEASE else 1, 60_000, (LimitDemand("t/a", 50, 0, want),))
+        keys = message.keys(names)[: 3 if script is LEASE else 1]
+        return int(client.call([(script, keys, message.arguments(names))])[0][1])
+
+    with closing(RedisClient(own_server.url, None, names=names, timeout_s=1.0)) as client:
+        assert 40 == sum(held(f"new{number}", 1) for number in range(40))
+        assert 10 == held("old", 10, Script("lease", head + old.read_text()))
+        assert 0 == held("late", 1)

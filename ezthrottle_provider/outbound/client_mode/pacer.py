@@ -28,7 +28,7 @@ from ezthrottle_provider.sharing.budget_messages import (
     BudgetRequest,
     Verdict,
 )
-from ezthrottle_provider.sharing.connection.errors import BadReplyError
+from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import BUDGET, RESERVE
 from ezthrottle_provider.sharing.messages import Reservation, ReserveReply, ReserveRequest
@@ -464,6 +464,8 @@ class Pacer:
             except Exception as error:  # Redis is gone or mistaken: a call must not fail for that
                 reserved = None
                 reason = str(error) if isinstance(error, BadReplyError) else type(error).__name__
+                if isinstance(error, RedisUnavailableError):
+                    reason = error.advice
             with self._changed:  # at once: no time is used before the pauses are known
                 for key, said, answer in zip(keys, told, heard, strict=False):
                     key.hear(time.monotonic(), said, answer)
@@ -512,7 +514,7 @@ class Pacer:
                     key.asked_at = None
             if reserved is None:
                 if self._together:
-                    _log.warning("Redis does not answer, so this process keeps its last share of the pace: %s", reason)
+                    _log.warning("Redis cannot be used, so this process keeps its last share of the pace: %s", reason)
                 self._ask_at = now + _ALONE_FOR_S
             else:
                 for key, times, wanted in zip(keys, reserved.times, timed, strict=True):

@@ -3,7 +3,8 @@
 A call is one round trip, however many scripts it runs (on a cluster, one to each node concerned, all at the same time).
 Within one timeout it returns all replies or raises ``RedisUnavailableError``. It never retries: the caller may, as each
 message has a number by which a script recognises it. Only a server that does not have a script yet is sent the script,
-and the call again: it has run nothing.
+and the call again: it has run nothing. Likewise if the server at a URL turns out to be one node of a cluster: from then
+on the client talks to the cluster.
 
 A client is for one thread. A forked child makes a new one; dropping the parent's client there closes nothing in the
 parent. No timeout here ends the wait for a DNS server that does not answer.
@@ -15,23 +16,21 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ezthrottle_provider.errors import ConfigError, Problem
 
-from .errors import BadReplyError, RedisUnavailableError, reason_of
+from .errors import BadReplyError, RedisUnavailableError, unavailable
 from .library import load_redis_py
 from .scripts import PUBLISH_STATUS, Script
-from .server_connection import LONGEST_S, ConnectionSettings, Listener, ServerConnection
+from .server_connection import LONGEST_S, ConnectionSettings, Listener, Patience, ServerConnection
 
 if TYPE_CHECKING:
     from .key_names import KeyNames
 
-__all__ = ["RedisClient", "ScriptCall", "ServerInfo", "find_cluster"]
+__all__ = ["RedisClient", "ScriptCall", "ServerInfo", "Statuses", "find_cluster"]
 
-_CLIENT_NAME: Final = "ezthrottle"  # what CLIENT LIST shows for connections made from a URL
 _LARGEST_STATUS: Final = 65_536  # bytes
-_MOST_STATUSES: Final = 1_000
 _LONGEST_TEXT: Final = 120
 
 ScriptCall = tuple[Script, Sequence[str], Sequence[str | bytes]]
@@ -43,7 +42,8 @@ class ServerInfo:
     """What INFO says of a server. ``product`` is ``redis`` or ``valkey``, ``role`` ``master`` or ``slave``.
 
     ``clustered``: it is a node of a cluster. ``persists``: it writes an append-only file. ``evicts``: it drops keys
-    when its memory is full. ``replicas`` are connected to it.
+    when its memory is full. ``replicas`` are connected to it. ``eviction`` is its maxmemory-policy.
+    ``hidden``: INFO is not allowed, so only the product, version, role and ``clustered`` are known.
     """
 
     product: str
@@ -54,6 +54,17 @@ class ServerInfo:
     evicts: bool = False
     clustered: bool = False
     replicas: int = 0
+    maxmemory_bytes: int | None = None
+    eviction: str | None = None
+    hidden: bool = False
+
+
+class Statuses(NamedTuple):
+    """The statuses that have not expired and when each does, by process; the server's clock was at ``now_ms``."""
+
+    rows: dict[str, bytes]
+    ends_ms: dict[str, float]
+    now_ms: int
 
 
 class RedisClient:
@@ -68,19 +79,24 @@ class RedisClient:
         client: Any | None,
         *,
         names: KeyNames,
-        timeout_s: float = 0.05,
-        connect_timeout_s: float = 0.05,
+        timeout_s: float | None = None,
+        connect_timeout_s: float | None = None,
     ) -> None:
         """Take either a URL (``redis://``, ``rediss://``, ``unix://``) or a synchronous client of redis-py.
 
-        Only the connection settings of that client are used. Its timeouts are used if they are at most a second.
+        Only the connection settings of that client are used. Its timeouts are used if they are at most a second, else
+        the given ones; without any the client learns how long the server takes.
         Raises ``ConfigError``: E012 for the URL, E024 if redis-py is missing or the client is of another kind.
         """
         if (url is None) == (client is None):
             raise ValueError("pass either a URL or a client, not both")
         redis = load_redis_py()
         self._names = names
-        self._settings_from = partial(ConnectionSettings, timeout_s=timeout_s, connect_timeout_s=connect_timeout_s)
+        self._url = url
+        self._patience = Patience()
+        self._settings_from = partial(
+            ConnectionSettings, patience=self._patience, timeout_s=timeout_s, connect_timeout_s=connect_timeout_s
+        )
         self._cluster: Any = None
         self._connections: dict[str, ServerConnection] = {}
         self._settings: ConnectionSettings | None = None
@@ -95,6 +111,11 @@ class RedisClient:
             self.warnings = tuple(_warnings_about(client))
         else:
             raise _problem("E024", "redis", _why_not(client))
+
+    @property
+    def usual_timeout_s(self) -> float:
+        """How long a reply may take, by how long the last ones have taken."""
+        return self._patience.timeout_s
 
     # -- calls ---------------------------------------------------------------------------------------------------
 
@@ -118,34 +139,35 @@ class RedisClient:
                 again.append((keys[0], ("EVAL", script.source, len(keys), *keys, *args)))
             for i, reply in zip(unknown, self._send(again)[1::2], strict=True):
                 replies[i] = reply
-        for (script, _, _), reply in zip(calls, replies, strict=True):
-            self._check(reply, script.name)
+        for (script, keys, _), reply in zip(calls, replies, strict=True):
+            self._check(reply, script.name, keys[0])
         return replies
 
-    def publish_status(self, process: str, status: bytes, ttl_s: float) -> None:
-        """Store a process's status (at most 64 KiB) for ``ttl_s``. Raises as ``call`` does."""
+    def publish_status(self, process: str, status: bytes, ttl_s: float) -> bool:
+        """Store a status of at most 64 KiB for ``ttl_s``; return whether somebody looks. Raises as ``call``."""
         if len(status) > _LARGEST_STATUS:
             raise ValueError(f"the status has {len(status)} bytes; at most {_LARGEST_STATUS} are allowed")
-        keys = [self._names.key("status"), self._names.key("status:expiry")]
+        keys = [self._names.key(what) for what in ("status", "status:expiry", "watched")]
         [stored] = self.call([(PUBLISH_STATUS, keys, (process, status, str(int(ttl_s * 1000))))])
-        if stored != 1:
-            raise BadReplyError("publish_status: the namespace already has 1000 statuses, and takes no more")
+        if not stored:
+            raise BadReplyError("publish_status: the namespace already has 10,000 statuses, and takes no more")
+        return bool(stored == 2)
 
-    def read_statuses(self) -> dict[str, bytes]:
-        """Return the statuses that have not expired, by process. Raises as ``call`` does."""
+    def read_statuses(self) -> Statuses:
+        """Return the statuses that have not expired. Raises as ``call`` does."""
         status, expiry = self._names.key("status"), self._names.key("status:expiry")
-        commands = [("TIME",), ("ZRANGE", expiry, "0", "-1", "WITHSCORES"), ("HGETALL", status)]
+        commands = [("ZRANGE", expiry, "0", "-1", "WITHSCORES"), ("HGETALL", status), ("TIME",)]
         replies = self._send([(status, command) for command in commands])
         for reply in replies:
             self._check(reply, "status")
         try:
-            now_ms = int(replies[0][0]) * 1000 + int(replies[0][1]) // 1000
-            expiries, rows = _pairs(replies[1]), _pairs(replies[2])
-            alive = {process for process, at_ms in expiries.items() if float(at_ms) > now_ms}
-        except (IndexError, TypeError, ValueError):
+            now_ms = int(replies[2][0]) * 1000 + int(replies[2][1]) // 1000
+            ends_ms = {name: float(at_ms) for name, at_ms in _pairs(replies[0]).items()}
+            rows = _pairs(replies[1])
+        except (AttributeError, IndexError, TypeError, ValueError):
             raise BadReplyError(f"status: {status} or {expiry} has the wrong form") from None
-        shown = [(process.decode("utf-8", "replace"), rows[process]) for process in sorted(alive & rows.keys())]
-        return {process: text for process, text in shown[:_MOST_STATUSES] if len(text) <= _LARGEST_STATUS}
+        alive = {name: text for name, text in rows.items() if ends_ms.get(name, 0.0) > now_ms}
+        return Statuses({name: text for name, text in alive.items() if len(text) <= _LARGEST_STATUS}, ends_ms, now_ms)
 
     def find_keys(self, near: str, pattern: str) -> set[str]:
         """Return the keys that fit a pattern, on the server of a key. For commands: it looks at all keys there."""
@@ -165,8 +187,15 @@ class RedisClient:
             self._check(reply, "del")
 
     def server_info(self, key: str = "") -> ServerInfo:
-        """Run INFO; on a cluster, on the node that has ``key`` (by default the statuses). Raises as ``call`` does."""
-        [reply] = self._send([(key or self._names.key("status"), ("INFO",))])
+        """Describe the server; on a cluster, the node with ``key`` or the statuses. Raises as ``call``."""
+        key = key or self._names.key("status")
+        reply, hello = self._send([(key, ("INFO",)), (key, ("HELLO", "2"))])
+        if isinstance(reply, Exception) and isinstance(hello, list):  # every user may say HELLO
+            said = dict(zip(hello[::2], hello[1::2], strict=False))
+            product, version, role, mode = (
+                said.get(name, b"").decode("utf-8", "replace") for name in (b"server", b"version", b"role", b"mode")
+            )
+            return ServerInfo(product, version, role, 0, clustered=mode == "cluster", hidden=True)
         self._check(reply, "info")
         if not isinstance(reply, bytes):
             raise BadReplyError(f"info: the reply must be text, not {type(reply).__name__}")
@@ -174,6 +203,7 @@ class RedisClient:
         fields = {key: value[:_LONGEST_TEXT] for key, _, value in lines}
         product = fields.get("server_name", "redis")
         memory, replicas = fields.get("used_memory", ""), fields.get("connected_slaves", "")
+        most = fields.get("maxmemory", "")
         return ServerInfo(
             product=product,
             version=fields.get(f"{product}_version", fields.get("redis_version", "")),
@@ -183,6 +213,8 @@ class RedisClient:
             evicts=fields.get("maxmemory", "0") != "0" and fields.get("maxmemory_policy") != "noeviction",
             clustered=fields.get("cluster_enabled") == "1",
             replicas=int(replicas) if replicas.isdecimal() else 0,
+            maxmemory_bytes=int(most) if most.isdecimal() else None,
+            eviction=fields.get("maxmemory_policy"),
         )
 
     def setting(self, name: str, key: str = "") -> str:
@@ -212,14 +244,25 @@ class RedisClient:
 
     def _send(self, commands: Sequence[tuple[str, tuple[Any, ...]]]) -> list[Any]:
         """Send each command to the server of its key; return the replies in order, with errors as exceptions."""
+        replies = self._round_trip(commands)
+        moved = [i for i, reply in enumerate(replies) if _is_moved(reply)] if self._cluster is None else []
+        if moved and self._url is not None:
+            self._cluster = find_cluster(self._url, timeout_s=LONGEST_S)
+            if self._cluster is not None:
+                self.close()
+                for i, reply in zip(moved, self._round_trip([commands[i] for i in moved]), strict=True):
+                    replies[i] = reply
+        return replies
+
+    def _round_trip(self, commands: Sequence[tuple[str, tuple[Any, ...]]]) -> list[Any]:
         replies: list[Any] = [None] * len(commands)
         try:
             routes: dict[ServerConnection, list[int]] = {}
             for i, (key, _) in enumerate(commands):
                 routes.setdefault(self._connection_of(key), []).append(i)
             sent = [(server, own, server.send([commands[i][1] for i in own])) for server, own in routes.items()]
-            for server, own, deadline in sent:
-                for i, reply in zip(own, server.receive(len(own), deadline), strict=True):
+            for server, own, sent_at in sent:
+                for i, reply in zip(own, server.receive(len(own), sent_at), strict=True):
                     replies[i] = reply
         except RedisUnavailableError:
             self._reset()
@@ -229,13 +272,13 @@ class RedisClient:
             raise
         return replies
 
-    def _check(self, reply: Any, what: str) -> None:
+    def _check(self, reply: Any, what: str, key: str = "") -> None:
         if not isinstance(reply, Exception):
             return
-        reason = reason_of(reply)
-        if reason is not None:
+        why = unavailable(reply, key or self._names.key(""))
+        if why is not None:
             self._reset()  # the server's name may lead to another address now
-            raise RedisUnavailableError(reason)
+            raise why
         # The text comes from the script, or from Redis about it. For an unknown command Redis repeats the arguments.
         text = "".join(char for char in str(reply).partition(", with args")[0] if char.isprintable())
         raise BadReplyError(f"{what}: {text[:_LONGEST_TEXT]}")
@@ -266,14 +309,16 @@ class RedisClient:
             raise RedisUnavailableError(f"other:{type(error).__name__}") from None
 
     def _settings_of(self, node: Any) -> ConnectionSettings:
-        if self._settings is not None:
+        if self._cluster is None:
+            assert self._settings is not None
             return self._settings
-        return self._settings_from(self._cluster.get_redis_connection(node).connection_pool)
+        pool = self._cluster.get_redis_connection(node).connection_pool
+        return self._settings_from(pool) if self._settings is None else self._settings.for_node(pool)
 
     def _settings_of_url(self, url: str) -> ConnectionSettings:
         redis = load_redis_py()
         try:
-            settings = self._settings_from(redis.ConnectionPool.from_url(url), name=_CLIENT_NAME)
+            settings = self._settings_from(redis.ConnectionPool.from_url(url))
             settings.connection()  # raises for unknown options
         except (TypeError, ValueError, redis.RedisError):
             message = "redis-py cannot read this URL, or does not know an option in it (its value is not shown)"
@@ -294,10 +339,15 @@ def _is_unknown_script(reply: Any) -> bool:
     return isinstance(reply, load_redis_py().exceptions.NoScriptError)
 
 
-def _pairs(reply: Any) -> dict[bytes, bytes]:
+def _is_moved(reply: Any) -> bool:
+    why = unavailable(reply) if isinstance(reply, Exception) else None
+    return why is not None and why.reason == "moved"
+
+
+def _pairs(reply: Any) -> dict[str, bytes]:
     if not isinstance(reply, list) or not all(isinstance(value, bytes) for value in reply):
         raise TypeError
-    return dict(zip(reply[0::2], reply[1::2], strict=True))
+    return {name.decode("utf-8", "replace"): value for name, value in zip(reply[0::2], reply[1::2], strict=True)}
 
 
 # -- the user's client -----------------------------------------------------------------------------------------------

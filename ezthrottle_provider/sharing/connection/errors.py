@@ -1,12 +1,13 @@
-"""Why there is no useful answer from Redis: it cannot be reached, or its answer has the wrong form."""
+"""Why there is no useful answer from Redis, and what helps: the words of the log, the commands and the errors."""
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from .library import load_redis_py
 
-__all__ = ["BadReplyError", "RedisUnavailableError", "reason_of"]
+__all__ = ["BadReplyError", "RedisUnavailableError", "reason_of", "unavailable"]
 
 # By the name of the class in redis-py, the most special first.
 _REASONS: Final = {
@@ -33,7 +34,30 @@ _CODES: Final = {
     "MOVED": "moved",
     "ASK": "moved",
     "TRYAGAIN": "moved",
-    **{code: code.lower() for code in ("BUSY", "CLUSTERDOWN", "MASTERDOWN", "MISCONF", "NOREPLICAS")},
+    **{code: code.lower() for code in ("BUSY", "CLUSTERDOWN", "MASTERDOWN", "MISCONF", "NOREPLICAS", "OOM")},
+}
+# How servers say that a user lacks a right, also inside a script. The text may name the user, so it is not shown.
+_DENIED: Final = re.compile(r"no permissions? to|ACL failure|user executing the script", re.IGNORECASE)
+_COMMAND: Final = re.compile(r"to run the '([a-z|]{1,30})' command")
+
+_ADVICE: Final = {
+    "refused": "connection refused; is the server running, and is the port right?",
+    "closed": "the server closed the connection; it has restarted, or it needs TLS (rediss://) or not (redis://)",
+    "loading": "the server is still loading its data; try again later",
+    "auth": "access denied; check the user and the password",
+    "readonly": "the server is a replica; use the address of the master",
+    "oom": "the server's memory is full; raise maxmemory, or remove other data",
+    "moved": "the server is part of a cluster, and the node that has our keys cannot be reached or has just changed",
+    "busy": "the server is busy with a script of another program; try again later",
+    "misconf": "the server cannot write to its disk, and refuses writes; see its log",
+    "noreplicas": "the server refuses writes, because it has fewer replicas than min-replicas-to-write",
+    "clusterdown": "the cluster is down: some of its servers are missing",
+    "masterdown": "the server is a replica without a master; use the address of the master",
+    "other:gaierror": "the host name cannot be resolved",
+    "other:SSLCertVerificationError": "the server's certificate is not trusted",
+    "other:FileNotFoundError": "the socket does not exist",
+    "other:InvalidResponse": "the server is not a Redis server",
+    "other:ResponseError": "the server refused the connection; does the database in the URL exist?",
 }
 
 
@@ -43,15 +67,42 @@ class RedisUnavailableError(Exception):
     ``timeout``, ``refused``, ``closed``, ``loading``, ``readonly``, ``auth``, ``moved`` (a cluster rearranges itself),
     what the server calls its state (``oom``, ``busy``, ``misconf``, ``noreplicas``, ``clusterdown``, ``masterdown``) or
     ``other:<class of the error>``. Whether the command was executed is unknown.
+
+    ``advice`` says the cause and the cure in a sentence. ``lacks`` is the ACL rule that the user needs, if that is why.
     """
 
-    def __init__(self, reason: str) -> None:
+    def __init__(self, reason: str, advice: str = "", *, lacks: str = "") -> None:
         super().__init__(reason)
         self.reason = reason
+        self.advice = advice or _ADVICE.get(reason) or f"it has failed with {reason.removeprefix('other:')}"
+        self.lacks = lacks
 
 
 class BadReplyError(ValueError):
     """A script refused its arguments, or answered in the wrong form: perhaps another program writes to our keys."""
+
+
+def unavailable(error: BaseException, name: str = "") -> RedisUnavailableError | None:
+    """Say why there is no answer to a command on a key or channel; None when the error is the answer of a script."""
+    if _DENIED.search(text := str(error)):
+        return _denied(text, name)
+    reason = reason_of(error)
+    return None if reason is None else RedisUnavailableError(reason)
+
+
+def _denied(text: str, name: str) -> RedisUnavailableError:
+    namespace = re.match(r"ez:\{[^/}]*", name)
+    start = namespace[0] if namespace else "ez:{NAMESPACE"
+    if "channel" in text:
+        what, rule = "our channels", f"&{start}}}* &{start}/*"
+    elif command := _COMMAND.search(text):
+        what, rule = f"the command {command[1].upper()}", f"+{command[1]}"
+    elif "key" in text:
+        what, rule = "our keys", f"~{start}}}* ~{start}/*"
+    else:
+        what, rule = "a command in our scripts", "+@read +@write +@pubsub +time"
+    advice = f"access denied: the Redis user has no permission for {what}; add {rule} to its ACL"
+    return RedisUnavailableError("auth", advice, lacks=rule)
 
 
 def reason_of(error: BaseException) -> str | None:

@@ -17,13 +17,12 @@ __all__ = [
     "COUNT",
     "LEASE",
     "LEASE_HOLDERS",
-    "MEMORY_INFO",
     "PAUSE",
     "PUBLISH_STATUS",
     "QUOTA_USAGE",
     "RESERVE",
     "SCRIPTS",
-    "STATUS_EXPIRY",
+    "WATCH",
     "Script",
 ]
 
@@ -67,8 +66,7 @@ SCRIPTS: Final = (CHARGE, LEASE, RESERVE, COUNT)
 """The scripts of an exchange. The others serve ``ezthrottle status`` and the live page."""
 
 PUBLISH_STATUS: Final = _status_script("publish_status")
-STATUS_EXPIRY: Final = _status_script("status_expiry")
+WATCH: Final = _status_script("watch")
 LEASE_HOLDERS: Final = _status_script("lease_holders")
 QUOTA_USAGE: Final = _status_script("quota_usage")
 CHANGES: Final = _status_script("changes")
-MEMORY_INFO: Final = _status_script("memory_info")

@@ -14,10 +14,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from .errors import RedisUnavailableError, reason_of
+from .errors import RedisUnavailableError, unavailable
 from .library import load_redis_py
 
-__all__ = ["LONGEST_S", "ConnectionSettings", "Listener", "ServerConnection"]
+__all__ = ["LONGEST_S", "ConnectionSettings", "Listener", "Patience", "ServerConnection"]
 
 # Options that replace those of the user's client: the protocol that every server speaks; keys and replies as bytes, so
 # that they are the same in all processes; no retries. Maintenance events need RESP 3 and the client's own pool.
@@ -31,37 +31,79 @@ _FORCED_OPTIONS: Final = {
 }
 _DROPPED_OPTIONS: Final = ("retry_on_timeout", "maint_notifications_config", "cache", "cache_config")
 _MOST_MESSAGES: Final = 1000  # read from a subscription at once
+_CLIENT_NAME: Final = "ezthrottle"  # what CLIENT LIST shows, unless the user has chosen a name
+_LEAST_PATIENCE_S: Final = 0.05
+_MOST_PATIENCE_S: Final = 0.4  # a probe ends before the next one is due
+_HALVES_S: Final = 30.0  # after which a slow answer counts half
+_LATE_S: Final = 0.003  # a wait that takes so much longer than it should shows that this thread could not run
 
 LONGEST_S: Final = 1.0
 """The longest timeout of a user's client that is used; with a longer one, leases would end while a call waits."""
 
 
+class Patience:
+    """How long to wait for a server: 50 ms, or three times as long as its slowest recent answer has taken.
+
+    At first and after a timeout a call waits for longest, and so finds out whether the server is gone or far away.
+    """
+
+    __slots__ = ("_noted_at", "_slowest_s", "timeout_s")
+
+    def __init__(self) -> None:
+        self.timeout_s = _MOST_PATIENCE_S
+        self._slowest_s = self._noted_at = 0.0
+
+    def answered(self, now: float, took_s: float) -> None:
+        """Note how long an answer has taken."""
+        self._slowest_s = max(took_s, self._slowest_s * 0.5 ** ((now - self._noted_at) / _HALVES_S))
+        self._noted_at = now
+        self.timeout_s = min(_MOST_PATIENCE_S, max(_LEAST_PATIENCE_S, 3.0 * self._slowest_s))
+
+    def timed_out(self) -> None:
+        """Note that an answer has not come."""
+        self.timeout_s = _MOST_PATIENCE_S
+
+
 class ConnectionSettings:
     """How to connect to one server: the class of the connection and its options, some of which are secret."""
 
-    __slots__ = ("_connect_timeout_s", "_kind", "_options", "timeout_s")
+    __slots__ = ("_connect_timeout_s", "_kind", "_options", "_timeout_s", "name", "patience")
 
-    def __init__(self, pool: Any, *, timeout_s: float, connect_timeout_s: float, name: str | None = None) -> None:
-        """Copy those of a redis-py pool. Its timeouts are used if they are at most a second, else the given ones."""
+    def __init__(
+        self, pool: Any, *, timeout_s: float | None, connect_timeout_s: float | None, patience: Patience | None = None
+    ) -> None:
+        """Copy those of a redis-py pool. Its timeouts count if they are at most a second, then the given ones."""
         from redis.backoff import NoBackoff
         from redis.retry import Retry
 
         options = {key: value for key, value in pool.connection_kwargs.items() if key not in _DROPPED_OPTIONS}
-        self.timeout_s = _bounded(options.pop("socket_timeout", None), timeout_s)
+        self.patience = patience or Patience()
+        self.name = options.pop("client_name", None) or _CLIENT_NAME
+        self._timeout_s = _bounded(options.pop("socket_timeout", None), timeout_s)
         self._connect_timeout_s = _bounded(options.pop("socket_connect_timeout", None), connect_timeout_s)
-        options.update(_FORCED_OPTIONS, socket_timeout=self.timeout_s, retry=Retry(NoBackoff(), 0))
-        if name is not None:
-            options["client_name"] = name
+        options.update(_FORCED_OPTIONS, retry=Retry(NoBackoff(), 0))
         self._kind, self._options = pool.connection_class, options
+
+    @property
+    def timeout_s(self) -> float:
+        """How long a reply may take now."""
+        return self._timeout_s or self.patience.timeout_s
+
+    def for_node(self, pool: Any) -> ConnectionSettings:
+        """Return those of another node of the same cluster, with the same timeouts."""
+        node = ConnectionSettings(pool, patience=self.patience, timeout_s=None, connect_timeout_s=None)
+        node._timeout_s, node._connect_timeout_s = self._timeout_s, self._connect_timeout_s
+        return node
 
     def connection(self) -> Any:
         """Make a connection that is not open yet. Raises ``TypeError`` for unknown options."""
-        connection = self._kind(**self._options)
-        connection.socket_connect_timeout = self._connect_timeout_s  # not an option of every class in every version
+        connection = self._kind(**self._options, socket_timeout=self.timeout_s)
+        # This one is not an option of every class in every version.
+        connection.socket_connect_timeout = self._connect_timeout_s or self.timeout_s
         return connection
 
 
-def _bounded(value: Any, default: float) -> float:
+def _bounded(value: Any, default: float | None) -> float | None:
     return value if isinstance(value, int | float) and 0 < value <= LONGEST_S else default
 
 
@@ -76,28 +118,29 @@ class ServerConnection:
         self._open = False
 
     def send(self, commands: Sequence[Sequence[Any]]) -> float:
-        """Send commands; return the deadline of their replies (``time.monotonic``). Raises ``RedisUnavailableError``.
+        """Send commands; return when (``time.monotonic``). Raises ``RedisUnavailableError``.
 
         Opens the connection if it is closed, which may take the connect timeout for each step of the handshake.
         """
         with self._close_on_error():
             self._make_ready()
             self._connection.send_packed_command(self._connection.pack_commands(commands), check_health=False)
-            return time.monotonic() + self._settings.timeout_s
+            return time.monotonic()
 
-    def receive(self, number: int, deadline: float) -> list[Any]:
+    def receive(self, number: int, sent_at: float) -> list[Any]:
         """Return the next replies; one may be a ``ResponseError`` of redis-py. Raises ``RedisUnavailableError``."""
         response_error: type[Exception] = load_redis_py().ResponseError
         replies: list[Any] = []
         with self._close_on_error():
             for _ in range(number):
-                # A reply that came in time counts, even if this thread could not run until after the deadline.
-                if not self._connection.can_read(max(0.0, deadline - time.monotonic())):
-                    raise RedisUnavailableError("timeout")
+                if not self._waits_for_reply(sent_at):
+                    raise TimeoutError
                 try:
                     replies.append(self._connection.read_response())
                 except response_error as error:
                     replies.append(error)
+        now = time.monotonic()
+        self._settings.patience.answered(now, now - sent_at)
         return replies
 
     def close(self) -> None:
@@ -105,14 +148,26 @@ class ServerConnection:
         self._open = False
         self._connection.disconnect()
 
+    def _waits_for_reply(self, sent_at: float) -> bool:
+        """Return whether a reply has come in time; if this process was late itself, the server gets more."""
+        deadline = sent_at + self._settings.timeout_s
+        while not self._connection.can_read(max(0.0, deadline - time.monotonic())):
+            now = time.monotonic()
+            if now - deadline < _LATE_S or now - sent_at > LONGEST_S:
+                return bool(self._connection.can_read(0))
+            deadline = now + _LEAST_PATIENCE_S
+        return True
+
     def _make_ready(self) -> None:
         if self._connection.pid != os.getpid():  # the socket belongs to the parent, which still uses it
-            self._connection, self._open = self._settings.connection(), False
+            self._open = False
         if self._open and self._is_stale():
             self.close()
         if not self._open:
+            self._connection = self._settings.connection()
             self._connection.connect()
             self._open = True
+            self.receive(1, self.send([("CLIENT", "SETNAME", self._settings.name)]))  # it may be forbidden
 
     def _is_stale(self) -> bool:
         # The server has closed it (restart, idle timeout). Nothing was sent yet, so no call has to fail for that.
@@ -128,12 +183,20 @@ class ServerConnection:
         try:
             yield
         except (redis.RedisError, OSError, ValueError) as error:  # ValueError: the reply is not RESP
-            reason = reason_of(error) or f"other:{type(error).__name__}"
+            why = unavailable(error) or RedisUnavailableError(f"other:{type(error).__name__}")
+            if why.reason == "timeout":
+                why = RedisUnavailableError("timeout", _too_slow(self._settings.timeout_s))
+                self._settings.patience.timed_out()
             self.close()
-            raise RedisUnavailableError(reason) from None  # the original's text names the host
+            raise why from None  # the original's text names the host
         except BaseException:  # also those of gevent and signals: the reply may still come
             self.close()
             raise
+
+
+def _too_slow(timeout_s: float) -> str:
+    within = f"{timeout_s:g} s" if timeout_s >= LONGEST_S else f"{timeout_s * 1000:.0f} ms"
+    return f"no answer within {within}; the server is overloaded, stopped, cut off or too far away"
 
 
 class Listener(ServerConnection):
@@ -153,7 +216,7 @@ class Listener(ServerConnection):
         [reply] = self.receive(1, self.send([("SSUBSCRIBE" if sharded else "SUBSCRIBE", channel)]))
         if isinstance(reply, Exception):
             self.close()
-            raise RedisUnavailableError(reason_of(reply) or f"other:{type(reply).__name__}")
+            raise unavailable(reply, channel) or RedisUnavailableError(f"other:{type(reply).__name__}")
 
     def fileno(self) -> int:
         """Return the socket's file descriptor; -1 if it is closed."""

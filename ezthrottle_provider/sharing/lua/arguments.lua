@@ -1,4 +1,4 @@
---[[ Checks of arguments: the head of charge.lua, lease.lua, reserve.lua and count.lua.
+--[[ The head of the scripts that write: checks of arguments, and commands with many of them.
 
 NAME is the name of the script. All arguments are checked before anything is written.
 --]]
@@ -16,5 +16,14 @@ end
 local function whole(text, least, most)
   local value = text and #text <= 16 and find(text, '^%d+$') and tonumber(text)
   return value and value >= least and value <= most and value or nil
+end
+
+-- Run a command on a key with all words of a list, which may be empty, or longer than Lua can unpack.
+local function in_parts(words, ...)
+  for from = 1, #words, 2000 do
+    local command = {...}
+    for at = from, math.min(from + 1999, #words) do command[#command + 1] = words[at] end
+    redis.call(unpack(command))
+  end
 end
 

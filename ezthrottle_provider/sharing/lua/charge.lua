@@ -3,11 +3,14 @@
 KEYS    the keys of one pool, with one hash tag
     1 processes  hash  process -> "expires_ms number slots in_flight v busy v busy": where the virtual clock v stands and
                        whether requests wait, for verified customers and then for strangers
+                       "" -> the census: "at_ms counted_ms until_ms processes slots in_flight"
     2 tags       hash  account -> its shared tag
     3 busy       zset  account -> when it last had demand, in ms; kept for two seconds
     4 known      zset  account -> when a process last reported it, in ms; exactly the accounts in tags
     5 weights    hash  account -> its part of the demand; exactly the accounts in busy
     6 sums       hash  born: when this data began; d:c and d:u: the demand of verified customers and of strangers
+    7 clocks:c   zset  live process -> its clock for verified customers; inf or missing if no such request waits there
+    8 clocks:u   zset  the same for strangers
 ARGV    process number ttl_ms slots in_flight v_verified busy_verified v_strangers busy_strangers
         then for each of at most 1000 accounts, all different: name base delta joined weight
         A name begins with c/ (customer), u/ (stranger), g/ (group) or k/ (key); only c/ and u/ may have a weight. Flags
@@ -18,6 +21,10 @@ Returns born now_ms processes slots in_flight d:c d:u v_verified v_strangers, th
 Errors  ERR charge: invalid <argument>. Nothing was changed.
 
 Invariants
+    A message looks at its own row and the two lowest clocks, and keeps the census and the clocks up to date. Both only
+    repeat what the rows say. They are counted anew from the rows when one may have ended: about once a second, and so
+    seldom that this takes a few per cent of the time at most. Older versions remove the census as a row that makes no
+    sense, so it is counted anew after each of their messages too.
     A message is applied once. The row of a process outlives the process by a minute; a message whose number is not above
     the row's (sent again, or overtaken by a later one) changes nothing and returns the current tags. An account with delta
     0 that has not joined and weighs nothing is a question: nothing is written for it, and its base is returned if it has
@@ -26,12 +33,12 @@ Invariants
     lowest clock of the other busy processes: the clock of the process that it came to may be far ahead of theirs, and the
     account would have to wait there for service that it never had.
     If busy is empty, both sums are exactly 0, since the errors of added floats would grow. They are never below 0.
-    If a key is lost (evicted, deleted) or two keys disagree, all keys but processes are deleted and ``born`` changes: one
+    If a key is lost (evicted, deleted) or two keys disagree, the keys 2 to 6 are deleted and ``born`` changes: one
     exchange without data is better than wrong data forever.
-    The four keys of accounts hold one member more, INDEX. It has 65 bytes, and so makes the server index them from the
+    The keys 2 to 5 hold one member more, INDEX. It has 65 bytes, and so makes the server index them from the
     start; a scan of 400 accounts without an index costs three times as much.
     Bounds: each call forgets up to 200 + accounts, more than it can add. Above 200,000 accounts the one that was not
-    reported for longest is forgotten. Every key ends ten minutes after the last message. Floats stay finite.
+    reported for longest is forgotten. Every key ends about ten minutes after the last message. Floats stay finite.
     If the server's clock is set back, accounts are forgotten later by as much; nothing else changes.
 --]]
 
@@ -39,12 +46,13 @@ local LARGEST = 1.7976931348623157e308
 local LONGEST_TTL_MS, REMEMBERED_MS = 60000, 60000
 local DEMAND_MS, KNOWN_MS, KEPT_MS = 2000, 300000, 600000
 local ACCOUNTS, KNOWN = 1000, 200000
+local ROWS_PER_MS = 10 -- of the shortest time between two counts
 local INDEX = string.rep('-', 65) -- no account's name
 
 local byte = string.byte
 local RINGS = {[byte('c')] = 'c', [byte('u')] = 'u', [byte('g')] = 'none', [byte('k')] = 'none'}
 local STRANGER, KEY = byte('u'), byte('k')
-local PROCESSES, TAGS, BUSY, KNOWN_AT, WEIGHTS, SUMS = unpack(KEYS)
+local PROCESSES, TAGS, BUSY, KNOWN_AT, WEIGHTS, SUMS, CLOCKS_C, CLOCKS_U = unpack(KEYS)
 
 local function finite(text)
   local value = tonumber(text)
@@ -62,7 +70,7 @@ end
 -- Read and check the arguments
 
 local count = (#ARGV - 9) / 5
-if #KEYS ~= 6 then return refuse('number of keys') end
+if #KEYS ~= 8 then return refuse('number of keys') end
 if count < 0 or count % 1 ~= 0 or count > ACCOUNTS then return refuse('number of arguments') end
 
 local process = ARGV[1]
@@ -146,39 +154,70 @@ if #forgotten > 0 then redis.call('HDEL', TAGS, unpack(forgotten)) end
 
 -- The live processes
 
-local last -- the number of the last message of this process that was applied
-local alive, expired = {}, {}
-local rows = redis.call('HGETALL', PROCESSES)
-for i = 1, #rows, 2 do
-  local row = {rows[i + 1]:match('^(%d+) (%d+) (%d+) (%d+) (%S+) ([01]) (%S+) ([01])$')}
+-- Return the fields of a row and when it ends, or nil if it makes no sense or is too old to be remembered.
+local function row_of(text)
+  local row = {string.match(text or '', '^(%d+) (%d+) (%d+) (%d+) (%S+) ([01]) (%S+) ([01])$')}
   local expires = tonumber(row[1])
-  if not (expires and tonumber(row[5]) and tonumber(row[7]))
-      or expires <= now - REMEMBERED_MS or expires > now + LONGEST_TTL_MS then
-    if #expired < 1000 then expired[#expired + 1] = rows[i] end
-  else
-    if rows[i] == process then last = tonumber(row[2]) end
-    if expires > now then alive[rows[i]] = row end
+  if expires and finite(row[5]) and finite(row[7]) and expires > now - REMEMBERED_MS and expires <= now + LONGEST_TTL_MS then
+    return row, expires
   end
 end
-if #expired > 0 then redis.call('HDEL', PROCESSES, unpack(expired)) end
 
+-- Return when the first row ends or is forgotten, and the sums of the live ones; make the clocks anew.
+local function count_processes()
+  local first, processes, all_slots, all_in_flight = now + LONGEST_TTL_MS, 0, 0, 0
+  local rows, expired, verified, strangers = redis.call('HGETALL', PROCESSES), {}, {}, {}
+  for i = 1, #rows, 2 do
+    local row, expires = row_of(rows[i + 1])
+    if not row then
+      expired[#expired + 1] = rows[i]
+    elseif expires > now then
+      first = math.min(first, expires)
+      processes, all_slots, all_in_flight = processes + 1, all_slots + row[3], all_in_flight + row[4]
+      if row[6] == '1' then verified[#verified + 1], verified[#verified + 2] = row[5], rows[i] end
+      if row[8] == '1' then strangers[#strangers + 1], strangers[#strangers + 2] = row[7], rows[i] end
+    else
+      first = math.min(first, expires + REMEMBERED_MS)
+    end
+  end
+  in_parts(expired, 'HDEL', PROCESSES)
+  redis.call('DEL', CLOCKS_C, CLOCKS_U)
+  in_parts(verified, 'ZADD', CLOCKS_C)
+  in_parts(strangers, 'ZADD', CLOCKS_U)
+  return math.max(first, now + math.floor(#rows / 2 / ROWS_PER_MS)), processes, all_slots, all_in_flight
+end
+
+local told = redis.call('HMGET', PROCESSES, '', process)
+local at, counted, holds, processes, all_slots, all_in_flight =
+  string.match(told[1] or '', '^(%d+) (%d+) (%d+) (%d+) (%d+) (%d+)$')
+local is_counted = not at or now < tonumber(at) or now >= tonumber(holds)
+if is_counted then
+  counted, holds, processes, all_slots, all_in_flight = now, count_processes()
+end
+
+local own, ends = row_of(told[2])
+local last = own and tonumber(own[2]) -- the number of the last message of this process that was applied
 local fresh = not last or number > last
+local changed = {}
 if fresh or number == last then
-  local text = format('%.0f %.0f %.0f %.0f %.17g %s %.17g %s', now + ttl, number, slots, in_flight,
-    v_verified, ARGV[7], v_strangers, ARGV[9])
-  redis.call('HSET', PROCESSES, process, text)
-  alive[process] = {nil, nil, slots, in_flight}
-end
-
-local processes, all_slots, all_in_flight = 0, 0, 0
-local lowest_verified, lowest_strangers = math.huge, math.huge
-for name, row in pairs(alive) do
-  processes, all_slots, all_in_flight = processes + 1, all_slots + row[3], all_in_flight + row[4]
-  if name ~= process then
-    if row[6] == '1' then lowest_verified = math.min(lowest_verified, row[5]) end
-    if row[8] == '1' then lowest_strangers = math.min(lowest_strangers, row[7]) end
+  if own and ends > tonumber(counted) then
+    processes, all_slots, all_in_flight = processes - 1, all_slots - own[3], all_in_flight - own[4]
   end
+  processes, all_slots, all_in_flight = processes + 1, all_slots + slots, all_in_flight + in_flight
+  holds = math.min(holds, now + ttl)
+  changed = {process, format('%.0f %.0f %.0f %.0f %.17g %s %.17g %s', now + ttl, number, slots, in_flight,
+    v_verified, ARGV[7], v_strangers, ARGV[9])}
+  redis.call('ZADD', CLOCKS_C, ARGV[7] == '1' and v_verified or '+inf', process)
+  redis.call('ZADD', CLOCKS_U, ARGV[9] == '1' and v_strangers or '+inf', process)
 end
+local census = format('%.0f %.0f %.0f %.0f %.0f %.0f', now, counted, holds, processes, all_slots, all_in_flight)
+redis.call('HSET', PROCESSES, '', census, unpack(changed))
+
+local function lowest_of_others(clocks)
+  local lowest = redis.call('ZRANGE', clocks, 0, 1, 'WITHSCORES')
+  return finite(lowest[lowest[1] == process and 4 or 2]) or math.huge
+end
+local lowest_verified, lowest_strangers = lowest_of_others(CLOCKS_C), lowest_of_others(CLOCKS_U)
 
 -- Apply the message to the accounts
 
@@ -247,7 +286,9 @@ if #demanding > 0 then redis.call('ZADD', BUSY, unpack(demanding)) end
 if sums.c ~= demand_c or sums.u ~= demand_u then
   redis.call('HSET', SUMS, 'd:c', format('%.17g', sums.c), 'd:u', format('%.17g', sums.u))
 end
-for _, key in ipairs(KEYS) do redis.call('PEXPIRE', key, KEPT_MS) end
+if is_counted or born ~= found[1] or tonumber(processes) <= ROWS_PER_MS then
+  for _, key in ipairs(KEYS) do redis.call('PEXPIRE', key, KEPT_MS) end
+end
 
 answer[1], answer[2], answer[3], answer[4], answer[5] = born, now, processes, all_slots, all_in_flight
 answer[6], answer[7] = format('%.17g', sums.c), format('%.17g', sums.u)

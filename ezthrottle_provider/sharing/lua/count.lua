@@ -11,11 +11,11 @@ Invariants
     A message is applied once: if its number is not above the last one of the process (sent again, or overtaken by a later
     one), it changes nothing and returns the current counts. The last numbers are kept for a day.
     The first message with an amount sets when a count ends. Amount 0 is a question, and creates no count.
-    Bounds: the last numbers of 1000 processes are kept; one more, and all are forgotten. No count exceeds 2^53.
+    Bounds: the last numbers of 10,000 processes are kept; one more, and all are forgotten. No count exceeds 2^53.
 --]]
 
 local DAY_MS = 86400000
-local COUNTS, PROCESSES = 1000, 1000
+local COUNTS, PROCESSES = 1000, 10000
 
 -- Read and check the arguments
 

@@ -1,10 +1,11 @@
 --[[ publish_status: stores the status of a process, and removes up to 200 expired ones.
 
 KEYS
-    1 status  hash  process -> its status
-    2 expiry  zset  process -> when its status expires, in ms
+    1 status   hash    process -> its status
+    2 expiry   zset    process -> when its status expires, in ms
+    3 watched  string  exists while somebody looks (watch.lua)
 ARGV    process status ttl_ms
-Returns 1, or 0 if there are 1000 statuses already
+Returns 1, or 2 while somebody looks; 0 if there are 10,000 statuses already
 --]]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -13,8 +14,8 @@ if #gone > 0 then
   redis.call('HDEL', KEYS[1], unpack(gone))
   redis.call('ZREM', KEYS[2], unpack(gone))
 end
-if redis.call('HLEN', KEYS[1]) >= 1000 and redis.call('HEXISTS', KEYS[1], ARGV[1]) == 0 then return 0 end
+if redis.call('HLEN', KEYS[1]) >= 10000 and redis.call('HEXISTS', KEYS[1], ARGV[1]) == 0 then return 0 end
 redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])
 redis.call('ZADD', KEYS[2], now + ARGV[3], ARGV[1])
-for _, key in ipairs(KEYS) do redis.call('PEXPIRE', key, math.max(60000, ARGV[3])) end
-return 1
+for at = 1, 2 do redis.call('PEXPIRE', KEYS[at], math.max(60000, ARGV[3])) end
+return 1 + redis.call('EXISTS', KEYS[3])

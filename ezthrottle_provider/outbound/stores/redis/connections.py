@@ -73,8 +73,11 @@ class Caller:
 
 def store_unavailable(error: RedisUnavailableError) -> StoreError:
     """Return the error for users if Redis gives no answer."""
-    hint = "check that the server runs, and the URL in `store`"
-    return StoreError(f"the outbound store in Redis cannot be reached ({error.reason}): {hint}")
+    if error.lacks:
+        return StoreError(f"the outbound store in Redis cannot be used ({error.reason}): {error.advice}")
+    return StoreError(
+        f"the outbound store in Redis cannot be reached ({error.reason}) at the URL in `store`: {error.advice}"
+    )
 
 
 def refused_by_store(error: BadReplyError) -> StoreError:
@@ -108,6 +111,14 @@ class Connections:
                 )
         shards = SHARDS if clustered else 1
         self.encodings = tuple(Encoding(self._names, shard, shards) for shard in range(shards))
+
+    def check_channel(self, channel: str, *, sharded: bool) -> None:
+        """Raise ``StoreError`` if the user may not use a channel: a worker would wait for its jobs for ever."""
+        try:
+            self.open().listen(channel, sharded=sharded).close()
+        except RedisUnavailableError as down:
+            if down.lacks:
+                raise store_unavailable(down) from None
 
     def open(self) -> RedisClient:
         """Return a new client, for one thread."""

@@ -31,6 +31,12 @@ def durability_warnings(connections: Connections) -> list[str]:
 
 def _warnings(client: RedisClient, key: str) -> Iterator[str]:
     info = client.server_info(key)
+    if info.hidden:
+        yield (
+            "the Redis of the outbound store does not allow INFO, so it is not known whether it keeps jobs after a "
+            "restart: it needs `appendonly yes` and `maxmemory-policy noeviction`; add +info to the ACL"
+        )
+        return
     if info.evicts:
         yield (
             "the Redis of the outbound store deletes keys when its memory is full, and jobs with them: set "

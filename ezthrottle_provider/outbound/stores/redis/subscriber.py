@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
 
+from .connections import store_unavailable
+
 if TYPE_CHECKING:
     from ezthrottle_provider.sharing.connection.client import RedisClient
     from ezthrottle_provider.sharing.connection.server_connection import Listener
@@ -56,10 +58,14 @@ class Subscriber:
         self._client.close()
 
     def _run(self) -> None:
+        lacked = ""
         while not self._closed.is_set():
             try:
                 listener = self._client.listen(self._channel, sharded=self._sharded)
-            except RedisUnavailableError:
+            except RedisUnavailableError as down:
+                if down.lacks and down.lacks != lacked:
+                    _log.error("no jobs and no results reach this process: %s", store_unavailable(down))
+                lacked = down.lacks
                 self._closed.wait(_RECONNECT_S)
                 continue
             try:

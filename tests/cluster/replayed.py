@@ -1,0 +1,80 @@
+"""The real scripts on a real server, at a time that the test sets.
+
+A server's clock cannot be set. So the copies that replay histories read the time, set what ends and read when it ends,
+and publish, through functions of ours, which know the time that the history is at (``SEAMS``).
+"""
+
+from __future__ import annotations
+
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.sharing.messages import LeaseRequest
+
+NAMES = KeyNames("ns")
+WAKE = NAMES.key("wake:")
+START_US = 1_763_984_761_234_567
+
+PRELUDE = """
+local test_clock = redis.call('HMGET', 'test:clock', 's', 'us')
+local test_now = test_clock[1] * 1000 + math.floor(test_clock[2] / 1000)
+for _, key in ipairs(KEYS) do
+  if test_now > tonumber(redis.call('HGET', 'test:ends', key) or test_now) then redis.call('DEL', key) end
+end
+local function test_end(key, ms)
+  if redis.call('PEXPIRE', key, 3600000) == 1 then
+    redis.call('HSET', 'test:ends', key, string.format('%.0f', test_now + ms))
+  end
+end
+local function test_left(key) return redis.call('HGET', 'test:ends', key) - test_now end
+local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', channel .. ' ' .. message) end
+"""
+# What is replaced, and how often each script must have it: a script that reads another clock is not under test.
+SEAMS = {
+    "redis.call('TIME')": ("test_clock", {"charge": 1, "lease": 1, "reserve": 1, "count": 0}),
+    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "lease": 1, "reserve": 2, "count": 3}),
+    "redis.call('PTTL', ": ("test_left(", {"charge": 0, "lease": 0, "reserve": 0, "count": 1}),
+    "redis.pcall('PUBLISH', ": ("test_wake(", {"charge": 0, "lease": 1, "reserve": 0, "count": 0}),
+}
+
+
+def changed(script, old, new):
+    """The script with one line altered; the line must be there, once."""
+    assert 1 == script.source.count(old), old
+    return Script(script.name, script.source.replace(old, new))
+
+
+def parts(message):
+    arguments = message.arguments(NAMES) if isinstance(message, LeaseRequest) else message.arguments()
+    return message.keys(NAMES), arguments
+
+
+class Replay:
+    """The scripts on a server whose clock is the test's."""
+
+    def __init__(self, client, *scripts):
+        client.flushall()
+        self.client = client
+        self._shas = {}
+        for script in scripts:
+            source = script.source
+            for seam, (ours, due) in SEAMS.items():
+                assert due[script.name] == source.count(seam), (script.name, seam)
+                source = source.replace(seam, ours)
+            assert "'TTL'" not in source
+            self._shas[script.name] = client.script_load(PRELUDE + source)
+
+    def run(self, now_us, script, message):
+        """Return what the script answers at that time, and whom it wakes."""
+        [answer], woken = self.run_all(now_us, [(script, message)])
+        return answer, woken
+
+    def run_all(self, now_us, calls):
+        """The same for several scripts with their messages, in one round trip."""
+        with self.client.pipeline(transaction=False) as pipe:
+            pipe.hset("test:clock", mapping={"s": now_us // 1_000_000, "us": now_us % 1_000_000})
+            for script, message in calls:
+                keys, arguments = parts(message)
+                pipe.evalsha(self._shas[script.name], len(keys), *keys, *arguments)
+            pipe.lpop("test:wakes", 100_000)
+            _, *answers, wakes = pipe.execute()
+        return answers, [wake.removeprefix(WAKE).removesuffix(" lease") for wake in wakes or ()]

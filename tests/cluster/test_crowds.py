@@ -1,0 +1,124 @@
+"""More processes than slots, and more than a thousand: each gets its turn, and Redis has time for all."""
+
+from __future__ import annotations
+
+from statistics import median
+
+import pytest
+import redis
+
+from ezthrottle_provider.scheduling import Caller, Kind, Scheduler, Terms
+from ezthrottle_provider.sharing import redis_time
+from ezthrottle_provider.sharing.connection.scripts import LEASE
+from ezthrottle_provider.sharing.messages import LeaseReply, LeaseRequest, LimitDemand
+from ezthrottle_provider.sharing.process_state import ExchangeReply, ProcessState
+
+from .crowds import Crowd, three_customers
+from .replayed import START_US, Replay, changed
+from .store import Store
+
+
+@pytest.fixture
+def client(own_server):
+    with redis.Redis.from_url(own_server.url, protocol=2, decode_responses=True) as connected:
+        yield connected
+
+
+def own_customer(index):
+    return [(f"c{index}", 1.0)] * 2
+
+
+def served(crowd, seconds):
+    crowd.run(2)
+    crowd.count_anew()
+    crowd.run(seconds)
+    return sorted(process.served_s for process in crowd.processes.values())
+
+
+@pytest.mark.parametrize("service_s", [0.1, 0.6])
+def test_with_more_processes_than_slots_each_gets_its_turn(client, service_s):
+    crowd = Crowd(client, 48, 8, customers=own_customer, service_s=service_s)
+    each = served(crowd, 6)
+    assert each[0] > 0
+    assert 8 == crowd.most
+    assert sum(each) > 0.9 * 8 * 6
+
+
+def test_control_if_turns_do_not_pass_on_some_starve(client):
+    stuck = changed(LEASE, "local MOVES, WAKES = 50, 200", "local MOVES, WAKES = 0, 200")
+    assert 0 == served(Crowd(client, 48, 8, customers=own_customer, lease=stuck), 3)[0]
+
+
+def test_processes_that_are_mostly_idle_do_not_sit_on_scarce_slots(client):
+    crowd = Crowd(client, 60, 10, customers=lambda index: [(f"c{index}", 1.0)], service_s=0.05, pause_s=1.0)
+    served(crowd, 4)
+    waits_s = sorted(crowd.waits_s)
+    assert len(waits_s) > 180
+    assert waits_s[len(waits_s) * 95 // 100] < 0.05
+
+
+def test_the_total_holds_while_processes_die_until_few_are_left(client):
+    crowd = Crowd(client, 40, 12, customers=own_customer)
+    crowd.run(2)
+    for process in list(crowd.processes.values())[:20]:
+        crowd.kill(process)
+        crowd.run(0.05)
+    assert 12 == crowd.most
+    assert sum(served(crowd, 2)) > 0.9 * 12 * 2
+    assert 12 == crowd.most
+
+
+def test_more_than_a_thousand_processes_get_their_slots(client):
+    replay = Replay(client, LEASE)
+    messages = [LeaseRequest(f"p{i}", 2**52, 1500, (LimitDemand("t/a", 3000, 0, 2),)) for i in range(1100)]
+    answers, _ = replay.run_all(START_US, [(LEASE, message) for message in messages])
+    assert {(2,)} == {one.held for one in map(LeaseReply.parse, answers, messages)}
+
+
+@pytest.mark.promise
+@pytest.mark.slow
+def test_fifteen_hundred_processes_keep_the_total_and_the_shares(client):
+    crowd = Crowd(client, 1500, 2000, customers=three_customers, service_s=0.5)
+    each = served(crowd, 20)
+    assert crowd.most <= 2000
+    assert each[0] > median(each) / 2
+    for name, served_s in crowd.served_s.items():
+        assert served_s * 7 / sum(each) / int(name[1]) == pytest.approx(1.0, abs=0.2)
+
+
+def sent_among(processes):
+    """Exchanges and accounts in a second of a busy process with 50 customers, which believes that there are so many."""
+    scheduler, store = Scheduler(slots=1), Store()
+    state, running = ProcessState(scheduler, process="p"), []
+    exchanges = accounts = 0
+    for step in range(6000):
+        now = step / 1000
+        for ticket in running:
+            scheduler.finish(now, ticket)
+        running = scheduler.pull(now)
+        for extra in range(60 if step == 0 else 1):
+            ticket = scheduler.submit(now, Caller(f"c{(step + extra) % 50}", "key", True, Terms()), Kind())
+            running += [ticket] * (ticket.state.name == "GRANTED")
+        state.processes = processes
+        if state.due_at() <= now:
+            exchange = state.compose(now)
+            state.adopt(now, exchange, ExchangeReply(tuple(store.charge(step * 1000, one) for one in exchange.charges)))
+            if step >= 3000:
+                exchanges, accounts = exchanges + 1, accounts + len(exchange.charges[0].accounts)
+    return exchanges / 3, accounts / exchanges
+
+
+def test_many_processes_make_longer_pauses_first_and_shorter_messages_then():
+    few, some, many = map(sent_among, (8, 100, 1000))
+    assert few == sent_among(1)
+    assert few[0] > 40 > 15 > some[0] > 5
+    assert few[1] == some[1] == 50
+    assert many[0] == pytest.approx(2, abs=0.4)
+    assert many[1] < 20
+
+
+@pytest.mark.parametrize("processes", [30, 100, 300, 1000])
+def test_all_processes_together_take_half_a_core(processes):
+    exchanges, accounts = sent_among(processes)
+    each_s = exchanges * (redis_time._CHARGE_S + accounts * redis_time._ACCOUNT_S) + redis_time._STATUS_S
+    assert 0.4 < processes * each_s < 0.56
