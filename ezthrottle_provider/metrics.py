@@ -42,6 +42,8 @@ __all__ = ["PrometheusHook", "SharingState"]
 
 _OTHER = "other"
 _OUTCOMES = ("served", "refused", "abandoned")
+_STEPS = ("cost", "customer", "enter", "headers", "identify", "leave", "on_wait", "refusal")
+_LOSSES = ("timeout", "refused", "closed", "auth", "oom", "readonly")
 _WAIT_BUCKETS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 _LABEL_MAX = 64  # characters of a label that came from outside
 _NAMES_MAX = 32  # values of a label that configuration or an error decides: tiers, reasons, places, hints
@@ -95,6 +97,16 @@ class PrometheusHook:
         self._lost = counter("sharing_lost", "Times that sharing through Redis was lost", "reason")
         self._resumed = counter("sharing_resumed", "Times that sharing through Redis was resumed")
         self._away = counter("sharing_away_seconds", "Time without sharing, counted when it was resumed")
+        # Prometheus sees an increase only in a series that was there before.
+        for where in _STEPS:
+            self._limiter_failures.labels(self._where(where))
+        for reason in _LOSSES:
+            self._lost.labels(self._lost_by(reason))
+        for flag in (True, False):
+            self._reloads.labels(_flag(flag))
+            self._slow_readers.labels(_flag(flag))
+        for outcome in _OUTCOMES:
+            self._requests.labels(outcome, "default")
         self._waits = Histogram(
             "ezthrottle_inbound_wait_seconds",
             "How long admitted requests waited for their turn",

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from .scheduling import State
@@ -56,7 +57,7 @@ def instrument(
     meter = metrics.get_meter(_NAME, meter_provider=meter_provider)
     host = getattr(target, "_host", None)
     if host is None:
-        _instrument_provider(target, tracer, meter)  # type: ignore[arg-type]
+        _instrument_provider(target, tracer, meter, tracer_provider)  # type: ignore[arg-type]
     else:
         _instrument_host(host, tracer, meter)
 
@@ -64,7 +65,9 @@ def instrument(
 # -- the queue -------------------------------------------------------------------------------------------------------
 
 
-def _instrument_provider(provider: Provider, tracer: trace.Tracer, meter: metrics.Meter) -> None:
+def _instrument_provider(
+    provider: Provider, tracer: trace.Tracer, meter: metrics.Meter, tracer_provider: TracerProvider | None
+) -> None:
     waits = meter.create_histogram(
         "ezthrottle.queue.wait.duration",
         unit="s",
@@ -72,7 +75,12 @@ def _instrument_provider(provider: Provider, tracer: trace.Tracer, meter: metric
         explicit_bucket_boundaries_advisory=_BUCKETS_S,
     )
 
+    spans = _WaitSpans(tracer)
+    spans.listen(tracer_provider or trace.get_tracer_provider())
+
     def on_wait(scope: Mapping[str, Any], ticket: Ticket) -> None:
+        _unplaced.set(None)
+        spans.listen(tracer_provider or trace.get_tracer_provider())
         now = provider.gate.clock()
         granted = ticket.state in (State.GRANTED, State.FINISHED)
         waited_s = (ticket.granted_at if granted else now) - ticket.submitted_at
@@ -80,22 +88,14 @@ def _instrument_provider(provider: Provider, tracer: trace.Tracer, meter: metric
             return
         ended_ns = time.time_ns() - int((now - ticket.granted_at) * 1e9 if granted else 0)
         tier, pool = ticket.caller.tier, ticket.pool.name
-        span = tracer.start_span(
-            "wait in the fair queue",
-            _context_of(scope["headers"]),
-            start_time=ended_ns - int(waited_s * 1e9),
-            attributes={
-                "ezthrottle.customer": ticket.caller.customer,
-                "ezthrottle.tier": tier,
-                "ezthrottle.pool": pool,
-                "ezthrottle.queue.position": ticket.position + 1,
-                "http.route": ticket.kind.label.rpartition(" ")[2],
-            },
-        )
-        if ticket.reason:
-            span.set_attribute("error.type", ticket.reason)
-            span.set_status(StatusCode.ERROR, f"refused: {ticket.reason}")
-        span.end(ended_ns)
+        attributes: dict[str, str | int] = {
+            "ezthrottle.customer": ticket.caller.customer,
+            "ezthrottle.tier": tier,
+            "ezthrottle.pool": pool,
+            "ezthrottle.queue.position": ticket.position + 1,
+            "http.route": ticket.kind.label.rpartition(" ")[2],
+        }
+        spans.add(_Wait(ended_ns - int(waited_s * 1e9), ended_ns, attributes, ticket.reason), scope["headers"])
         waits.record(waited_s, {"ezthrottle.tier": tier, "ezthrottle.pool": pool})
 
     provider.on_wait = on_wait
@@ -137,11 +137,61 @@ def _instrument_provider(provider: Provider, tracer: trace.Tracer, meter: metric
     )
 
 
-def _context_of(headers: Iterable[tuple[bytes, bytes]]) -> Context | None:
-    """Return the context of the caller's trace; None where a span of the app is there already."""
-    if trace.get_current_span().get_span_context().is_valid:
-        return None
-    return _extract((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers)
+class _Wait(NamedTuple):
+    began_ns: int
+    ended_ns: int
+    attributes: Mapping[str, str | int]
+    refused: str
+
+
+_unplaced: ContextVar[_Wait | None] = ContextVar("ezthrottle_wait", default=None)
+
+
+class _WaitSpans:
+    """Makes each wait a child of the server's span. It is a span processor, as that span may begin only after the wait.
+
+    So it does in Flask, and wherever the queue stands outside the instrumentation.
+    """
+
+    def __init__(self, tracer: trace.Tracer) -> None:
+        self._tracer = tracer
+        self._listens = False
+        self._has_server = False  # a server's span has begun
+
+    def listen(self, tracers: TracerProvider) -> None:
+        """Hear of all spans, as soon as there is an SDK."""
+        if not self._listens and hasattr(tracers, "add_span_processor"):
+            self._listens = True
+            tracers.add_span_processor(self)
+
+    def add(self, wait: _Wait, headers: Iterable[tuple[bytes, bytes]]) -> None:
+        """Make the span of a wait now, or when that of the server begins."""
+        if trace.get_current_span().get_span_context().is_valid:
+            self._make(wait, None)
+        elif self._has_server and not wait.refused:
+            _unplaced.set(wait)
+        else:
+            self._make(wait, _extract((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers))
+
+    def on_start(self, span: Any, parent_context: Context | None = None) -> None:
+        if span.kind is SpanKind.SERVER:
+            self._has_server, wait = True, _unplaced.get()
+            if wait is not None:
+                _unplaced.set(None)
+                self._make(wait, trace.set_span_in_context(span, parent_context))
+
+    def _nothing(self, *_: object, **__: object) -> bool:
+        return True
+
+    on_end = _on_ending = shutdown = force_flush = _nothing
+
+    def _make(self, wait: _Wait, parent: Context | None) -> None:
+        name = "wait in the fair queue"
+        span = self._tracer.start_span(name, parent, start_time=wait.began_ns, attributes=wait.attributes)
+        if wait.refused:
+            span.set_attribute("error.type", wait.refused)
+            span.set_status(StatusCode.ERROR, f"refused: {wait.refused}")
+        span.end(wait.ended_ns)
 
 
 class _AnyCase(DefaultGetter):

@@ -86,7 +86,7 @@ def list_dead(*, named: str | None, store: str | None, limit: int, as_json: bool
 @click.option("--body", is_flag=True, help="Also show the body of the response.")
 def show(*, named: str | None, store: str | None, job_id: str, body: bool) -> None:
     """Show one job: its status, its tries, its result, and the workflow that it belongs to."""
-    from .trees import draw
+    from ezthrottle_provider.outbound.stores.trees import draw
 
     with _archive(named, store) as archive:
         record = archive.find(job_id)

@@ -8,6 +8,9 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from msgspec import to_builtins
+
+from ezthrottle_provider.monitor.moments import time_of_day
 
 from .cluster import Watch, limit_name, short_names, store_options
 from .configs import shared_store
@@ -112,7 +115,7 @@ def _document(overview: Overview, store: SharedStore) -> dict[str, Any]:
         "findings": [asdict(finding) for finding in overview.findings],
         "namespace": overview.namespace,
         "server": {"url": store.shown, **asdict(overview.server)},
-        **{name: [asdict(row) for row in getattr(overview, name)] for name in told},
+        **{name: to_builtins(getattr(overview, name)) for name in told},
         "notes": list(overview.notes),
     }
 
@@ -122,7 +125,9 @@ def _print(overview: Overview, store: SharedStore) -> None:
     out.line(overview.verdict, "bold green" if overview.works else "bold red")
     out.line(server_line(overview, store), "dim")
     for finding in overview.findings:
-        out.line(finding.text, STYLES[finding.level])
+        out.line(
+            finding.text + (f" (since {time_of_day(finding.since)})" if finding.since else ""), STYLES[finding.level]
+        )
     for sheet in _sheets(overview):
         out.line()
         out.sheet(sheet)

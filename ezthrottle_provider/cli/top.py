@@ -22,7 +22,8 @@ from .terminal import Output, Sheet, one_line
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from ezthrottle_provider.sharing.overview import CustomerRow, Overview
+    from ezthrottle_provider.monitor.moments import CustomerState
+    from ezthrottle_provider.sharing.overview import Overview
     from ezthrottle_provider.sharing.status import ProcessStatus
 
     from .configs import SharedStore
@@ -159,7 +160,7 @@ def _pace(before: ProcessStatus, now: ProcessStatus) -> _Pace:
 def _sheet(overview: Overview, rates: Rates) -> Sheet:
     costs = {(row.pool, row.customer): rates.cost(row.pool, row.customer) for row in overview.customers}
 
-    def use(row: CustomerRow) -> tuple[float, ...]:
+    def use(row: CustomerState) -> tuple[float, ...]:
         return row.in_flight, costs[row.pool, row.customer] or 0.0, row.waiting
 
     rows = [

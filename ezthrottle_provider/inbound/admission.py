@@ -116,6 +116,11 @@ class Passage:
             self.pass_after(error)
             return None
 
+    def note_failure(self) -> None:
+        """The app has raised an exception: unless it has answered, somebody further out makes a 500 of that."""
+        if self.ticket is not None and self.ticket.state is _GRANTED and self.delivery is None:
+            self.provider.monitor.note_answer(self.ticket, 500)
+
     def passes(self) -> bool:
         """Tell whether the request need not queue."""
         policy = self.policy
@@ -242,6 +247,8 @@ class Admission(Passage):
         try:
             if ticket.told is not None:
                 absorb(ticket, self.scope)
+            if str(status) >= "4":
+                provider.monitor.note_answer(ticket, int(str(status)[:3]))
             if provider.learns:
                 code, named = int(str(status)[:3]), named_in(self.scope)
                 if named != ticket.caller.named or code >= _ERRORS:
@@ -327,6 +334,8 @@ class Request(Passage):
                 scope = self.scope
                 if ticket.told is not None:
                     absorb(ticket, scope)
+                if message["status"] >= _ERRORS:
+                    provider.monitor.note_answer(ticket, message["status"])
                 if provider.learns and (
                     ticket.caller.named is not None
                     or message["status"] >= _ERRORS

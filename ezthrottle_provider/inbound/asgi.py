@@ -97,6 +97,7 @@ class ASGIFairQueue:
         except Exception:  # it goes on to the server, unless it is about an upload that we have closed
             pass_on(scope, outer)  # it may have failed before its response
             if upload is None or not upload.closed:
+                request.note_failure()
                 raise
         finally:
             is_unanswered = request.delivery is None and ticket is not None and ticket.state is _GRANTED

@@ -382,6 +382,12 @@ class Gate:
         self.dormant = False
         return ticker
 
+    def stalled_s(self) -> float:
+        """Return for how long an event loop has not come to its tick: something blocks it. From any thread."""
+        if self.clock is not time.monotonic:
+            return 0.0
+        return max((ticker.overdue_s(self.clock()) for ticker in tuple(self._tickers.values())), default=0.0)
+
     def tick(self) -> float | None:
         """Do the periodic work; return the seconds until the next tick, None when there is nothing left to do."""
         due = self.poll()
@@ -495,6 +501,12 @@ class Ticker:
     @property
     def asleep(self) -> bool:
         return self._handle is None
+
+    def overdue_s(self, now: float) -> float:
+        """Return by how much the next tick is late; 0 if none is planned, or the loop has ended."""
+        if self._handle is None or self._loop.is_closed() or not getattr(self._loop, "is_running", lambda: True)():
+            return 0.0
+        return max(0.0, now - self._at)
 
     def start(self) -> None:
         self._gate.dormant = False

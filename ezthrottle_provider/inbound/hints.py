@@ -19,7 +19,7 @@ from ezthrottle_provider.instrumentation import Hinted
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from ezthrottle_provider.page.moments import Moment
+    from ezthrottle_provider.monitor.moments import Moment
     from ezthrottle_provider.scheduling import Pool, Scheduler
 
 __all__ = ["Hints"]

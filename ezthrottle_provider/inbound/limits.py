@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.instrumentation import CapacityFound, LimitEnded
-from ezthrottle_provider.page.reading import cause_of, evidence_of
+from ezthrottle_provider.monitor.reading import cause_of, evidence_of
 from ezthrottle_provider.scheduling import SOON_S, Scheduler, candidates
 
 from .policies import FREE_POOL

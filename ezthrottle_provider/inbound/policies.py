@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from urllib.parse import unquote
 
-from ezthrottle_provider.scheduling import Kind
+from ezthrottle_provider.scheduling import FREE_POOL, Kind
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -39,9 +39,6 @@ DEFAULT_EXEMPT: Final = (
     *("/livez", "/readyz", "/ready", "/metrics", "/-/*"),
 )
 """Whole segments only: ``/healthcare`` and ``/health-records`` are pages of customers."""
-
-FREE_POOL: Final = "not-enforced"
-"""The pool, without a limit, of requests that run whatever the limits say: they take no slot from those that do not."""
 
 _BODILESS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _CACHED_PATHS: Final = 4096

@@ -8,16 +8,14 @@ from typing import TYPE_CHECKING
 
 from ezthrottle_provider.config.kinds import percent_of
 
-from .policies import FREE_POOL
-
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from ezthrottle_provider.scheduling import Caller, Pool, Scheduler
+    from ezthrottle_provider.scheduling import Caller
 
     from .policies import Policy
 
-__all__ = ["Rollout", "pools_in_use"]
+__all__ = ["Rollout"]
 
 
 class Rollout:
@@ -39,9 +37,3 @@ class Rollout:
 def _place(account: str) -> float:
     """Return a number from 0 to 1 that is the same in all processes."""
     return int.from_bytes(blake2b(account.encode(), digest_size=4).digest()) / 2**32
-
-
-def pools_in_use(scheduler: Scheduler) -> list[Pool]:
-    """Return the pools to be shown: that of requests without limits only while it has customers."""
-    pools = tuple(scheduler.pools.values())
-    return [pool for pool in pools if pool.name != FREE_POOL or any(ring.children for ring in pool.rings)]

@@ -88,6 +88,7 @@ def serve(app: App, environ: Environ, start_response: StartResponse, admission: 
             return chunks
         return body_of(chunks, admission, environ)
     except BaseException:  # also a worker's time-out, which raises SystemExit
+        admission.note_failure()
         admission.release()
         raise
 

@@ -22,6 +22,10 @@ _FORWARDED: Final = frozenset(
     "forwarded via x-forwarded-for x-forwarded-host x-forwarded-proto x-real-ip cf-connecting-ip true-client-ip".split()
 )
 _HERE: Final = re.compile(r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9]{1,5})?", re.IGNORECASE)
+_LOCAL_ONLY: Final = (
+    "It is open to this machine only: ask for it there by the address 127.0.0.1. To open it to others, give it a "
+    "token, or your app's own authentication: docs/page.md says how."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +62,7 @@ class Access:
             raise ValueError(f"the token of the page must have at least {SHORTEST_TOKEN} characters")
         self._token = token
         self._authorize = authorize
+        self.why_closed = _LOCAL_ONLY if authorize is None else "The app has not let you in. Log in there first."
         self._secret = sha256(b"ezthrottle page\0" + (token.encode() if token else secret or secrets.token_bytes(32)))
 
     @property

@@ -20,21 +20,23 @@ from urllib.parse import parse_qsl
 
 from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.inbound.loops import run_in_thread
+from ezthrottle_provider.monitor.moments import display_name, printable
+from ezthrottle_provider.monitor.pauses import in_steps
 
 from .access import COOKIE, Access, Request
+from .actions import act, question_about
 from .cluster import ClusterSource
-from .job_views import main_job
-from .moments import display_name, printable
-from .outbound import Outbound
-from .parts import Actions
-from .pauses import in_steps
+from .customer_views import main_customer
+from .html import Actions, quoted
+from .job_views import main_job, main_jobs
+from .outbound import SEARCHED, Outbound
 from .sources import ProviderSource
-from .views import document, main_customer, main_login, main_message, main_overview
+from .views import document, main_login, main_message, main_overview, main_question
 
 if TYPE_CHECKING:
     from ezthrottle_provider.inbound.provider import Provider
+    from ezthrottle_provider.monitor.history import Monitor
 
-    from .history import Monitor
     from .html import Element
     from .sources import Operator, Source
 
@@ -45,7 +47,7 @@ _COST: Final = 400  # a view is kept for so many times as long as its making too
 _OLDEST_S: Final = 5.0
 _MOST_FORM: Final = 16 * 1024
 _MOST_RENDERED: Final = 64
-_LONGEST_NAME: Final = 512
+_DONE_S: Final = 10.0  # for so long the first screen confirms an action
 _STATIC: Final = {
     "/page.css": "text/css; charset=utf-8",
     "/page.js": "text/javascript; charset=utf-8",
@@ -123,7 +125,7 @@ class Page:
     ) -> None:
         self._source = source
         self._monitor = monitor
-        self._access = access
+        self.access = access
         self._may_act = actions
         self._operator = operator
         self.outbound: Outbound | None = None
@@ -131,6 +133,7 @@ class Page:
             self.show(outbound)
         self._lock = threading.Lock()
         self._rendered: dict[str, _Rendered] = {}
+        self._done = "", 0.0
 
     def show(self, client: Any) -> None:
         """Show the jobs of a client or of its host from now on, and have them analysed; None: of none."""
@@ -151,7 +154,7 @@ class Page:
             return Answer(200, _static(request.path[1:]), kind=_STATIC[request.path])
         if request.method == "POST" and request.path == "/login":
             return self._log_in(request)
-        if not self._access.allows(request):
+        if not self.access.allows(request):
             return self._closed(request)
         if request.method == "POST":
             return self._act(request)
@@ -166,12 +169,12 @@ class Page:
         if request.path != "/" or request.method != "GET" or "x-part" not in request.headers:
             return None
         known = self._rendered.get(request.base)
-        if known is None or not self._is_fresh(known) or not self._access.is_quick:
+        if known is None or not self._is_fresh(known) or not self.access.is_quick:
             return None
-        return known.part(request) if self._access.allows(request) else None
+        return known.part(request) if self.access.allows(request) else None
 
     def _show(self, request: Request) -> Answer:
-        actions = Actions(request.base, self._access.form_token(), allowed=self._may_act)
+        actions = Actions(request.base, self.access.form_token(), allowed=self._may_act)
         if request.path == "/":
             overview = self._overview(request.base, actions)
             if "x-part" in request.headers:
@@ -191,6 +194,10 @@ class Page:
             if job is None:
                 return self._say(request, 404, "No such job", "Jobs are deleted some time after their end.")
             main, place, title = main_job(job, actions), "", "Job – Fair queue"
+        elif request.path == "/jobs" and self.outbound is not None:
+            words = request.query.get("q", "").strip()
+            main = main_jobs(words, self.outbound.find(words), SEARCHED, actions, request.base)
+            return Answer(200, document("Jobs – Fair queue", main, base=request.base))  # too costly for each second
         else:
             return self._say(request, 404, "There is no such page", "")
         if "x-part" in request.headers:  # our script replaces the content only
@@ -208,13 +215,14 @@ class Page:
             began = time.thread_time()
             view = self._source.look()
             outbound = self.outbound
-            destinations, failed = (view.destinations, ()) if outbound is None else outbound.look()
+            destinations, jobs = (view.destinations, None) if outbound is None else outbound.look()
             main = main_overview(
                 view,
                 actions,
                 base=base,
                 destinations=destinations,
-                failed=failed,
+                jobs=jobs,
+                done=self._done[0] if now < self._done[1] else "",
                 answers=outbound is None or outbound.answers,
                 held=None if outbound is None else outbound.paused,
                 paused=() if self._operator is None else sorted(self._operator.paused),
@@ -240,22 +248,18 @@ class Page:
         return time.monotonic() < known.until and known.cause == self._cause
 
     def _closed(self, request: Request) -> Answer:
-        if self._access.asks_for_token:
+        if self.access.asks_for_token:
             main = main_login(request.base, failed=False)
             return Answer(401, document("Fair queue", main, base=request.base))
-        text = (
-            "It is open to this machine only: ask for it there by the address 127.0.0.1. To open it to others, give "
-            "it a token, or your app's own authentication: docs/page.md says how."
-        )
-        return self._say(request, 403, "This page is closed", text)
+        return self._say(request, 403, "This page is closed", self.access.why_closed)
 
     def _log_in(self, request: Request) -> Answer:
-        if not self._access.is_token(request.form.get("key", "")):
+        if not self.access.is_token(request.form.get("key", "")):
             time.sleep(0.2)  # in a thread of its own
             return Answer(403, document("Fair queue", main_login(request.base, failed=True), base=request.base))
         secure = "; Secure" if request.secure else ""
         path = request.base or "/"
-        cookie = f"{COOKIE}={self._access.pass_()}; Path={path}; HttpOnly; SameSite=Strict; Max-Age=43200{secure}"
+        cookie = f"{COOKIE}={self.access.pass_()}; Path={path}; HttpOnly; SameSite=Strict; Max-Age=43200{secure}"
         return Answer(303, headers=(("location", f"{request.base}/"), ("set-cookie", cookie)))
 
     def _say(self, request: Request, status: int, title: str, text: str) -> Answer:
@@ -266,58 +270,26 @@ class Page:
     def _act(self, request: Request) -> Answer:
         if not self._may_act:
             return self._say(request, 403, "Nothing was changed", "Actions are not allowed: see docs/page.md.")
-        if not self._access.is_ours(request):
+        if not self.access.is_ours(request):
             text = "The form did not come from this page, or it was open for too long. Go back and try again."
             return self._say(request, 403, "Nothing was changed", text)
         action, form = request.path.removeprefix("/actions/"), request.form
+        if "ask" in form:
+            again = {name: value for name, value in form.items() if name not in ("ask", "token")}
+            actions = Actions(request.base, self.access.form_token(), allowed=True)
+            main = main_question(question_about(action, form), quoted(action), again, actions, request.base)
+            return Answer(200, document("Fair queue", main, base=request.base))
         try:
-            if action == "limits" and self._operator is not None:
-                done, back = self._set_limits(self._operator, form), f"{request.base}/"
-            elif action in ("off", "on") and self._operator is not None:
-                getattr(self._operator, action)()
-                done, back = f"the queue: switched {action}", f"{request.base}/"
-            elif action in ("pause", "resume") and "destination" in form and self.outbound is not None:
-                done, back = self.outbound.pause(action, form["destination"]), f"{request.base}/"
-            elif action in ("pause", "resume") and self._operator is not None:
-                done, back = self._pause(self._operator, action, form), f"{request.base}/"
-            elif action in ("retry", "drop") and self.outbound is not None:
-                done, back = self.outbound.act(action, form.get("job", "")), f"{request.base}/"
-            else:
-                return self._say(request, 404, "Nothing was changed", "There is no such action.")
+            done = act(action, form, self._operator, self.outbound)
         except (ConfigError, ValueError, ConnectionError) as error:
             return self._say(request, 400, "Nothing was changed", str(error))
+        if done is None:
+            return self._say(request, 404, "Nothing was changed", "There is no such action.")
         _log.warning("changed on the page, by %s: %s", printable(request.client or "a caller"), printable(done))
         with self._lock:
+            self._done = done, time.monotonic() + _DONE_S
             self._rendered.clear()
-        return Answer(303, headers=(("location", back),))
-
-    def _pause(self, operator: Operator, action: str, form: Mapping[str, str]) -> str:
-        customer = form.get("customer", "")
-        if not 0 < len(customer) <= _LONGEST_NAME:
-            raise ValueError("no customer has this name")
-        if action == "pause":
-            operator.pause(customer)
-        else:
-            operator.resume(customer)
-        return f"customer {customer!r}: {action}d"
-
-    def _set_limits(self, operator: Operator, form: Mapping[str, str]) -> str:
-        customer = form.get("customer", "")
-        if not customer.startswith(("id:", "ip:", "key:", "user:")):
-            raise ValueError("only a single customer or address can be changed")
-        values: dict[str, float | int | None] = {}
-        for name in ("weight", "rps", "max_concurrent"):
-            if name not in form:
-                continue
-            text = form[name].strip()
-            try:
-                number = None if not text else float(text)
-            except ValueError:
-                raise ValueError(f"{name} must be a number, or empty for no limit of its own") from None
-            whole = number is not None and number.is_integer()
-            values[name] = int(number) if whole and number is not None else number
-        operator.limit(customer.removeprefix("id:"), **values)
-        return f"customer {customer!r}: " + ", ".join(f"{name} = {value}" for name, value in values.items())
+        return Answer(303, headers=(("location", f"{request.base}/"),))
 
     # -- servers -----------------------------------------------------------------------------------------------------
 

@@ -2,30 +2,32 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final, get_args
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from ezthrottle_provider.inbound.notices import SWITCH
+from ezthrottle_provider.monitor.history import CHART_S, EVERY_S, ChartPoint
+from ezthrottle_provider.monitor.moments import CustomerState, Entry, Finding
+from ezthrottle_provider.monitor.pauses import give_way, in_steps
 
-from .history import CHART_S, EVERY_S, ChartPoint
-from .moments import Cause, CustomerMoment, Finding
-from .pauses import give_way, in_steps
-from .sources import CustomerDetails, CustomerView, FoundLimit, Source, View
+from .sources import CustomerDetails, FoundLimit, Source, View, with_refusals
 
 if TYPE_CHECKING:
     from ezthrottle_provider.sharing import KeyNames, RedisClient
-    from ezthrottle_provider.sharing.overview import CustomerRow, Overview
+    from ezthrottle_provider.sharing.overview import Overview
 
 __all__ = ["ClusterOperator", "ClusterSource"]
 
 _UNSEEN_S: Final = 15.0  # without a visitor, after which nothing is read any more
 _PATIENCE_S: Final = 0.1  # for the first reading
 _SMOOTHED: Final = 10  # readings over which the use of the slots is averaged
-_REFUSED: Final = 20  # customers that are shown although none of their requests runs or waits
-_CAUSES: Final[Mapping[str, Cause]] = {cause: cause for cause in get_args(Cause)}
+_SAME_S: Final = 10.0
 
 
 class ClusterOperator:
@@ -72,7 +74,7 @@ class ClusterOperator:
         self._tell()
 
     def limit(self, customer: str, **limits: float | None) -> None:
-        """Change the weight and the limits of a customer. Raises ``ConfigError``."""
+        """Change the weight and the limits of a customer; without any, undo that. Raises ``ConfigError``."""
         from ezthrottle_provider.config import CustomerEntry
 
         CustomerEntry(**limits)  # type: ignore[arg-type]  # it checks them
@@ -137,14 +139,7 @@ class ClusterSource:
             whole = {
                 row.pool: running[row.pool] if row.automatic else row.slots * len(self._running) for row in last.pools
             }
-            refused = Counter(last.refusals)
-            customers = [
-                self._customer(row, whole.get(row.pool, 0), refused.pop(row.customer, 0)) for row in last.customers
-            ]
-            customers += [
-                CustomerView(customer=customer, pool="", state=CustomerMoment(share=0.0), use=0.0, refused=number)
-                for customer, number in refused.most_common(_REFUSED)
-            ]
+            customers = [self._with_use(row, whole.get(row.pool, 0)) for row in last.customers]
             return View(
                 place=f"all processes of the namespace {last.namespace}",
                 findings=self._findings(last),
@@ -154,11 +149,14 @@ class ClusterSource:
                 oldest_s=max((status.oldest_s for status in last.told.values()), default=0.0),
                 refused=sum(status.refused for status in last.told.values()),
                 chart=list(self._chart),
-                customers=sorted(customers, key=lambda row: (-row.use - row.state.waiting, -row.refused)),
+                customers=with_refusals(customers, last.refusals),
                 omitted=0,
                 now=time.monotonic(),
                 processes=last.processes,
                 limits=_found_limits(last),
+                record=_record(last),
+                changed={name: words for status in last.told.values() for name, words in status.changed.items()},
+                time_of_day=time.time(),
             )
 
     def customer(self, name: str) -> CustomerDetails | None:
@@ -177,6 +175,7 @@ class ClusterSource:
             timed=True,
             refusals=(),
             now=view.now,
+            slots=view.slots or view.running,
         )
 
     def _watch(self, ready: threading.Event) -> None:
@@ -223,10 +222,10 @@ class ClusterSource:
             advice = "Look at the process that is named. The others share its part of the limits after a moment."
             found.insert(0, Finding("sharing", "alarm", last.verdict, advice))
         alarming = [finding for finding in found if finding.level != "calm"]
-        return tuple(alarming or found or [Finding("calm", "calm", last.verdict)])
+        return tuple(alarming or found or [Finding("unknown", "calm", last.verdict)])
 
     def _nothing(self) -> View:
-        finding = Finding("calm", "calm", "the page is being prepared: Redis has not answered yet")
+        finding = Finding("unknown", "calm", "the page is being prepared: Redis has not answered yet")
         if self._trouble:
             finding = Finding("sharing", "alarm", f"Redis cannot be read: {self._trouble}")
         return View(
@@ -243,23 +242,22 @@ class ClusterSource:
             now=time.monotonic(),
         )
 
-    def _customer(self, row: CustomerRow, whole: int, refused: int) -> CustomerView:
+    def _with_use(self, row: CustomerState, whole: int) -> CustomerState:
         give_way()
         used = sum(running.get((row.pool, row.customer), 0) for running in self._running)
-        state = CustomerMoment(
-            tier=row.tier,
-            verified=row.verified,
-            weight=row.weight,
-            running=row.in_flight,
-            waiting=row.waiting,
-            oldest_s=row.oldest_s,
-            share=row.share,
-            cause=_CAUSES.get(row.cause, ""),
-            rps=row.rps,
-            max_concurrent=row.max_concurrent,
-        )
-        use = min(1.0, used / max(1, whole))
-        return CustomerView(customer=row.customer, pool=row.pool, state=state, use=use, refused=refused)
+        return replace(row, use=min(1.0, used / max(1, whole)))
+
+
+def _record(last: Overview) -> list[Entry]:
+    """Return what has happened in all processes; what several have seen at about the same time, once."""
+    entries: list[Entry] = []
+    seen_at: dict[str, float] = {}
+    for entry in sorted((entry for status in last.told.values() for entry in status.record), key=lambda one: one.at):
+        words = re.sub(r"[\d.]+", "", entry.text) if entry.kind != "change" else entry.text
+        if entry.at - seen_at.get(words, -_SAME_S) >= _SAME_S:
+            entries.append(entry)
+            seen_at[words] = entry.at
+    return entries
 
 
 def _found_limits(last: Overview) -> list[FoundLimit]:

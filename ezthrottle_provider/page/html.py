@@ -1,18 +1,32 @@
-"""Elements of a page. Text is always escaped; only what ``element`` made is taken as it is.
+"""Elements of a page, and the tables, lists and forms that are made of them.
 
-To make one may end in a pause, in which requests go on (``pauses``).
+Text is always escaped; only what ``element`` made is taken as it is. To make one may end in a pause, in which requests
+go on (``monitor/pauses.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from typing import Final, TypeAlias
+from urllib.parse import quote
 
-from .moments import printable
-from .pauses import give_way
+from ezthrottle_provider.monitor.moments import printable
+from ezthrottle_provider.monitor.pauses import give_way
 
-__all__ = ["HOLE", "Content", "Element", "Template", "element", "fragment"]
+__all__ = [
+    "HOLE",
+    "Actions",
+    "Content",
+    "Element",
+    "Template",
+    "cell",
+    "element",
+    "fact_list",
+    "fragment",
+    "quoted",
+    "table",
+]
 
 
 class Element(str):
@@ -62,6 +76,59 @@ class Template:
         for child, part in zip(children, others, strict=True):
             pieces += (_child(child), part)
         return Element("".join(pieces))
+
+
+class Actions:
+    """The forms of one answer: each carries the token that only our own pages know. ``allowed`` false: no forms."""
+
+    def __init__(self, base: str, token: str, *, allowed: bool) -> None:
+        self._base = base
+        self._token = token
+        self.allowed = allowed
+
+    def form(self, action: str, hidden: Mapping[str, str], *fields: Content, label: str, title: str = "") -> Element:
+        """Return a form with one button; empty if actions are not allowed."""
+        if not self.allowed:
+            return fragment()
+        given = {**hidden, "token": self._token}
+        return element(
+            "form",
+            [element("input", type="hidden", name=name, value=value) for name, value in given.items()],
+            fields,
+            element("button", label, title=title or None),
+            method="post",
+            action=f"{self._base}/actions/{action}",
+            class_="action",
+        )
+
+
+def cell(label: str, content: Content, class_: str = "number") -> Element:
+    return element("td", content, data_label=label, class_=class_)
+
+
+def table(title: str, names: Sequence[str], rows: Sequence[Element], *, hint: Content = None) -> Element:
+    """Return a table under a title; the name of a column of numbers ends with ``|``."""
+    heads = [element("th", name.rstrip("|"), scope="col", class_="number" if "|" in name else None) for name in names]
+    return element(
+        "section",
+        element("h2", title),
+        element(
+            "table",
+            element("thead", element("tr", heads)),
+            element("tbody", rows),
+        ),
+        element("p", hint, class_="hint") if hint else None,
+    )
+
+
+def fact_list(facts: Iterable[tuple[str, Content]]) -> Element:
+    return element(
+        "dl", [element("div", element("dt", name), element("dd", value)) for name, value in facts], class_="facts"
+    )
+
+
+def quoted(text: str) -> str:
+    return quote(text, safe="", errors="replace")
 
 
 def _child(child: Content) -> str:

@@ -1,4 +1,4 @@
-"""The HTML about outbound calls: the destinations, and the jobs that failed."""
+"""The HTML about outbound calls: the destinations, and the jobs."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.outbound.http.urls import shown_url
 
-from .html import Element, element, fragment
-from .parts import Actions, cell, fact_list, quoted, table
+from .html import Actions, Element, cell, element, fact_list, fragment, quoted, table
 
 if TYPE_CHECKING:
+    from ezthrottle_provider.monitor.moments import Finding
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus
 
-    from .moments import Finding
     from .outbound import JobView
 
-__all__ = ["destination_table", "failed_jobs", "main_job"]
+__all__ = ["destination_table", "job_tables", "main_job", "main_jobs"]
 
 _DESTINATION: Final = tuple(
-    "destination,now,jobs,under way,pace,budget left,calls so far,of them failed,routes".split(",")
+    "destination,now,jobs|,under way|,pace|,budget left|,calls so far|,of them failed|,routes".split(",")
 )
+_TITLES: Final = {"queued": "Jobs that wait", "failed": "Jobs that failed"}
 
 
 def destination_table(
@@ -43,7 +43,7 @@ def destination_table(
             element(
                 "tr",
                 element("th", name, scope="row"),
-                cell("now", state, class_="state fails"),
+                cell("now", state, class_=f"state {state}"),
                 cell("jobs", one.waiting),
                 cell("under way", one.in_flight),
                 cell("pace", f"{one.rps:.3g} a second" if one.rps else "–"),
@@ -52,7 +52,11 @@ def destination_table(
                 ),
                 cell("calls so far", made),
                 cell("of them failed", _percent(failed / made) if made else "–"),
-                cell("routes", ", ".join(f"{route} {'up' if up else 'down'}" for route, up in one.routes.items())),
+                cell(
+                    "routes",
+                    ", ".join(f"{route} {'up' if up else 'down'}" for route, up in one.routes.items()),
+                    class_="",
+                ),
                 cell("", actions.form(action, {"destination": name}, label=action.capitalize()), class_="act")
                 if acts
                 else None,
@@ -61,28 +65,52 @@ def destination_table(
     return table("Outbound calls", (*_DESTINATION, "") if acts else _DESTINATION, rows)
 
 
-def failed_jobs(jobs: Sequence[JobStatus], actions: Actions, base: str) -> Element:
+def job_tables(jobs: Mapping[str, Sequence[JobStatus]], actions: Actions, base: str) -> Element:
+    """Return the newest jobs that wait and that have failed, and the way to the others."""
+    return fragment(
+        [_jobs(_TITLES[status], own, actions, base) for status, own in jobs.items() if own],
+        element("p", element("a", "Find a job", href=f"{base}/jobs")),
+    )
+
+
+def main_jobs(words: str, found: Sequence[JobStatus], searched: int, actions: Actions, base: str) -> Element:
+    """Return the page on which jobs are found."""
+    field = element("label", "ID, URL, user or status", element("input", name="q", value=words, type="search"))
+    return fragment(
+        element("h1", "Find a job"),
+        element("form", field, element("button", "Find"), method="get", action=f"{base}/jobs", class_="action"),
+        _jobs("Jobs", found, actions, base) if found else element("p", "No job was found."),
+        element(
+            "p", f"An ID finds any job; other words find one of the newest {searched} of each status.", class_="hint"
+        ),
+    )
+
+
+def _jobs(title: str, jobs: Sequence[JobStatus], actions: Actions, base: str) -> Element:
     rows = [
         element(
             "tr",
             element("th", _job_link(job, base), scope="row"),
             cell("user", job.user_id or "–", class_=""),
-            cell("why", _reason(job), class_=""),
+            cell("why", _reason(job) if job.ended_at is not None else job.status.replace("_", " "), class_=""),
             cell("tries", job.tries),
-            cell("", actions.form("retry", {"job": job.job_id}, label="Do again"), class_="act")
-            if actions.allowed
-            else None,
+            cell("", _action(job, actions), class_="act") if actions.allowed else None,
         )
         for job in jobs
     ]
-    names = ["job", "user", "why", "tries", *([""] if actions.allowed else [])]
-    return table("Jobs that failed", names, rows)
+    return table(title, ["job", "user", "state", "tries|", *([""] if actions.allowed else [])], rows)
+
+
+def _action(job: JobStatus, actions: Actions) -> Element:
+    if job.ended_at is None:
+        return actions.form("drop", {"job": job.job_id, "ask": "1"}, label="Drop")
+    asks = {"ask": "1"} if job.status == "completed" else {}
+    return actions.form("retry", {"job": job.job_id, **asks}, label="Do again")
 
 
 def main_job(view: JobView, actions: Actions) -> Element:
     """Return the page of one job."""
     job = view.job
-    ended = job.ended_at is not None
     facts = [
         ("job", job.job_id),
         ("status", job.status.replace("_", " ")),
@@ -93,9 +121,7 @@ def main_job(view: JobView, actions: Actions) -> Element:
     return fragment(
         element("h1", f"{job.method} {shown_url(job.url)}"),
         fact_list(facts),
-        actions.form("retry", {"job": job.job_id}, label="Do again")
-        if ended
-        else actions.form("drop", {"job": job.job_id}, label="Drop"),
+        _action(job, actions),
         element("section", element("h2", "Workflow"), element("pre", [element("span", line) for line in view.tree]))
         if view.tree
         else None,

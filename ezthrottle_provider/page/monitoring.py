@@ -39,7 +39,7 @@ ALERTS: Final = (
         "max by (job, instance) (ezthrottle_inbound_oldest_wait_seconds) > 5",
         2,
         "The oldest request in the queue has waited for {{ $value | humanizeDuration }}",
-        "Open the live page, or run `ezthrottle status`: the first sentence names the cause.",
+        "Open the live page, or run `ezthrottle status`: the first sentence says who waits, and why.",
         pages=True,
     ),
     Alert(
@@ -79,7 +79,7 @@ ALERTS: Final = (
         "min by (job, instance) (ezthrottle_inbound_sharing) == 0",
         2,
         "A process cannot reach Redis, and uses its part of the shared limits",
-        "Look at the Redis server and the network. No request fails because of it.",
+        "The log of the process and `ezthrottle status` name the cause. No request fails because of it.",
     ),
     Alert(
         "EzthrottleDestinationFails",

@@ -1,4 +1,4 @@
-"""The outbound engine as the page shows it: destinations, jobs that failed, and a job with its workflow."""
+"""The outbound engine as the page shows it: destinations, the newest jobs, and a job with its workflow."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.errors import EZThrottleError
+from ezthrottle_provider.outbound.http.urls import shown_url
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus
 
-__all__ = ["JobView", "Outbound"]
+__all__ = ["SEARCHED", "JobView", "Outbound"]
 
 _FRESH_S: Final = 1.0
 _COST: Final = 300  # the list is kept for so many times as long as it took
-_LISTED: Final = 20
+_LISTED: Final = {"queued": 10, "failed": 20}
+_FOUND: Final = 50
+SEARCHED: Final = 500
 _PATIENCE_S: Final = 0.1
 _NO_ANSWER: Final = (EZThrottleError, RuntimeError)  # RuntimeError: the client is closed, or was made before a fork
 
@@ -43,20 +46,20 @@ class Outbound:
         self._lock = threading.Lock()
         self._read_at = self._list_at = float("-inf")
         self._destinations: Mapping[str, DestinationStatus] = {}
-        self._failed: Sequence[JobStatus] = ()
+        self._jobs: Mapping[str, Sequence[JobStatus]] = {}
         self._reader: threading.Thread | None = None
         self.answers = True
         """Whether the engine answered when it was asked last."""
 
-    def look(self) -> tuple[Mapping[str, DestinationStatus], Sequence[JobStatus]]:
-        """Return the state of each destination, by its origin, and the newest jobs that failed.
+    def look(self) -> tuple[Mapping[str, DestinationStatus], Mapping[str, Sequence[JobStatus]]]:
+        """Return the state of each destination, by its origin, and the newest jobs that wait or have failed.
 
         An engine that takes longer than a moment is not waited for: a later call returns its answer.
         """
         reader = self._ask(time.monotonic() >= self._list_at)
         if reader is not None:
             reader.join(_PATIENCE_S)
-        return self._destinations, self._failed
+        return self._destinations, self._jobs
 
     def last_destinations(self) -> Mapping[str, DestinationStatus]:
         """Return the last known state at once, and ask for a new one. For use on an event loop."""
@@ -83,7 +86,7 @@ class Outbound:
             self._destinations = {one.destination: one for one in self._host.destinations()}
             if lists:
                 began = time.monotonic()
-                self._failed = tuple(self._host.list("failed", _LISTED))
+                self._jobs = {status: tuple(self._host.list(status, most)) for status, most in _LISTED.items()}
                 # In a large store this may read many jobs.
                 self._list_at = now + max(_FRESH_S, _COST * (time.monotonic() - began))
             answers = True
@@ -112,10 +115,22 @@ class Outbound:
         tree: Sequence[str] = ()
         archive: Any = getattr(getattr(self._host, "store", None), "archive", None)
         if archive is not None and (record := archive.find(job_id)) is not None:
-            from ezthrottle_provider.cli.trees import draw
+            from ezthrottle_provider.outbound.stores.trees import draw
 
             tree = draw(archive, record)
         return JobView(status, tree)
+
+    def find(self, words: str) -> list[JobStatus]:
+        """Return the job with this ID, or the newest ones that have all words in their URL, user, status or ID."""
+        if words and (view := self.job(words)) is not None:
+            return [view.job]
+        jobs: list[JobStatus] = []
+        with suppress(*_NO_ANSWER):
+            for status in ("in_flight", "queued", "failed", "completed"):
+                jobs += self._host.list(status, SEARCHED)
+        wanted = words.lower().split()
+        texts = (f"{job.job_id} {job.method} {shown_url(job.url)} {job.user_id} {job.status}".lower() for job in jobs)
+        return [job for job, text in zip(jobs, texts, strict=True) if all(word in text for word in wanted)][:_FOUND]
 
     def act(self, action: str, job_id: str) -> str:
         """Do a job again, or drop it; return what was done. Raises ``ValueError`` if there is no such job."""

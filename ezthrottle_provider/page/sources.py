@@ -5,25 +5,28 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, Protocol
 
-from .analysis import refusals
-from .moments import CustomerMoment, Finding, Moment
-from .pauses import give_way
+from msgspec.structs import replace
+
+from ezthrottle_provider.monitor.analysis import refusals
+from ezthrottle_provider.monitor.history import lately
+from ezthrottle_provider.monitor.moments import CustomerState, Entry, Finding, Moment
 
 if TYPE_CHECKING:
     from ezthrottle_provider.inbound.provider import Provider
     from ezthrottle_provider.instrumentation import Refused
+    from ezthrottle_provider.monitor.history import ChartPoint
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus
     from ezthrottle_provider.sharing.overview import ProcessRow
 
-    from .history import ChartPoint
+__all__ = ["CustomerDetails", "FoundLimit", "Operator", "ProviderSource", "Source", "View", "with_refusals"]
 
-__all__ = ["CustomerDetails", "CustomerView", "FoundLimit", "Operator", "ProviderSource", "Source", "View"]
-
-_USE_S: Final = 10.0  # over which the use of the slots is averaged
+_REFUSED: Final = 20  # customers that are shown although none of their requests runs or waits
+_MINUTES: Final = (0, 1, 5, 15, 30, 60)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,24 +39,11 @@ class FoundLimit:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CustomerView:
-    """A customer in one pool. ``use`` and ``share`` are parts (0..1) of its slots; ``refused`` counts one minute.
-
-    Where no number of slots is set, ``use`` is a part of the requests that run.
-    """
-
-    customer: str
-    pool: str
-    state: CustomerMoment
-    use: float
-    refused: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class View:
     """All that the first screen shows. ``place`` names the process, or the Redis that processes share.
 
-    ``slots`` is None where their number is not set; ``limits`` are those that were found.
+    ``slots`` is None where their number is not set; ``limits`` are those that were found. ``now`` is of the clock
+    of the chart, and the same moment as ``time_of_day``. ``changed`` are the limits that operators have changed.
     """
 
     place: str
@@ -64,13 +54,16 @@ class View:
     oldest_s: float
     refused: int
     chart: Sequence[ChartPoint]
-    customers: Sequence[CustomerView]
+    customers: Sequence[CustomerState]
     omitted: int
     now: float
     processes: Sequence[ProcessRow] = ()
     destinations: Mapping[str, DestinationStatus] | None = None
     enforce: bool = True
     limits: Sequence[FoundLimit] = ()
+    record: Sequence[Entry] = ()
+    changed: Mapping[str, str] = field(default_factory=dict)
+    time_of_day: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,13 +71,15 @@ class CustomerDetails:
     """One customer: where it stands, what its headers told it last, and its latest refusals."""
 
     customer: str
-    pools: Sequence[CustomerView]
+    pools: Sequence[CustomerState]
     told_rps: float | None
     told_max_concurrent: int | None
     routes: Mapping[str, float]
     timed: bool
     refusals: Sequence[Refused]
     now: float
+    slots: int
+    past: Sequence[tuple[str, CustomerState]] = ()
 
 
 class Source(Protocol):
@@ -132,12 +127,15 @@ class ProviderSource:
             oldest_s=now.oldest_s,
             refused=refused.total(),
             chart=monitor.chart(),
-            customers=_customers(moments, refused),
+            customers=with_refusals(lately(moments), refused),
             omitted=sum(pool.omitted for pool in now.pools.values()),
             now=now.at,
             destinations=now.destinations or None,
             enforce=now.enforce,
             limits=[FoundLimit(name, pool.slots, pool.evidence) for name, pool in now.pools.items() if pool.evidence],
+            record=monitor.record(),
+            changed=self._provider.changed,
+            time_of_day=monitor.time_of_day(),
         )
 
     def customer(self, name: str) -> CustomerDetails | None:
@@ -147,7 +145,7 @@ class ProviderSource:
         monitor.read()
         latest = [event for event in monitor.refusals.copy() if name in (event.customer, event.key)]
         moments = monitor.moments()
-        rows = [row for row in _customers(moments, refusals(moments)) if row.customer == name]
+        rows = [row for row in with_refusals(lately(moments), refusals(moments)) if row.customer == name]
         told: tuple[float | None, int | None] = (None, None)
         routes: dict[str, float] = {}
         known = False
@@ -162,7 +160,8 @@ class ProviderSource:
                         told = (flow.context.rps, flow.context.max_concurrent)
                     if flow.profile is not None and flow.profile.routes:
                         routes.update(flow.profile.routes)
-        if not known and not latest:
+        past = _past(moments, name)
+        if not known and not latest and not past:
             return None
         return CustomerDetails(
             customer=name,
@@ -173,28 +172,45 @@ class ProviderSource:
             timed=provider.config.cost == "seconds",
             refusals=latest[::-1][:20],
             now=provider.gate.clock(),
+            slots=sum(pool.running if pool.automatic else pool.slots for pool in moments[-1].pools.values()),
+            past=past,
         )
 
 
-def _customers(moments: Sequence[Moment], refused: Mapping[str, int]) -> list[CustomerView]:
-    """Return the customers by their use of the slots, then by their waiting requests."""
-    refused = Counter(refused)
-    now = moments[-1]
-    recent = [moment for moment in moments[-20:] if now.at - moment.at < _USE_S]
-    rows = []
-    for name, pool in now.pools.items():
-        pools = [moment.pools[name] for moment in recent if name in moment.pools]
-        past = [one.customers for one in pools]
-        whole = sum(one.running if pool.automatic else pool.slots for one in pools) or 1
-        for customer, state in pool.customers.items():
-            give_way()
-            use = min(1.0, sum(one[customer].running for one in past if customer in one) / whole)
-            if use or state.waiting or refused[customer]:
-                rows.append(
-                    CustomerView(customer=customer, pool=name, state=state, use=use, refused=refused.pop(customer, 0))
-                )
-    rows += [
-        CustomerView(customer=customer, pool="", state=CustomerMoment(share=0.0), use=0.0, refused=number)
-        for customer, number in refused.most_common(20)
-    ]
-    return sorted(rows, key=lambda row: (-row.use - row.state.waiting / max(1, now.waiting), -row.refused))
+def with_refusals(customers: Iterable[CustomerState], refused: Mapping[str, int]) -> list[CustomerState]:
+    """Return the customers that do anything, with their refusals: by their use of the slots and their queues."""
+    left = Counter(refused)
+    rows = [replace(one, refused=left.pop(one.customer, 0)) for one in customers]
+    rows = [row for row in rows if row.use or row.waiting or row.refused or row.per_s]
+    rows += [CustomerState(customer=name, share=0.0, refused=number) for name, number in left.most_common(_REFUSED)]
+    waiting = max(1, sum(row.waiting for row in rows))
+    return sorted(rows, key=lambda row: (-row.use - row.waiting / waiting, -row.refused, -row.per_s))
+
+
+def _past(moments: Sequence[Moment], name: str) -> list[tuple[str, CustomerState]]:
+    """Return what a customer has done in each part of the last hour in which it was read."""
+    now, rows = moments[-1], []
+    for first, last in pairwise(_MINUTES):
+        requests, served, failed, waiting, oldest_s, seen_s = 0, 0.0, 0, 0, 0.0, 0.0
+        for before, moment in pairwise(moments):
+            if not first <= (now.at - moment.at) / 60 < last:
+                continue
+            if any(name in pool.customers for pool in before.pools.values()):
+                seen_s += moment.at - before.at
+            for pool in moment.pools.keys() & before.pools.keys():
+                start, end = (one.pools[pool].customers.get(name) for one in (before, moment))
+                if end is not None:
+                    waiting, oldest_s = max(waiting, end.waiting), max(oldest_s, end.oldest_s)
+                if start is not None and end is not None and end.requests > start.requests:
+                    requests += end.requests - start.requests
+                    served, failed = (
+                        served + max(0.0, end.served - start.served),
+                        failed + max(0, end.failed - start.failed),
+                    )
+        if requests:
+            inside_s, errors = served / requests if now.timed else None, min(1.0, failed / requests)
+            state = CustomerState(
+                per_s=requests / seen_s, inside_s=inside_s, errors=errors, waiting=waiting, oldest_s=oldest_s
+            )
+            rows.append((f"{first} to {last}", state))
+    return rows

@@ -38,7 +38,7 @@ Read the modules in this order; none imports a later one:
 
 from __future__ import annotations
 
-from .accounts import Unit, candidates
+from .accounts import FREE_POOL, Unit, candidates, pools_in_use
 from .callers import Caller, Kind, Terms
 from .flows import Flow, State, Ticket, part_of, share_of, slots_of
 from .pools import Pool
@@ -49,6 +49,7 @@ from .uncontended import admit, dismiss
 
 __all__ = [
     "DEMAND_WINDOW_S",
+    "FREE_POOL",
     "SOON_S",
     "Caller",
     "Flow",
@@ -63,6 +64,7 @@ __all__ = [
     "candidates",
     "dismiss",
     "part_of",
+    "pools_in_use",
     "share_of",
     "slots_of",
 ]

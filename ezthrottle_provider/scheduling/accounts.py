@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from .callers import Caller
     from .estimates import Profile
 
-__all__ = ["Accounts", "Unit", "candidates"]
+__all__ = ["FREE_POOL", "Accounts", "Unit", "candidates", "pools_in_use"]
+
+FREE_POOL: Final = "not-enforced"
+"""The pool, without a limit, of requests that run whatever the limits say: they take no slot from those that do not."""
 
 Unit = Literal["seconds", "requests"]
 
@@ -165,6 +168,15 @@ def _key(customer: Flow, key: str, keys: Ring[Flow]) -> Flow:
     flow = keys.children[key] = Flow(key, EQUAL, customer.verified, key=key, parent=keys)
     flow.customer = customer
     return flow
+
+
+def pools_in_use(pools: Mapping[str, Pool]) -> list[Pool]:
+    """Return the pools to be shown: that of requests without limits only while it has customers."""
+    return [
+        pool
+        for pool in tuple(pools.values())
+        if pool.name != FREE_POOL or pool.ring.children or pool.strangers.children
+    ]
 
 
 def candidates(pool: Pool, known: Iterable[str] = ()) -> list[Flow]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 from ezthrottle_provider.config.checks import NEEDS_SECRET
 from ezthrottle_provider.errors import ConfigError, Problem
 from ezthrottle_provider.instrumentation import Hinted
+from ezthrottle_provider.monitor.history import lately
 
 from .connection.client import RedisClient
 from .connection.errors import BadReplyError, RedisUnavailableError
@@ -20,7 +21,6 @@ from .status import marks_of, status_of
 from .sync_thread import SyncThread
 
 if TYPE_CHECKING:
-    from collections import Counter
     from collections.abc import Callable, Mapping, Sequence
 
     from ezthrottle_provider.config import InboundConfig
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.inbound.notices import Notices
     from ezthrottle_provider.inbound.quotas import Quotas
     from ezthrottle_provider.instrumentation import Event
-    from ezthrottle_provider.page.moments import Finding
+    from ezthrottle_provider.monitor.history import Monitor
 
     from .overview import Overview
     from .process_state import ProcessState
@@ -61,14 +61,15 @@ def join(
     notices: Notices,
     settings: Callable[[], InboundConfig],
     totals: Callable[[], dict[str, int]],
-    summary: Callable[[], tuple[Counter[str], Sequence[Finding]]],
+    monitor: Monitor,
+    changed: Callable[[], Mapping[str, str]],
     on_paused: Callable[[frozenset[str]], None],
     on_limits: Callable[[str, Mapping[str, Any]], None],
     report: Callable[[Event], None],
 ) -> Joined:
     """Share the gate and the quotas through ``redis_url``, or through a ``client`` of the user.
 
-    ``settings``, ``totals`` and ``summary`` return its config, the limits of all, and its refusals and findings.
+    ``settings``, ``totals`` and ``changed`` return its config, the limits of all, and what operators have changed.
     ``on_paused`` and ``on_limits`` get what somebody changes in another process. Raises ``ConfigError``.
     """
     if config.secret is None:  # with a client and no redis_url
@@ -79,7 +80,8 @@ def join(
         return RedisClient(config.redis_url, client, names=names)
 
     def status(state: ProcessState, is_brief: bool, hint: str) -> bytes:
-        refusals, findings = summary()
+        refusals, findings = monitor.summary()
+        moments = () if is_brief else monitor.moments()
         return status_of(
             state,
             gate.scheduler,
@@ -92,6 +94,9 @@ def join(
             settings=marks(settings()),
             is_brief=is_brief,
             hint=hint,
+            read=lately(moments) if moments else (),
+            record=monitor.record(),
+            changed=changed(),
         )
 
     def ask(question: Callable[[RedisClient], Answer]) -> Answer:

@@ -13,22 +13,23 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from msgspec import structs
+
 from ezthrottle_provider.inbound.counts import CREDIT
-from ezthrottle_provider.page.analysis import SWITCHED_OFF, restore, worst
-from ezthrottle_provider.page.pauses import give_way
+from ezthrottle_provider.monitor.analysis import SWITCHED_OFF, restore, worst
+from ezthrottle_provider.monitor.pauses import give_way
 
 from .connection.errors import BadReplyError, RedisUnavailableError
 from .connection.scripts import LEASE_HOLDERS, QUOTA_USAGE, WATCH
 from .status import STATUS_TTL_S, PoolStatus, ProcessStatus, read_statuses
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.page.moments import Finding
+    from ezthrottle_provider.monitor.moments import CustomerState, Finding
 
     from .connection.client import RedisClient, ScriptCall, ServerInfo, Statuses
     from .connection.key_names import KeyNames
 
 __all__ = [
-    "CustomerRow",
     "LeaseShare",
     "LimitRow",
     "Overview",
@@ -42,12 +43,13 @@ __all__ = [
     "read_overview",
 ]
 
-State = Literal["sharing", "alone", "silent"]
+State = Literal["sharing", "alone", "silent", "hangs"]
 Quotas = Callable[[str, str], Iterable[tuple[str, int, str]]]
 """Returns the quotas of a customer and its tier: the text of each, its amount, and the label of its current window."""
 
 _SILENT_AFTER_S: Final = 2.5  # a process that shares writes its status every 1 to 1.5 seconds
 _MOST_LIMITS: Final = 200  # that are read from Redis, and as many quotas
+_ADDED: Final = ("in_flight", "waiting", "served", "slow_readers", "requests", "failed", "per_s", "processes")
 _OLDEST: Final = (7, 0)
 _SKEWED_S: Final = 2.0
 _DETAILS_S: Final = 2.0  # within which every process has heard that somebody looks
@@ -83,29 +85,6 @@ class ProcessRow:
     exchanges: int
     calls: int
     automatic: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class CustomerRow:
-    """A customer with demand in one pool, in so many ``processes``. ``share`` (0..1) is its share of the pool.
-
-    ``oldest_s`` is the age of its oldest waiting request, ``cause`` why it waits. ``rps`` and ``max_concurrent`` are
-    its own limits.
-    """
-
-    pool: str
-    customer: str
-    tier: str
-    verified: bool
-    weight: float
-    in_flight: int
-    waiting: int
-    share: float
-    processes: int
-    oldest_s: float = 0.0
-    cause: str = ""
-    rps: float | None = None
-    max_concurrent: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,8 +144,8 @@ class Overview:
 
     ``findings`` say in a sentence each how things are, the most important first. ``refusals`` are those of the last
     minute, by customer.
-    ``works``: there are processes, and none is alone or silent, and their configs agree. ``verdict`` says it in a
-    sentence. ``notes`` are warnings about the server and the clocks, and say what is not listed.
+    ``works``: there are processes, and none is alone, silent or hangs, and their configs agree. ``verdict`` says it in
+    a sentence. ``notes`` are warnings about the server and the clocks, and say what is not listed.
     """
 
     namespace: str
@@ -174,7 +153,7 @@ class Overview:
     verdict: str
     server: RedisServerInfo
     processes: tuple[ProcessRow, ...]
-    customers: tuple[CustomerRow, ...]
+    customers: tuple[CustomerState, ...]
     limits: tuple[LimitRow, ...]
     paces: tuple[PaceRow, ...]
     quotas: tuple[QuotaRow, ...]
@@ -268,7 +247,7 @@ def _limit(limit: str, amount: int, reply: Any) -> LimitRow:
     return LimitRow(limit, amount, sum(part.held for part in parts), parts)
 
 
-def _counted(customers: Iterable[CustomerRow], quotas: Quotas) -> dict[str, QuotaRow]:
+def _counted(customers: Iterable[CustomerState], quotas: Quotas) -> dict[str, QuotaRow]:
     """Return the quotas to be read, by the name of their count."""
     counted: dict[str, QuotaRow] = {}
     for row in customers:
@@ -320,6 +299,8 @@ def _processes(told: Mapping[str, ProcessStatus], now_ms: int, ends_ms: Mapping[
         # A status that expired between the two calls has the greatest age.
         age_s = min(STATUS_TTL_S, max(0.0, STATUS_TTL_S - (ends_ms.get(name, now_ms) - now_ms) / 1000.0))
         state: State = "alone" if status.alone else "silent" if age_s > _SILENT_AFTER_S else "sharing"
+        if state == "sharing" and any(finding.kind == "hung" for finding in status.findings):
+            state = "hangs"
         rows.append(
             ProcessRow(
                 process=name,
@@ -341,6 +322,7 @@ def _verdict(processes: Sequence[ProcessRow]) -> tuple[bool, str]:
     if not processes:
         return False, f"no process shares: none has written its status in the last {STATUS_TTL_S:.0f} seconds"
     for state, why in (
+        ("hangs", "hangs: its event loop does not run"),
         ("alone", "could not reach Redis, and went on alone with its part of every shared limit"),
         ("silent", "has written no status for a while: it ended, hangs, or cannot reach Redis"),
     ):
@@ -387,7 +369,9 @@ def _notes(processes: Sequence[ProcessRow], told: Iterable[ProcessStatus]) -> It
 def _findings(told: Iterable[ProcessStatus]) -> tuple[Finding, ...]:
     """Return what the processes found, without what this version does not know."""
     sent = [
-        restore(one.kind, one.level, one.text, one.advice, one.customer) for status in told for one in status.findings
+        restore(one.kind, one.level, one.text, one.advice, one.customer, one.since)
+        for status in told
+        for one in status.findings
     ]
     return worst([finding for finding in sent if finding is not None])
 
@@ -417,31 +401,35 @@ def _refusals(told: Iterable[ProcessStatus]) -> Counter[str]:
     return counts
 
 
-def _customers(told: Iterable[ProcessStatus]) -> tuple[CustomerRow, ...]:
-    rows: dict[tuple[str, str], CustomerRow] = {}
+def _customers(told: Iterable[ProcessStatus]) -> tuple[CustomerState, ...]:
+    rows: dict[tuple[str, str], CustomerState] = {}
     for status in told:
         give_way()  # the live page may be in a process that serves requests
         for one in status.customers:
             before = rows.get((one.pool, one.customer))
-            rows[one.pool, one.customer] = CustomerRow(
-                pool=one.pool,
-                customer=one.customer,
-                tier=one.tier,
-                verified=one.verified,
-                weight=one.weight if before is None else max(before.weight, one.weight),
-                in_flight=one.in_flight + (before.in_flight if before else 0),
-                waiting=one.waiting + (before.waiting if before else 0),
-                # The process that knows of the most demand has the most accurate share.
-                share=one.share if before is None else min(before.share, one.share),
-                processes=1 + (before.processes if before else 0),
-                oldest_s=max(one.oldest_s, before.oldest_s if before else 0.0),
-                cause=one.cause or (before.cause if before else ""),
-                rps=one.rps if one.rps is not None or before is None else before.rps,
-                max_concurrent=(
-                    one.max_concurrent if one.max_concurrent is not None or before is None else before.max_concurrent
-                ),
-            )
+            rows[one.pool, one.customer] = one if before is None else _together(before, one)
     return tuple(sorted(rows.values(), key=lambda row: (-row.in_flight, -row.waiting, row.pool, row.customer)))
+
+
+def _together(one: CustomerState, other: CustomerState) -> CustomerState:
+    """Return the state of a customer in the processes of both."""
+    per_s = one.per_s + other.per_s
+
+    def mean(own: float, others: float) -> float:
+        return round((own * one.per_s + others * other.per_s) / per_s, 4) if per_s else 0.0
+
+    return structs.replace(
+        other,
+        **{name: getattr(one, name) + getattr(other, name) for name in _ADDED},
+        weight=max(one.weight, other.weight),
+        share=min(one.share, other.share),  # the process that knows of the most demand has the most accurate one
+        oldest_s=max(one.oldest_s, other.oldest_s),
+        cause=other.cause or one.cause,
+        rps=one.rps if other.rps is None else other.rps,
+        max_concurrent=one.max_concurrent if other.max_concurrent is None else other.max_concurrent,
+        inside_s=mean(one.inside_s or 0.0, other.inside_s or 0.0) or None,
+        errors=mean(one.errors, other.errors),
+    )
 
 
 def _amounts(told: Iterable[ProcessStatus]) -> dict[str, int]:

@@ -88,6 +88,7 @@ class SyncThread:
         self._pid = os.getpid()
         self._stopping = False
         self._awake = False
+        self._why_lost = ""
         self._is_watched = False
         self._hint = ""
         self._listens_at = 0.0
@@ -96,6 +97,11 @@ class SyncThread:
         gate.urge = self.wake
         if hasattr(os, "register_at_fork"):
             _register_fork_hooks(weakref.ref(self))
+
+    @property
+    def why_alone(self) -> str:
+        """Why this process cannot use Redis; empty while it can."""
+        return (self._why_lost or "it is not known") if self.state.alone else ""
 
     def wake(self) -> None:
         """Make an exchange as soon as possible. The first call in a process starts the thread. Thread-safe.
@@ -295,8 +301,8 @@ class SyncThread:
         with gate.lock:
             state.failed(now, refused=not isinstance(error, RedisUnavailableError))
         gate.tick_by(gate.poll())
+        advice = self._why_lost = error.advice if isinstance(error, RedisUnavailableError) else ""
         if not was_alone:
-            advice = error.advice if isinstance(error, RedisUnavailableError) else ""
             self._on_event(SharingLost(at=now, reason=_reason_of(error), processes=state.processes, advice=advice))
 
     def _call_scripts(self, client: RedisClient, exchange: Exchange) -> ExchangeReply:

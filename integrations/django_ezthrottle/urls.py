@@ -50,10 +50,16 @@ def queue_page(request: HttpRequest, rest: str) -> HttpResponse:
 
 @cache
 def _page(current: Provider) -> Page:
-    return current.page(
-        authorize=_is_staff if apps.is_installed("django.contrib.auth") else None,
-        actions=getattr(settings, "EZTHROTTLE_PAGE_ACTIONS", False),
+    has_users = apps.is_installed("django.contrib.auth")
+    page = current.page(
+        authorize=_is_staff if has_users else None, actions=getattr(settings, "EZTHROTTLE_PAGE_ACTIONS", False)
     )
+    if has_users:
+        page.access.why_closed = (
+            "It is for staff: log in first, for example on the admin site. "
+            "Nobody can without django.contrib.auth.middleware.AuthenticationMiddleware in MIDDLEWARE."
+        )
+    return page
 
 
 def _is_staff(request: Any) -> bool:

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from ezthrottle_provider.monitor.moments import CustomerState
 from ezthrottle_provider.sharing import KeyNames, RedisClient
 from ezthrottle_provider.sharing.connection.client import ScriptCall
 from ezthrottle_provider.sharing.connection.scripts import CHARGE, COUNT, LEASE, RESERVE
@@ -29,7 +30,7 @@ from ezthrottle_provider.sharing.messages import (
     UnsentUsage,
     UsageRequest,
 )
-from ezthrottle_provider.sharing.status import CustomerStatus, ProcessStatus
+from ezthrottle_provider.sharing.status import ProcessStatus
 from ezthrottle_provider.testing import Proxy, RedisServer
 
 __all__ = ["FEW", "MANY", "Cost", "Costs", "cost_of", "costs_of", "further", "script_us", "url_of"]
@@ -156,7 +157,7 @@ def _count(names: KeyNames, number: int, size: int) -> list[ScriptCall]:
 
 def _publish(client: RedisClient, names: KeyNames, number: int, *, size: int) -> None:
     customers = [
-        CustomerStatus("default", f"id:customer-{place:05}", "pro", True, 4.0, 2, 3, 0.012345, served=number / 7)
+        CustomerState("default", f"id:customer-{place:05}", "pro", True, 4.0, 2, 3, 0.012345, served=number / 7)
         for place in range(size)
     ]
     status = ProcessStatus(_process(number), 1.8e9, False, 4, 32, 32, 80, number, number, customers, [], [])

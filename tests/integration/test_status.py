@@ -27,6 +27,7 @@ from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.cli.top import Rates
 from ezthrottle_provider.metrics import PrometheusHook
+from ezthrottle_provider.monitor.moments import CustomerState
 from ezthrottle_provider.scheduling import Caller, Scheduler, Terms
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
@@ -34,7 +35,6 @@ from ezthrottle_provider.sharing.overview import Overview, read_overview
 from ezthrottle_provider.sharing.process_state import ProcessState
 from ezthrottle_provider.sharing.status import (
     STATUS_TTL_S,
-    CustomerStatus,
     LimitStatus,
     PoolStatus,
     ProcessStatus,
@@ -159,7 +159,7 @@ def a_status(process: str = "web.1.aa", **changes: Any) -> ProcessStatus:
     return ProcessStatus(**(plain | changes))
 
 
-def a_customer(name: str = "id:acme", **changes: Any) -> CustomerStatus:
+def a_customer(name: str = "id:acme", **changes: Any) -> CustomerState:
     plain: dict[str, Any] = {
         "pool": "default",
         "customer": name,
@@ -170,7 +170,7 @@ def a_customer(name: str = "id:acme", **changes: Any) -> CustomerStatus:
         "waiting": 1,
         "share": 0.5,
     }
-    return CustomerStatus(**(plain | changes))
+    return CustomerState(**(plain | changes))
 
 
 def tell(server: RedisServer, namespace: str, *told: ProcessStatus, age_s: float = 0.0) -> None:

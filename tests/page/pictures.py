@@ -9,7 +9,12 @@ from .serving import served
 from .worlds import World
 
 DOCS = Path(__file__).parents[2] / "docs"
-PICTURES = {"page.png": (1000, 760, "light"), "page-narrow.png": (400, 900, "dark")}
+PICTURES = {
+    "page.png": (1400, 900, "light"),
+    "page-dark.png": (1400, 900, "dark"),
+    "page-narrow.png": (400, 900, "light"),
+    "page-narrow-dark.png": (400, 900, "dark"),
+}
 
 
 def staged() -> World:
@@ -20,7 +25,9 @@ def staged() -> World:
         world.client(name, pause_s=2 * pause_s, connections=connections, route="/reports")
     world.run(200.0)
     world.client("delta-mobile", pause_s=0.5, connections=3, route="/search")
-    world.run(230.0)
+    world.run(130.0)
+    world.provider.limit("delta-mobile", rps=20)
+    world.run(100.0)
     world.client("scraper-7", pause_s=0.05, connections=60, route="/search")
     world.run(150.0)
     return world
@@ -28,12 +35,12 @@ def staged() -> World:
 
 def main() -> None:
     world = staged()
-    with served(world.provider.page()) as url, browser() as started:
+    with served(world.provider.page(actions=True)) as url, browser() as started:
         for name, (width, height, scheme) in PICTURES.items():
             context = started.new_context(
                 viewport={"width": width, "height": height},
                 color_scheme=scheme,
-                device_scale_factor=1.5,
+                device_scale_factor=1 if width > 1000 else 1.5,
                 java_script_enabled=False,
             )
             page = context.new_page()

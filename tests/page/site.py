@@ -15,7 +15,7 @@ from starlette.routing import Mount, Route
 
 from ezthrottle_provider import ASGIFairQueue, AsyncEZThrottle, Customer, Provider
 
-stage: dict[str, Any] = {"orders": 0.04, "reports": 0.06, "share": 0}
+stage: dict[str, Any] = {"orders": 0.04, "reports": 0.06, "share": 0, "status": 200}
 running = 0
 
 
@@ -33,7 +33,7 @@ async def work(request: Request) -> Response:
         await asyncio.sleep(seconds)
     finally:
         running -= 1
-    return PlainTextResponse("hello")
+    return PlainTextResponse("hello", stage["status"])
 
 
 async def upload(request: Request) -> Response:

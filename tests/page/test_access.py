@@ -8,6 +8,7 @@ import socket
 import urllib.request
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -178,7 +179,11 @@ def test_a_limit_is_changed_and_the_log_says_by_whom(
 ) -> None:
     caplog.set_level(logging.WARNING)
     form = {**hidden(customer_page(acting)), "weight": "4", "rps": "", "max_concurrent": "2"}
-    assert 303 == ask(acting, "/actions/limits", method="POST", form=form).status
+    question = ask(acting, "/actions/limits", method="POST", form=form)
+    assert b"Give anna weight = 4, rps = none, max_concurrent = 2?" in question.body
+    assert "anna" not in world.provider.config.customers
+    assert 303 == ask(acting, "/actions/limits", method="POST", form=hidden(question)).status
+    assert b"Done: customer" in ask(acting).body
     changed = world.provider.config.customers["anna"]
     assert (4, None, 2) == (changed.weight, changed.rps, changed.max_concurrent)
     assert "changed on the page, by 127.0.0.1: customer 'id:anna': weight = 4, rps = None, max_concurrent = 2" in (
@@ -190,7 +195,7 @@ def test_a_paused_customer_is_refused_until_somebody_resumes_it(world: World, ac
     provider = world.provider
     caller = Caller("id:anna", "a", True, Terms(), tier="default")
     plain = provider.policies["GET", "/", ""].plain
-    form = hidden(customer_page(acting))
+    form = {name: value for name, value in hidden(customer_page(acting)).items() if name != "ask"}
     assert 303 == ask(acting, "/actions/pause", method="POST", form=form).status
     refusal = provider.objection(caller, provider.policies["GET", "/", ""])
     assert refusal is not None
@@ -198,10 +203,46 @@ def test_a_paused_customer_is_refused_until_somebody_resumes_it(world: World, ac
     assert refusal.retry_after_s >= 60.0
     assert provider.objection(Caller("id:ben", "b", True, Terms()), provider.policies["GET", "/", ""]) is None
     assert not provider.policies["GET", "/", ""].plain, "no request may take a way that does not ask"
-    assert "Paused customers" in ask(acting).body.decode()
-    assert 303 == ask(acting, "/actions/resume", method="POST", form=hidden(ask(acting))).status
+    assert "anna</a> is paused" in ask(acting).body.decode()
+    assert 303 == ask(acting, "/actions/resume", method="POST", form=form).status
     assert provider.objection(caller, provider.policies["GET", "/", ""]) is None
     assert plain == provider.policies["GET", "/", ""].plain
+
+
+@pytest.mark.parametrize("configured", [{}, {"anna": {"rps": 9}}])
+def test_a_changed_limit_stands_on_the_first_screen_until_it_is_undone(configured: dict) -> None:
+    provider = World(customers=configured).provider
+    page, before = provider.page(actions=True), dict(provider.config.customers)
+    provider.limit("anna", rps=0.01, weight=2)
+    assert "anna</a> has rps = 0.01, weight = 2" in ask(page).body.decode()
+    form = {"customer": "id:anna", "token": hidden(ask(page))["token"]}
+    assert 303 == ask(page, "/actions/undo", method="POST", form=form).status
+    assert before == provider.config.customers
+    assert "Changed by an operator" not in ask(page).body.decode()
+
+
+def test_the_switch_asks_first(tmp_path: Path) -> None:
+    provider = World(state_dir=str(tmp_path)).provider
+    page = provider.page(actions=True)
+    question = ask(page, "/actions/off", method="POST", form=hidden(ask(page)))
+    assert (200, False) == (question.status, provider.is_off)
+    ask(page, "/actions/off", method="POST", form=hidden(question))
+    assert provider.is_off
+    ask(page, "/actions/on", method="POST", form=hidden(ask(page)))
+    assert not provider.is_off
+
+
+def test_the_page_of_a_customer_has_its_last_hour() -> None:
+    world = World()
+    world.status = lambda route, customer: 500
+    world.client("anna", pause_s=0.45)
+    world.run(400.0)
+    rows = re.findall(
+        r"(\d+ to \d+)</th>.*?>([\d.]+)<.*?>(\d+) ms<.*?>(\d+) %<", customer_page(world.provider.page()).body.decode()
+    )
+    assert ["0 to 1", "1 to 5", "5 to 15"] == [row[0] for row in rows]
+    for _, *numbers in rows:
+        assert [2.0, 50.0, 100.0] == pytest.approx([float(number) for number in numbers], rel=0.1)
 
 
 def test_a_pause_refuses_requests_that_wait_and_lets_others_have_the_slots() -> None:
@@ -217,6 +258,7 @@ def test_a_pause_refuses_requests_that_wait_and_lets_others_have_the_slots() -> 
 def test_a_wrong_number_changes_nothing_and_says_why(acting: Page) -> None:
     form = {**hidden(customer_page(acting)), "weight": "-1"}
     answer = ask(acting, "/actions/limits", method="POST", form=form)
+    answer = ask(acting, "/actions/limits", method="POST", form=hidden(answer))
     assert 400 == answer.status
     assert b"weight" in answer.body
 

@@ -6,10 +6,10 @@ import re
 
 import pytest
 
+from ezthrottle_provider.monitor.analysis import diagnose
+from ezthrottle_provider.monitor.moments import CustomerState, Moment, PoolMoment
+from ezthrottle_provider.monitor.reading import read_pools
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus
-from ezthrottle_provider.page.analysis import diagnose
-from ezthrottle_provider.page.moments import CustomerMoment, Moment, PoolMoment
-from ezthrottle_provider.page.reading import read_pools
 from ezthrottle_provider.scheduling import Caller, Terms
 
 from .worlds import World
@@ -73,7 +73,7 @@ def test_a_slow_database_is_the_cause_and_not_the_queue() -> None:
     world.run(NAMED_WITHIN_S)
     finding = world.findings[0]
     assert ("slow", "alarm") == (finding.kind, finding.level)
-    assert "requests take 5 times as long as before; the queue is not the cause" in finding.text
+    assert "requests take 5 times as long as before: the service is slow inside" == finding.text
 
 
 def test_a_slow_database_stays_named_for_as_long_as_it_is_slow() -> None:
@@ -100,7 +100,7 @@ def test_one_slow_route_is_named() -> None:
     world.run(NAMED_WITHIN_S)
     finding = world.findings[0]
     assert "slow-route" == finding.kind
-    assert finding.text.startswith("GET /reports is slow")
+    assert finding.text.startswith("GET /reports takes ")
 
 
 def test_too_few_slots_are_named() -> None:
@@ -113,14 +113,14 @@ def test_too_few_slots_are_named() -> None:
     world.run(NAMED_WITHIN_S)
     finding = world.findings[0]
     assert "too-few-slots" == finding.kind
-    assert finding.text.startswith("too few slots: all 2 are busy")
+    assert finding.text.endswith("s: all 2 slots are busy")
 
 
 @pytest.mark.parametrize(
     ("evidence", "expected"),
     [
-        ("a request took 80 ms with 4 at once, and 40 ms with 2", "more requests come than the service can handle"),
-        ("", "as many requests run as may"),
+        ("a request took 80 ms with 4 at once, and 40 ms with 2", "more come than the service can handle"),
+        ("", "as many run as may"),
     ],
 )
 def test_where_no_number_is_set_only_what_was_found_is_said_of_those_that_wait(evidence: str, expected: str) -> None:
@@ -129,7 +129,7 @@ def test_where_no_number_is_set_only_what_was_found_is_said_of_those_that_wait(e
         for served in range(600, 800, 10)
     ]
     [finding] = diagnose(moments(*({"pools": {"default": pool}} for pool in full)))
-    assert f"{expected}: 9 requests wait for about 0.9 s" == finding.text
+    assert f"9 requests wait for about 0.9 s: {expected}" == finding.text
     assert evidence in finding.advice
     assert not re.search("capacity|slots|only take longer", finding.text + finding.advice)
 
@@ -141,14 +141,14 @@ def test_a_crowd_of_which_each_customer_waits_is_named() -> None:
     world.run(10.0)
     said = {(finding.kind, finding.level) for finding in world.findings}
     assert {("too-few-slots", "alarm")} == said
-    assert re.search(r"and 2\d\d requests wait for about [12]\.\d s$", world.findings[0].text)
+    assert re.search(r"^2\d\d requests wait for about [12]\.\d s: ", world.findings[0].text)
 
 
 def test_while_somebody_waits_for_long_nobody_is_told_that_all_is_well() -> None:
     pools = [PoolMoment(slots=8, running=2, waiting=1, served=served, held_s=0.05) for served in range(600, 680, 10)]
     [finding] = diagnose(moments(*({"pools": {"default": pool}, "oldest_s": 3.0} for pool in pools)))
-    expected = "10 requests a second, and the oldest of those that wait has waited for 3.0 s"
-    assert ("calm", expected) == (finding.kind, finding.text)
+    expected = "requests wait up to 3.0 s; the cause is not clear"
+    assert ("waits", expected) == (finding.kind, finding.text)
 
 
 @pytest.mark.parametrize("slots", [None, 32])
@@ -193,7 +193,7 @@ def test_too_many_slots_are_named() -> None:
     world.run(NAMED_WITHIN_S)
     finding = world.findings[0]
     assert "too-many-slots" == finding.kind
-    assert "Lower max_concurrent to about " in finding.advice
+    assert "lower max_concurrent to about " in finding.advice
 
 
 def test_requests_that_hang_are_named() -> None:
@@ -202,7 +202,7 @@ def test_requests_that_hang_are_named() -> None:
     world.run(NAMED_WITHIN_S)
     finding = world.findings[0]
     assert "stuck" == finding.kind
-    assert finding.text.startswith("no request has ended for ")
+    assert finding.text.startswith("no request ends: ")
 
 
 def test_a_customer_that_waits_for_its_own_limit_is_named_with_the_limit() -> None:
@@ -244,7 +244,7 @@ def called(calls: dict[str, int], *, waiting: int = 0) -> dict[str, DestinationS
 
 @pytest.mark.parametrize(("automatic", "whole"), [(False, "8 slots"), (True, "6 running requests")])
 def test_slow_readers_are_named_with_what_they_hold(automatic: bool, whole: str) -> None:
-    customers = {"id:dial-up": CustomerMoment(running=4, slow_readers=4)}
+    customers = {"id:dial-up": CustomerState(in_flight=4, slow_readers=4)}
     pools = [
         PoolMoment(slots=8, automatic=automatic, running=6, served=served, held_s=0.05, customers=customers)
         for served in range(600, 680, 10)
@@ -255,14 +255,15 @@ def test_slow_readers_are_named_with_what_they_hold(automatic: bool, whole: str)
 
 
 def test_a_redis_that_is_gone_is_named() -> None:
-    finding = diagnose(moments({"alone": True}))[0]
+    finding = diagnose(moments({"alone": "its memory is full"}))[0]
     assert ("sharing", "alarm") == (finding.kind, finding.level)
-    assert finding.text.startswith("Redis does not answer")
+    assert finding.text.startswith("Redis cannot be used")
+    assert "its memory is full" in finding.advice
 
 
 def test_a_process_that_hangs_is_named_once_it_answers_again() -> None:
     finding = diagnose(moments({"late_s": 6.2}))[0]
-    assert "the process hung for 6 s: something blocks its event loop" == finding.text
+    assert "the process hung for 6 s: its event loop did not run" == finding.text
 
 
 def test_an_upstream_api_that_is_down_is_named() -> None:
@@ -277,7 +278,7 @@ def test_an_upstream_api_that_is_down_is_named() -> None:
 def test_a_single_failed_call_is_no_incident() -> None:
     fine = called({"2xx": 900})
     once = called({"2xx": 903, "none": 1})
-    assert "calm" == diagnose(moments({"destinations": fine}, {"destinations": once}))[0].kind
+    assert "calm" == diagnose(moments({"destinations": fine}, {"destinations": once}))[0].level
 
 
 def test_among_thousands_of_customers_the_busiest_is_always_shown_and_the_rate_is_right() -> None:
@@ -313,8 +314,8 @@ def test_the_log_has_the_sentence_once_and_says_when_it_is_over(caplog: pytest.L
     world.service = lambda route, running: 0.05
     world.run(40.0)
     began, ended = [record.getMessage() for record in caplog.records if "slow inside" in record.getMessage()]
-    assert began.startswith("the service is slow inside: requests take ")
-    assert ended.startswith("it is over: the service is slow inside")
+    assert began.startswith("requests take 5 times as long as before: ")
+    assert ended.startswith("it is over: requests take 5 times")
 
 
 def test_a_flood_that_nobody_else_notices_is_not_in_the_log(caplog: pytest.LogCaptureFixture) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 import time
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -139,7 +141,7 @@ def test_each_pool_and_the_refusals_of_each_customer_are_on_the_page_of_all_proc
         source = ClusterSource(overview)  # it averages what it reads, so it begins when Redis has been told all
         until(lambda: source.look().refused, gate.tick)
         [row] = source.look().customers
-        assert ("reports", 2, 1, 3) == (row.pool, row.state.running, row.state.waiting, row.refused)
+        assert ("reports", 2, 1, 3) == (row.pool, row.in_flight, row.waiting, row.refused)
         assert row.use == pytest.approx(1.0), "both slots of its pool, and not 2 of 32"
         provider.close()
 
@@ -185,3 +187,26 @@ def test_a_status_of_an_older_version_is_read_and_one_of_a_newer_version_too() -
     newer = {**older, "process": "new", "pools": [{"pool": "a", "slots": 4, "in_flight": 1, "waiting": 0, "x": 1}]}
     rows = {one["process"]: json.dumps({**one, "unheard-of": [1]}).encode() for one in (older, newer)}
     assert [("new", 1), ("old", 0)] == [(status.process, len(status.pools)) for status in read_statuses(rows)]
+
+
+@pytest.mark.slow
+def test_status_tells_that_a_process_hangs_although_its_thread_reports(own_server: Any) -> None:
+    provider = Provider(redis_url=own_server.url, secret="s" * 32, trust_keys=True)
+    seen = []
+
+    def look_until(state: str) -> None:
+        deadline = time.monotonic() + 30.0
+        while [state] != [row.state for row in provider.overview().processes] and time.monotonic() < deadline:
+            time.sleep(0.1)
+        seen.append(provider.overview().works)
+
+    async def serve() -> None:
+        provider.start()
+        await asyncio.to_thread(look_until, "sharing")
+        provider.start()
+        look_until("hangs")  # it blocks the loop
+        await asyncio.to_thread(look_until, "sharing")
+
+    asyncio.run(serve())
+    provider.close()
+    assert [True, False, True] == seen

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -61,3 +62,49 @@ def test_in_django_staff_may_open_it(monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(queue_page):
         assert 403 == ask(SimpleNamespace(is_active=True, is_staff=False))
         assert 200 == ask(SimpleNamespace(is_active=True, is_staff=True))
+
+
+def errors_seen(provider: Provider) -> int:
+    provider.monitor._read_at = float("-inf")
+    provider.monitor.read()
+    return sum(sum(moment.answers.values()) for moment in provider.monitor.moments())
+
+
+@pytest.mark.parametrize("fails", ["by its status", "by an exception", "not"])
+@pytest.mark.parametrize("kind", ["inside Starlette", "around Starlette", "Flask", "WSGI"])
+def test_each_error_of_the_app_is_counted_once(kind: str, fails: str) -> None:
+    from flask import Flask
+    from starlette.responses import Response
+    from werkzeug.test import Client
+
+    from ezthrottle_provider import WSGIFairQueue
+    from flask_ezthrottle import FairQueue
+
+    provider = Provider(trust_keys=True)
+
+    def status() -> int:
+        if fails == "by an exception":
+            raise KeyError
+        return 404 if fails == "not" else 503
+
+    def plain(environ: Any, start_response: Any) -> list[bytes]:
+        start_response(f"{status()} So", [])
+        return []
+
+    if "Starlette" in kind:
+        app = Starlette()
+        app.add_route("/", lambda request: Response(status_code=status()))
+        if kind == "inside Starlette":
+            app.add_middleware(ASGIFairQueue, provider=provider)
+        client = TestClient(app if kind == "inside Starlette" else ASGIFairQueue(app, provider=provider))
+    elif kind == "Flask":
+        app = Flask("shop")
+        app.add_url_rule("/", "view", lambda: ("", status()))
+        FairQueue(app, provider=provider)
+        client = app.test_client()
+    else:
+        client = Client(WSGIFairQueue(plain, provider=provider))
+    for _ in range(3):
+        with suppress(KeyError):
+            client.get("/").close()
+    assert (0 if fails == "not" else 3) == errors_seen(provider)

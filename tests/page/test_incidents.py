@@ -73,14 +73,14 @@ def test_slow_uploads(browser: Any, served: Site) -> None:
 
 def test_a_slow_database(browser: Any, served: Site) -> None:
     served.stage(orders=0.4, reports=0.6)
-    assert "the queue is not the cause" in named(browser, served, "The service is slow inside")
+    assert "the queue is not the cause" in named(browser, served, "the service is slow inside")
 
 
 @pytest.mark.parametrize("served", [{"SLOTS": "2"}], indirect=True)
 def test_too_few_slots(browser: Any, served: Site) -> None:
     for place in range(40):
         served.call(f"customer-{place}", pause_s=0.05)
-    named(browser, served, "Too few slots: all 2 are busy")
+    named(browser, served, "all 2 slots are busy")
 
 
 @pytest.mark.parametrize("served", [{"SLOTS": "100"}], indirect=True)
@@ -88,12 +88,12 @@ def test_too_many_slots(browser: Any, served: Site) -> None:
     served.stage(share=4)
     for place in range(20):
         served.call(f"customer-{place}", pause_s=0.02, connections=4)
-    named(browser, served, "Too many requests run at once")
+    named(browser, served, "More requests come than before")
 
 
 def test_one_slow_route(browser: Any, served: Site) -> None:
     served.stage(reports=0.8)
-    named(browser, served, "GET /reports is slow")
+    named(browser, served, "GET /reports takes ")
 
 
 def test_a_customer_out_of_quota(browser: Any, served: Site) -> None:

@@ -172,3 +172,28 @@ class Recorder(SpanProcessor):
 
     def on_end(self, span: Any) -> None:
         self._ended.append(span)
+
+
+@pytest.mark.parametrize("is_outside", [True, False], ids=["the queue is outside", "the queue is inside"])
+async def test_the_wait_is_a_child_of_the_servers_span_wherever_that_begins(is_outside: bool) -> None:
+    from opentelemetry.instrumentation.asgi import OpenTelemetryMiddleware
+
+    traces = TracerProvider()
+    ended: list[Any] = []
+    traces.add_span_processor(Recorder(ended))
+    provider = Provider(trust_keys=True, max_concurrent=1)
+    instrument(provider, tracer_provider=traces)
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        await asyncio.sleep(0.03)
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": b""})
+
+    if is_outside:
+        served = ASGIFairQueue(OpenTelemetryMiddleware(app, tracer_provider=traces), provider=provider)
+    else:
+        served = OpenTelemetryMiddleware(ASGIFairQueue(app, provider=provider), tracer_provider=traces)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(served), base_url="http://shop") as shop:
+        await asyncio.gather(shop.get("/one"), shop.get("/two"))
+    [wait] = [span for span in ended if span.name == "wait in the fair queue"]
+    assert ["GET /two"] == [span.name for span in ended if span.context.span_id == wait.parent.span_id]

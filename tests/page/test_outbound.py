@@ -111,3 +111,24 @@ def test_a_paused_destination_gets_no_calls_until_it_is_resumed(tmp_path: Path) 
         assert 303 == act("Resume")
         client.wait(held, timeout=30)
         assert ["/first", "/held"] == one.paths
+
+
+def test_a_job_that_waits_is_found_and_dropped_after_a_question(tmp_path: Path, closed_url: str) -> None:
+    with EZThrottle(store=f"sqlite:///{tmp_path}/jobs.db", allow_private=True) as client:
+        client._host.pause(frozenset({closed_url}))
+        one, other = (client.submit_job(url=f"{closed_url}/{path}")["job_id"] for path in ("pay", "mail"))
+        page = World().provider.page(actions=True, outbound=client)
+
+        def found(words: str) -> str:
+            return page.answer(replace(LOOK, path="/jobs", query={"q": words})).body.decode()
+
+        def press(html: str) -> str:
+            fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', html))
+            return page.answer(replace(LOOK, method="POST", path="/actions/drop", form=fields)).body.decode()
+
+        assert (True, False) == (one in found("PAY queued"), other in found("PAY queued"))
+        assert "No job was found" in found("<nothing>")
+        question = press(found(one))
+        assert "queued" == client.status(one).status
+        press(question)
+        assert ["failed", "queued"] == [client.status(job).status for job in (one, other)]

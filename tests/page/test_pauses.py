@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.page import pauses
+from ezthrottle_provider.monitor import pauses
+from ezthrottle_provider.monitor.pauses import Background
 from ezthrottle_provider.page.access import Request
-from ezthrottle_provider.page.pauses import Background
 
 from .worlds import World
 

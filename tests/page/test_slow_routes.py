@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from ezthrottle_provider.page.reading import RouteReader
+from ezthrottle_provider.monitor.reading import RouteReader
 
 from .worlds import World
 
@@ -40,9 +40,9 @@ def test_a_slow_route_is_the_first_that_is_named(customers: int, rps: float, sig
         said = {}
         for _ in range(int(NAMED_WITHIN_S)):
             world.run(1.0)
-            said[world.findings[0].kind] = world.findings[0].text.partition(":")[0]
+            said[world.findings[0].kind] = world.findings[0].text.partition(" takes ")[0]
         assert ["calm", "slow-route"] == list(said), seed
-        assert "GET /reports is slow" == said["slow-route"]
+        assert "GET /reports" == said["slow-route"]
 
 
 def test_uneven_times_alone_are_no_incident() -> None:

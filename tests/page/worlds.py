@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.page.moments import Finding
+from ezthrottle_provider.monitor.moments import Finding
 from ezthrottle_provider.scheduling import Caller, State, Terms, Ticket
 from ezthrottle_provider.testing import FakeClock
 
@@ -24,9 +24,12 @@ class World:
 
     def __init__(self, *, slots: int | None = 8, seed: int = 1, **options: Any) -> None:
         self.clock = FakeClock(1000.0)
-        self.provider = Provider(clock=self.clock, max_concurrent=slots, max_wait=30.0, trust_keys=True, **options)
+        self.provider = Provider(
+            clock=self.clock, max_concurrent=slots, trust_keys=True, **{"max_wait": 30.0, **options}
+        )
         self.service: Service = lambda route, running: 0.05
-        self._random = Random(seed)
+        self.status: Callable[[str, str], int] = lambda route, customer: 200
+        self.random = Random(seed)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
         self._callers: dict[str, Caller] = {}
@@ -50,11 +53,15 @@ class World:
         """Let a customer call on so many connections, each with a pause after each answer."""
         caller = self._callers.get(name)
         if caller is None:  # one for each customer, as in a real service: the scheduler keeps its flow there
-            caller = self._callers[name] = Caller("id:" + name, name, True, Terms(), tier="default")
+            caller = self._callers[name] = (
+                Caller(name, name, False, Terms(), tier="unverified")
+                if name.startswith("ip:")
+                else Caller("id:" + name, name, True, Terms(), tier="default")
+            )
         for key, value in terms.items():
             setattr(caller.terms, key, value)
         for _ in range(connections):
-            self._later(self._random.random() * pause_s, lambda: self._call(caller, route, pause_s))
+            self._later(self.random.random() * pause_s, lambda: self._call(caller, route, pause_s))
 
     def leave(self, name: str) -> None:
         """Let a customer make no more calls."""
@@ -71,7 +78,7 @@ class World:
         if caller.key in self._gone:
             return
         provider = self.provider
-        again_s = pause_s * self._random.uniform(0.5, 1.5) + 0.001
+        again_s = pause_s * self.random.uniform(0.5, 1.5) + 0.001
 
         def again() -> None:
             self._call(caller, route, pause_s)
@@ -102,7 +109,9 @@ class World:
         def end() -> None:
             self._running -= 1
             ticket.context = None
+            if (status := self.status(route, ticket.caller.key)) >= 400:
+                self.provider.monitor.note_answer(ticket, status)
             self.provider.gate.release(ticket)
             then()
 
-        self._later(self.service(route, self._running) * self._random.uniform(0.8, 1.2), end)
+        self._later(self.service(route, self._running) * self.random.uniform(0.8, 1.2), end)

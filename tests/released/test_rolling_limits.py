@@ -182,7 +182,7 @@ def test_what_customers_have_used_goes_from_version_to_version_in_a_file(
 
 @pytest.mark.slow
 def test_both_versions_count_each_other_and_keep_their_parts_while_redis_is_away(
-    programs: Programs, tmp_path: Path, own_server: OwnServer, released: Path
+    programs: Programs, tmp_path: Path, own_server: OwnServer, released: Path, request: pytest.FixtureRequest
 ) -> None:
     apps = Apps(programs, tmp_path, own_server)
     urls = [apps.start(one, max_concurrent_total=4, tiers={"capped": {}})[1] for one in (released, TODAY)]
@@ -196,7 +196,7 @@ def test_both_versions_count_each_other_and_keep_their_parts_while_redis_is_away
             before = served.copy()
             until(lambda before=before: all(served[url] > before[url] + 60 for url in urls))
     # The first release takes all that a restarted Redis calls free, without waiting for the others to come back.
-    assert 4 <= apps.most("capped") <= (6 if FIRST in str(released) else 4)
+    assert 4 <= apps.most("capped") <= (6 if request.node.callspec.params["released"] == FIRST else 4)
     others = Apps(programs, tmp_path, own_server)
     urls = [others.start(one, tiers={"capped": {}})[1] for one in (released, TODAY)]
     until(lambda: ["16", "16"] == [slots_told(url) for url in urls], hear)

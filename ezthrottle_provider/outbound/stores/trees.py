@@ -1,4 +1,4 @@
-"""The tree of a workflow's jobs, for ``ezthrottle jobs show``."""
+"""The tree of a workflow's jobs, for ``ezthrottle jobs show`` and the live page."""
 
 from __future__ import annotations
 

@@ -2,54 +2,101 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 
 __all__ = [
+    "Amount",
     "Cause",
-    "CustomerMoment",
+    "Count",
+    "CustomerState",
+    "Entry",
     "Finding",
     "Level",
     "Moment",
+    "Overdue",
     "PoolMoment",
     "RouteTimes",
+    "Text",
     "display_name",
     "printable",
+    "seconds",
+    "time_of_day",
 ]
 
 Cause = Literal["", "turn", "max_concurrent", "rps", "slow reader"]
 """Why the requests of a customer wait: for their turn, or for a limit of the customer; "" if none waits."""
 
 Level = Literal["calm", "notice", "alarm"]
-"""``notice``: somebody meets a limit, and nobody else notices. ``alarm``: a person should look."""
+"""``notice``: worth knowing, and nobody has to act. ``alarm``: a person should look."""
+
+# What other processes send is checked against these bounds.
+Text = Annotated[str, Meta(max_length=512)]
+Count = Annotated[int, Meta(ge=0, le=2**53)]
+Amount = Annotated[float, Meta(ge=0)]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CustomerMoment:
-    """One customer in one pool. ``share`` is its part (0..1) of the pool, ``oldest_s`` the age of its oldest waiter.
+class CustomerState(msgspec.Struct, frozen=True):
+    """One customer in one pool, of one process or of so many ``processes``: in readings, in Redis and on the page.
 
-    ``served`` counts its requests that ended and ``spent`` their charges, since the process knows it. ``mean`` is the
-    average cost of a request, slow to change.
+    ``share`` is its part (0..1) of the pool, ``oldest_s`` the age of its oldest waiting request, ``cause`` a ``Cause``.
+    ``rps`` and ``max_concurrent`` are its own limits. Older versions know the fields up to these.
+
+    Since the process knows it: ``requests`` have ended, were charged ``served``, and ``failed`` with a 5xx. ``mean`` is
+    the average cost of a request, slow to change.
+
+    Of the last seconds, once readings are compared: ``per_s`` requests a second ended, after ``inside_s`` in the app,
+    and ``errors`` (0..1) of them failed. It had the part ``use`` of the slots, or of all that ran where no number is
+    set. ``refused`` counts a minute.
     """
 
-    tier: str = ""
+    pool: Text = ""
+    customer: Text = ""
+    tier: Text = ""
     verified: bool = True
-    weight: float = 1.0
-    running: int = 0
-    waiting: int = 0
-    oldest_s: float = 0.0
-    share: float = 1.0
-    cause: Cause = ""
-    slow_readers: int = 0
-    served: int = 0
-    spent: float = 0.0
-    mean: float = 0.0
-    rps: float | None = None
-    max_concurrent: int | None = None
+    weight: Amount = 1.0
+    in_flight: Count = 0
+    waiting: Count = 0
+    share: Amount = 1.0
+    served: Amount = 0.0
+    oldest_s: Amount = 0.0
+    cause: Text = ""
+    rps: Amount | None = None
+    max_concurrent: Count | None = None
+    slow_readers: Count = 0
+    requests: Count = 0
+    failed: Count = 0
+    mean: Amount = 0.0
+    per_s: Amount = 0.0
+    inside_s: Amount | None = None
+    errors: Amount = 0.0
+    use: Amount = 0.0
+    refused: Count = 0
+    processes: Count = 1
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """Something that happened, at seconds since 1970. ``kind`` is ``change``, or the level of a finding."""
+
+    at: Amount
+    kind: Text
+    text: Text
+
+
+@dataclass(frozen=True, slots=True)
+class Overdue:
+    """The requests of a route that have run for far longer than any before them, and the age of the oldest."""
+
+    number: int
+    oldest_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +149,9 @@ class PoolMoment:
 
     ``routes`` has the average cost of a request on each route, over the busiest customers that use it. ``automatic``:
     no number of slots is set, and requests are only held back if there is ``evidence``, which says what was measured.
-    ``times`` has the sums of each route since the start.
+    ``times`` has the sums of each route since the start. ``overdue`` is by route; ``unjudged`` counts requests that
+    have run for long on routes whose usual time is not known, ``due`` those that take longer than is known of their
+    route. ``strangers`` are the unverified customers together.
     """
 
     slots: int
@@ -113,7 +162,11 @@ class PoolMoment:
     served: int = 0
     held_s: float = 0.0
     streams: int = 0
-    customers: Mapping[str, CustomerMoment] = field(default_factory=dict)
+    customers: Mapping[str, CustomerState] = field(default_factory=dict)
+    strangers: CustomerState = field(default_factory=CustomerState)
+    overdue: Mapping[str, Overdue] = field(default_factory=dict)
+    unjudged: int = 0
+    due: int = 0
     omitted: int = 0
     routes: Mapping[str, float] = field(default_factory=dict)
     times: Mapping[str, RouteTimes] = field(default_factory=dict)
@@ -124,7 +177,9 @@ class Moment:
     """The state at the time ``at`` (seconds, monotonic clock).
 
     ``refused`` counts refusals by customer and reason since the start. ``timed``: costs are seconds. ``late_s`` is how
-    much later than planned the event loop came to take this reading. ``alone``: Redis does not answer.
+    much later than planned an event loop has come since the last reading, ``stalled_s`` for how long one is overdue
+    now. ``answers`` counts the app's own 5xx, 429 and 401 since the last reading, by 500, 429 or 401, customer ("" if
+    it is unverified) and route. ``alone`` says why Redis cannot be used, if it cannot.
     """
 
     at: float
@@ -134,8 +189,10 @@ class Moment:
     destinations: Mapping[str, DestinationStatus] = field(default_factory=dict)
     cpu_s: float = 0.0
     late_s: float = 0.0
+    stalled_s: float = 0.0
+    answers: Mapping[tuple[int, str, str], int] = field(default_factory=dict)
     timed: bool = True
-    alone: bool = False
+    alone: str = ""
     enforce: bool = True
 
     @property
@@ -153,7 +210,8 @@ class Moment:
 class Finding:
     """One thing that the analysis found: a sentence, and the advice that goes with it.
 
-    ``kind`` is a fixed word; ``customer`` is whom it is about, or "".
+    ``kind`` is a fixed word; ``customer`` is whom it is about, or "". It has been so ``since`` then (seconds since
+    1970; 0: not known), and had already ``lasted_s`` when it was found.
     """
 
     kind: str
@@ -161,6 +219,8 @@ class Finding:
     text: str
     advice: str = ""
     customer: str = ""
+    since: float = 0.0
+    lasted_s: float = 0.0
 
 
 _SHOWN: Final = 60
@@ -175,3 +235,15 @@ def display_name(customer: str) -> str:
 def printable(text: str) -> str:
     """Return a text with its control characters escaped: they could hide something, or break a line of the log."""
     return text if text.isprintable() else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+
+
+def seconds(value: float) -> str:
+    """Return ``40 ms``, ``1.2 s`` or ``3 min``."""
+    if value < 0.9995:
+        return f"{1000 * value:.0f} ms"
+    return f"{value:.1f} s" if value < 120 else f"{value / 60:.0f} min"
+
+
+def time_of_day(at: float) -> str:
+    """Return ``02:14:05 UTC``, in the zone of this machine."""
+    return time.strftime("%H:%M:%S %Z", time.localtime(min(at, 2.0**33)))

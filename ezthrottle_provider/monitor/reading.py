@@ -6,24 +6,22 @@ from collections import Counter, OrderedDict, defaultdict
 from heapq import nlargest
 from itertools import islice
 from math import inf, log
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
-from ezthrottle_provider.inbound.rollout import pools_in_use
-from ezthrottle_provider.scheduling import State, candidates, share_of
+from ezthrottle_provider.scheduling import State, candidates, pools_in_use, share_of
 
-from .moments import CustomerMoment, PoolMoment, RouteTimes
-from .parts import seconds
+from .moments import CustomerState, Overdue, PoolMoment, RouteTimes, seconds
 from .pauses import give_way
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
+    from threading import RLock
 
-    from ezthrottle_provider.inbound.gate import Gate
-    from ezthrottle_provider.scheduling import Flow, Pool
+    from ezthrottle_provider.scheduling import Flow, Pool, Scheduler, Ticket
 
     from .moments import Cause, Moment
 
-__all__ = ["RouteReader", "cause_of", "evidence_of", "oldest_of", "read_pools", "slow_readers"]
+__all__ = ["Gate", "RouteReader", "cause_of", "evidence_of", "read_pools", "slow_readers", "state_of"]
 
 _MOST: Final = 50  # customers
 _AT_ONCE: Final = 10  # customers that are read while requests wait
@@ -36,7 +34,22 @@ _SPAN: Final = 16  # requests over which the averages of routes follow
 _MOST_CUSTOMERS: Final = 1_000  # whose last averages are remembered
 _LEAST: Final = 0.25  # of the average: below that, the number of requests was guessed wrong
 _SLOW_S: Final = 1.0  # a client that a response waits for longer than this
+_OVERDUE_S: Final = 5.0  # at least, and:
+_OVERDUE: Final = 3.0  # times the longest request of its route that has ended
+_SEEN_TO_END: Final = 3  # requests, from which on that says something
+_UNJUDGED_S: Final = 30.0
 _CAUSES: Final[tuple[Cause, ...]] = ("turn", "max_concurrent", "rps", "slow reader")  # by the value of ``Parked``
+
+
+class Gate(Protocol):
+    """A scheduler with its lock and its clock, as ``inbound/gate.py`` has them."""
+
+    scheduler: Scheduler
+    lock: RLock
+    clock: Callable[[], float]
+    late_s: float
+
+    def stalled_s(self) -> float: ...
 
 
 def read_pools(
@@ -45,16 +58,18 @@ def read_pools(
     slow: Mapping[tuple[str, str], int],
     before: Moment | None = None,
     routes: defaultdict[str, RouteReader] | None = None,
+    failed: Mapping[str, int] | None = None,
 ) -> dict[str, PoolMoment]:
     """Return all pools with their busiest customers. The caller does not hold the gate's lock.
 
     ``before`` is the last reading, whose customers are looked at again, and ``routes`` knows the pools' routes from it.
+    ``failed`` counts the errors of each customer.
     """
     seen = {} if before is None else before.pools
     times = defaultdict(RouteReader) if routes is None else routes
     return {
-        name: _pool(gate, pool, now, slow, seen[name].customers if name in seen else (), times[name])
-        for name, pool in [(pool.name, pool) for pool in pools_in_use(gate.scheduler)]
+        name: _pool(gate, pool, now, slow, seen[name].customers if name in seen else (), times[name], failed or {})
+        for name, pool in [(pool.name, pool) for pool in pools_in_use(gate.scheduler.pools)]
     }
 
 
@@ -75,25 +90,32 @@ def _pool(
     slow: Mapping[tuple[str, str], int],
     known: Iterable[str],
     times: RouteReader,
+    failed: Mapping[str, int],
 ) -> PoolMoment:
     for ticket in islice(tuple(pool.direct), _MOST_RUNNING):  # before they are charged, so that each is seen once
         times.add_running(ticket.flow.customer.id, ticket.kind.label, now - ticket.granted_at)
     with gate.lock:
         flows = candidates(pool, known)
+        running = [*islice(pool.running, _MOST_RUNNING), *islice(pool.aside, _MOST_RUNNING)]
+        strangers = _strangers(pool)
     busiest = nlargest(_MOST, flows, key=_business)
-    customers: dict[str, CustomerMoment] = {}
+    customers: dict[str, CustomerState] = {}
     averages: dict[str, dict[str, float]] = {}
     for first in range(0, len(busiest), _AT_ONCE):
         give_way()
         with gate.lock:
             pool.book()  # requests have begun and ended meanwhile
             for flow in busiest[first : first + _AT_ONCE]:
-                customers[flow.id] = _customer(pool, flow, now, slow.get((pool.name, flow.id), 0))
+                customers[flow.id] = state_of(
+                    pool, flow, now, slow.get((pool.name, flow.id), 0), failed.get(flow.id, 0)
+                )
                 if flow.profile is not None and flow.profile.routes:
                     averages[flow.id] = flow.profile.routes.copy()
     for customer, costs in averages.items():
         give_way()
-        times.add(customer, customers[customer].served, costs)
+        times.add(customer, customers[customer].requests, costs)
+    routes = _routes(costs for customer, costs in averages.items() if customers[customer].requests >= _KNOWN)
+    overdue, unjudged = times.judge([ticket for ticket in running if (pool.name, ticket.customer) not in slow], now)
     return PoolMoment(
         slots=pool.slots,
         automatic=pool.room is not None,
@@ -105,7 +127,11 @@ def _pool(
         streams=pool.streams,
         customers=customers,
         omitted=sum(ring.members for ring in pool.rings) - len(busiest),
-        routes=_routes(costs for customer, costs in averages.items() if customers[customer].served >= _KNOWN),
+        routes=routes,
+        strangers=strangers,
+        overdue=overdue,
+        unjudged=unjudged,
+        due=times.due,
         times=times.times,
     )
 
@@ -115,24 +141,37 @@ def _business(flow: Flow) -> tuple[float, ...]:
     return flow.waiting + flow.running - flow.detached, flow.running, flow.counted, flow.seen_at
 
 
-def _customer(pool: Pool, flow: Flow, now: float, slow: int) -> CustomerMoment:
+def state_of(pool: Pool, flow: Flow, now: float, slow_readers: int = 0, failed: int = 0) -> CustomerState:
+    """Return the state of a customer; the caller holds the lock."""
     profile, terms = flow.profile, flow.terms
-    return CustomerMoment(
+    return CustomerState(
+        pool=pool.name,
+        customer=flow.id,
         tier=flow.tier,
         verified=flow.verified,
         weight=terms.weight,
-        running=flow.in_flight,
+        in_flight=flow.in_flight,
         waiting=flow.waiting,
-        oldest_s=oldest_of(flow, now),
-        share=share_of(pool, flow),
+        share=round(share_of(pool, flow), 6),
+        served=round(max(0.0, flow.served), 6),
+        oldest_s=round(max(0.0, _oldest_of(flow, now)), 3),
         cause=cause_of(pool, flow),
-        slow_readers=slow,
-        served=0 if profile is None else profile.count,
-        spent=flow.served,
-        mean=0.0 if profile is None else profile.charged,
         rps=terms.rps,
         max_concurrent=terms.max_concurrent,
+        slow_readers=slow_readers,
+        requests=0 if profile is None else profile.count,
+        failed=failed,
+        mean=0.0 if profile is None else round(max(0.0, profile.charged), 6),
     )
+
+
+def _strangers(pool: Pool) -> CustomerState:
+    """Return the unverified customers as one, beside verified ones. Without those they are simply the customers."""
+    group = pool.group
+    if not pool.ring.demand or not pool.strangers.demand:
+        return CustomerState(verified=False)
+    share = min(pool.unverified_share, pool.strangers.demand / (pool.strangers.demand + pool.ring.demand))
+    return CustomerState(verified=False, in_flight=max(0, group.in_flight), waiting=group.waiting, share=share)
 
 
 def _routes(averages: Iterable[Mapping[str, float]]) -> dict[str, float]:
@@ -160,7 +199,7 @@ def evidence_of(pool: Pool) -> str:
     return f"a request took {took} with {trial.running:.0f} at once, and {takes} with {trial.fewer:.0f}"
 
 
-def oldest_of(flow: Flow, now: float) -> float:
+def _oldest_of(flow: Flow, now: float) -> float:
     """Return the age of the oldest request of a customer, or of its next one where priorities differ."""
     if not flow.waiting:
         return 0.0
@@ -179,6 +218,9 @@ class RouteReader:
     def __init__(self) -> None:
         self._known: OrderedDict[str, tuple[int, Mapping[str, float]]] = OrderedDict()
         self._times: dict[str, RouteTimes] = {}
+        self._running: dict[Ticket, float] = {}  # at the last reading, with their ages
+        self._ended: dict[str, tuple[int, float]] = {}  # how many were seen to end, and the greatest age of those
+        self._hangs: set[str] = set()
 
     @property
     def times(self) -> Mapping[str, RouteTimes]:
@@ -206,6 +248,43 @@ class RouteReader:
                 self._note(route, now_s)
             else:
                 self._note(route, max(before_s + (now_s - before_s) / (1.0 - kept), _LEAST * now_s))
+
+    def judge(self, running: Iterable[Ticket], now: float) -> tuple[dict[str, Overdue], int]:
+        """Return the overdue requests by route, and how many long ones cannot be judged.
+
+        What is usual is learnt from requests that end, but not while several of their route are overdue.
+        """
+        for ticket, age_s in self._running.items():
+            route = ticket.kind.label
+            number, longest_s = self._ended.get(route, (0, 0.0))
+            is_known = number or len(self._ended) < _MOST_ROUTED * _MOST_ROUTES
+            if ticket.state is not State.GRANTED and is_known and route not in self._hangs:
+                self._ended[route] = number + 1, max(longest_s, age_s)
+        give_way()
+        self._running = {ticket: now - ticket.granted_at for ticket in running}
+        overdue: dict[str, Overdue] = {}
+        unjudged = 0
+        for ticket, age_s in self._running.items():
+            if age_s < _OVERDUE_S:
+                continue
+            route = ticket.kind.label
+            number, longest_s = self._ended.get(route, (0, 0.0))
+            if number < _SEEN_TO_END:
+                unjudged += age_s >= _UNJUDGED_S
+            elif age_s >= _OVERDUE * (longest_s + 1.0):  # it may have run for a second after it was seen last
+                before = overdue.get(route, Overdue(0, 0.0))
+                overdue[route] = Overdue(before.number + 1, max(before.oldest_s, age_s))
+        self._hangs = {route for route, one in overdue.items() if one.number > 1}
+        return overdue, unjudged
+
+    @property
+    def due(self) -> int:
+        """How many of the requests that ``judge`` has seen last would have ended, by what is known of their routes."""
+        return sum(
+            age_s >= _OVERDUE * self._ended.get(ticket.kind.label, (0, 0.0))[1]
+            for ticket, age_s in self._running.items()
+            if ticket.kind.label in self._ended or ticket.kind.label in self._times
+        )
 
     def add_running(self, customer: str, route: str, age_s: float) -> None:
         """Note a request that runs, once: if it takes longer than the average, that is known before its end."""

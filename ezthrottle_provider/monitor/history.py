@@ -9,33 +9,39 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from ezthrottle_provider.instrumentation import Refused
 
-from .analysis import diagnose, refusals
-from .moments import Finding, Moment, printable
-from .pauses import Background
+from .analysis import NO_REQUESTS, diagnose, refusals
+from .moments import CustomerState, Entry, Finding, Moment, printable
+from .pauses import Background, give_way
 from .reading import RouteReader, read_pools, slow_readers
+from .story import Story
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.inbound.gate import Gate
-    from ezthrottle_provider.inbound.responses import Transfer
     from ezthrottle_provider.instrumentation import Event
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus
+    from ezthrottle_provider.scheduling import Ticket
 
-__all__ = ["CHART_S", "EVERY_S", "ChartPoint", "History", "Monitor"]
+    from .reading import Gate
+
+__all__ = ["CHART_S", "EVERY_S", "ChartPoint", "History", "Monitor", "lately"]
 
 EVERY_S: Final = 1.0
 CHART_S: Final = 600
 _KEPT: Final = ((30.0, 0.0), (300.0, 10.0), (3600.0, 60.0))  # up to this age, readings so far apart
 _MOST_REFUSED: Final = 1_000  # customers and reasons that are counted
 _MOST_REFUSALS: Final = 200  # that are kept whole
+_MOST_ANSWERS: Final = 200  # kinds of errors in a reading
+_LATELY_S: Final = 10.0  # over which the rates of customers are averaged
 _MINUTE_S: Final = 60.0
-_STALE_S: Final = 5.0
 _SAID_AFTER_S: Final = 1.5  # what is over sooner is not worth a line in the log
 _LINES_APART_S: Final = 10.0
 
@@ -54,15 +60,18 @@ class ChartPoint:
 
 
 class History:
-    """The readings of the last hour, and the points of the chart. Not thread-safe."""
+    """The readings of the last hour and those before an incident, and the points of the chart. Not thread-safe."""
 
     def __init__(self) -> None:
         self._kept: tuple[deque[Moment], ...] = tuple(deque() for _ in _KEPT)
+        self._before: list[Moment] = []
         self.chart: deque[ChartPoint] = deque(maxlen=CHART_S)
         self._refused = 0
 
-    def add(self, moment: Moment) -> None:
-        """Add a reading; older ones are thinned out."""
+    def add(self, moment: Moment, began_at: float = inf) -> None:
+        """Add a reading; older ones are thinned out. Those before an incident ``began_at`` stay while it lasts."""
+        if began_at == inf:
+            self._before.clear()
         refused = sum(moment.refused.values())
         new = max(0, refused - self._refused)
         self._refused = refused
@@ -78,10 +87,12 @@ class History:
                     older = self._kept[place + 1]
                     if not older or old.at - older[-1].at >= _KEPT[place + 1][1]:
                         older.append(old)
+                elif old.at < began_at < inf:
+                    self._before.append(old)
 
     def moments(self) -> list[Moment]:
         """Return the readings, the oldest first."""
-        return [moment for kept in reversed(self._kept) for moment in kept]
+        return [*self._before, *(moment for kept in reversed(self._kept) for moment in kept)]
 
     @property
     def last(self) -> Moment | None:
@@ -92,19 +103,20 @@ class History:
 class Monitor:
     """Watches one process: takes readings, finds what is wrong, and logs it. Thread-safe.
 
-    ``state`` returns whether limits are enforced, and whether Redis is away.
+    ``state`` returns whether limits are enforced, and why Redis cannot be used, if it cannot. ``sending`` are the
+    responses that wait for their clients.
     """
 
     def __init__(
         self,
         gate: Gate,
         *,
-        sending: Mapping[Transfer, None],
-        state: Callable[[], tuple[bool, bool]],
+        sending: Collection[object],
+        state: Callable[[], tuple[bool, str]],
         timed: bool,
         cpu_s: Callable[[], float] = time.process_time,
     ) -> None:
-        self.findings: tuple[Finding, ...] = diagnose(())
+        self.findings: tuple[Finding, ...] = (NO_REQUESTS,)
         self.refusals: deque[Refused] = deque(maxlen=_MOST_REFUSALS)
         self.destinations: Callable[[], Mapping[str, DestinationStatus]] = dict
         self._history = History()
@@ -115,9 +127,16 @@ class Monitor:
         self._cpu_s = cpu_s
         self._lock = threading.Lock()
         self._refused: dict[tuple[str, str], int] = {}
-        self._read_at = float("-inf")
+        self._read_at = -inf
+        self._began_at = inf  # of the present incident
         self._routes: defaultdict[str, RouteReader] = defaultdict(RouteReader)
+        self._answers: Counter[tuple[int, str, str]] = Counter()
+        self._failed: OrderedDict[str, int] = OrderedDict()  # the customers that had errors last
+        self._epoch_s = time.time() - gate.clock()
+        self._story = Story()
+        self._telling = threading.Lock()
         self._log = _FindingLog()
+        self.note_change("the process has started")
         self._background = Background(self.read, name="ezthrottle-monitor")
 
     def on_tick(self, now: float) -> None:
@@ -141,6 +160,33 @@ class Monitor:
                 place = ("other customers", event.reason)
             self._refused[place] = self._refused.get(place, 0) + 1
 
+    def note_answer(self, ticket: Ticket, status: int) -> None:
+        """Count an answer of the app with a status of 400 or more."""
+        if status < 500 and status not in (401, 429):
+            return
+        customer = ticket.flow.customer
+        place = min(status, 500), customer.id if customer.verified else "", ticket.kind.label
+        with self._lock:
+            if place not in self._answers and len(self._answers) >= _MOST_ANSWERS:
+                place = place[0], "other customers", ""
+            self._answers[place] += 1
+            if status >= 500:
+                self._failed[customer.id] = self._failed.pop(customer.id, 0) + 1
+                if len(self._failed) > _MOST_REFUSED:
+                    self._failed.popitem(last=False)
+
+    def note_change(self, text: str) -> None:
+        """Record a start, or what somebody has changed."""
+        self._story.note(self.time_of_day(), text)
+
+    def time_of_day(self) -> float:
+        """Return the seconds since 1970; on another clock than the real one, they pass with that."""
+        return time.time() if self._gate.clock is time.monotonic else self._gate.clock() + self._epoch_s
+
+    def record(self) -> list[Entry]:
+        """Return what happened in the last hour, the oldest first."""
+        return self._story.record(self.time_of_day())
+
     def read(self) -> None:
         """Take a reading, unless the last one is less than a second old. Not for event loops: it takes milliseconds."""
         gate = self._gate
@@ -151,10 +197,11 @@ class Monitor:
             self._read_at = now
             late_s, gate.late_s = gate.late_s, 0.0
             refused = dict(self._refused)
+            answers, self._answers = self._answers, Counter()
         slow = slow_readers(self._sending, now) if self._sending else {}
         with gate.lock:
             oldest_s = gate.scheduler.waiting.oldest_s(now)
-        pools = read_pools(gate, now, slow, self._history.last, self._routes)
+        pools = read_pools(gate, now, slow, self._history.last, self._routes, self._failed)
         enforce, alone = self._state()
         destinations = self.destinations()
         with self._lock:
@@ -169,14 +216,19 @@ class Monitor:
                 destinations=destinations,
                 cpu_s=self._cpu_s(),
                 late_s=late_s,
+                stalled_s=gate.stalled_s(),
+                answers=answers,
                 timed=self._timed,
                 alone=alone,
                 enforce=enforce,
             )
-            self._history.add(moment)
+            began_at = self._began_at
+            self._history.add(moment, began_at)
             moments = self._history.moments()
-        self.findings = diagnose(moments)  # without the lock, which refused requests take
-        self._log.tell(self.findings[0], now)
+        with self._telling:  # not the lock that refused requests take
+            self.findings = self._story.tell(diagnose(moments, began_at), now, self.time_of_day() - gate.clock())
+            self._began_at = self._story.began_at
+            self._log.tell(self.findings[0], now)
 
     def refused_by_reason(self) -> Counter[str]:
         """Return how many requests were refused for each reason, since the start."""
@@ -189,12 +241,15 @@ class Monitor:
     def summary(self) -> tuple[Counter[str], tuple[Finding, ...]]:
         """Return each customer's refusals of the last minute and the findings, for the other processes.
 
-        Without requests no readings are taken, and what was found before them is over. Takes no lock for long.
+        Takes no lock for long. It has a reading taken if none was for a while: a process that hangs takes none itself.
         """
         now = self._gate.clock()
+        if now - self._read_at >= EVERY_S + 0.5:
+            pools = tuple(self._gate.scheduler.pools.values())
+            if self.findings != (NO_REQUESTS,) or self._gate.stalled_s() or any(pool.in_flight for pool in pools):
+                self._background.wake()
         moments = self.moments()
-        refused = refusals(moments) if moments and now - moments[-1].at < _MINUTE_S else Counter[str]()
-        return refused, self.findings if now - self._read_at < _STALE_S else diagnose(())
+        return refusals(moments) if moments and now - moments[-1].at < _MINUTE_S else Counter(), self.findings
 
     def chart(self) -> list[ChartPoint]:
         """Return the points of the last minutes."""
@@ -205,6 +260,33 @@ class Monitor:
         """Return the readings that are kept, the oldest first."""
         with self._lock:
             return self._history.moments()
+
+
+def lately(moments: Sequence[Moment]) -> list[CustomerState]:
+    """Return the customers of the last reading, with what they have done in the seconds before it."""
+    now = moments[-1]
+    recent = [moment for moment in moments[-20:] if now.at - moment.at <= _LATELY_S]
+    rows = []
+    for name, pool in now.pools.items():
+        pools = [(moment.at, moment.pools[name]) for moment in recent if name in moment.pools]
+        whole = sum(one.running if pool.automatic else pool.slots for _, one in pools) or 1
+        for customer, state in pool.customers.items():
+            give_way()
+            past = [(at, one.customers[customer]) for at, one in pools if customer in one.customers]
+            since, start = next(one for one in past if one[1].requests <= state.requests)  # it may have been forgotten
+            requests = state.requests - start.requests
+            rows.append(
+                replace(
+                    state,
+                    use=min(1.0, sum(one.in_flight for _, one in past) / whole),
+                    per_s=round(requests / (now.at - since), 2) if requests else 0.0,
+                    inside_s=round(max(0.0, state.served - start.served) / requests, 4)
+                    if requests and now.timed
+                    else None,
+                    errors=round(min(1.0, max(0, state.failed - start.failed) / requests), 3) if requests else 0.0,
+                )
+            )
+    return rows
 
 
 class _FindingLog:

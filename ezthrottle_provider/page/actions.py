@@ -1,0 +1,81 @@
+"""What a visitor may change, from the fields of a form."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from ezthrottle_provider.monitor.moments import display_name
+
+if TYPE_CHECKING:
+    from .outbound import Outbound
+    from .sources import Operator
+
+__all__ = ["act", "question_about"]
+
+_LONGEST_NAME: Final = 512
+_LIMITS: Final = ("weight", "rps", "max_concurrent")
+
+
+def question_about(action: str, form: Mapping[str, str]) -> str:
+    """Return what is asked before an action that is hard to take back."""
+    limits = ", ".join(f"{name} = {form[name].strip() or 'none'}" for name in _LIMITS if name in form)
+    return {
+        "limits": f"Give {display_name(form.get('customer', ''))} {limits}?",
+        "drop": f"Drop the job {form.get('job', '')}? It will not be called again.",
+        "retry": f"The job {form.get('job', '')} has succeeded. Call it once more?",
+        "off": "Switch the queue off in all processes? Nobody will wait or be refused.",
+    }.get(action, "Do that?")
+
+
+def act(action: str, form: Mapping[str, str], operator: Operator | None, outbound: Outbound | None) -> str | None:
+    """Do an action and return what was done; None if there is no such action.
+
+    Raises ``ConfigError``, ``ValueError`` and ``ConnectionError``.
+    """
+    if outbound is not None and action in ("pause", "resume") and "destination" in form:
+        return outbound.pause(action, form["destination"])
+    if outbound is not None and action in ("retry", "drop"):
+        return outbound.act(action, form.get("job", ""))
+    if operator is None:
+        return None
+    if action in ("off", "on"):
+        getattr(operator, action)()
+        return f"the queue: switched {action}"
+    if action in ("pause", "resume"):
+        return _pause(operator, action, form)
+    if action in ("limits", "undo"):
+        return _set_limits(operator, form if action == "limits" else {"customer": form.get("customer", "")})
+    return None
+
+
+def _pause(operator: Operator, action: str, form: Mapping[str, str]) -> str:
+    customer = form.get("customer", "")
+    if not 0 < len(customer) <= _LONGEST_NAME:
+        raise ValueError("no customer has this name")
+    if action == "pause":
+        operator.pause(customer)
+    else:
+        operator.resume(customer)
+    return f"customer {customer!r}: {action}d"
+
+
+def _set_limits(operator: Operator, form: Mapping[str, str]) -> str:
+    customer = form.get("customer", "")
+    if not customer.startswith(("id:", "ip:", "key:", "user:")):
+        raise ValueError("only a single customer or address can be changed")
+    values: dict[str, float | int | None] = {}
+    for name in _LIMITS:
+        if name not in form:
+            continue
+        text = form[name].strip()
+        try:
+            number = None if not text else float(text)
+        except ValueError:
+            raise ValueError(f"{name} must be a number, or empty for no limit of its own") from None
+        whole = number is not None and number.is_integer()
+        values[name] = int(number) if whole and number is not None else number
+    operator.limit(customer.removeprefix("id:"), **values)
+    return f"customer {customer!r}: " + (
+        ", ".join(f"{name} = {value}" for name, value in values.items()) or "as in the config"
+    )
