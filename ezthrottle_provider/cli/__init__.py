@@ -36,6 +36,7 @@ _COMMANDS: Final = MappingProxyType(
         "off": "switch",
         "on": "switch",
         "page": "page",
+        "replay": "replay",
         "restore": "restore",
         "serve": "serve",
         "status": "status",

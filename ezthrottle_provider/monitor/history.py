@@ -71,7 +71,9 @@ class History:
     def add(self, moment: Moment, began_at: float = inf) -> None:
         """Add a reading; older ones are thinned out. Those before an incident ``began_at`` stay while it lasts."""
         if began_at == inf:
-            self._before.clear()
+            self._before = []
+        elif not self._before:
+            self._before = self.moments()
         refused = sum(moment.refused.values())
         new = max(0, refused - self._refused)
         self._refused = refused
@@ -87,12 +89,11 @@ class History:
                     older = self._kept[place + 1]
                     if not older or old.at - older[-1].at >= _KEPT[place + 1][1]:
                         older.append(old)
-                elif old.at < began_at < inf:
-                    self._before.append(old)
 
     def moments(self) -> list[Moment]:
         """Return the readings, the oldest first."""
-        return [*self._before, *(moment for kept in reversed(self._kept) for moment in kept)]
+        since = self._before[-1].at if self._before else -inf
+        return [*self._before, *(moment for kept in reversed(self._kept) for moment in kept if moment.at > since)]
 
     @property
     def last(self) -> Moment | None:

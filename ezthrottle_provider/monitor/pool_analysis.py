@@ -135,7 +135,11 @@ class PoolAnalysis:
             usual = self._usual(lambda pool: pool.held_s)
             if usual and self.now.held_s - usual >= _NOTICEABLE_S and self.rate * self.seconds >= _REQUESTS:
                 times.append((self.now.held_s / usual, 1))
-        routes = compare_routes([(at, pool.times) for at, pool in self.moments]) if self.timed else RouteChanges()
+        routes = (
+            compare_routes([(at, pool.times) for at, pool in self.moments], len(self.before))
+            if self.timed
+            else RouteChanges()
+        )
         slower = _weighted_median(times)
         if not routes.slower:  # where routes are known, they decide: other requests than usual are no slower ones
             return _Slower(slower, routes) if slower >= _SLOWER and (routes.together or not routes.same) else None

@@ -70,13 +70,17 @@ class _Readings:
         return self.sums[max(0, bisect_right(self.at, self.at[place] - age_s + _LATE_S) - 1)]
 
 
-def compare_routes(times: Sequence[tuple[float, Mapping[str, RouteTimes]]]) -> RouteChanges:
-    """Compare the last requests on each route with earlier ones. ``times`` are readings, in order of time."""
+def compare_routes(times: Sequence[tuple[float, Mapping[str, RouteTimes]]], normal: int) -> RouteChanges:
+    """Compare the last requests on each route with earlier ones.
+
+    ``times`` are readings, in order of time; so many of them are ``normal``, as they are older than any incident.
+    """
     readings = _Readings(times)
     now = readings.sums[-1]
     eras = [(readings.before(start_s), readings.before(end_s)) for end_s, start_s in pairwise(_ERAS_S)]
     first_s = readings.at[-1] - readings.at[0] - _FIRST_S
     eras.append((readings.sums[0], readings.before(max(first_s, _ERAS_S[0]))))
+    eras.append((readings.sums[0], readings.sums[max(0, normal - 1)]))
     spans = [readings.before(span_s) for span_s in _SPANS_S]
     slower: dict[str, tuple[RouteTimes, _Usual]] = {}
     rest: dict[str, _Usual] = {}

@@ -59,6 +59,19 @@ def test_an_incident_is_compared_with_the_time_before_it_however_long_it_lasts(m
     assert "calm" == slow_for(6)[-1].kind  # the control
 
 
+def test_an_incident_soon_after_a_start_keeps_the_few_readings_before_it():
+    world = World()
+    usual(world)
+    world.run(20.0)
+    world.service = lambda route, running: 0.4
+    world.run(5.0)
+    said = set()
+    for _ in range(400):
+        world.run(1.0)
+        said.add(world.findings[0].kind)
+    assert {"slow"} == said
+
+
 def test_one_route_that_hangs_is_named_also_if_it_is_the_only_one():
     everyday = calls("anna", "ben", pause_s=2.0)
     assert "stuck" == play(replace(SITUATIONS["everything hangs"], everyday=everyday), 1).said[14].kind

@@ -24,7 +24,7 @@ from ezthrottle_provider.inbound.usage import Ledger, QuotaUse
 
 COMMANDS = (
     *("backup", "check", "demo", "doctor", "forget", "hash-key", "jobs", "keys"),
-    *("metrics", "off", "on", "page", "restore", "serve", "status", "top", "usage", "worker"),
+    *("metrics", "off", "on", "page", "replay", "restore", "serve", "status", "top", "usage", "worker"),
 )
 KEY = "sk_live_PXk5nbUVZM9YBZdDk5V4Q8L1x2s0uA7f"
 WEAK = "hunter2-hunter2"

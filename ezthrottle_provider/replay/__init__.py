@@ -1,0 +1,10 @@
+"""``ezthrottle replay``: the worst time of an access log once more, with fair queues.
+
+Read the modules in this order: ``fields`` (what a line of a log means), ``formats`` (how lines are written), ``logs``
+(files become requests), ``episodes`` (the worst time), ``fitting`` (what the service can do at once), ``prediction``
+(the same requests in ``simulation/``, and how far to trust that) and ``report`` (the answer).
+"""
+
+from __future__ import annotations
+
+__all__: list[str] = []

@@ -1,0 +1,215 @@
+"""What the fields of a log mean, by their names in nginx, Traefik, Caddy and the like, and how they are read."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime, tzinfo
+from functools import lru_cache
+from hashlib import blake2b
+from math import isfinite
+from typing import Any, Final, NamedTuple
+
+__all__ = ["BadLineError", "Line", "LogError", "Meaning", "is_header", "plain_name"]
+
+_ENDS: Final = ("msec", "ts", "end_time", "time_iso8601", "time_local")
+_STARTS: Final = ("startutc", "startlocal", "start_time", "started", "begin_msec", "begin_usec", "begin")
+_TIMES: Final = (*_ENDS, *_STARTS, "time", "timestamp", "datetime", "date")
+_DURATIONS: Final = {  # each with its unit in seconds; 0: it has to be said
+    **dict.fromkeys(("request_time", "duration_s", "duration_seconds", "seconds"), 1.0),
+    **dict.fromkeys(("duration_ms", "request_time_ms", "response_time_ms", "latency_ms", "elapsed_ms", "ms"), 1e-3),
+    **dict.fromkeys(("duration_us", "duration_micros"), 1e-6),
+    "duration_ns": 1e-9,
+    **dict.fromkeys(("duration", "response_time", "latency", "elapsed"), 0.0),
+}
+_CUSTOMERS: Final = (
+    *("customer", "customer_id", "tenant", "tenant_id", "account", "account_id", "user_id", "api_key_id", "api_key"),
+    *("upstream_http_x_customer", "http_x_api_key", "remote_user", "clientusername", "user"),
+)
+_ADDRESSES: Final = ("client_ip", "remote_addr", "remote_ip", "clienthost", "ip", "address", "client")
+_TARGETS: Final = ("request_uri", "uri", "requestpath", "path", "url", "route", "request")
+_METHODS: Final = ("request_method", "requestmethod", "method")
+_STATUSES: Final = ("status", "downstreamstatus", "status_code")
+_SERVERS: Final = ("upstream_addr", "serviceaddr", "serviceurl", "upstream", "server")
+_INSIDE: Final = {"upstream_response_time": 1.0, "originduration": 1e-9}
+_UNITS: Final = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
+_MONTHS: Final = "jan feb mar apr may jun jul aug sep oct nov dec".split()
+_EMPTY: Final = (None, "", "-")
+_LONGEST: Final = 80
+
+_COMMON_TIME: Final = re.compile(r"\[?(\d\d?)/(\w{3})/(\d{4}):(\d\d:\d\d:\d\d)(\.\d+)? ?([+-]\d{4})?]?")
+_YEAR_FIRST: Final = re.compile(r"(\d{4})[-/.](\d\d?)[-/.](\d\d?)[T ](\d\d?):")
+_NUMBER: Final = re.compile(r"(\d+(?:\.\d*)?(?:e[+-]?\d+)?|\.\d+) ?(s|ms|us|µs|ns)?", re.IGNORECASE)
+_HOLDS_KEYS: Final = re.compile(r"key(?!_id)|auth|token|secret|cookie|password")
+_LOOKS_SECRET: Final = re.compile(r"(?=.*\d)[\w+/=.-]{20,}|[sprw]k[-_].{6,}")
+_ID: Final = re.compile(r"(?<=/)(?:\d+|(?=[^/]*\d)[^/]{8,}|[^/]{24,}|[^/]*@[^/]*)(?=/|$)")
+
+
+class LogError(Exception):
+    """A log cannot be read; the text says where, and what helps."""
+
+
+class BadLineError(ValueError):
+    """A line cannot be read; the text says why, and shows nothing of it that may be secret."""
+
+
+class Line(NamedTuple):
+    """A request as it is logged. ``at`` is in seconds since 1970; ``inside_s`` leaves out the time of a slow client."""
+
+    at: float
+    seconds: float | None
+    inside_s: float | None
+    customer: str
+    route: str
+    status: int
+    server: str
+
+
+def plain_name(name: str) -> str:
+    """Return ``duration_ms`` for ``Duration (ms)``, and ``http_x_api_key`` for ``$http_x_api_key``."""
+    return re.sub(r"[\W_]+", "_", name.lower()).strip("_")
+
+
+def is_header(names: Sequence[str]) -> bool:
+    """Tell whether these are the names of the columns of a log."""
+    plain = set(map(plain_name, names))
+    return bool(plain.intersection(_TIMES) and plain.intersection((*_CUSTOMERS, *_ADDRESSES, *_TARGETS, *_DURATIONS)))
+
+
+class Meaning:
+    """Reads lines with these fields. ``begins``: their time is that of the arrival; None: that is not known.
+
+    ``customer`` names a field instead of the usual ones, ``unit`` that of durations whose name has none. Times without
+    a zone are in ``zone``. Raises ``LogError`` where a field is missing.
+    """
+
+    def __init__(self, names: Sequence[str], *, customer: str = "", unit: str = "", zone: tzinfo = UTC) -> None:
+        known = {plain_name(name): name for name in names}
+
+        def first(candidates: Sequence[str] | Mapping[str, float]) -> str:
+            return next((name for name in candidates if name in known), "")
+
+        time, duration, inside = first(_TIMES), first(_DURATIONS), first(_INSIDE)
+        customers = [plain_name(customer)] if customer else [name for name in _CUSTOMERS if name in known]
+        if not time:
+            raise LogError(f"no field is a time; one of these names is needed: {', '.join(_TIMES)}")
+        if customer and customers[0] not in known:
+            raise LogError(f"there is no field {customer}; there are: {', '.join(known)}")
+        if not customers and not first(_ADDRESSES):
+            raise LogError("no field says who has sent a request: name one with --customer")
+        self.begins = False if time in _ENDS else True if time in _STARTS else None
+        self._unit_s = _DURATIONS.get(duration) or _UNITS.get(unit, 0.0)
+        if duration == "duration" and not unit and ("startutc" in known or "ts" in known):  # Traefik, Caddy
+            self._unit_s = 1.0 if "ts" in known else 1e-9
+        self._inside_unit_s = _INSIDE.get(inside, 0.0)
+        self._customers = [(known[name], _HOLDS_KEYS.search(name) is not None) for name in customers]
+        self._time, self._duration, self._inside = known[time], known.get(duration), known.get(inside)
+        self._day = known.get("date") if time == "time" else None
+        self._address, self._target, self._method, self._status, self._server = (
+            known.get(first(names)) for names in (_ADDRESSES, _TARGETS, _METHODS, _STATUSES, _SERVERS)
+        )
+        self._moment: Callable[[Any], float] = lru_cache(maxsize=1_000)(lambda value: _moment(value, zone))
+
+    def read(self, fields: Mapping[Any, Any]) -> Line:
+        """Return what a line says. Raises ``BadLineError``."""
+        get = fields.get
+        duration, inside, time = get(self._duration), get(self._inside), get(self._time)
+        for name, is_key in self._customers:
+            if (value := get(name)) not in _EMPTY:
+                customer = _customer(str(value), is_key)
+                break
+        else:
+            customer = _address(str(get(self._address) or "")) or "unknown"
+        try:
+            status = int(float(get(self._status) or 200))
+        except (TypeError, ValueError, OverflowError):
+            status = 499 if get(self._status) == "-" else 0
+        if not 100 <= status <= 599:
+            raise BadLineError("its status is no number from 100 to 599")
+        return Line(
+            self._moment(str(time) if self._day is None else f"{get(self._day)} {time}"),
+            None if duration in _EMPTY else _seconds(duration, self._unit_s),
+            None if inside in _EMPTY else _tries(inside, self._inside_unit_s),
+            customer,
+            _route(str(get(self._method) or ""), str(get(self._target) or "/").partition("?")[0]),
+            status,
+            sys.intern(str(get(self._server) or "-").rpartition(", ")[2][:_LONGEST]),
+        )
+
+
+def _moment(text: str, zone: tzinfo) -> float:
+    text = text.strip()
+    try:
+        if text.replace(".", "", 1).isdecimal():
+            number = float(text)
+            return next(number / unit for unit in (1.0, 1e3, 1e6, 1e9) if 1e8 <= number / unit < 1e10)
+        if found := _COMMON_TIME.fullmatch(text):
+            day, month, year, clock, fraction, offset = found.groups("")
+            text = f"{year}-{_MONTHS.index(month.lower()) + 1:02}-{day:0>2}T{clock}{fraction}{offset}"
+        elif found := _YEAR_FIRST.match(text):
+            text = "{}-{:0>2}-{:0>2}T{:0>2}:".format(*found.groups()) + text[found.end() :].removesuffix(" UTC")
+        if len(text) < len("2026-12-22T08:33:40"):
+            raise ValueError
+        at = datetime.fromisoformat(text)
+    except (StopIteration, ValueError):
+        shown = text[:40] if re.fullmatch(r"[\d\s:./+,TZ-]*(?:[AP]M)?", text) else "…"
+        raise BadLineError(f'its time "{shown}" is not like 2026-12-22T08:33:40.120Z, or seconds since 1970') from None
+    return (at if at.tzinfo else at.replace(tzinfo=zone)).timestamp()
+
+
+def _seconds(value: Any, unit_s: float) -> float:
+    try:
+        number = float(value)
+    except (TypeError, ValueError, OverflowError):
+        found = _NUMBER.fullmatch(str(value).strip())
+        if found is None:
+            raise BadLineError("its duration is no number like 0.125 (with a point, and without separators)") from None
+        number, unit_s = float(found[1]), _UNITS[found[2].lower()] if found[2] else unit_s
+    if not unit_s:
+        raise LogError("the name of the duration does not say its unit: pass --unit s, ms, us or ns")
+    if not (isfinite(number) and 0.0 <= number * unit_s <= 1e6):
+        raise BadLineError("its duration is negative, or longer than ten days")
+    return number * unit_s
+
+
+def _tries(value: Any, unit_s: float) -> float:
+    """Add up the times of all tries: nginx lists them."""
+    try:
+        return _seconds(value, unit_s)
+    except BadLineError:
+        return sum(_seconds(part, unit_s) for part in re.split(r", | : ", str(value)) if part != "-")
+
+
+@lru_cache(maxsize=100_000)
+def _customer(value: str, is_key: bool) -> str:
+    """Return the name of a customer; of what may be a key, only a hash."""
+    value = value.strip()
+    if address := _address(value):
+        return address
+    if is_key or _LOOKS_SECRET.fullmatch(value):
+        return "key:" + blake2b(value.encode(errors="replace"), digest_size=6).hexdigest()
+    return value[:_LONGEST]
+
+
+@lru_cache(maxsize=100_000)
+def _address(value: str) -> str:
+    first = value.partition(",")[0].strip()
+    for text in (first, first.rpartition(":")[0].strip("[]")):
+        try:
+            return str(ipaddress.ip_address(text))
+        except ValueError:
+            continue
+    return ""
+
+
+@lru_cache(maxsize=100_000)
+def _route(method: str, target: str) -> str:
+    """Return ``GET /orders/*``: without the parts of a path that name one thing, or may be secret."""
+    words = target.split()
+    if len(words) > 1:
+        method, target = words[:2]
+    path = re.sub(r"^\w+://[^/]*", "", target.strip())
+    method = method.upper() if method.isalpha() and len(method) < 10 else "GET"
+    return sys.intern(f"{method} {_ID.sub('*', path)[:_LONGEST] if path.startswith('/') else '/'}")

@@ -1,0 +1,164 @@
+"""Whether a replay is right about real services: a flood is logged by nginx, predicted, then measured with the queue.
+
+Needs nginx. The control is the run without the queue, in which the others must wait at least three times as long. For
+threads that compute in Python the prediction is too low, as the manual says: ``python`` measures by how much.
+
+    python -m loadtests.bench_replay_nginx [--keep FOLDER] [SERVICE...]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import logging
+import os
+import random
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from base64 import b64encode
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import aiohttp
+
+from ezthrottle_provider.replay.episodes import quantile
+from ezthrottle_provider.replay.formats import TIMED
+from ezthrottle_provider.replay.logs import Reading, read_logs
+from ezthrottle_provider.replay.report import Deployment, report_on
+
+__all__ = ["main"]
+
+_GUNICORN = "gunicorn --threads 200 --keep-alive 60 --log-level error --bind 127.0.0.1:{port} tests.replay.services:"
+SERVICES = {  # how each is started, and how many requests it can serve in a second
+    "threads": (_GUNICORN + "threads()", 160),
+    "asyncio": (
+        "uvicorn --lifespan off --log-level error --port {port} --factory tests.replay.services:asynchronous",
+        160,
+    ),
+    "cpu": (_GUNICORN + "cpu()", 44),
+    "python": (_GUNICORN + "python()", 44),
+}
+_FLOOD_S = (25.0, 45.0)
+_SECONDS = 60.0
+_MOST_OFF = 0.3
+_NGINX = """
+daemon off; master_process off; pid {folder}/pid; error_log {folder}/errors;
+events {{ worker_connections 1000; }}
+http {{
+  log_format timed '$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent '
+                   '"$http_referer" "$http_user_agent"{timed}';
+  access_log {log} timed;
+  client_body_temp_path {folder}; proxy_temp_path {folder};
+  fastcgi_temp_path {folder}; uwsgi_temp_path {folder}; scgi_temp_path {folder};
+  server {{ listen 127.0.0.1:{front}; location / {{ proxy_pass http://127.0.0.1:{port}; }} }}
+}}
+"""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """The command line; returns 0 when each prediction is within 30 % of what is measured."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("services", nargs="*", default=["threads", "asyncio", "cpu"])
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="for the logs")
+    options = parser.parse_args(argv)
+    logging.disable()
+    if shutil.which("nginx") is None:
+        print("There is no nginx on PATH.")
+        return 2
+    with TemporaryDirectory() as folder:
+        figures = {name: _judge(name, options.keep or Path(folder)) for name in options.services}
+    ok = all(one["ok"] for one in figures.values())
+    print("RESULT " + json.dumps({"ok": ok, **figures}), flush=True)
+    return 0 if ok else 1
+
+
+def _judge(name: str, folder: Path) -> dict[str, object]:
+    report = report_on(read_logs([_flood(name, folder, 0)], Reading()), Deployment())
+    print(f"{name}: {report.sentence}", flush=True)
+    if report.others is None or report.others.was is None or report.others.fair is None:
+        return {"ok": False, "verdict": report.verdict}
+    hits = read_logs([_flood(name, folder, report.max_concurrent or 0)], Reading()).hits
+    flood = [hit.came for hit in hits if hit.customer == "scraper"]
+    others = [hit for hit in hits if hit.customer != "scraper" and flood[0] <= hit.came <= flood[-1]]
+    measured_s = quantile([hit.ended - hit.came + hit.outside_s for hit in others], 0.95)
+    was_s, predicted_s = report.others.was.p95_s, report.others.fair.p95_s
+    return {
+        "ok": abs(predicted_s / measured_s - 1.0) <= _MOST_OFF and was_s > 3 * measured_s,
+        "max_concurrent": report.max_concurrent,
+        "was_s": was_s,
+        "predicted_s": predicted_s,
+        "measured_s": round(measured_s, 3),
+    }
+
+
+def _flood(name: str, folder: Path, slots: int) -> Path:
+    """Let a service be flooded behind nginx; return the log."""
+    log = folder.resolve() / f"{name}-{slots}.log"
+    log.unlink(missing_ok=True)
+    command, per_s = SERVICES[name]
+    port, front = _free_port(), _free_port()
+    with ExitStack() as stack:
+        own = stack.enter_context(TemporaryDirectory())
+        Path(own, "conf").write_text(_NGINX.format(folder=own, log=log, timed=TIMED, port=port, front=front))
+        stack.enter_context(_running([sys.executable, "-m", *command.format(port=port).split()], port, slots))
+        stack.enter_context(_running(["nginx", "-p", own, "-e", f"{own}/errors", "-c", f"{own}/conf"], front, 0))
+        asyncio.run(_call(f"http://127.0.0.1:{front}/orders", per_s))
+    return log
+
+
+async def _call(url: str, per_s: float) -> None:
+    began = time.monotonic()
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session, asyncio.TaskGroup() as group:
+
+        async def ask(name: str) -> None:
+            headers = {"x-api-key": name, "user-agent": "client", "authorization": _basic(name)}
+            async with session.get(url, headers=headers) as answer:
+                await answer.read()
+
+        async def shop(name: str, rate: float) -> None:
+            while time.monotonic() - began < _SECONDS:
+                await asyncio.sleep(random.expovariate(rate))
+                group.create_task(ask(name))
+
+        async def scrape() -> None:
+            await asyncio.sleep(_FLOOD_S[0] + random.random())
+            while time.monotonic() - began < _FLOOD_S[1]:
+                await ask("scraper")
+
+        for number, name in enumerate(("anna", "ben", "cleo", "dora"), start=1):
+            group.create_task(shop(name, 0.03 * number * per_s))
+        for _ in range(120):
+            group.create_task(scrape())
+
+
+def _basic(name: str) -> str:
+    return "Basic " + b64encode(f"{name}:".encode()).decode()
+
+
+@contextmanager
+def _running(command: Sequence[str], port: int, slots: int) -> Iterator[None]:
+    with subprocess.Popen(command, env={**os.environ, "SLOTS": str(slots)}, cwd=Path(__file__).parents[1]) as process:
+        try:
+            for _ in range(200):
+                with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
+                    break
+                time.sleep(0.1)
+            time.sleep(1.0)
+            yield
+        finally:
+            process.terminate()
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,129 @@
+"""``ezthrottle replay`` as a user types it, and how right it is in some of the worlds."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from ezthrottle_provider.cli import main
+from ezthrottle_provider.replay import prediction
+
+from .worlds import EPOCH_S, WORLDS, World, log_of, replayed
+
+SMALL = World(places=2)
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "access.log.gz"
+
+
+def replay(*arguments):
+    result = CliRunner().invoke(main, ["replay", *map(str, arguments)])
+    assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+    return result
+
+
+def document(*arguments):
+    return json.loads(replay("--json", *arguments).stdout)
+
+
+@pytest.fixture(scope="module")
+def flood(tmp_path_factory):
+    path = tmp_path_factory.mktemp("logs") / "access.log"
+    path.write_text("".join(log_of(SMALL, 3)))
+    return path
+
+
+@pytest.mark.parametrize("name", ["a line for 2", "one core", "barely too much"])
+def test_the_others_p95_is_predicted(name):
+    report, error = replayed(WORLDS[name], 3)
+    assert (WORLDS[name].places, WORLDS[name].in_line, ["flood-0"]) == (
+        report.capacity,
+        report.in_line,
+        report.culprits,
+    )
+    assert error < 0.1
+
+
+@pytest.mark.parametrize(
+    "name", ["a fifth of the speed, and no flood", "cores that choke", "clients give up after 3 s"]
+)
+def test_where_the_log_cannot_tell_no_number_is_named(name):
+    report, _ = replayed(WORLDS[name], 3)
+    assert ("cannot tell", None, None) == (report.verdict, report.others, report.max_concurrent)
+    assert {None} == {row.fair for row in report.customers}
+
+
+def test_control_without_its_doubts_it_would_name_a_wrong_number(monkeypatch):
+    monkeypatch.setattr(prediction.Replay, "_judge", lambda self: "")
+    assert replayed(WORLDS["cores that choke"], 3)[1] > 0.3
+
+
+def test_one_screen_says_who_made_whom_wait_and_what_to_set(flood, caplog):
+    result = replay(flood)
+    assert 0 == result.exit_code
+    assert re.match(r"flood-0 made 6 others wait \d+\.\d s\. With fair queues: 1\d\d ms\.\n", result.output)
+    assert "max_concurrent = 2 " in result.output
+    assert len(result.output.splitlines()) <= 24
+    assert [] == caplog.records
+
+
+@pytest.mark.skipif(not EXAMPLE.exists(), reason="the examples are not part of the wheel")
+def test_the_example_is_as_the_manual_shows_it():
+    manual = (EXAMPLE.parents[1] / "docs" / "replay.md").read_text(encoding="utf-8")
+    assert replay(EXAMPLE).output in manual
+
+
+def test_a_config_is_obeyed_and_nothing_of_it_is_touched(flood, tmp_path):
+    config = tmp_path / "ezthrottle.toml"
+    config.write_text(
+        f'[inbound]\nmax_concurrent = 2\nmax_wait = 1\nredis_url = "env:NOT_SET"\nsecret = "env:NOT_SET"\n'
+        f'usage_db = "{tmp_path}/usage.db"\nenforce = false\n[inbound.customers.shop-5]\nrps = 0.5\n'
+    )
+    rows = {row["customer"]: row["fair"] for row in document(flood, "--config", config)["customers"]}
+    assert rows["flood-0"]["p99_s"] < 1.5
+    assert rows["shop-5"]["unanswered"] > 0.5 > 0.05 > rows["shop-4"]["unanswered"]
+    assert [config] == list(tmp_path.iterdir())
+
+
+def test_the_setting_is_for_each_worker(flood):
+    assert 1 == document(flood, "--workers", 2)["max_concurrent"]
+
+
+def test_threads_that_waiting_requests_keep_count(flood):
+    assert document(flood, "--threads", 1)["others"]["fair"]["p95_s"] > 5.0
+
+
+def test_at_chooses_another_slow_time_and_takes_the_zone(flood, tmp_path):
+    earlier = tmp_path / "access.log.1"
+    lines = log_of(replace(SMALL, flood=1.2), 4)
+    earlier.write_text(
+        "".join(f"{line[:-15]}{float(line[-15:]) - 7200:.3f}\n".replace("flood-0", "early") for line in lines)
+    )
+    assert 8 == EPOCH_S % 86400 / 3600
+    assert ["flood-0"] == document(flood, earlier)["culprits"]
+    assert ["early"] == document(flood, earlier, "--at", "7:00:50", "--timezone", "Europe/Berlin")["culprits"]
+    assert "nothing slow" == document(flood, earlier, "--at", "2027-01-15 07:00")["verdict"]
+    assert "the log goes from 2027-01-15 06:00:00" in replay(flood, earlier, "--at", "2026-01-01 07:00").output
+
+
+def test_a_log_without_durations_says_who_sent_how_much_and_what_to_add(flood, tmp_path):
+    bare = tmp_path / "access.log"
+    bare.write_text(re.sub(r" [\d.]+ [\d.]+\n", "\n", flood.read_text()))
+    result = replay(bare)
+    assert 1 == result.exit_code
+    assert re.search(r"busiest minute flood-0 sent \d\d % of them", result.output)
+    [advice] = re.findall(r"log_format timed .*?;", result.output, re.DOTALL)
+    timed = tmp_path / "timed.log"
+    timed.write_text("".join(log_of(replace(SMALL, logged="$request_time $msec $upstream_response_time"), 3)))
+    assert "predicted" == document(timed, "--format", advice)["verdict"] == document(timed)["verdict"]
+
+
+@pytest.mark.parametrize(
+    "arguments", [["missing.log"], ["."], ["--timezone", "Mars", "x"], ["--config", "none.toml", "x"]]
+)
+def test_a_mistake_is_a_sentence(arguments):
+    result = replay(*arguments)
+    assert (2, True) == (result.exit_code, "Error: " in result.output)

@@ -1,0 +1,255 @@
+"""Logs as people have them: the same requests in every format, or a message that names the line and the cause."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from datetime import UTC, datetime, timedelta, timezone
+from zoneinfo import ZoneInfo
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ezthrottle_provider.replay.fields import LogError
+from ezthrottle_provider.replay.logs import Reading, read_logs
+
+CAME = datetime(2026, 12, 22, 8, 33, 40, 500_000, UTC)
+REQUESTS = [(CAME + timedelta(seconds=number), 0.125 + number % 3 / 4) for number in range(60)]
+KEY = "sk_live_4eC39HqLyjWDarjtT1zdp7dc"
+CEST = timezone(timedelta(hours=2))
+
+
+def clf(at, zone=UTC):
+    return f"{at.astimezone(zone):%d/%b/%Y:%H:%M:%S %z}"
+
+
+def iso(at):
+    return f"{at:%Y-%m-%dT%H:%M:%S.%f}Z"
+
+
+def start(at):
+    return f'192.0.2.7 - anna [{clf(at)}] "GET /orders/17?page=2 HTTP/1.1" 200 512 "-" "curl \\"8\\" [x]"'
+
+
+def nginx(came, ended, seconds):
+    return f"{start(ended)} {seconds:.3f} {ended.timestamp():.3f}"
+
+
+def table(came, ended, seconds):
+    return f"{iso(ended)},anna,/orders/17,200,{1000 * seconds:.0f}"
+
+
+HEADER = "Timestamp,Customer,Path,Status,Duration (ms)"
+FORMATS = {  # how a line is written, what the user says, and whether the times are exact
+    "nginx": (nginx, {}, True),
+    "nginx in whole seconds": (lambda came, ended, seconds: f"{start(ended)} {seconds:.3f}", {}, False),
+    "nginx, pasted": (
+        lambda came, ended, seconds: f"anna|{ended.timestamp():.3f}|rt={seconds:.3f}\t/orders/17 'x' 200",
+        {
+            "format": """log_format mine '$http_x_tenant|$msec|rt=${request_time}'\n    "\\t$uri 'x' $status";""",
+            "customer": "$http_x_tenant",
+        },
+        True,
+    ),
+    "nginx with JSON, pasted": (
+        lambda came, ended, seconds: f'{{"t":{ended.timestamp():.3f},"u":"anna","d":{seconds:.3f},"p":"/orders/1"}}',
+        {"format": """log_format j escape=json '{"t":$msec,"u":"$remote_user","d":$request_time,"p":"$uri"}';"""},
+        True,
+    ),
+    "ingress-nginx": (
+        lambda came, ended, seconds: (
+            f"{start(ended)} 90 {seconds:.3f} [shop-80] [] 10.1.0.4:80 512 {seconds:.3f} 200 ab12"
+        ),
+        {},
+        False,
+    ),
+    "Apache": (
+        lambda came, ended, seconds: f"{start(came)} {1e6 * seconds:.0f} {1e6 * ended.timestamp():.0f}",
+        {"format": r'LogFormat "%h %l %u %t \"%r\" %>s %b \"%{Referer}i\" \"%{User-Agent}i\" %D %{end:usec}t" timed'},
+        True,
+    ),
+    "Apache in another zone": (
+        lambda came, ended, seconds: (
+            f'192.0.2.7 anna [{clf(came, CEST)}] "GET /orders/17 HTTP/1.1" 200 {1e3 * seconds:.0f}'
+        ),
+        {"format": '%a %u %t "%r" %>s %{ms}T'},
+        False,
+    ),
+    "Traefik": (
+        lambda came, ended, seconds: f'{start(came)} 7 "web@docker" "http://10.1.0.4:80" {1e3 * seconds:.0f}ms',
+        {},
+        False,
+    ),
+    "Traefik's JSON": (
+        lambda came, ended, seconds: json.dumps(
+            {
+                "ClientHost": "192.0.2.7",
+                "ClientUsername": "anna",
+                "DownstreamStatus": 200,
+                "Duration": int(1e9 * seconds),
+            }
+            | {
+                "RequestMethod": "GET",
+                "RequestPath": "/orders/17",
+                "StartUTC": iso(came)[:-1] + "000Z",
+                "time": iso(ended),
+            }
+        ),
+        {},
+        True,
+    ),
+    "Caddy": (
+        lambda came, ended, seconds: json.dumps(
+            {"ts": ended.timestamp(), "request": {"remote_ip": "192.0.2.7", "method": "GET", "uri": "/orders/17"}}
+            | {"user_id": "anna", "duration": seconds, "status": 200, "resp_headers": {"Server": ["Caddy"]}}
+        ),
+        {},
+        True,
+    ),
+    "JSON without zone and unit": (
+        lambda came, ended, seconds: json.dumps(
+            {
+                "@timestamp": f"{ended + timedelta(hours=1):%F %T.%f}",
+                "tenant": "anna",
+                "latency": 1e3 * seconds,
+                "path": "/orders/1",
+            }
+        ),
+        {"unit": "ms", "zone": ZoneInfo("Europe/Berlin")},
+        True,
+    ),
+}
+
+
+def lines_of(write):
+    return [write(came, came + timedelta(seconds=seconds), seconds) for came, seconds in REQUESTS]
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(content, **said):
+        path = tmp_path / "access.log"
+        path.write_bytes(content if isinstance(content, bytes) else "\n".join(content).encode() + b"\n")
+        return read_logs([path], Reading(**said))
+
+    return read
+
+
+def is_right(log, *, within_s=0.002, customer="anna", since=0):
+    assert {(customer, "GET /orders/*", 200)} == {(hit.customer, hit.route, hit.status) for hit in log.hits}
+    assert [came.timestamp() for came, _ in REQUESTS[since:]] == pytest.approx(
+        [hit.came for hit in log.hits], abs=within_s, rel=0
+    )
+    assert [seconds for _, seconds in REQUESTS[since:]] == pytest.approx(
+        [hit.ended - hit.came for hit in log.hits], abs=0.002
+    )
+    return True
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_every_format_gives_the_same_requests(read, name):
+    write, said, is_exact = FORMATS[name]
+    assert is_right(read(lines_of(write), **said), within_s=0.002 if is_exact else 1.0)
+
+
+def test_a_load_balancer_of_aws(read):
+    def write(came, ended, seconds):
+        return (
+            f"https {iso(ended)} app/shop/50dc 192.0.2.7:2817 10.0.0.1:80 0.000 {seconds:.3f} 0.000 200 200 34 366 "
+            f'"GET https://shop.example:443/orders/17 HTTP/1.1" "curl" - - arn "Root=1" "-" "-" 0 {iso(came)} "go"'
+        )
+
+    assert is_right(read(lines_of(write)), customer="192.0.2.7")
+    late = write(CAME, CAME + timedelta(seconds=60), 0).replace("0.000 0.000 0.000 200 200", "-1 -1 -1 504 -")
+    assert [(504, 60.0)] == [(hit.status, hit.ended - hit.came) for hit in read([late]).hits]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+@pytest.mark.parametrize("delimiter", [",", ";", "\t"])
+def test_a_table_as_a_spreadsheet_saves_it(read, encoding, delimiter):
+    rows = ["Requests of December,,,,", "", HEADER, *lines_of(table), ",,,,"]
+    text = "\r\n".join(rows).replace(",", delimiter).replace("anna", "änna")
+    assert is_right(read(text.encode(encoding)), customer="änna")
+
+
+def test_a_time_whose_name_says_nothing_is_told_by_the_order_of_the_lines(read):
+    spans = [(CAME + timedelta(seconds=number / 10), 3.0 * (number % 2) + 0.1) for number in range(100)]
+    by_end = sorted(spans, key=lambda span: span[0] + timedelta(seconds=span[1]))
+    for shift in (0.0, 1.0):
+        rows = [table(None, came + timedelta(seconds=shift * seconds), seconds) for came, seconds in by_end]
+        assert CAME.timestamp() == pytest.approx(read([HEADER, *rows]).hits[0].came, abs=0.002, rel=0)
+
+
+def test_several_files_compressed_and_cut_anywhere(tmp_path):
+    lines = lines_of(nginx)
+    paths = [tmp_path / name for name in ("access.log", "access.log.2.gz", "empty.log")]
+    paths[0].write_text("\n".join(lines[30:]))
+    paths[1].write_bytes(gzip.compress("\n".join(lines[:30]).encode()[40:]))
+    paths[2].touch()
+    log = read_logs([*paths, paths[0]], Reading())
+    assert is_right(log, since=1)
+    assert (1, f"{paths[1]}, line 1: it does not fit the format") == (log.broken, log.first_broken)
+
+
+@pytest.mark.parametrize(
+    ("content", "said", "message"),
+    [
+        ([], {}, "there is no request in"),
+        (
+            ['INFO:     127.0.0.1:5000 - "GET / HTTP/1.1" 200 OK'] * 5,
+            {},
+            "line 1 and most after it are in no known format",
+        ),
+        ([start(CAME) + " 125000"] * 5, {}, "Pass the log_format"),
+        (lines_of(nginx), {"format": "$msec $remote_addr"}, "line 1: it does not fit the format; 60 of 60"),
+        (lines_of(nginx), {"format": "log_format x"}, "put it in single quotes"),
+        (lines_of(nginx), {"customer": "tenant"}, "there is no field tenant; there are: remote_addr"),
+        ([HEADER, *["01/02/2026 08:33:40,anna,/,200,5"] * 5], {}, 'line 2: its time "01/02/2026 08:33:40" is not like'),
+        ([HEADER, *['2026-01-02 08:33:40,anna,/,200,"1,250"'] * 5], {}, "line 2: its duration is no number"),
+        (["time,user,duration", "2026-01-02 08:33:40,anna,5"], {}, "pass --unit"),
+        (gzip.compress("\n".join(lines_of(nginx)).encode())[:-50], {}, "Compressed file ended"),
+    ],
+)
+def test_what_cannot_be_read_is_named(read, content, said, message):
+    with pytest.raises(LogError) as caught:
+        read(content, **said)
+    assert message in str(caught.value)
+
+
+def test_keys_and_secrets_in_paths_are_not_kept(read):
+    lines = [line.replace("anna", KEY).replace("/orders/17", f"/hooks/{KEY}") for line in lines_of(nginx)]
+    assert KEY not in repr(read([*lines, f"broken {KEY}"]))
+    assert "hunter" not in repr(read(["ts,api_key,seconds", "1800000000.5,hunter,0.1"]))
+
+
+def test_the_time_of_a_slow_client_is_not_that_of_the_service(read):
+    [down, up] = read(
+        [
+            f"{start(CAME)} 5.000 1800000005.001 0.040, 0.060",
+            f"{start(CAME)} 5.000 1800000015.000 0.100".replace("GET", "POST"),
+        ]
+    ).hits
+    assert [0.001, 0.101, 4.9] == pytest.approx([down.came - 1.8e9, down.ended - 1.8e9, down.outside_s], abs=0.001)
+    assert 14.9 == pytest.approx(up.came - 1.8e9)
+
+
+@settings(max_examples=150, deadline=None)
+@given(
+    name=st.sampled_from(sorted(FORMATS)),
+    cut=st.integers(0, 200),
+    junk=st.binary(max_size=20),
+    every=st.integers(1, 70),
+)
+def test_damage_gives_requests_or_a_message(tmp_path_factory, name, cut, junk, every):
+    write, said, _ = FORMATS[name]
+    lines = [line.encode() for line in lines_of(write)]
+    lines[::every] = [line[:cut] + junk + line[cut + 3 :] for line in lines[::every]]
+    path = tmp_path_factory.getbasetemp() / "damaged.log"
+    path.write_bytes(b"\n".join(lines))
+    try:
+        log = read_logs([path], Reading(**said))
+    except LogError as error:
+        assert str(path) in str(error)  # noqa: PT017 - either outcome is right
+    else:
+        assert all(hit.came <= hit.ended for hit in log.hits)

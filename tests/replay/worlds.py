@@ -1,0 +1,221 @@
+"""Services whose every number is known, the logs that they write, and what fair queues really do there."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from math import exp, inf, log
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+
+from ezthrottle_provider.replay.episodes import quantile
+from ezthrottle_provider.replay.logs import Reading, read_logs
+from ezthrottle_provider.replay.prediction import queue_options
+from ezthrottle_provider.replay.report import Deployment, report_on
+from ezthrottle_provider.simulation import Connections, End, Request, Service, Simulation, lognormal
+
+EPOCH_S = 1_800_000_000.0
+MEAN_S = {"even": 0.05, "wild": 0.052, "mixed": 0.059}
+
+
+@dataclass(frozen=True)
+class World:
+    """``flood`` is in times of the capacity, from ``start`` to ``stop``; the quiet customers ask for 0.3 of it.
+
+    ``tells`` is whether its log can say what fair queues would have done. It was set before the first replay.
+    """
+
+    tells: bool = True
+    places: int = 8
+    in_line: bool = True
+    hindrance: float = 0.0
+    sizes: str = "even"
+    away_s: float = 0.0
+    flood: float = 2.0
+    floods: int = 1
+    heavier: float = 1.0
+    connections: int = 0  # of a flood that asks again after each answer
+    batch: int = 1
+    quiet: int = 6
+    patience_s: float = inf
+    impatient: float = 1.0  # the part of the requests that have it
+    tries: int = 0
+    start: float = 40.0
+    stop: float = 60.0
+    seconds: float = 110.0
+    servers: int = 1
+    skew_s: float = 0.0  # of the second one's clock
+    change: tuple[float, dict] | None = None
+    slow_clients: float = 0.0
+    bystanders: bool = False
+    anonymous: bool = False  # the flood
+    logged: str = "$request_time $msec"
+
+
+UPSTREAM = "$request_time $msec $upstream_response_time"
+WORLDS = {
+    "a line for 8": World(),
+    "a line for 40": World(places=40, stop=50.0, seconds=80.0),
+    "8 cores": World(in_line=False),
+    "40 cores": World(places=40, in_line=False, stop=50.0, seconds=80.0),
+    "a line, 10 and 500 ms": World(sizes="mixed"),
+    "cores, 10 and 500 ms": World(sizes="mixed", in_line=False),
+    "a heavy tail": World(sizes="wild"),
+    "a line for 2": World(places=2),
+    "one core": World(places=1, in_line=False),
+    "a pool behind 100 ms": World(away_s=0.1),
+    "a pool behind 100 ms, 10 and 500 ms": World(away_s=0.1, sizes="mixed"),
+    "barely too much": World(flood=0.8),
+    "five times too much": World(flood=5.0, stop=50.0, seconds=130.0),
+    "three floods, 30 others": World(floods=3, quiet=30),
+    "a flood of heavier requests": World(heavier=5.0),
+    "bursts of 100": World(batch=100, flood=0.6),
+    "no quiet time": World(tells=False, start=0.0, stop=110.0, flood=0.9),
+    "nobody waited": World(flood=0.2),
+    "100 connections": World(connections=100),
+    "100 connections, on cores": World(connections=100, in_line=False),
+    "clients give up after 3 s": World(tells=False, patience_s=3.0),
+    "they give up, and try twice more": World(tells=False, patience_s=3.0, tries=2),
+    "a log in whole seconds": World(logged="$request_time"),
+    "4 servers, not named": World(tells=False, servers=4),
+    "4 servers, one clock 2 s late": World(tells=False, servers=4, skew_s=2.0),
+    "8 places become 5": World(tells=False, change=(50.0, {"capacity": 5})),
+    "slow clients, with the time of the service": World(slow_clients=0.1, logged=UPSTREAM),
+    "slow clients, without it": World(tells=False, slow_clients=0.1),
+    "half the speed, in a flood": World(tells=False, change=(50.0, {"speed": 0.5}), seconds=200.0),
+    "a fifth of the speed, and no flood": World(tells=False, flood=0.0, change=(60.0, {"speed": 0.2})),
+    "2 cores, a heavy tail": World(places=2, in_line=False, sizes="wild"),
+    "cores that choke": World(tells=False, in_line=False, hindrance=0.01, connections=100),
+    "a few give up, and try again": World(patience_s=3.0, impatient=0.03, tries=2),
+    "4 servers, named, one clock late": World(servers=4, skew_s=2.0, logged=UPSTREAM + " $upstream_addr"),
+    "streams and static files beside": World(bystanders=True),
+    "a flood without a name": World(anonymous=True),
+}
+
+
+class Retrying(Simulation):
+    """Clients that have given up send their request again, some times."""
+
+    tries = 0
+
+    def _send(self, request, again=None, tried=0):
+        super()._send(request, again)
+        if tried < self.tries and request.patience_s < inf:
+            self._loop.at(request.at_s + request.patience_s, self._retry, self.visits[-1], tried)
+
+    def _retry(self, visit, tried):
+        if visit.end not in (End.SERVED, End.REFUSED):
+            self._send(visit.request._replace(at_s=self._loop.now), None, tried + 1)
+
+
+def requests_of(world, random):
+    requests = []
+
+    def size():
+        if world.sizes == "mixed":
+            return (
+                ("/page", random.expovariate(100.0)) if random.random() < 0.9 else ("/report", random.expovariate(2.0))
+            )
+        return "/page", lognormal(MEAN_S[world.sizes], 0.5 if world.sizes == "even" else 1.3)(random)
+
+    def send(customer, load, since, until, heavier=1.0, batch=1):
+        at, per_s = since, load * world.places / MEAN_S[world.sizes] / heavier / batch
+        while per_s and (at := at + random.expovariate(per_s)) < until:
+            for _ in range(batch):
+                path, work_s = size()
+                patience_s = world.patience_s if random.random() < world.impatient else inf
+                requests.append(Request(at, customer, work_s * heavier, world.away_s, path, patience_s=patience_s))
+
+    for number in range(world.quiet):  # from rare to busy ones
+        send(f"shop-{number}", 0.3 * 2 * (number + 1) / (world.quiet * (world.quiet + 1)), 0.0, world.seconds)
+    for number in range(0 if world.connections else world.floods):
+        name = "203.0.113.7" if world.anonymous else f"flood-{number}"
+        send(name, world.flood / world.floods, world.start, world.stop, world.heavier, world.batch)
+    return sorted(requests)
+
+
+def run(world, seed, queue=None):
+    """Return each visit with its server, and the seconds that its client's line adds."""
+    random = Random(seed)
+    parts = [[] for _ in range(world.servers)]
+    for request in requests_of(world, random):
+        random.choice(parts).append(request)
+    how = {"capacity": world.places // world.servers, "in_line": world.in_line, "hindrance": world.hindrance}
+    changes = {world.change[0]: Service(**how | world.change[1])} if world.change else {}
+    looping = Connections(
+        customer="flood-0",
+        number=world.connections,
+        work_s=lognormal(0.05),
+        path="/page",
+        since_s=world.start,
+        until_s=world.stop,
+        refused_s=1.0,
+    )
+    found = []
+    for server, part in enumerate(parts):
+        simulation = Retrying(Service(**how), [part, looping], queue=queue, changes=changes, seed=seed)
+        simulation.tries = world.tries
+        simulation.run(world.seconds + 600.0)
+        for provider in simulation.providers:
+            provider.close()
+        for visit in simulation.visits:
+            line = Random(visit.request.at_s + visit.request.work_s) if world.slow_clients else random
+            is_slow = line.random() < world.slow_clients
+            found.append((visit, server, line.uniform(0.2, 2.0) if is_slow else 0.0))
+    return found
+
+
+def format_of(world):
+    return '$remote_addr - $remote_user [$time_local] "$request" $status 512 "-" "-" ' + world.logged
+
+
+def log_of(world, seed):
+    """Return the lines that nginx would write."""
+    ends = []
+    for visit, server, slow_s in run(world, seed):
+        request = visit.request
+        inside_s = min(visit.ended_s - request.at_s, request.patience_s)
+        ended = request.at_s + inside_s + slow_s + (world.skew_s if server == 1 else 0.0)
+        status = 200 if visit.end is End.SERVED else 499
+        ends.append((ended, request.customer, request.path, status, inside_s + slow_s, inside_s, server))
+    random = Random(seed)
+    for number in range(6000 if world.bystanders else 0):
+        path, seconds = ("/events", random.uniform(10.0, 90.0)) if number < 200 else ("/logo.png", 0.001)
+        ends.append((random.uniform(0.0, world.seconds) + seconds, "shop-1", path, 200, seconds, seconds, 0))
+    for ended, customer, path, status, seconds, inside_s, server in sorted(ends):
+        values = {
+            "$remote_addr": customer if customer[0].isdigit() else "10.0.0.1",
+            "$remote_user": "-" if customer[0].isdigit() else customer,
+            "$time_local": time.strftime("%d/%b/%Y:%H:%M:%S +0000", time.gmtime(EPOCH_S + ended)),
+            "$request_time": f"{seconds:.3f}",
+            "$request": f"GET {path}?id=7 HTTP/1.1",
+            "$status": str(status),
+            "$msec": f"{EPOCH_S + ended:.3f}",
+            "$upstream_response_time": f"{inside_s:.3f}",
+            "$upstream_addr": f"10.0.1.{server}:8000",
+        }
+        line = format_of(world)
+        for name, value in values.items():
+            line = line.replace(name, value)
+        yield line + "\n"
+
+
+def replayed(world, seed):
+    """Return the report on the log of a world, and by how much it misses the others' true p95, if it names one."""
+    with TemporaryDirectory() as folder:
+        path = Path(folder, "access.log")
+        path.write_text("".join(log_of(world, seed)))
+        report = report_on(read_logs([path], Reading(format=format_of(world))), Deployment())
+        if report.verdict != "predicted":
+            return report, None
+        true_s = [
+            visit.ended_s - visit.request.at_s + slow_s
+            for visit, server, slow_s in run(
+                world, seed, {"max_concurrent": report.max_concurrent, **queue_options(folder)}
+            )
+            if visit.end is End.SERVED
+            and visit.request.customer not in report.culprits
+            and report.since <= EPOCH_S + visit.request.at_s + (world.skew_s if server == 1 else 0.0) < report.until
+        ]
+    return report, exp(abs(log(report.others.fair.p95_s / quantile(true_s, 0.95)))) - 1.0
