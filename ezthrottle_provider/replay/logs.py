@@ -158,8 +158,8 @@ def _parse(log: Log, name: str, numbered: Iterator[tuple[int, str]], found: Form
             broken, why = broken + 1, why or f"line {number}: {error}"
         if len(lines) + len(log.hits) > _MOST_LINES:
             raise LogError(f"line {number}: at most {_MOST_LINES:,} requests are read. Cut out the hours that matter")
-    if not lines or broken > max(2.0, _MOST_BROKEN * len(lines)):
-        raise LogError(f"{why or 'there is no request'}; {broken:,} of {broken + len(lines):,} lines are broken")
+    if broken > (max(2.0, _MOST_BROKEN * len(lines)) if lines else 0):
+        raise LogError(f"{why}; {broken:,} of {broken + len(lines):,} lines are broken")
     log.broken += broken
     log.first_broken = log.first_broken or (why and f"{name}, {why}")
     return lines
