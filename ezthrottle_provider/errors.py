@@ -28,11 +28,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from ezthrottle_provider.inbound.refusals import Refusal
-    from ezthrottle_provider.outbound.jobs.results import Result
+from typing import Any, Final
 
 __all__ = [
     "AccessDeniedError",
@@ -143,9 +139,9 @@ _HINTS: Final = {
 
 
 class JobFailedError(EZThrottleError):
-    """A job has ended without success; ``result`` says how, with the last answer if there was one."""
+    """A job has ended without success; ``result`` is its ``Result``, with the last answer if there was one."""
 
-    def __init__(self, result: Result) -> None:
+    def __init__(self, result: Any) -> None:
         answer = f"status {result.status_code}" if result.status_code else "no answer"
         hint = _HINTS.get(result.reason, "")
         super().__init__(f"job {result.job_id} failed: {result.reason or 'http_error'} ({answer}){hint}")
@@ -172,7 +168,7 @@ class OverBudgetError(EZThrottleError, ValueError):
 class QuotaExceededError(EZThrottleError):
     """Too little is left of a quota for what a handler wants to take. The queue answers it with its ``refusal``."""
 
-    def __init__(self, refusal: Refusal) -> None:
+    def __init__(self, refusal: Any) -> None:
         super().__init__(f"too little is left of a quota; try again in {refusal.retry_after_s:.0f} s")
         self.refusal = refusal
 

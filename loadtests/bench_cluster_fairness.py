@@ -26,7 +26,7 @@ from typing import NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from tests.cluster.skews import Spread, measured, one_scheduler, skewed_world
+from tests.sharing.cluster.skews import Spread, measured, one_scheduler, skewed_world
 
 __all__ = ["main"]
 

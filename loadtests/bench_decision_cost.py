@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.table import Table
 
 from ezthrottle_provider.scheduling import Scheduler
-from tests.attack.crowds import ClosedLoop, callers, census, in_crowds, one_after_another
+from tests.inbound.attack.crowds import ClosedLoop, callers, census, in_crowds, one_after_another
 
 __all__ = ["main"]
 

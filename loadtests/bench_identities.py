@@ -17,8 +17,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ezthrottle_provider.scheduling import Scheduler
-from tests.fairness.controls import Ideal, SharedFifo
-from tests.fairness.identities import (
+from tests.scheduling.fairness.controls import Ideal, SharedFifo
+from tests.scheduling.fairness.identities import (
     BLUR,
     CONTROL_S,
     MOST_GAIN,
@@ -32,7 +32,7 @@ from tests.fairness.identities import (
     p99_wait_of_the_sparse,
     part_of_the_crowd,
 )
-from tests.fairness.workloads import Client
+from tests.scheduling.fairness.workloads import Client
 
 __all__ = ["main"]
 

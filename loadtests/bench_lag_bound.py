@@ -13,10 +13,10 @@ import json
 import sys
 import time
 
-from tests.fairness.churn import measure_lag
-from tests.fairness.controls import SharedFifo
-from tests.fairness.judge import unbounded
-from tests.fairness.lag import Lag
+from tests.scheduling.fairness.churn import measure_lag
+from tests.scheduling.fairness.controls import SharedFifo
+from tests.scheduling.fairness.judge import unbounded
+from tests.scheduling.fairness.lag import Lag
 
 __all__ = ["main"]
 

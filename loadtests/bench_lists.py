@@ -25,6 +25,7 @@ from typing import Any, Final
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.testing import OwnServer, find_server
+from tests.helpers import unused_port
 from tests.outbound.apis import api, closed_port
 
 __all__ = ["main", "measure"]
@@ -79,7 +80,7 @@ def measure(fill: Callable[[EZThrottle], str], *, in_redis: bool = False) -> dic
         config = load_outbound(store=store, plaintext=True, allow_private=True, rps=1000, destinations=_ONE_AT_ONCE)
         with EZThrottle(config=config) as client:
             job_id = fill(client)
-        port = str(_free_port())
+        port = str(unused_port())
         command = [str(Path(sys.executable).with_name("ezthrottle")), "serve", "--port", port, "--store", store]
         with (folder / "log").open("wb") as log:
             process = subprocess.Popen(
@@ -150,13 +151,6 @@ def _until_ready(url: str) -> None:
 def _most_mb(process: int) -> float:
     lines = Path(f"/proc/{process}/status").read_text().splitlines()
     return next(int(line.split()[1]) / 1000 for line in lines if line.startswith("VmHWM"))
-
-
-def _free_port() -> int:
-    import socket
-
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

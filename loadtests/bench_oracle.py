@@ -14,10 +14,10 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 
-from tests.fairness.controls import NoLimit, SharedFifo
-from tests.fairness.judge import LIMIT, judge, unbounded
-from tests.fairness.scenarios import SCENARIOS, Scenario
-from tests.fairness.simulator import Policy
+from tests.scheduling.fairness.controls import NoLimit, SharedFifo
+from tests.scheduling.fairness.judge import LIMIT, judge, unbounded
+from tests.scheduling.fairness.scenarios import SCENARIOS, Scenario
+from tests.scheduling.fairness.simulator import Policy
 
 __all__ = ["main"]
 

@@ -31,6 +31,7 @@ from ezthrottle_provider.replay.episodes import quantile
 from ezthrottle_provider.replay.formats import TIMED
 from ezthrottle_provider.replay.logs import Reading, read_logs
 from ezthrottle_provider.replay.report import Deployment, report_on
+from tests.helpers import unused_port
 
 __all__ = ["main"]
 
@@ -102,7 +103,7 @@ def _flood(name: str, folder: Path, slots: int) -> Path:
     log = folder.resolve() / f"{name}-{slots}.log"
     log.unlink(missing_ok=True)
     command, per_s = SERVICES[name]
-    port, front = _free_port(), _free_port()
+    port, front = unused_port(), unused_port()
     with ExitStack() as stack:
         own = stack.enter_context(TemporaryDirectory())
         Path(own, "conf").write_text(_NGINX.format(folder=own, log=log, timed=TIMED, port=port, front=front))
@@ -153,11 +154,6 @@ def _running(command: Sequence[str], port: int, slots: int) -> Iterator[None]:
             yield
         finally:
             process.terminate()
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 if __name__ == "__main__":

@@ -29,8 +29,8 @@ from loadtests.harness.reports import ANYHOW, Report, parse
 from loadtests.harness.servers import Placement, Serve
 from loadtests.harness.sources import Flood, work
 from loadtests.harness.stores import sharing
-from tests.fairness.simulator import Simulator
-from tests.fairness.workloads import Client, lognormal
+from tests.scheduling.fairness.simulator import Simulator
+from tests.scheduling.fairness.workloads import Client, lognormal
 
 __all__ = ["FULL", "QUICK", "QUICK_CROWD", "Crowd", "Plan", "main", "measure", "measure_crowd"]
 

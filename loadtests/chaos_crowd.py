@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from ezthrottle_provider.testing import redis_server
-from tests.integration.sharing_workers import Workers
+from tests.sharing.sharing_workers import Workers
 
 __all__ = ["main"]
 

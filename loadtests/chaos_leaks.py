@@ -19,12 +19,12 @@ from math import inf
 from rich.console import Console
 from rich.table import Table
 
-from tests.attack.servers import SERVERS, Server
-from tests.attack.storms import storm
+from tests.inbound.attack.servers import SERVERS, Server
+from tests.inbound.attack.storms import storm
 
 __all__ = ["main"]
 
-_SLOTS = 6  # as tests/attack/apps.py says
+_SLOTS = 6  # as tests/inbound/attack/apps.py says
 _LONGEST_DISCONNECT_S = 1.5
 _UNAWARE = ("granian",)  # it does not tell that a client has left: its place is free after its turn, or max_wait
 

@@ -11,7 +11,6 @@ import argparse
 import html
 import json
 import re
-import socket
 import sys
 import time
 import urllib.request
@@ -20,6 +19,7 @@ from contextlib import ExitStack
 from itertools import pairwise
 from typing import NamedTuple
 
+from tests.helpers import unused_port
 from tests.page.crowds import Site, site
 
 __all__ = ["main"]
@@ -79,7 +79,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _watch(names: Sequence[str], seconds: int) -> dict[str, list[str]]:
     with ExitStack() as stack:
-        sites = {name: stack.enter_context(site(_free_port(), SLOTS=str(SITUATIONS[name].slots))) for name in names}
+        sites = {name: stack.enter_context(site(unused_port(), SLOTS=str(SITUATIONS[name].slots))) for name in names}
         for served in sites.values():
             served.everyday()
         time.sleep(_BEFORE_S)
@@ -98,11 +98,6 @@ def _sentence(served: Site) -> str:
     with urllib.request.urlopen(served.page, timeout=10) as answer:
         first = answer.read().decode().partition("<h1>")[2].partition("</h1>")[0]
     return html.unescape(re.sub(r"<[^>]+>", "", first))
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 if __name__ == "__main__":

@@ -14,7 +14,6 @@ import argparse
 import asyncio
 import json
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -29,6 +28,7 @@ import aiohttp
 from aiohttp import web
 
 from ezthrottle_provider.testing import OwnServer, Proxy, find_server
+from tests.helpers import unused_port
 from tests.outbound.apis import API, api
 
 __all__ = ["main", "measure"]
@@ -59,7 +59,7 @@ class Servers:
         """Start one more, and return its number."""
         way = self._stack.enter_context(Proxy(*self.redis.address))
         self.ways.append(way)
-        self.urls.append(f"http://127.0.0.1:{_free_port()}")
+        self.urls.append(f"http://127.0.0.1:{unused_port()}")
         self.processes.append(self._launch(len(self.ways) - 1))
         return len(self.ways) - 1
 
@@ -312,12 +312,6 @@ async def _statuses(session: aiohttp.ClientSession, urls: Sequence[str], job_ids
                 left.discard(job_id)
         await asyncio.sleep(0.2)
     return [found.get(job_id, "missing") for job_id in job_ids]
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

@@ -24,11 +24,11 @@ from rich.console import Console
 from rich.table import Table
 
 from ezthrottle_provider.testing import OwnServer, Proxy, redis_server
-from tests.integration.sharing_workers import Sampler, Worker, Workers, held_by_each, most_above
+from tests.sharing.sharing_workers import Sampler, Worker, Workers, held_by_each, most_above
 
 __all__ = ["main"]
 
-CAP, RPS, TOTAL = 5, 50, 8  # as tests/integration/sharing_apps.py says, but for the total
+CAP, RPS, TOTAL = 5, 50, 8  # as tests/sharing/sharing_apps.py says, but for the total
 NAMESPACE = "chaos"
 _LEASE_S = 1.5
 _BACK_S = 2.0

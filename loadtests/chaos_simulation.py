@@ -19,7 +19,7 @@ from multiprocessing import get_context
 
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from tests.cluster.replays import SeedError, command, replay
+from tests.sharing.cluster.replays import SeedError, command, replay
 
 __all__ = ["main"]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import signal
-import socket
 from collections.abc import Iterator
 
 import pytest
@@ -20,6 +19,7 @@ from ezthrottle_provider.testing import (
     redis_cluster,
     redis_server,
 )
+from tests.helpers import unused_port
 
 # Examples run on shared machines, where a single slow one says nothing: no deadline. In CI the same examples every
 # time, so that a red run is about the change; elsewhere new ones every time, which is how bugs are found.
@@ -51,8 +51,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Begin with the longest tests and end with the many short ones: all wait for whoever takes a long one last."""
-    order = {"packaging": 0, "unit": 2}
-    items.sort(key=lambda item: order.get(item.path.parent.name, 1))
+    items.sort(key=lambda item: (item.path.parent.name != "packaging", item.get_closest_marker("unit") is not None))
 
 
 @pytest.hookimpl(optionalhook=True)  # the tests also run where xdist is not installed
@@ -74,22 +73,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.fixture
 def free_port() -> int:
     """A loopback port that nobody listens on. For servers that take no socket: who can hand one over should."""
-    return _find_port()
+    return unused_port()
 
 
 @pytest.fixture(scope="module")
 def shared_port() -> int:
     """The same, for a server that all tests of a file share."""
-    return _find_port()
-
-
-def _find_port() -> int:
-    with socket.socket() as probe:
-        # A server sets the same option, so a connection of the last test in TIME_WAIT does not matter to either.
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
+    return unused_port()
 
 
 @pytest.fixture

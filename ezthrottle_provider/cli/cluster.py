@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from ezthrottle_provider.sharing.connection.key_names import KeyNames
     from ezthrottle_provider.sharing.overview import Overview
 
-    from .configs import SharedStore
+    from .configs import SharedRedis
 
-__all__ = ["StoreAwayError", "Watch", "limit_name", "short_names", "store_options"]
+__all__ = ["ClusterReader", "StoreAwayError", "limit_name", "short_names", "store_options"]
 
 _TIMEOUT_S: Final = 1.0
 
@@ -44,10 +44,10 @@ def store_options(command: Command) -> Command:
     return command
 
 
-class Watch:
+class ClusterReader:
     """Reads the state of all processes from Redis; connects at the first call of ``look``."""
 
-    def __init__(self, store: SharedStore) -> None:
+    def __init__(self, store: SharedRedis) -> None:
         """Raise ``CommandError`` when its URL cannot be used."""
         from ezthrottle_provider.errors import ConfigError
         from ezthrottle_provider.sharing.connection.client import RedisClient

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "DEFAULT_FILE",
-    "SharedStore",
+    "SharedRedis",
     "app_of",
     "app_store",
     "config_file",
@@ -51,7 +51,7 @@ def without_secrets(file: str) -> InboundConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class SharedStore:
+class SharedRedis:
     """The Redis that processes share. ``shown`` is its URL without the password, ``place`` the place of that setting.
 
     Without a ``url`` it is the Redis of the app's own ``client``.
@@ -84,7 +84,7 @@ class SharedStore:
             yield text, window.amount, window.label
 
 
-def shared_store(*, named: str | None, redis_url: str | None, namespace: str | None) -> SharedStore:
+def shared_store(*, named: str | None, redis_url: str | None, namespace: str | None) -> SharedRedis:
     """Find the shared Redis in the options, else in the config and the environment.
 
     Raises ``CommandError`` when the config has errors or no ``redis_url``, ``click.UsageError`` without any config.
@@ -102,7 +102,7 @@ def shared_store(*, named: str | None, redis_url: str | None, namespace: str | N
 
 def app_of(
     *, named: str | None, redis_url: str | None = None, namespace: str | None = None
-) -> tuple[InboundConfig, SharedStore | None]:
+) -> tuple[InboundConfig, SharedRedis | None]:
     """Return the config of an app, the defaults without a file, and the Redis that its processes share, if any.
 
     Raises ``CommandError`` when the config has errors.
@@ -125,12 +125,12 @@ def app_of(
     if url is None:
         return found.config, None
     places = {setting.key: _as_typed(setting.place, "redis_url") for setting in found.settings}
-    return found.config, SharedStore(url, redacted_url(url), places["inbound.redis_url"], found.config)
+    return found.config, SharedRedis(url, redacted_url(url), places["inbound.redis_url"], found.config)
 
 
 def app_store(
     config: Any = None, *, framework: Mapping[str, Any] | None = None, redis: Any = None, **options: Any
-) -> SharedStore:
+) -> SharedRedis:
     """Find the Redis that the processes of an app share; takes the arguments of its ``Provider``.
 
     Raises ``CommandError`` when the settings have errors or no ``redis_url``.
@@ -143,11 +143,11 @@ def app_store(
         raise CommandError("\n".join(["the app's settings have errors:", *map(str, found.problems)]))
     url = found.config.redis_url
     if redis is not None:
-        return SharedStore(None, "the app's own client", "keyword", found.config, redis)
+        return SharedRedis(None, "the app's own client", "keyword", found.config, redis)
     if url is None:
         raise CommandError("redis_url is not set, so the processes of this app share nothing.")
     place = next(setting.place for setting in found.settings if setting.key == "inbound.redis_url")
-    return SharedStore(url, redacted_url(url), place, found.config)
+    return SharedRedis(url, redacted_url(url), place, found.config)
 
 
 def _has_password(url: str) -> bool:

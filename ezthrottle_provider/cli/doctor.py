@@ -14,7 +14,7 @@ from .terminal import Output, counted
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from .findings import Finding, Verdict
+    from .findings import CheckResult, Verdict
 
 __all__ = ["command"]
 
@@ -89,7 +89,7 @@ def command(
     out = Output()
     if not as_json:
         out.line(prober.shown, "bold")
-    findings: list[Finding] = []
+    findings: list[CheckResult] = []
     for finding in _all(Doctor(prober, config=config, identify=identify, key=key).findings(), file):
         findings.append(finding)
         if not as_json:
@@ -108,10 +108,10 @@ def command(
     ctx.exit(1 if counts["problem"] or (strict and counts["doubt"]) else 0)
 
 
-def _all(from_outside: Iterable[Finding], file: str | None) -> Iterator[Finding]:
+def _all(from_outside: Iterable[CheckResult], file: str | None) -> Iterator[CheckResult]:
     """Return the findings, and if the app has answered and its config names a Redis, what ``status`` says first."""
-    from .cluster import StoreAwayError, Watch
-    from .findings import Finding
+    from .cluster import ClusterReader, StoreAwayError
+    from .findings import CheckResult
 
     found = 0
     for finding in from_outside:
@@ -122,12 +122,12 @@ def _all(from_outside: Iterable[Finding], file: str | None) -> Iterator[Finding]
     try:
         store = app_of(named=file, redis_url=None, namespace=None)[1]
         if store is not None:
-            with Watch(store) as watch:
+            with ClusterReader(store) as watch:
                 overview = watch.look()
             verdict: Verdict = "problem" if not overview.works else "doubt" if overview.hints else "ok"
-            yield Finding("sharing", verdict, "; ".join(overview.hints) if verdict == "doubt" else overview.verdict)
+            yield CheckResult("sharing", verdict, "; ".join(overview.hints) if verdict == "doubt" else overview.verdict)
     except StoreAwayError as error:  # the app may reach it all the same
-        yield Finding("sharing", "unknown", error.message)
+        yield CheckResult("sharing", "unknown", error.message)
     except click.ClickException:
         return  # its address or password is not known here
 

@@ -22,7 +22,7 @@ from .probes import Headers, Prober, ProbeResponse, UnansweredError
 if TYPE_CHECKING:
     from ezthrottle_provider.config import InboundConfig
 
-__all__ = ["BUDGET", "Doctor", "Finding", "Verdict", "key_header"]
+__all__ = ["BUDGET", "CheckResult", "Doctor", "Verdict", "key_header"]
 
 Verdict = Literal["ok", "problem", "doubt", "unknown"]
 Seen = tuple[Verdict, str]
@@ -47,7 +47,7 @@ _NOT_SHARED: Final = re.compile(r"\bprivate\b|\bno-store\b|\bno-cache\b", re.IGN
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class CheckResult:
     """The result of one check."""
 
     check: str
@@ -84,14 +84,14 @@ class Doctor:
         """The headers of ordinary requests: none, or the key if the API requires one."""
         self._answers: list[ProbeResponse] = []
 
-    def findings(self) -> Iterator[Finding]:
+    def findings(self) -> Iterator[CheckResult]:
         """Run the checks; the first two decide which of the others apply."""
         try:
             answer = self._ask()
         except UnansweredError as error:
-            yield Finding("reachable", "problem", str(error))
+            yield CheckResult("reachable", "problem", str(error))
             return
-        yield Finding("reachable", *_reached(answer))
+        yield CheckResult("reachable", *_reached(answer))
         present = yield from self._made("middleware", lambda: self._middleware(answer))
         if present == "problem":
             return
@@ -110,12 +110,12 @@ class Doctor:
         for name, check in checks.items():
             yield from self._made(name, check)
 
-    def _made(self, name: str, check: Check) -> Generator[Finding, None, Verdict]:
+    def _made(self, name: str, check: Check) -> Generator[CheckResult, None, Verdict]:
         try:
             verdict, text = check()
         except UnansweredError as error:
             verdict, text = "problem", f"a request failed: {error}"
-        yield Finding(name, verdict, text)
+        yield CheckResult(name, verdict, text)
         return verdict
 
     def _ask(self, headers: Headers = ()) -> ProbeResponse:

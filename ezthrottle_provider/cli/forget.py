@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from .cluster import Watch, store_options
+from .cluster import ClusterReader, store_options
 from .configs import app_of, config_file
 from .switch import post
 from .terminal import CommandError, Output, counted
@@ -19,7 +19,7 @@ from .terminal import CommandError, Output, counted
 if TYPE_CHECKING:
     from ezthrottle_provider.config import InboundConfig
 
-    from .configs import SharedStore
+    from .configs import SharedRedis
 
 __all__ = ["command"]
 
@@ -66,9 +66,9 @@ def command(
         raise click.exceptions.Exit(1)
 
 
-def _inbound(config: InboundConfig, shared: SharedStore | None, account: str) -> Iterator[tuple[str, int, str]]:
-    from ezthrottle_provider.inbound.notices import FORGET, tag_of
+def _inbound(config: InboundConfig, shared: SharedRedis | None, account: str) -> Iterator[tuple[str, int, str]]:
     from ezthrottle_provider.inbound.usage import forget_usage
+    from ezthrottle_provider.sharing.notices import FORGET, tag_of
 
     post(config, shared, FORGET + tag_of(account, config), "1")
     if shared is not None or config.usage_db:
@@ -77,7 +77,7 @@ def _inbound(config: InboundConfig, shared: SharedStore | None, account: str) ->
         from ezthrottle_provider.sharing.credits import forget_counts
         from ezthrottle_provider.sharing.operator_changes import OperatorChanges
 
-        with Watch(shared) as redis:
+        with ClusterReader(shared) as redis:
             changes = OperatorChanges(redis.names)
             changes.forget(account)
             redis.ask(lambda link, names: changes.exchange(link))

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from importlib.resources import files
+
 import click
 
 __all__ = ["command"]
 
 
 @click.command("metrics", short_help="Print alert rules for Prometheus, or a dashboard for Grafana.")
-@click.option("--alerts", "what", flag_value="alerts", help="Alert rules, as YAML for `rule_files`.")
-@click.option("--grafana", "what", flag_value="grafana", help="A dashboard, as JSON to import.")
+@click.option("--alerts", "what", flag_value="alerts.yml", help="Alert rules, as YAML for `rule_files`.")
+@click.option("--grafana", "what", flag_value="dashboard.json", help="A dashboard, as JSON to import.")
 def command(*, what: str | None) -> None:
     """Print a file for the monitoring of the metrics that PrometheusHook and OutboundCollector provide.
 
@@ -18,8 +20,6 @@ def command(*, what: str | None) -> None:
       ezthrottle metrics --alerts > ezthrottle.rules.yml
       ezthrottle metrics --grafana > ezthrottle.json
     """
-    from ezthrottle_provider.page.monitoring import alerts, dashboard
-
     if what is None:
         raise click.UsageError("choose one: --alerts or --grafana")
-    click.echo(alerts() if what == "alerts" else dashboard())
+    click.echo(files(__package__).joinpath("monitoring", what).read_text(encoding="utf-8"), nl=False)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from .cluster import Watch, store_options
+from .cluster import ClusterReader, store_options
 from .configs import shared_store
 from .terminal import CommandError, Output
 
@@ -62,7 +62,7 @@ def command(
         access = Access(token=token, authorize=None)
     except ValueError as error:
         raise CommandError(str(error)) from None
-    with Watch(shared_store(named=named, redis_url=redis_url, namespace=namespace)) as watch:
+    with ClusterReader(shared_store(named=named, redis_url=redis_url, namespace=namespace)) as watch:
         watch.look()  # so that an error is said here, and not on the page
         operator = ClusterOperator(watch.names, lambda call: watch.ask(lambda link, names: call(link)))
 

@@ -19,7 +19,7 @@ from .terminal import CommandError, Output, Sheet
 
 if TYPE_CHECKING:
     from ezthrottle_provider.replay.logs import Log
-    from ezthrottle_provider.replay.report import Deployment, Report, Times
+    from ezthrottle_provider.replay.report import Deployment, Percentiles, ReplayReport
 
 __all__ = ["command"]
 
@@ -142,7 +142,7 @@ def _moment(text: str | None, log: Log, zone: tzinfo) -> float | None:
     return at.timestamp()
 
 
-def _print(report: Report, app: Deployment, zone: tzinfo) -> None:
+def _print(report: ReplayReport, app: Deployment, zone: tzinfo) -> None:
     from ezthrottle_provider.replay.formats import TIMED
 
     out = Output()
@@ -159,10 +159,10 @@ def _print(report: Report, app: Deployment, zone: tzinfo) -> None:
         click.echo(_ADD_DURATIONS.format(timed=TIMED))
 
 
-def _sheet(report: Report) -> Sheet:
+def _sheet(report: ReplayReport) -> Sheet:
     from ezthrottle_provider.monitor.moments import seconds
 
-    def cells(times: Times | None) -> list[str]:
+    def cells(times: Percentiles | None) -> list[str]:
         if times is None:
             return ["-", "-", "100 %"]
         return [seconds(times.p50_s), seconds(times.p95_s), f"{100 * times.unanswered:.0f} %"]
@@ -183,7 +183,7 @@ def _sheet(report: Report) -> Sheet:
     return Sheet(columns, rows, more=max(0, len(report.customers) - _MOST_ROWS))
 
 
-def _facts(report: Report, app: Deployment) -> Iterator[tuple[str, str]]:
+def _facts(report: ReplayReport, app: Deployment) -> Iterator[tuple[str, str]]:
     from ezthrottle_provider.monitor.moments import seconds
 
     if report.error is None:

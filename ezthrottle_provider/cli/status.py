@@ -12,7 +12,7 @@ from msgspec import to_builtins
 
 from ezthrottle_provider.monitor.moments import time_of_day
 
-from .cluster import Watch, limit_name, short_names, store_options
+from .cluster import ClusterReader, limit_name, short_names, store_options
 from .configs import shared_store
 from .engines import look_at_engines
 from .terminal import Output, Sheet
@@ -20,7 +20,7 @@ from .terminal import Output, Sheet
 if TYPE_CHECKING:
     from ezthrottle_provider.sharing.overview import Overview, ProcessRow
 
-    from .configs import SharedStore
+    from .configs import SharedRedis
     from .engines import Engines
 
 __all__ = ["STYLES", "command", "percent", "print_engines", "print_status", "server_line"]
@@ -65,9 +65,9 @@ def command(
     ctx.exit(print_status(store, engines, as_json=as_json))
 
 
-def print_status(store: SharedStore, engines: Engines | None = None, *, as_json: bool) -> int:
+def print_status(store: SharedRedis, engines: Engines | None = None, *, as_json: bool) -> int:
     """Print the state of all processes; return the exit code. Raises ``CommandError``."""
-    with Watch(store) as watch:
+    with ClusterReader(store) as watch:
         overview = watch.look()
     if as_json:
         outbound = {} if engines is None else {"outbound": engines.document()}
@@ -93,7 +93,7 @@ def print_engines(engines: Engines, *, as_json: bool = False) -> int:
     return 0 if engines.works else 1
 
 
-def server_line(overview: Overview, store: SharedStore) -> str:
+def server_line(overview: Overview, store: SharedRedis) -> str:
     """Return ``namespace shop, valkey 9.1.2 at redis://localhost:6379/0, 2 MiB in use``."""
     server = overview.server
     used = f"{server.used_memory_bytes / _MIB:.0f} MiB in use"
@@ -107,7 +107,7 @@ def percent(share: float) -> str:
     return f"{100 * share:.1f} %"
 
 
-def _document(overview: Overview, store: SharedStore) -> dict[str, Any]:
+def _document(overview: Overview, store: SharedRedis) -> dict[str, Any]:
     told = ("processes", "customers", "limits", "paces", "quotas")
     return {
         "works": overview.works,
@@ -120,7 +120,7 @@ def _document(overview: Overview, store: SharedStore) -> dict[str, Any]:
     }
 
 
-def _print(overview: Overview, store: SharedStore) -> None:
+def _print(overview: Overview, store: SharedRedis) -> None:
     out = Output()
     out.line(overview.verdict, "bold green" if overview.works else "bold red")
     out.line(server_line(overview, store), "dim")

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from .cluster import StoreAwayError, Watch, store_options
+from .cluster import ClusterReader, StoreAwayError, store_options
 from .configs import app_of
 from .terminal import CommandError, Output
 
 if TYPE_CHECKING:
     from ezthrottle_provider.config import InboundConfig
 
-    from .configs import SharedStore
+    from .configs import SharedRedis
 
 __all__ = ["off", "on", "post", "switch"]
 
@@ -48,9 +48,9 @@ def on(*, named: str | None, redis_url: str | None, namespace: str | None) -> No
     switch(*app_of(named=named, redis_url=redis_url, namespace=namespace), is_off=False)
 
 
-def switch(config: InboundConfig, store: SharedStore | None, *, is_off: bool) -> None:
+def switch(config: InboundConfig, store: SharedRedis | None, *, is_off: bool) -> None:
     """Switch an app, and say whom that reaches. Raises ``CommandError``."""
-    from ezthrottle_provider.inbound.notices import SWITCH
+    from ezthrottle_provider.sharing.notices import SWITCH
 
     word = "off" if is_off else "on"
     post(config, store, SWITCH, word)
@@ -60,9 +60,9 @@ def switch(config: InboundConfig, store: SharedStore | None, *, is_off: bool) ->
         Output().line("whether your app has heard it shows in its log (W035); `ezthrottle on` switches it on again")
 
 
-def post(config: InboundConfig, store: SharedStore | None, name: str, value: str) -> None:
+def post(config: InboundConfig, store: SharedRedis | None, name: str, value: str) -> None:
     """Tell the processes of an app a notice. Raises ``CommandError``, which says who has not been told."""
-    from ezthrottle_provider.inbound.notices import NoticeFile, Notices
+    from ezthrottle_provider.sharing.notices import NoticeFile, Notices
 
     notices, file = Notices(), NoticeFile(config, own_redis=store is not None and store.url is None)
     notices.merge(file.read())
@@ -78,7 +78,7 @@ def post(config: InboundConfig, store: SharedStore | None, name: str, value: str
         from ezthrottle_provider.sharing.operator_changes import OperatorChanges
 
         try:
-            with Watch(store) as redis:
+            with ClusterReader(store) as redis:
                 changes = OperatorChanges(redis.names, notices=notices)
                 redis.ask(lambda link, names: changes.exchange(link))
                 if notices.entries[name][1] != value:  # of a machine whose clock is ahead

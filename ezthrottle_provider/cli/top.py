@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from .cluster import StoreAwayError, Watch, store_options
+from .cluster import ClusterReader, StoreAwayError, store_options
 from .configs import shared_store
 from .engines import Engines, look_at_engines
 from .status import STYLES, percent, print_engines, server_line
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.sharing.overview import Overview
     from ezthrottle_provider.sharing.status import ProcessStatus
 
-    from .configs import SharedStore
+    from .configs import SharedRedis
 
 __all__ = ["Rates", "command"]
 
@@ -80,7 +80,7 @@ def command(ctx: click.Context, *, named: str | None, redis_url: str | None, nam
         with _keyboard() as wait:
             _draw_engines(outbound, console, wait)
         return
-    with Watch(store) as watch:
+    with ClusterReader(store) as watch:
         if once:
             works, engines = _print_once(watch), outbound()
             if engines is not None:
@@ -196,7 +196,7 @@ def _rate(value: float | None) -> str:
     return "-" if value is None else f"{value:.2f}"
 
 
-def _print_once(watch: Watch) -> bool:
+def _print_once(watch: ClusterReader) -> bool:
     rates = Rates()
     until = time.monotonic() + _SECOND_SAMPLE_WITHIN_S
     while True:
@@ -245,7 +245,7 @@ def _engines(engines: Engines | None, *, most: int) -> list[Any]:
     return lines
 
 
-def _draw(watch: Watch, look: Look, overview: Overview, console: Console, wait: Wait) -> None:
+def _draw(watch: ClusterReader, look: Look, overview: Overview, console: Console, wait: Wait) -> None:
     """Draw the state every second until the user ends it. While Redis cannot be read, the last state stays."""
     from rich.live import Live
 
@@ -269,7 +269,7 @@ def _draw(watch: Watch, look: Look, overview: Overview, console: Console, wait: 
 
 
 def _picture(
-    overview: Overview, rates: Rates, store: SharedStore, trouble: str, *, height: int, below: Sequence[Any] = ()
+    overview: Overview, rates: Rates, store: SharedRedis, trouble: str, *, height: int, below: Sequence[Any] = ()
 ) -> Any:
     from rich.console import Group
     from rich.text import Text

@@ -129,9 +129,9 @@ def give_credit(*, customer: str, amount: int, unit: str, route: str, named: str
     if store is not None:
         from ezthrottle_provider.sharing.credits import give_back
 
-        from .cluster import Watch
+        from .cluster import ClusterReader
 
-        with Watch(store) as redis:
+        with ClusterReader(store) as redis:
             given = redis.ask(lambda link, names: give_back(link, names, account, dict.fromkeys(windows, amount)))
     else:
         given = _write_credit(config.usage_db, account, windows, amount)
@@ -141,8 +141,8 @@ def give_credit(*, customer: str, amount: int, unit: str, route: str, named: str
 
 
 def _write_credit(path: str, account: str, windows: Mapping[str, float | None], amount: int) -> tuple[str, ...]:
-    from ezthrottle_provider.inbound.counts import CREDIT
     from ezthrottle_provider.inbound.usage import Ledger, has_used
+    from ezthrottle_provider.sharing.connection.key_names import CREDIT
 
     if not path:
         raise CommandError(

@@ -19,7 +19,7 @@ About = Literal["key", "recipient", "job", "size", "unknown"]
 """What a refusal is about; ``"size"``: the call is larger than the whole limit, so no waiting helps."""
 
 
-def _pattern(*, groups: int = 0) -> kinds.Kind:
+def _pattern(*, groups: int = 0) -> kinds.ValueKind:
     expects = "a regular expression" + " with a group" * groups
 
     def check(value: object, report: kinds.Report) -> str:
@@ -31,13 +31,15 @@ def _pattern(*, groups: int = 0) -> kinds.Kind:
         report("E004", f"must be {expects}, got {kinds.shown(value)}")
         return ""
 
-    return kinds.Kind(expects, check)
+    return kinds.ValueKind(expects, check)
 
 
-def _part() -> kinds.Kind:
+def _part() -> kinds.ValueKind:
     words = kinds.choice("method", "path", "model")
     named = kinds.text('"header:NAME" or "field:NAME"', r"(header|field):[\w.-]{1,128}")
-    return kinds.Kind(words.expects, lambda value, report: (named if ":" in str(value) else words).check(value, report))
+    return kinds.ValueKind(
+        words.expects, lambda value, report: (named if ":" in str(value) else words).check(value, report)
+    )
 
 
 Hosts = Annotated[tuple[str, ...], kinds.listing(host(), "hosts")]

@@ -8,7 +8,7 @@ import socket
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
-from .kinds import Kind, Report, shown
+from .kinds import Report, ValueKind, shown
 
 __all__ = ["HostPattern", "host"]
 
@@ -59,7 +59,7 @@ class HostPattern(NamedTuple):
         return f"[{self.name}]:{self.port}" if ":" in self.name else f"{self.name}:{self.port}"
 
 
-def host() -> Kind:
+def host() -> ValueKind:
     """A host or a pattern of hosts, with a port if only that one is meant."""
 
     def check(value: object, report: Report) -> str:
@@ -71,4 +71,4 @@ def host() -> Kind:
         report("E004", f"must be {_EXPECTS}, got {shown(value)}")
         return ""
 
-    return Kind(_EXPECTS, check)
+    return ValueKind(_EXPECTS, check)

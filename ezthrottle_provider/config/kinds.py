@@ -21,8 +21,8 @@ from typing import Any, NamedTuple, Protocol
 from ezthrottle_provider.customers import is_name, is_timezone
 
 __all__ = [
-    "Kind",
     "Report",
+    "ValueKind",
     "boolean",
     "budget",
     "choice",
@@ -62,7 +62,7 @@ class Report(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class ValueKind:
     """One kind of value. ``check`` returns the typed value, or reports at least one error and returns anything.
 
     ``from_text`` parses an environment variable; a text that it cannot parse stays as it is, for ``check`` to refuse.
@@ -120,12 +120,12 @@ def one_of(words: Iterable[str]) -> str:
     return f"{', '.join(others)} or {last}" if others else last
 
 
-def optional(kind: Kind) -> Kind:
+def optional(kind: ValueKind) -> ValueKind:
     """The kind, or None: a file leaves the key out, and the keyword ``None`` overrides a value of the file."""
     return replace(kind, check=lambda value, report: None if value is None else kind.check(value, report))
 
 
-def number(*, most: float, above: float | None = None, least: float = 0, whole: bool = False) -> Kind:
+def number(*, most: float, above: float | None = None, least: float = 0, whole: bool = False) -> ValueKind:
     """A finite number, as ``float`` or, when ``whole``, as ``int``; never a bool."""
     expects = f"a {'whole ' if whole else ''}number {f'> {above:g}' if above is not None else f'>= {least:g}'}"
 
@@ -141,7 +141,7 @@ def number(*, most: float, above: float | None = None, least: float = 0, whole: 
             return int(found) if whole else float(found)
         return 0
 
-    return Kind(expects, check, _number_from_text)
+    return ValueKind(expects, check, _number_from_text)
 
 
 def _finite(value: object, *, whole: bool) -> float | None:
@@ -166,7 +166,7 @@ def _number_from_text(text: str) -> object:
     return text
 
 
-def slots(whole: Kind) -> Kind:
+def slots(whole: ValueKind) -> ValueKind:
     """A whole number, ``"auto"``, or the bounds of an automatic number, such as ``"4-64"``."""
     expects = f'{whole.expects}, "auto", or a range such as "4-64"'
 
@@ -180,10 +180,10 @@ def slots(whole: Kind) -> Kind:
                 return 0
         return int(whole.check(value, report))
 
-    return Kind(expects, check, _number_from_text)
+    return ValueKind(expects, check, _number_from_text)
 
 
-def boolean() -> Kind:
+def boolean() -> ValueKind:
     """True or false; in the environment also 1 and 0."""
     words = {"true": True, "1": True, "false": False, "0": False}
 
@@ -195,7 +195,7 @@ def boolean() -> Kind:
             report("E005", f"must be true or false, got {shown(value)}{_unquoted(value, parse)}")
         return value is True
 
-    return Kind("true or false", check, parse)
+    return ValueKind("true or false", check, parse)
 
 
 def text(
@@ -206,7 +206,7 @@ def text(
     upper: bool = False,
     path_like: bool = False,
     hidden: bool = False,
-) -> Kind:
+) -> ValueKind:
     """A string that matches the whole pattern, converted to lower or upper case.
 
     ``path_like`` also takes a path. No message shows a ``hidden`` value, which may hold a password.
@@ -222,15 +222,15 @@ def text(
             return ""
         return value.lower() if lower else value.upper() if upper else str(value)
 
-    return Kind(expects, check)
+    return ValueKind(expects, check)
 
 
-def token(expects: str, *, lower: bool = False, upper: bool = False) -> Kind:
+def token(expects: str, *, lower: bool = False, upper: bool = False) -> ValueKind:
     """The name of a header or an HTTP method (a token of RFC 9110, section 5.6.2)."""
     return text(expects, _TOKEN, lower=lower, upper=upper)
 
 
-def enforcement() -> Kind:
+def enforcement() -> ValueKind:
     """True, false, or for whom: a share of the customers, path patterns and names, one or a list."""
     expects = 'true, false, a share such as "5%", a path, a tier, or a list of these'
     flag = boolean()
@@ -249,7 +249,7 @@ def enforcement() -> Kind:
                 return True
         return tuple(str(one).strip() for one in given)
 
-    return Kind(expects, check, parse)
+    return ValueKind(expects, check, parse)
 
 
 def percent_of(text: str) -> float | None:
@@ -258,7 +258,7 @@ def percent_of(text: str) -> float | None:
     return None if found is None else float(found[1])
 
 
-def timezone() -> Kind:
+def timezone() -> ValueKind:
     """The name of a time zone, or none."""
     expects = 'a time zone such as "Europe/Berlin"'
 
@@ -268,15 +268,15 @@ def timezone() -> Kind:
         report("E004", f"must be {expects}, got {shown(value)}; if this machine knows none, pip install tzdata")
         return ""
 
-    return Kind(expects, check)
+    return ValueKind(expects, check)
 
 
-def path_pattern() -> Kind:
+def path_pattern() -> ValueKind:
     """A pattern for the path of a request; ``*`` stands for anything, slashes included."""
     return text('a pattern that starts with "/" or "*"', "[/*][^\x00-\x1f\x7f\ud800-\udfff]{0,1023}")
 
 
-def choice(*words: str) -> Kind:
+def choice(*words: str) -> ValueKind:
     """One of a few words."""
     expects = one_of(words)
 
@@ -286,10 +286,10 @@ def choice(*words: str) -> Kind:
             return words[0]
         return str(value)
 
-    return Kind(expects, check)
+    return ValueKind(expects, check)
 
 
-def listing(item: Kind, expects: str) -> Kind:
+def listing(item: ValueKind, expects: str) -> ValueKind:
     """A tuple of items, each once; in the environment separated by commas."""
 
     def check(value: object, report: Report) -> tuple[Any, ...]:
@@ -315,10 +315,12 @@ def listing(item: Kind, expects: str) -> Kind:
                 found[typed] = None
         return tuple(found)
 
-    return Kind(f"a list of {expects}", check, lambda text: [part.strip() for part in text.split(",") if part.strip()])
+    return ValueKind(
+        f"a list of {expects}", check, lambda text: [part.strip() for part in text.split(",") if part.strip()]
+    )
 
 
-def network() -> Kind:
+def network() -> ValueKind:
     """An IP address or network of ``ipaddress``, or "unix" for connections through a unix socket."""
     expects = 'an IP address, a network such as "10.0.0.0/8", or "unix"'
 
@@ -339,10 +341,10 @@ def network() -> Kind:
         report("E017", f"must be {expects}, got {shown(value)}")
         return None
 
-    return Kind(expects, check)
+    return ValueKind(expects, check)
 
 
-def quota() -> Kind:
+def quota() -> ValueKind:
     """A number of requests, or of other units, per period; or a list of several."""
     expects = 'a number per second, minute, hour, day, month or year, such as "1000000/month" or "5000 tokens/day"'
 
@@ -378,7 +380,7 @@ def quota() -> Kind:
         parts = [part.strip() for part in text.split(",")]
         return parts if len(parts) > 1 else text
 
-    return Kind(f"{expects}, or a list of several", check, parse)
+    return ValueKind(f"{expects}, or a list of several", check, parse)
 
 
 _UNIT = r"[a-z][a-z0-9_-]{0,31}"
@@ -416,7 +418,7 @@ def read_quota(text: str) -> QuotaText | None:
     return QuotaText(int(found["amount"]), found["unit"] or "requests", multiple, found["period"].lower())
 
 
-def budget() -> Kind:
+def budget() -> ValueKind:
     """A number of requests, or of other units, per period of at most days: what another API allows."""
     expects = 'an amount, such as "500/minute" or "200000 tokens/minute"'
 
@@ -427,10 +429,10 @@ def budget() -> Kind:
             return ""
         return str(value)
 
-    return Kind(expects, check)
+    return ValueKind(expects, check)
 
 
-def selector(*words: str, expects: str, header: bool = False, function: bool = False, unit: bool = False) -> Kind:
+def selector(*words: str, expects: str, header: bool = False, function: bool = False, unit: bool = False) -> ValueKind:
     """One of the words or ``module:function``; with ``header`` also ``header:NAME``, with ``function`` also a callable.
 
     With ``unit`` another word is taken for a unit, unless it is close to one of the words.
@@ -465,7 +467,7 @@ def selector(*words: str, expects: str, header: bool = False, function: bool = F
         report("E006", f"must be {expects}, got {shown(value)}")
         return None
 
-    return Kind(expects, check)
+    return ValueKind(expects, check)
 
 
 def header_meant(reference: str) -> str:
@@ -479,7 +481,9 @@ def _dotted(name: str) -> bool:
     return all(part.isidentifier() and not keyword.iskeyword(part) for part in name.split("."))
 
 
-def named(table: type[Any], *, blank: Callable[[], object], always: tuple[str, ...] = (), longest: int = 64) -> Kind:
+def named(
+    table: type[Any], *, blank: Callable[[], object], always: tuple[str, ...] = (), longest: int = 64
+) -> ValueKind:
     """Named tables; the names are the operator's. Tables in ``always`` are added with their defaults."""
     expects = "a table that holds one table for each name"
 
@@ -495,10 +499,10 @@ def named(table: type[Any], *, blank: Callable[[], object], always: tuple[str, .
                 report("E008", f"must be a table, got {sort_of(entry)}", step)
         return MappingProxyType({name: blank() for name in always} | dict(value))
 
-    return Kind(expects, check, table=table, blank=blank)
+    return ValueKind(expects, check, table=table, blank=blank)
 
 
-def rows(table: type[Any]) -> Kind:
+def rows(table: type[Any]) -> ValueKind:
     """A list of tables; their order matters."""
 
     def check(value: object, report: Report) -> tuple[Any, ...]:
@@ -510,4 +514,4 @@ def rows(table: type[Any]) -> Kind:
                 report("E008", f"must be a table, got {sort_of(entry)}", place)
         return tuple(value)
 
-    return Kind("a list of tables", check, table=table, rows=True)
+    return ValueKind("a list of tables", check, table=table, rows=True)

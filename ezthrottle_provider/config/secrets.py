@@ -7,7 +7,7 @@ import re
 from typing import Final
 from urllib.parse import urlsplit
 
-from .kinds import Kind, Report, shown, sort_of, text
+from .kinds import Report, ValueKind, shown, sort_of, text
 
 __all__ = ["JOB_STORES", "Secret", "job_store", "key_hash", "redacted_url", "redis_url", "secret"]
 
@@ -46,7 +46,7 @@ class Secret:
         return "Secret(***)"
 
 
-def secret() -> Kind:
+def secret() -> ValueKind:
     """Bytes or a string that becomes a ``Secret``; no message shows it."""
     expects = 'a secret string, best as "env:NAME"'
 
@@ -66,7 +66,7 @@ def secret() -> Kind:
                 report("E004", "has characters that UTF-8 cannot encode (its value is not shown)")
         return None
 
-    return Kind(expects, check, indirect=True)
+    return ValueKind(expects, check, indirect=True)
 
 
 def _is_unset(value: object, report: Report) -> bool:
@@ -77,7 +77,7 @@ def _is_unset(value: object, report: Report) -> bool:
     return True
 
 
-def redis_url() -> Kind:
+def redis_url() -> ValueKind:
     """The URL of a Redis or Valkey server. It may hold a password, so no message shows it."""
     expects = "a URL such as redis://localhost:6379/0, rediss://HOST or unix:///PATH"
 
@@ -89,17 +89,17 @@ def redis_url() -> Kind:
         report("E012", f"must be {expects} (its value is not shown)")
         return None
 
-    return Kind(expects, check, indirect=True)
+    return ValueKind(expects, check, indirect=True)
 
 
-def job_store() -> Kind:
+def job_store() -> ValueKind:
     """The place of jobs. It may hold a password, so no message shows it; the whole config checks its form."""
     place = text(JOB_STORES, r"[^\x00-\x1f\x7f]{0,1024}", path_like=True, hidden=True)
 
     def check(value: object, report: Report) -> str:
         return "" if _is_unset(value, report) else str(place.check(value, report))
 
-    return Kind(JOB_STORES, check, indirect=True)
+    return ValueKind(JOB_STORES, check, indirect=True)
 
 
 def redacted_url(url: str) -> str:
@@ -118,7 +118,7 @@ def redacted_url(url: str) -> str:
     return ""
 
 
-def key_hash() -> Kind:
+def key_hash() -> ValueKind:
     """``sha256$`` and 64 hexadecimal digits. Any other value may be a raw key, so no message shows it."""
     expects = '"sha256$" and 64 hexadecimal digits'
 
@@ -128,4 +128,4 @@ def key_hash() -> Kind:
         report("E013", f"must be {expects}, as printed by `ezthrottle hash-key` (its value is not shown)")
         return ""
 
-    return Kind(expects, check)
+    return ValueKind(expects, check)

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeVar, cast, get_type_hints
 
 from ezthrottle_provider.errors import ConfigError, Problem
 
-from .kinds import Kind, did_you_mean, shown, sort_of
+from .kinds import ValueKind, did_you_mean, shown, sort_of
 
 __all__ = ["MISSING", "KeyPath", "Layer", "Option", "Table", "build", "options_of", "origin", "rooted"]
 
@@ -34,7 +34,7 @@ class Option:
     """One key of a table; ``default`` is None when the key is required."""
 
     name: str
-    kind: Kind
+    kind: ValueKind
     doc: str
     required: bool
     default: Any

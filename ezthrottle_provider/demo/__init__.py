@@ -21,7 +21,7 @@ from .display import Stage, stage_for
 from .playground import playground
 from .roles import FLOOD, IMPORTER, MAX_QUEUE, QUIET, SLOTS, TIERS
 from .table import results
-from .verdict import Verdict, judge
+from .verdict import DemoVerdict, judge
 
 __all__ = ["DEFAULT_SECONDS", "perform", "run"]
 
@@ -72,7 +72,7 @@ def run(*, serve: bool = False, port: int = 8000, seconds: float = DEFAULT_SECON
         return _INTERRUPTED
 
 
-def perform(stage: Stage, *, seconds: float) -> tuple[dict[Act, ActResult], Verdict]:
+def perform(stage: Stage, *, seconds: float) -> tuple[dict[Act, ActResult], DemoVerdict]:
     """Run and judge all acts, and show them on a ``Stage``; raises ``DemoError``."""
     tallies: dict[Act, ActResult] = {}
     for act in ACTS:
@@ -99,7 +99,7 @@ Free customers have weight {weights["free"]}, pro customers weight {weights["pro
 """
 
 
-def _epilogue(console: Console, tallies: dict[Act, ActResult], verdict: Verdict) -> None:
+def _epilogue(console: Console, tallies: dict[Act, ActResult], verdict: DemoVerdict) -> None:
     console.print()
     console.print(results(tallies))
     console.print(f"\n{verdict.sentence}", style="bold" if verdict.held else "")

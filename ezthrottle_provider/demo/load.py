@@ -20,7 +20,7 @@ from typing import Any, Final
 from .children import end_with_parent
 from .roles import ROLES, Role
 
-__all__ = ["Answer", "Connection", "Load", "main"]
+__all__ = ["Answer", "Connection", "DemoLoad", "main"]
 
 _HOST: Final = "127.0.0.1"
 _TELL_EVERY_S: Final = 0.25
@@ -58,7 +58,7 @@ class Connection:
         self._writer.close()
 
 
-class Load:
+class DemoLoad:
     """All customers for ``seconds``; those that flood only with ``flood``."""
 
     def __init__(self, port: int, *, seconds: float, lead_in_s: float, flood: bool) -> None:
@@ -160,7 +160,7 @@ def main(arguments: list[str] | None = None) -> None:
     end_with_parent(at_most_s=options.seconds + 2 * _STRAGGLERS_S)
 
     async def run() -> None:
-        await Load(options.port, seconds=options.seconds, lead_in_s=options.lead_in, flood=options.flood).run()
+        await DemoLoad(options.port, seconds=options.seconds, lead_in_s=options.lead_in, flood=options.flood).run()
 
     asyncio.run(run())
 

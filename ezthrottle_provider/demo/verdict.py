@@ -10,7 +10,7 @@ from typing import Final
 from .acts import ALONE, FAIR, SHARED, UNGUARDED, Act, ActResult
 from .roles import FLOOD, IMPORTER, QUIET, TIERS
 
-__all__ = ["TOLERATED", "Verdict", "judge", "times"]
+__all__ = ["TOLERATED", "DemoVerdict", "judge", "times"]
 
 TOLERATED: Final = 3.0
 """Times its p99 alone that a quiet customer may wait beside the flood here. Other programs run on the machine that a
@@ -20,7 +20,7 @@ _BUSY_MS: Final = 50.0  # if the load generator is later than this with a reques
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class DemoVerdict:
     """Whether fair queues kept the quiet customers fast, the summary, and a hint if they did not."""
 
     held: bool
@@ -28,12 +28,12 @@ class Verdict:
     hint: str = ""
 
 
-def judge(tallies: Mapping[Act, ActResult]) -> Verdict:
+def judge(tallies: Mapping[Act, ActResult]) -> DemoVerdict:
     """Judge the tallies of all acts."""
     alone, unguarded, shared, fair = (tallies[act] for act in (ALONE, UNGUARDED, SHARED, FAIR))
     late_ms = max(tally.late_ms for tally in tallies.values())
     if not all(tally.quiet_asked for tally in tallies.values()):
-        return Verdict(False, "This run measured no request of a quiet customer.", _advice(late_ms))
+        return DemoVerdict(False, "This run measured no request of a quiet customer.", _advice(late_ms))
     bound_ms = TOLERATED * alone.quiet_p99_ms
     hint = ""
     if fair.quiet_refused:
@@ -44,7 +44,7 @@ def judge(tallies: Mapping[Act, ActResult]) -> Verdict:
         hint = "The flood slowed no customer in the shared queue, so this run proves nothing."
     if hint:
         hint = f"{hint} {_advice(late_ms)}"
-    return Verdict(not hint, _sentence(alone, unguarded, shared, fair), hint)
+    return DemoVerdict(not hint, _sentence(alone, unguarded, shared, fair), hint)
 
 
 def _sentence(alone: ActResult, unguarded: ActResult, shared: ActResult, fair: ActResult) -> str:

@@ -18,9 +18,8 @@ knows the server around the app and the number of its processes, and ``hints`` l
 traffic. ``nested`` lets an API call itself, ``pricing`` calls the user's ``cost`` function, ``signals`` handles SIGHUP
 and the end of the process, ``snapshots`` renders the present state, ``shadow`` simulates limits that are not enforced.
 ``handlers`` is what an app may say of a request; ``naming`` and ``answers`` learn its callers from that, and
-``starlette_apps`` reaches the handlers of Starlette. ``rollout`` says for whom the limits hold; ``notices`` carries the
-switch and other news to all processes, and ``operating`` acts on them.
-``loops`` hides the differences between asyncio and Trio, and ``trio_loop`` is for servers on Trio. ``disconnects`` asks
-WSGI servers for clients that have left, and ``environ`` has the names of our objects there. ``mistakes`` warns of
+``starlette_apps`` reaches the handlers of Starlette. ``rollout`` says for whom the limits hold, and ``operating`` acts
+on the switch and other news from operators. ``disconnects`` asks WSGI servers for clients that have left, and
+``environ`` has the names of our objects there. ``mistakes`` warns of
 middleware in the wrong order, and stops the start of a server that has called the app already.
 """

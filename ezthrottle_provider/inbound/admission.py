@@ -6,18 +6,18 @@
         ...                                   # and send its body through ``bodies``, which releases at its end
     admission.release()                       # a second call does nothing
 
-An HTTP request of an ASGI app is a ``Request``, which also sends the response.
+An HTTP request of an ASGI app is a ``AsgiRequest``, which also sends the response.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from ezthrottle_provider.loops import running_loop
 from ezthrottle_provider.scheduling import State, admit
 
 from .disconnects import wsgi_disconnect_check, wsgi_hang_up
 from .handlers import CUSTOMER, absorb, named_in
-from .loops import running_loop
 from .policies import FREE_POOL, PASSES, freed, is_preflight
 from .pricing import COST
 from .refusals import CLIENT_LEFT
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from ezthrottle_provider.scheduling import Caller, Ticket
 
-    from .policies import Policy
+    from .policies import RoutePolicy
     from .provider import Provider
     from .refusals import Refusal
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     Receive = Callable[[], Awaitable[Message]]
     Send = Callable[[Message], Awaitable[None]]
 
-__all__ = ["MARK", "Admission", "Passage", "Request", "arrive", "pass_on"]
+__all__ = ["MARK", "Admission", "AsgiRequest", "Passage", "arrive", "pass_on"]
 
 MARK: Final = "ezthrottle"
 """The key of an ASGI scope that holds the request's ticket. A WSGI environ has ``environ.TICKET``."""
@@ -55,7 +55,7 @@ _RESPONSE: Final = "ezthrottle.response"
 
 
 class Passage:
-    """One request in the queue: what ``Admission`` and ``Request`` have in common."""
+    """One request in the queue: what ``Admission`` and ``AsgiRequest`` have in common."""
 
     # Most requests leave the attributes with a default as they are: these take no time and no memory then.
     __slots__ = ("__dict__", "caller", "policy", "provider", "scope", "ticket")
@@ -70,7 +70,7 @@ class Passage:
     _is_over: bool = False  # a limit would have refused it before the queue, if limits were enforced
 
     def __init__(
-        self, provider: Provider, scope: Scope, policy: Policy, caller: Caller | None, ticket: Ticket | None
+        self, provider: Provider, scope: Scope, policy: RoutePolicy, caller: Caller | None, ticket: Ticket | None
     ) -> None:
         self.provider = provider
         self.scope = scope
@@ -202,7 +202,7 @@ class Admission(Passage):
         self,
         provider: Provider,
         scope: Scope,
-        policy: Policy | None = None,
+        policy: RoutePolicy | None = None,
         *,
         stream: bool = False,
         caller: Caller | None = None,
@@ -298,7 +298,7 @@ class Admission(Passage):
         return transfer
 
 
-class Request(Passage):
+class AsgiRequest(Passage):
     """An HTTP request of an ASGI app. ``send`` adds our headers to its response, and releases the slot at its end."""
 
     __slots__ = ("hold", "outer", "to_server", "trailers")
@@ -309,7 +309,7 @@ class Request(Passage):
     def __init__(
         self,
         provider: Provider,
-        policy: Policy,
+        policy: RoutePolicy,
         caller: Caller | None,
         ticket: Ticket | None,
         outer: Scope,
@@ -398,7 +398,7 @@ class Request(Passage):
         return self.delivery
 
 
-def arrive(provider: Provider, scope: Scope, receive: Receive, send: Send) -> Request:
+def arrive(provider: Provider, scope: Scope, receive: Receive, send: Send) -> AsgiRequest:
     """Take an HTTP request from a server: it has its ``ticket`` now if it needed only a free slot."""
     gate = provider.gate
     caller = ticket = None
@@ -413,7 +413,7 @@ def arrive(provider: Provider, scope: Scope, receive: Receive, send: Send) -> Re
     except Exception as error:  # the limiter's own failure must never take the API down: the request passes
         provider.report_failure("enter", error)
         caller, policy = None, PASSES
-    return Request(provider, policy, caller, ticket, scope, receive, send)
+    return AsgiRequest(provider, policy, caller, ticket, scope, receive, send)
 
 
 def pass_on(scope: Scope, outer: Scope) -> None:

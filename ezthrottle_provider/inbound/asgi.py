@@ -12,11 +12,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.errors import QuotaExceededError
+from ezthrottle_provider.loops import run_in_thread
 from ezthrottle_provider.scheduling import State
 
 from .admission import MARK, Admission, arrive, pass_on
 from .handlers import absorb, named_in
-from .loops import run_in_thread
 from .mistakes import fail_startup, is_called_by_server, log_mistake, mounted_middleware, refuse_misconfigured
 from .provider import Provider
 from .refusals import TOO_SLOW, refuse

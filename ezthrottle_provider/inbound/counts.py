@@ -19,6 +19,7 @@ from urllib.parse import quote
 from zoneinfo import ZoneInfo
 
 from ezthrottle_provider.config.kinds import read_quota
+from ezthrottle_provider.sharing.connection.key_names import CREDIT
 
 from .pricing import account_of
 
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "CALENDAR_UNITS",
-    "CREDIT",
     "USUAL",
     "Calendar",
     "Charge",
@@ -49,9 +49,6 @@ __all__ = [
 ]
 
 CALENDAR_UNITS: Final = ("day", "month", "year")
-CREDIT: Final = " credit"
-"""Follows the name of a period where the units are counted that were given back to an account in it."""
-
 Calendar = tuple[str, int]
 """A time zone (empty: UTC), and the day on which months begin."""
 USUAL: Final[Calendar] = ("", 1)

@@ -37,11 +37,11 @@ from ezthrottle_provider.customers import (
 )
 from ezthrottle_provider.errors import ConfigError, Problem
 from ezthrottle_provider.inbound.answers import REFUSALS, Answers
-from ezthrottle_provider.inbound.loops import then
 from ezthrottle_provider.inbound.nested import Payer
 from ezthrottle_provider.inbound.own_terms import OwnTerms
 from ezthrottle_provider.inbound.resolver import LookupResult, Resolver
 from ezthrottle_provider.instrumentation import Event, Hinted, ResolverFailed
+from ezthrottle_provider.loops import then
 from ezthrottle_provider.scheduling.callers import Caller, Terms
 
 __all__ = ["CustomerLike", "Directory", "TierLike", "directory_of", "function_or_word"]

@@ -18,9 +18,9 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.instrumentation import Abandoned, Finished, Granted, Queued, event_fields
+from ezthrottle_provider.loops import running_loop, wait
 from ezthrottle_provider.scheduling import SOON_S, State, dismiss, share_of
 
-from .loops import running_loop, wait
 from .policies import FREE_POOL
 
 if TYPE_CHECKING:
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
 
     from ezthrottle_provider.instrumentation import Hooks
+    from ezthrottle_provider.loops import Future, Loop
+    from ezthrottle_provider.loops.trio_loop import TrioFuture
     from ezthrottle_provider.scheduling import Caller, Flow, Scheduler, Ticket
 
-    from .loops import Future, Loop
-    from .policies import Policy
+    from .policies import RoutePolicy
     from .shadow import ShadowQueue
-    from .trio_loop import TrioFuture
 
 __all__ = ["TICK_S", "Gate", "LoopWaker"]
 
@@ -76,7 +76,7 @@ class Gate:
 
     # -- acquire and release -------------------------------------------------------------------------------------
 
-    def acquire(self, now: float, caller: Caller, policy: Policy) -> Ticket:
+    def acquire(self, now: float, caller: Caller, policy: RoutePolicy) -> Ticket:
         """Submit a request: the ticket is GRANTED, WAITING (then ``wait`` or ``wait_blocking``) or REFUSED.
 
         ``now`` is a recent result of ``clock``, so that it is called once per request.
@@ -98,7 +98,7 @@ class Gate:
                     settled = self.scheduler.refused()
         return self._submitted(now, ticket, settled, at_once=at_once)
 
-    def acquire_at_once(self, now: float, caller: Caller, policy: Policy) -> Ticket:
+    def acquire_at_once(self, now: float, caller: Caller, policy: RoutePolicy) -> Ticket:
         """Submit a request that runs whatever the limits say, charged like any other."""
         with self.lock:
             scheduler = self.scheduler

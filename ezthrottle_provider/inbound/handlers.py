@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.customers import name_of_user
 from ezthrottle_provider.errors import QuotaExceededError
+from ezthrottle_provider.loops import create_event, running_loop, timeout
 
 from .environ import TICKET
-from .loops import create_event, running_loop, timeout
 from .pricing import COST, credits_of
 
 if TYPE_CHECKING:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from .gate import Gate
     from .hosting import Hosting
 
-__all__ = ["CatchingUp", "Limits", "scheduler_of", "totals_of"]
+__all__ = ["CatchingUp", "PoolLimits", "scheduler_of", "totals_of"]
 
 _NEWS_EVERY_S: Final = 60.0
 _NAMED: Final = 3
@@ -49,7 +49,7 @@ _LATEST_AGAIN_S: Final = 300.0
 
 
 def scheduler_of(config: InboundConfig) -> Scheduler:
-    """Return a scheduler for the config; ``Limits.apply`` sets its limits."""
+    """Return a scheduler for the config; ``PoolLimits.apply`` sets its limits."""
     return Scheduler(slots=1, unit="seconds" if config.cost == "seconds" else "requests")
 
 
@@ -58,7 +58,7 @@ def totals_of(config: InboundConfig) -> dict[str, int]:
     return {"default": config.max_concurrent_total} if config.max_concurrent_total else {}
 
 
-class Limits:
+class PoolLimits:
     """Sets the limits in the scheduler of a gate, and finds the number of slots where the config has none."""
 
     def __init__(self, gate: Gate, hosting: Hosting, *, default_slots: int, report: Callable[[Event], None]) -> None:

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.instrumentation import Hinted
-
-from .notices import FORGET, PLAN, SWITCH, NoticeFile, Notices, tag_of
+from ezthrottle_provider.sharing.notices import FORGET, PLAN, SWITCH, NoticeFile, Notices, tag_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable

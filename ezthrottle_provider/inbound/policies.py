@@ -25,7 +25,7 @@ __all__ = [
     "Hold",
     "Override",
     "Policies",
-    "Policy",
+    "RoutePolicy",
     "RouteQuota",
     "freed",
     "is_preflight",
@@ -91,7 +91,7 @@ class RouteQuota(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Policy(Kind):
+class RoutePolicy(Kind):
     """The settings for requests to one path. ``label`` groups paths whose requests should cost about the same.
 
     ``hold``: when the response releases the slot. ``passes``: a request may not need to queue, because the path is
@@ -109,7 +109,7 @@ class Policy(Kind):
 
 
 @lru_cache(maxsize=_CACHED_PATHS)
-def freed(policy: Policy) -> Policy:
+def freed(policy: RoutePolicy) -> RoutePolicy:
     """Return the same policy for a request to which no limit applies."""
     return replace(policy, pool=FREE_POOL)
 
@@ -140,13 +140,13 @@ class Override:
         """Return the same settings for one view, which counts its quotas by itself."""
         return self if self.quota is None else replace(self, quota=self.quota.named(view))
 
-    def over(self, policy: Policy) -> Policy:
+    def over(self, policy: RoutePolicy) -> RoutePolicy:
         """Return a path's policy with the settings of the view."""
         return _override(self, policy)
 
 
 @lru_cache(maxsize=_CACHED_PATHS)
-def _override(override: Override, policy: Policy) -> Policy:
+def _override(override: Override, policy: RoutePolicy) -> RoutePolicy:
     exempt = policy.exempt if override.exempt is None else override.exempt
     return replace(
         policy,
@@ -160,11 +160,11 @@ def _override(override: Override, policy: Policy) -> Policy:
     )
 
 
-PASSES: Final = Policy("exempt", exempt=True, passes=True)
+PASSES: Final = RoutePolicy("exempt", exempt=True, passes=True)
 """The policy of requests that do not queue."""
 
 
-class Policies(dict[tuple[str, ...], Policy]):
+class Policies(dict[tuple[str, ...], RoutePolicy]):
     """The policy of each (method, path), or of (method, path, prefix) for an app below a prefix.
 
     The prefix is ASGI's ``root_path`` and WSGI's ``SCRIPT_NAME``, and the path begins with it, as ASGI's does. The
@@ -194,7 +194,7 @@ class Policies(dict[tuple[str, ...], Policy]):
             (
                 _Pattern(route.path, written),
                 frozenset(route.methods),
-                Policy(
+                RoutePolicy(
                     route.path,
                     route.cost,
                     route.pool,
@@ -208,11 +208,11 @@ class Policies(dict[tuple[str, ...], Policy]):
             for route in routes
         ]
 
-    def of(self, scope: Scope) -> Policy:
+    def of(self, scope: Scope) -> RoutePolicy:
         """Return the policy of a request; a WebSocket's handshake has no method, and is a GET."""
         return self[scope.get("method", "GET"), scope["path"], scope.get("root_path", "")]
 
-    def __missing__(self, request: tuple[str, ...]) -> Policy:
+    def __missing__(self, request: tuple[str, ...]) -> RoutePolicy:
         sent, path, *below = request
         method, prefix = sent.upper(), (below and below[0]) or ""  # Django and Flask read methods in any case
         paths = _single_slashes(_below(prefix, path)), _single_slashes(path), _first_segment(prefix)
@@ -226,7 +226,7 @@ class Policies(dict[tuple[str, ...], Policy]):
             self[request] = policy
         return policy
 
-    def _find(self, method: str, path: str, routed: str, whole: str, first: str) -> Policy:
+    def _find(self, method: str, path: str, routed: str, whole: str, first: str) -> RoutePolicy:
         if any(pattern.matches(routed, whole, first) for pattern in self._exempt):
             return PASSES
         found = [
@@ -237,7 +237,7 @@ class Policies(dict[tuple[str, ...], Policy]):
         for methods, policy in found:
             if not methods or method in methods or (as_get and "GET" in methods):
                 return policy
-        return Policy(_label(method, path))
+        return RoutePolicy(_label(method, path))
 
 
 class _Pattern:

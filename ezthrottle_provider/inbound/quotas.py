@@ -40,8 +40,9 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from ezthrottle_provider.headers import Policy
+from ezthrottle_provider.sharing.connection.key_names import CREDIT
 
-from .counts import CREDIT, USUAL, Charge, ConfiguredQuotas, Tally, Uses
+from .counts import USUAL, Charge, ConfiguredQuotas, Tally, Uses
 from .usage import Ledger, read_usage
 
 if TYPE_CHECKING:

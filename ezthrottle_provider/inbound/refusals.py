@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from ezthrottle_provider.scheduling import Caller, Ticket
 
-    from .policies import Policy
+    from .policies import RoutePolicy
 
 __all__ = ["CLIENT_LEFT", "PAUSED_S", "TOO_SLOW", "Refusal", "refuse", "refuse_caller", "refuse_ticket"]
 
@@ -123,7 +123,7 @@ def refuse_ticket(ticket: Ticket, *, at: float, headers: Iterable[tuple[bytes, b
 
 def refuse_caller(
     caller: Caller,
-    policy: Policy,
+    policy: RoutePolicy,
     reason: str,
     wait_s: float,
     *,

@@ -27,13 +27,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.customers import Customer, hash_key, is_async, key_bytes
 from ezthrottle_provider.instrumentation import describe_error
-
-from .loops import create_event, running_loop, timeout
+from ezthrottle_provider.loops import create_event, running_loop, timeout
 
 if TYPE_CHECKING:
     import trio
 
-    from .loops import Loop
+    from ezthrottle_provider.loops import Loop
 
 __all__ = ["BUSY", "Lookup", "LookupResult", "Lookups", "Resolver", "Run"]
 

@@ -207,7 +207,7 @@ class Upload(Transfer):
         try:
             task = asyncio.current_task()
         except RuntimeError:  # no loop of asyncio runs: it is Trio
-            from .trio_loop import receive_interruptibly
+            from ezthrottle_provider.loops.trio_loop import receive_interruptibly
 
             return await receive_interruptibly(self._receive, partial(setattr, self, "interrupt"))
         assert task is not None, "an ASGI server runs an app in a task"

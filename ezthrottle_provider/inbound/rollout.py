@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from ezthrottle_provider.scheduling import Caller
 
-    from .policies import Policy
+    from .policies import RoutePolicy
 
 __all__ = ["Rollout"]
 
@@ -27,7 +27,7 @@ class Rollout:
         self._tiers = {word.removeprefix("tier:") for word in words}
         self._accounts = {word for word in words if word.startswith(("id:", "ip:"))}
 
-    def chooses(self, caller: Caller, policy: Policy) -> bool:
+    def chooses(self, caller: Caller, policy: RoutePolicy) -> bool:
         """Tell whether the limits hold for a request. Whom a share has chosen, a larger one chooses too."""
         account = caller.account
         return policy.chosen or caller.tier in self._tiers or account in self._accounts or _place(account) < self._share

@@ -26,7 +26,9 @@ from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from .counts import CREDIT, period_at
+from ezthrottle_provider.sharing.connection.key_names import CREDIT
+
+from .counts import period_at
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -113,7 +113,7 @@ def answer_refusal(environ: Environ, start_response: StartResponse, refusal: Ref
     return [refusal.content(environ["REQUEST_METHOD"])]
 
 
-class _Names(dict[str, bytes]):
+class _AsgiNames(dict[str, bytes]):
     """ASGI's names of headers by WSGI's names. Bounded, because callers can invent any number of names."""
 
     def __missing__(self, key: str) -> bytes:
@@ -132,7 +132,7 @@ class _Keys(dict[bytes, str]):
         return key
 
 
-_names: Final = _Names()
+_names: Final = _AsgiNames()
 _keys: Final = _Keys()
 
 

@@ -13,7 +13,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -27,10 +27,9 @@ from .story import Story
 
 if TYPE_CHECKING:
     from ezthrottle_provider.instrumentation import Event
-    from ezthrottle_provider.outbound.jobs.results import DestinationStatus
     from ezthrottle_provider.scheduling import Ticket
 
-    from .reading import Gate
+    from .reading import Guarded
 
 __all__ = ["CHART_S", "EVERY_S", "ChartPoint", "History", "Monitor", "lately"]
 
@@ -110,7 +109,7 @@ class Monitor:
 
     def __init__(
         self,
-        gate: Gate,
+        gate: Guarded,
         *,
         sending: Collection[object],
         state: Callable[[], tuple[bool, str]],
@@ -119,7 +118,7 @@ class Monitor:
     ) -> None:
         self.findings: tuple[Finding, ...] = (NO_REQUESTS,)
         self.refusals: deque[Refused] = deque(maxlen=_MOST_REFUSALS)
-        self.destinations: Callable[[], Mapping[str, DestinationStatus]] = dict
+        self.destinations: Callable[[], Mapping[str, Any]] = dict
         self._history = History()
         self._gate = gate
         self._sending = sending

@@ -5,13 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
-
-if TYPE_CHECKING:
-    from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 
 __all__ = [
     "Amount",
@@ -186,7 +183,7 @@ class Moment:
     pools: Mapping[str, PoolMoment] = field(default_factory=dict)
     oldest_s: float = 0.0
     refused: Mapping[tuple[str, str], int] = field(default_factory=dict)
-    destinations: Mapping[str, DestinationStatus] = field(default_factory=dict)
+    destinations: Mapping[str, Any] = field(default_factory=dict)  # the ``DestinationStatus`` of each origin
     cpu_s: float = 0.0
     late_s: float = 0.0
     stalled_s: float = 0.0

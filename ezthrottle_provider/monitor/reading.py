@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from .moments import Cause, Moment
 
-__all__ = ["Gate", "RouteReader", "cause_of", "evidence_of", "read_pools", "slow_readers", "state_of"]
+__all__ = ["Guarded", "RouteReader", "cause_of", "evidence_of", "read_pools", "slow_readers", "state_of"]
 
 _MOST: Final = 50  # customers
 _AT_ONCE: Final = 10  # customers that are read while requests wait
@@ -41,7 +41,7 @@ _UNJUDGED_S: Final = 30.0
 _CAUSES: Final[tuple[Cause, ...]] = ("turn", "max_concurrent", "rps", "slow reader")  # by the value of ``Parked``
 
 
-class Gate(Protocol):
+class Guarded(Protocol):
     """A scheduler with its lock and its clock, as ``inbound/gate.py`` has them."""
 
     scheduler: Scheduler
@@ -53,7 +53,7 @@ class Gate(Protocol):
 
 
 def read_pools(
-    gate: Gate,
+    gate: Guarded,
     now: float,
     slow: Mapping[tuple[str, str], int],
     before: Moment | None = None,
@@ -84,7 +84,7 @@ def slow_readers(sending: Iterable[object], now: float) -> Counter[tuple[str, st
 
 
 def _pool(
-    gate: Gate,
+    gate: Guarded,
     pool: Pool,
     now: float,
     slow: Mapping[tuple[str, str], int],

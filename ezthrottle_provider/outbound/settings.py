@@ -19,7 +19,7 @@ from ezthrottle_provider.outbound.jobs.answers import Judge
 from ezthrottle_provider.outbound.jobs.apis import Apis, known_apis
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.limit_keys import shared_limit
-from ezthrottle_provider.outbound.pacing.budgets import REQUESTS, Quota
+from ezthrottle_provider.outbound.pacing.budgets import REQUESTS, BudgetAmount
 from ezthrottle_provider.outbound.pacing.costs import CostOfCall
 from ezthrottle_provider.outbound.pacing.limits import PaceTerms
 from ezthrottle_provider.scheduling.callers import Terms as Weight
@@ -37,7 +37,7 @@ class DestinationTerms:
     idempotent: bool
     timeout_s: float
     limits_per: tuple[str, ...] = ()
-    budgets: tuple[Quota, ...] = ()
+    budgets: tuple[BudgetAmount, ...] = ()
     cost: CostOfCall | None = None
     judge: Judge | None = None
     routes: tuple[RouteEntry, ...] = ()
@@ -142,11 +142,11 @@ def _resolved(function: str | Callable[..., Any] | None, key: str) -> Callable[.
     return resolve_reference(function, key=key) if isinstance(function, str) else function
 
 
-def _quota(text: str) -> Quota:
+def _quota(text: str) -> BudgetAmount:
     """Return a budget of the config, such as ``200000 tokens/minute``."""
     found = read_quota(text)
     assert found is not None, "the config has checked it"
-    return Quota(found.unit, float(found.amount), float(found.length_s))
+    return BudgetAmount(found.unit, float(found.amount), float(found.length_s))
 
 
 def _revealed(*secrets: Secret | None) -> tuple[bytes, ...]:

@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-__all__ = ["COOKIE", "SHORTEST_TOKEN", "Access", "Request"]
+__all__ = ["COOKIE", "SHORTEST_TOKEN", "Access", "PageRequest"]
 
 COOKIE: Final = "ezthrottle_page"
 SHORTEST_TOKEN: Final = 16
@@ -29,7 +29,7 @@ _LOCAL_ONLY: Final = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class PageRequest:
     """A request for the page. ``path`` is below ``base``, the path that the page is mounted at.
 
     Headers have lower-case names. ``original`` is the ASGI scope, the WSGI environ or Django's request.
@@ -75,7 +75,7 @@ class Access:
         """Whether ``allows`` does not block; a function of the app may."""
         return self._authorize is None
 
-    def allows(self, request: Request) -> bool:
+    def allows(self, request: PageRequest) -> bool:
         """Tell whether a request may see the page."""
         if self._authorize is not None and self._authorize(request.original):
             return True
@@ -98,7 +98,7 @@ class Access:
         """Return the token that our forms carry; other pages cannot read it."""
         return self._sign(f"form {int(time.time() // _FORM_S)}")
 
-    def is_ours(self, request: Request) -> bool:
+    def is_ours(self, request: PageRequest) -> bool:
         """Tell whether a form comes from a page of ours: from the same origin, and with a token of ours."""
         origin = request.headers.get("origin")
         if origin is not None and urlsplit(origin).netloc.lower() != request.headers.get("host", "").lower():
@@ -122,7 +122,7 @@ def _cookies(header: str) -> dict[str, str]:
     return {name: value for name, _, value in pairs}
 
 
-def _is_local(request: Request) -> bool:
+def _is_local(request: PageRequest) -> bool:
     """Tell whether a request comes straight from this machine.
 
     Not through a proxy on it, which speaks for others: it adds headers, or speaks HTTP/1.0 as nginx does unless told

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl
 
 from ezthrottle_provider.errors import ConfigError
-from ezthrottle_provider.inbound.loops import run_in_thread
+from ezthrottle_provider.loops import run_in_thread
 from ezthrottle_provider.monitor.moments import display_name, printable
 from ezthrottle_provider.monitor.pauses import in_steps
 
-from .access import COOKIE, Access, Request
+from .access import COOKIE, Access, PageRequest
 from .actions import act, question_about
 from .cluster import ClusterSource
 from .customer_views import main_customer
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from .html import Element
     from .sources import Operator, Source
 
-__all__ = ["Answer", "Page", "page_of"]
+__all__ = ["Page", "PageResponse", "page_of"]
 
 _FRESH_S: Final = 1.0
 _COST: Final = 400  # a view is kept for so many times as long as its making took: that is a quarter percent of a core
@@ -71,7 +71,7 @@ _log = logging.getLogger("ezthrottle_provider")
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class PageResponse:
     """An HTTP response."""
 
     status: int
@@ -99,12 +99,12 @@ class _Rendered:
     place: str
     tag: str
 
-    def part(self, request: Request) -> Answer:
+    def part(self, request: PageRequest) -> PageResponse:
         """Answer our script, which has the content already if it names the tag."""
         headers = (("etag", self.tag),)
         if request.headers.get("if-none-match", "").removeprefix("W/") == self.tag:  # a proxy may have added that
-            return Answer(HTTPStatus.NOT_MODIFIED, headers=headers)
-        return Answer(200, self.body, headers)
+            return PageResponse(HTTPStatus.NOT_MODIFIED, headers=headers)
+        return PageResponse(200, self.body, headers)
 
 
 class Page:
@@ -148,10 +148,10 @@ class Page:
     # -- one request -------------------------------------------------------------------------------------------------
 
     @in_steps()
-    def answer(self, request: Request) -> Answer:
+    def answer(self, request: PageRequest) -> PageResponse:
         """Answer a request. May block for a moment."""
         if request.path in _STATIC:
-            return Answer(200, _static(request.path[1:]), kind=_STATIC[request.path])
+            return PageResponse(200, _static(request.path[1:]), kind=_STATIC[request.path])
         if request.method == "POST" and request.path == "/login":
             return self._log_in(request)
         if not self.access.allows(request):
@@ -161,10 +161,10 @@ class Page:
         if request.method not in ("GET", "HEAD"):
             return self._say(request, 405, "This cannot be done", "The page accepts GET and POST.")
         if request.path == "":
-            return Answer(307, headers=(("location", f"{request.base}/"),))
+            return PageResponse(307, headers=(("location", f"{request.base}/"),))
         return self._show(request)
 
-    def _ready(self, request: Request) -> Answer | None:
+    def _ready(self, request: PageRequest) -> PageResponse | None:
         """Return an answer that takes no work, as most do: an open page asks every second. Does not block."""
         if request.path != "/" or request.method != "GET" or "x-part" not in request.headers:
             return None
@@ -173,7 +173,7 @@ class Page:
             return None
         return known.part(request) if self.access.allows(request) else None
 
-    def _show(self, request: Request) -> Answer:
+    def _show(self, request: PageRequest) -> PageResponse:
         actions = Actions(request.base, self.access.form_token(), allowed=self._may_act)
         if request.path == "/":
             overview = self._overview(request.base, actions)
@@ -197,13 +197,15 @@ class Page:
         elif request.path == "/jobs" and self.outbound is not None:
             words = request.query.get("q", "").strip()
             main = main_jobs(words, self.outbound.find(words), SEARCHED, actions, request.base)
-            return Answer(200, document("Jobs – Fair queue", main, base=request.base))  # too costly for each second
+            return PageResponse(
+                200, document("Jobs – Fair queue", main, base=request.base)
+            )  # too costly for each second
         else:
             return self._say(request, 404, "There is no such page", "")
         if "x-part" in request.headers:  # our script replaces the content only
-            return Answer(200, main.encode("utf-8", "replace"))
+            return PageResponse(200, main.encode("utf-8", "replace"))
         reloads = request.path == "/" and "still" not in request.query  # elsewhere somebody may be typing
-        return Answer(200, document(title, main, base=request.base, place=place, live=True, reloads=reloads))
+        return PageResponse(200, document(title, main, base=request.base, place=place, live=True, reloads=reloads))
 
     def _overview(self, base: str, actions: Actions) -> _Rendered:
         """Return the first screen: the same for all who look within a second."""
@@ -247,27 +249,27 @@ class Page:
     def _is_fresh(self, known: _Rendered) -> bool:
         return time.monotonic() < known.until and known.cause == self._cause
 
-    def _closed(self, request: Request) -> Answer:
+    def _closed(self, request: PageRequest) -> PageResponse:
         if self.access.asks_for_token:
             main = main_login(request.base, failed=False)
-            return Answer(401, document("Fair queue", main, base=request.base))
+            return PageResponse(401, document("Fair queue", main, base=request.base))
         return self._say(request, 403, "This page is closed", self.access.why_closed)
 
-    def _log_in(self, request: Request) -> Answer:
+    def _log_in(self, request: PageRequest) -> PageResponse:
         if not self.access.is_token(request.form.get("key", "")):
             time.sleep(0.2)  # in a thread of its own
-            return Answer(403, document("Fair queue", main_login(request.base, failed=True), base=request.base))
+            return PageResponse(403, document("Fair queue", main_login(request.base, failed=True), base=request.base))
         secure = "; Secure" if request.secure else ""
         path = request.base or "/"
         cookie = f"{COOKIE}={self.access.pass_()}; Path={path}; HttpOnly; SameSite=Strict; Max-Age=43200{secure}"
-        return Answer(303, headers=(("location", f"{request.base}/"), ("set-cookie", cookie)))
+        return PageResponse(303, headers=(("location", f"{request.base}/"), ("set-cookie", cookie)))
 
-    def _say(self, request: Request, status: int, title: str, text: str) -> Answer:
-        return Answer(status, document(title, main_message(title, text, request.base), base=request.base))
+    def _say(self, request: PageRequest, status: int, title: str, text: str) -> PageResponse:
+        return PageResponse(status, document(title, main_message(title, text, request.base), base=request.base))
 
     # -- actions -----------------------------------------------------------------------------------------------------
 
-    def _act(self, request: Request) -> Answer:
+    def _act(self, request: PageRequest) -> PageResponse:
         if not self._may_act:
             return self._say(request, 403, "Nothing was changed", "Actions are not allowed: see docs/page.md.")
         if not self.access.is_ours(request):
@@ -278,7 +280,7 @@ class Page:
             again = {name: value for name, value in form.items() if name not in ("ask", "token")}
             actions = Actions(request.base, self.access.form_token(), allowed=True)
             main = main_question(question_about(action, form), quoted(action), again, actions, request.base)
-            return Answer(200, document("Fair queue", main, base=request.base))
+            return PageResponse(200, document("Fair queue", main, base=request.base))
         try:
             done = act(action, form, self._operator, self.outbound)
         except (ConfigError, ValueError, ConnectionError) as error:
@@ -289,7 +291,7 @@ class Page:
         with self._lock:
             self._done = done, time.monotonic() + _DONE_S
             self._rendered.clear()
-        return Answer(303, headers=(("location", f"{request.base}/"),))
+        return PageResponse(303, headers=(("location", f"{request.base}/"),))
 
     # -- servers -----------------------------------------------------------------------------------------------------
 
@@ -319,7 +321,7 @@ class Page:
         root = scope.get("root_path", "")
         path = scope["path"]
         client = scope.get("client")
-        request = Request(
+        request = PageRequest(
             method=scope["method"],
             path=path[len(root) :] if root and path.startswith(root) else path,
             base=root.rstrip("/"),
@@ -333,7 +335,7 @@ class Page:
         )
         answer = self._ready(request)
         if answer is None:
-            answers: list[Answer] = []
+            answers: list[PageResponse] = []
             await run_in_thread(lambda: answers.append(self.answer(request)))
             [answer] = answers
         fields = [(name.encode(), value.encode("latin-1", "replace")) for name, value in answer.fields()]
@@ -345,7 +347,7 @@ class Page:
         body = b""
         if environ["REQUEST_METHOD"] == "POST" and length.isdecimal():
             body = environ["wsgi.input"].read(min(int(length), _MOST_FORM + 1))
-        request = Request(
+        request = PageRequest(
             method=environ["REQUEST_METHOD"],
             path=environ.get("PATH_INFO", ""),
             base=environ.get("SCRIPT_NAME", "").rstrip("/"),

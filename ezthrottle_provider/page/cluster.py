@@ -11,15 +11,16 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from ezthrottle_provider.inbound.notices import SWITCH
 from ezthrottle_provider.monitor.history import CHART_S, EVERY_S, ChartPoint
 from ezthrottle_provider.monitor.moments import CustomerState, Entry, Finding
 from ezthrottle_provider.monitor.pauses import give_way, in_steps
+from ezthrottle_provider.sharing.notices import SWITCH
 
 from .sources import CustomerDetails, FoundLimit, Source, View, with_refusals
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.sharing import KeyNames, RedisClient
+    from ezthrottle_provider.sharing.connection.client import RedisClient
+    from ezthrottle_provider.sharing.connection.key_names import KeyNames
     from ezthrottle_provider.sharing.overview import Overview
 
 __all__ = ["ClusterOperator", "ClusterSource"]
@@ -38,7 +39,7 @@ class ClusterOperator:
     """
 
     def __init__(self, names: KeyNames, ask: Callable[[Callable[[RedisClient], None]], None]) -> None:
-        from ezthrottle_provider.sharing import OperatorChanges
+        from ezthrottle_provider.sharing.operator_changes import OperatorChanges
 
         self.paused: frozenset[str] = frozenset()
         self._changes = OperatorChanges(names, on_paused=self._note)

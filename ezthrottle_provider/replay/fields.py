@@ -12,7 +12,7 @@ from hashlib import blake2b
 from math import isfinite
 from typing import Any, Final, NamedTuple
 
-__all__ = ["BadLineError", "Line", "LogError", "Meaning", "is_header", "plain_name"]
+__all__ = ["BadLineError", "LogError", "LogLine", "Meaning", "is_header", "plain_name"]
 
 _ENDS: Final = ("msec", "ts", "end_time", "time_iso8601", "time_local")
 _STARTS: Final = ("startutc", "startlocal", "start_time", "started", "begin_msec", "begin_usec", "begin")
@@ -55,7 +55,7 @@ class BadLineError(ValueError):
     """A line cannot be read; the text says why, and shows nothing of it that may be secret."""
 
 
-class Line(NamedTuple):
+class LogLine(NamedTuple):
     """A request as it is logged. ``at`` is in seconds since 1970; ``inside_s`` leaves out the time of a slow client."""
 
     at: float
@@ -112,7 +112,7 @@ class Meaning:
         )
         self._moment: Callable[[Any], float] = lru_cache(maxsize=1_000)(lambda value: _moment(value, zone))
 
-    def read(self, fields: Mapping[Any, Any]) -> Line:
+    def read(self, fields: Mapping[Any, Any]) -> LogLine:
         """Return what a line says. Raises ``BadLineError``."""
         get = fields.get
         duration, inside, time = get(self._duration), get(self._inside), get(self._time)
@@ -128,7 +128,7 @@ class Meaning:
             status = 499 if get(self._status) == "-" else 0
         if not 100 <= status <= 599:
             raise BadLineError("its status is no number from 100 to 599")
-        return Line(
+        return LogLine(
             self._moment(str(time) if self._day is None else f"{get(self._day)} {time}"),
             None if duration in _EMPTY else _seconds(duration, self._unit_s),
             None if inside in _EMPTY else _tries(inside, self._inside_unit_s),

@@ -16,7 +16,7 @@ from math import floor
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from .fields import BadLineError, Line, LogError, Meaning
+from .fields import BadLineError, LogError, LogLine, Meaning
 from .formats import Format, given_format, known_format
 
 __all__ = ["Hit", "Log", "Reading", "read_logs"]
@@ -147,8 +147,8 @@ def _below_header(first: list[tuple[int, str]], found: Format) -> list[tuple[int
     return first[next((place for place, (_, line) in enumerate(first) if line == found.header), 0) :]
 
 
-def _parse(log: Log, name: str, numbered: Iterator[tuple[int, str]], found: Format, meaning: Meaning) -> list[Line]:
-    lines: list[Line] = []
+def _parse(log: Log, name: str, numbered: Iterator[tuple[int, str]], found: Format, meaning: Meaning) -> list[LogLine]:
+    lines: list[LogLine] = []
     broken, why = 0, ""
     for number, text in numbered:
         try:
@@ -165,7 +165,7 @@ def _parse(log: Log, name: str, numbered: Iterator[tuple[int, str]], found: Form
     return lines
 
 
-def _ends(lines: Sequence[Line], begins: bool | None, *, is_coarse: bool) -> list[float]:
+def _ends(lines: Sequence[LogLine], begins: bool | None, *, is_coarse: bool) -> list[float]:
     """Return when each request ended.
 
     Servers write a line at the end of its request. That order tells what a time means where its name does not, and

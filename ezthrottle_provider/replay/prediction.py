@@ -13,13 +13,13 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
 
 from ezthrottle_provider.customers import Customer
-from ezthrottle_provider.simulation import End, Request, Service, Simulation
+from ezthrottle_provider.simulation import End, SentRequest, Service, Simulation
 
 from .episodes import Episode, quantile
 from .fitting import GAVE_UP, Fit, Fitter
 from .logs import Hit
 
-__all__ = ["Answer", "Replay", "as_logged", "is_address", "queue_options"]
+__all__ = ["Latency", "Replay", "as_logged", "is_address", "queue_options"]
 
 _LEAD_S: Final = 120.0  # before the slow time, in which the queue learns what is usual
 _MOST_LEAD: Final = 5_000  # requests
@@ -33,7 +33,7 @@ _MOST_ERROR: Final = 0.6
 _MOST_SCALE: Final = 1.25
 
 
-class Answer(NamedTuple):
+class Latency(NamedTuple):
     """How long a customer waited for an answer; None: it was refused, or gave up."""
 
     customer: str
@@ -57,10 +57,10 @@ def is_address(customer: str) -> bool:
     return True
 
 
-def as_logged(episode: Episode) -> list[Answer]:
+def as_logged(episode: Episode) -> list[Latency]:
     """Return the answers of the slow time as they were."""
     return [
-        Answer(
+        Latency(
             hit.customer, None if hit.status in GAVE_UP or hit.status == 429 else hit.ended - hit.came + hit.outside_s
         )
         for hit in episode.hits
@@ -131,9 +131,9 @@ class Replay:
         workers: int = 1,
         threads: int | None = None,
         without: Collection[str] = (),
-    ) -> list[Answer]:
+    ) -> list[Latency]:
         """Return the answers of the slow time behind a ``queue``, in so many workers of each service."""
-        answers: list[Answer] = []
+        answers: list[Latency] = []
         with TemporaryDirectory() as folder:
             options = None if queue is None else {**queue, **queue_options(folder)}
             for part in self._parts:
@@ -154,7 +154,9 @@ class Replay:
         self._step()
         return parts
 
-    def _simulate(self, part: _Part, work_s: Sequence[float], without: Collection[str], **how: Any) -> Iterator[Answer]:
+    def _simulate(
+        self, part: _Part, work_s: Sequence[float], without: Collection[str], **how: Any
+    ) -> Iterator[Latency]:
         episode, hits = self._episode, part.fitter.hits
         before = [hit.came for hit in hits if episode.since - _LEAD_S <= hit.came < episode.since][-_MOST_LEAD:]
         start = min(before, default=episode.since)
@@ -167,7 +169,7 @@ class Replay:
         for hit, seconds in sent:
             method, _, path = hit.route.partition(" ")
             patience_s = self._patience_s.get(hit.customer, inf)
-            requests.append(Request(hit.came - start, hit.customer, seconds, 0.0, path, method, patience_s))
+            requests.append(SentRequest(hit.came - start, hit.customer, seconds, 0.0, path, method, patience_s))
         if how["queue"] is None:  # behind a queue, requests that wait take no turns on the cores
             how["threads"] = part.fit.threads
         simulation = Simulation(Service(capacity=part.fit.capacity, in_line=part.fit.in_line), [requests], **how)
@@ -178,7 +180,7 @@ class Replay:
             if episode.has(hit):
                 is_served = visit.end is End.SERVED and visit.ended_s is not None
                 seconds = (visit.ended_s or 0.0) - visit.request.at_s + hit.outside_s
-                yield Answer(hit.customer, seconds if is_served else None)
+                yield Latency(hit.customer, seconds if is_served else None)
 
     def _judge(self) -> str:
         episode, fits = self._episode, self.fits

@@ -12,9 +12,9 @@ from ezthrottle_provider.monitor.moments import seconds
 
 from .episodes import Episode, busiest_minute, quantile, worst_episode
 from .logs import Log
-from .prediction import Answer, Replay, as_logged, is_address
+from .prediction import Latency, Replay, as_logged, is_address
 
-__all__ = ["STEPS", "Deployment", "Report", "Row", "Times", "report_on"]
+__all__ = ["STEPS", "Deployment", "Percentiles", "ReplayReport", "Row", "report_on"]
 
 STEPS: Final = 6
 """About so many times ``report_on`` says that it has got on."""
@@ -37,7 +37,7 @@ class Deployment:
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
+class Percentiles:
     """The seconds within which a half, 95 % and 99 % of the answers came, and the part of the requests without one."""
 
     p50_s: float
@@ -53,12 +53,12 @@ class Row:
     customer: str
     requests: int
     part: float
-    was: Times | None
-    fair: Times | None = None
+    was: Percentiles | None
+    fair: Percentiles | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
+class ReplayReport:
     """What a log says of the time from ``since`` to ``until``. ``others`` are all customers but the ``culprits``.
 
     ``capacity`` is that of each of so many ``services``, ``max_concurrent`` the setting for a worker that follows, and
@@ -72,7 +72,7 @@ class Report:
     customers: Sequence[Row]
     culprits: Sequence[str] = ()
     others: Row | None = None
-    automatic: Times | None = None
+    automatic: Percentiles | None = None
     capacity: int | None = None
     in_line: bool | None = None
     services: int = 1
@@ -82,7 +82,9 @@ class Report:
     notes: Sequence[str] = field(default_factory=tuple)
 
 
-def report_on(log: Log, app: Deployment, at: float | None = None, step: Callable[[], None] = lambda: None) -> Report:
+def report_on(
+    log: Log, app: Deployment, at: float | None = None, step: Callable[[], None] = lambda: None
+) -> ReplayReport:
     """Return the answer for the worst time of a log, or for the time around a moment."""
     episode = worst_episode(log.hits, at) if log.has_durations else None
     if episode is None:
@@ -92,7 +94,7 @@ def report_on(log: Log, app: Deployment, at: float | None = None, step: Callable
     notes = list(_notes(log, episode))
     if replay.doubt:
         sentence = f"The log cannot tell what fair queues would have changed: {replay.doubt}."
-        return Report(
+        return ReplayReport(
             verdict="cannot tell",
             sentence=sentence,
             since=episode.since,
@@ -114,7 +116,7 @@ def report_on(log: Log, app: Deployment, at: float | None = None, step: Callable
         notes.append(
             "Customers without a name count by their address, as unverified. --customer names the field with it."
         )
-    return Report(
+    return ReplayReport(
         verdict="predicted",
         sentence=_sentence(culprits, len(work_s) - len(culprits), others),
         since=episode.since,
@@ -137,7 +139,7 @@ def report_on(log: Log, app: Deployment, at: float | None = None, step: Callable
     )
 
 
-def _without_episode(log: Log, at: float | None) -> Report:
+def _without_episode(log: Log, at: float | None) -> ReplayReport:
     minute = busiest_minute(log.hits, at)
     rows = _rows(as_logged(minute))
     notes = list(_notes(log, minute))
@@ -145,7 +147,7 @@ def _without_episode(log: Log, at: float | None) -> Report:
         when = "No time in this log was" if at is None else "That time was not"
         sentence = f"{when} twice as slow as its quiet ones, so it shows nothing that fair queues would have changed."
         notes.append("A service that was overloaded from the first line to the last would look the same.")
-        return Report(
+        return ReplayReport(
             verdict="nothing slow",
             sentence=sentence,
             since=minute.since,
@@ -158,7 +160,7 @@ def _without_episode(log: Log, at: float | None) -> Report:
         which = "its busiest" if at is None else "that"
         sentence += f" In {which} minute {rows[0].customer} sent {100 * rows[0].part:.0f} % of them."
     rows = [replace(row, was=None) for row in rows]
-    return Report(
+    return ReplayReport(
         verdict="no durations", sentence=sentence, since=minute.since, until=minute.until, customers=rows, notes=notes
     )
 
@@ -177,7 +179,7 @@ def _notes(log: Log, episode: Episode) -> Sequence[str]:
     return notes
 
 
-def _culprits(replay: Replay, work_s: dict[str, float], was: Sequence[Answer]) -> list[str]:
+def _culprits(replay: Replay, work_s: dict[str, float], was: Sequence[Latency]) -> list[str]:
     """Return the few customers without whom the others would hardly have waited; none if there are no such."""
     names = sorted(work_s, key=lambda name: -work_s[name])
     gaps = [work_s[names[place]] / work_s[names[place + 1]] for place in range(min(_MOST_CULPRITS, len(names) - 1))]
@@ -199,17 +201,17 @@ def _sentence(culprits: Sequence[str], victims: int, others: Row) -> str:
     return f"{who} made {victims} {'other' if victims == 1 else 'others'} wait {was}. With fair queues: {fair}."
 
 
-def _times(answers: Sequence[Answer], without: Collection[str] = ()) -> Times | None:
+def _times(answers: Sequence[Latency], without: Collection[str] = ()) -> Percentiles | None:
     own = [one.seconds for one in answers if one.customer not in without]
     times = sorted(one for one in own if one is not None)
     if not times:
         return None
     p50_s, p95_s, p99_s = (round(quantile(times, part), 4) for part in (0.5, 0.95, 0.99))
-    return Times(p50_s, p95_s, p99_s, round(1.0 - len(times) / len(own), 4))
+    return Percentiles(p50_s, p95_s, p99_s, round(1.0 - len(times) / len(own), 4))
 
 
-def _rows(was: Sequence[Answer], fair: Sequence[Answer] = (), work_s: dict[str, float] | None = None) -> list[Row]:
-    own: defaultdict[str, tuple[list[Answer], list[Answer]]] = defaultdict(lambda: ([], []))
+def _rows(was: Sequence[Latency], fair: Sequence[Latency] = (), work_s: dict[str, float] | None = None) -> list[Row]:
+    own: defaultdict[str, tuple[list[Latency], list[Latency]]] = defaultdict(lambda: ([], []))
     for side, answers in enumerate((was, fair)):
         for one in answers:
             own[one.customer][side].append(one)

@@ -24,8 +24,8 @@ The bound
     Then their normalised service over that interval differs by at most ``(D + 1) * (c_i / w_i + c_j / w_j)``: each
     flow's tag leads the ring's clock by at most one request's cost, and at most D requests are still charged by
     estimate. The quantum stays below the smallest cost, so the FIFO inside a round adds nothing. With several
-    processes, D includes the requests that the others have not reported yet. ``tests/fairness/test_lag_bound.py``
-    checks the bound.
+    processes, D includes the requests that the others have not reported yet.
+    ``tests/scheduling/fairness/test_lag_bound.py`` checks the bound.
 
 Read the modules in this order; none imports a later one:
     ``callers`` (who asks, and on which terms), ``estimates`` (of costs), ``limits`` (of a customer or a pool),

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-__all__ = ["Allowance", "Pace", "SharedPace", "most_late_s"]
+__all__ = ["Allowance", "LocalPace", "SharedPace", "most_late_s"]
 
 _MOST_LATE_S: Final = 0.05
 
@@ -23,7 +23,7 @@ def most_late_s(rps: float) -> float:
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Pace:
+class LocalPace:
     """Spaces starts ``1 / rps`` seconds apart, without losing rate to jitter.
 
     The generic cell rate algorithm (ITU-T I.371, appendix): one number, the time at which the next start is due. One
@@ -58,7 +58,7 @@ class Pace:
 
 @dataclass(slots=True, eq=False, repr=False)
 class SharedPace:
-    """A pace over all processes, with the interface of ``Pace``: requests start at times reserved for this process.
+    """A pace over all processes, used like a ``LocalPace``: requests start at times reserved for this process.
 
     ``times`` contains them in order, each by this process's clock and as stored in Redis.
     """
@@ -68,7 +68,7 @@ class SharedPace:
     asked: bool = False  # a reservation is under way
     retry_at: float = inf  # when to ask again, after other processes had reserved all times
     idle_since: float | None = None
-    _part: Pace = field(default_factory=Pace)
+    _part: LocalPace = field(default_factory=LocalPace)
     _processes: int = 0
 
     def ready_at(self, now: float, rps: float) -> float:

@@ -21,7 +21,7 @@ from typing import Final, Generic, Self, TypeVar
 
 from .callers import Caller, Terms
 from .estimates import Profile
-from .limits import Pace, SharedPace
+from .limits import LocalPace, SharedPace
 
 __all__ = ["DEMAND_WINDOW_S", "Member", "Ring"]
 
@@ -56,7 +56,7 @@ class Member:
     next: Self | None = None
     opener: Caller | None = None  # may use the fast path, see ``uncontended``
     profile: Profile | None = None
-    pace: Pace | SharedPace | None = None
+    pace: LocalPace | SharedPace | None = None
 
     @property
     def filed(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from ezthrottle_provider.page.access import Access, Request
+from ezthrottle_provider.page.access import Access, PageRequest
 from ezthrottle_provider.page.app import Page
 from ezthrottle_provider.page.sources import ProviderSource
 
@@ -37,7 +37,7 @@ class _OperatorAccess(Access):
         """No: the keys are in a file."""
         return False
 
-    def allows(self, request: Request) -> bool:
+    def allows(self, request: PageRequest) -> bool:
         """Tell whether a request may see the page."""
         if not super().allows(request):
             return False

@@ -9,7 +9,8 @@ process. Each part of it has a
    module: ``shared_usage`` (what customers used), ``leases`` (limits), ``reserved_times`` (paces), ``quota_sync``.
 3. ``messages``: the requests and replies as values; ``lua/`` has the scripts that Redis runs for them.
 4. ``status`` (what a process publishes of itself) and ``overview`` (all processes together): ``ezthrottle status``.
-   ``operator_changes``: what somebody changes on the live page, for all processes.
+   ``operator_changes``: what somebody changes on the live page, for all processes; ``notices``: the switch, new
+   plans and forgotten customers, which also go through a file where there is no Redis.
 5. ``joining``: how a process gets all of these.
 
 What customers used is shared as *tags* (normalised service), a limit as *leases*, a pace as *reserved send times*. A
@@ -18,10 +19,4 @@ request that has a slot in its own process never waits for Redis.
 
 from __future__ import annotations
 
-from .connection.client import RedisClient
-from .connection.key_names import KeyNames
-from .operator_changes import OperatorChanges
-from .status import status_of
-from .sync_thread import SyncThread
-
-__all__ = ["KeyNames", "OperatorChanges", "RedisClient", "SyncThread", "status_of"]
+__all__: list[str] = []

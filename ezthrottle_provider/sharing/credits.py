@@ -6,9 +6,8 @@ import re
 from secrets import token_hex
 from typing import TYPE_CHECKING
 
-from ezthrottle_provider.inbound.counts import CREDIT
-
 from .connection.errors import BadReplyError
+from .connection.key_names import CREDIT
 from .connection.scripts import COUNT, QUOTA_USAGE
 from .messages import UnsentUsage, UsageReply, UsageRequest
 

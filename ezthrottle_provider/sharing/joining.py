@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from ezthrottle_provider.config import InboundConfig
-    from ezthrottle_provider.inbound.gate import Gate
-    from ezthrottle_provider.inbound.notices import Notices
-    from ezthrottle_provider.inbound.quotas import Quotas
     from ezthrottle_provider.instrumentation import Event
     from ezthrottle_provider.monitor.history import Monitor
 
+    from .notices import Notices
     from .overview import Overview
     from .process_state import ProcessState
+    from .quota_sync import SharedQuotas
+    from .sync_thread import Waking
 
 __all__ = ["Joined", "join"]
 
@@ -53,8 +53,8 @@ class Joined(NamedTuple):
 
 
 def join(
-    gate: Gate,
-    quotas: Quotas,
+    gate: Waking,
+    share_quotas: Callable[[], SharedQuotas],
     config: InboundConfig,
     client: Any,
     *,
@@ -129,7 +129,7 @@ def join(
         totals=totals,
         on_event=report,
         status=status,
-        quotas=quotas.share(gate),
+        quotas=share_quotas(),
         changes=changes,
     )
     return Joined(

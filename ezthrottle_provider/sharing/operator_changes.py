@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from ezthrottle_provider.inbound.notices import Notices, is_over
-
 from .connection.errors import BadReplyError
 from .connection.scripts import CHANGES
+from .notices import Notices, is_over
 
 if TYPE_CHECKING:
     from .connection.client import RedisClient

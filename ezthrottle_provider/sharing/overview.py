@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from msgspec import structs
 
-from ezthrottle_provider.inbound.counts import CREDIT
 from ezthrottle_provider.monitor.analysis import SWITCHED_OFF, restore, worst
 from ezthrottle_provider.monitor.pauses import give_way
 
 from .connection.errors import BadReplyError, RedisUnavailableError
+from .connection.key_names import CREDIT
 from .connection.scripts import LEASE_HOLDERS, QUOTA_USAGE, WATCH
 from .status import STATUS_TTL_S, PoolStatus, ProcessStatus, read_statuses
 

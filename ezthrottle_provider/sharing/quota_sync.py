@@ -26,8 +26,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from .messages import UnsentUsage, UsageRequest
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.inbound.counts import SharedCount
-
     from .messages import UsageReply
 
 __all__ = ["QuotaSync", "SharedQuotas"]
@@ -44,6 +42,22 @@ _RESTORING: Final = " restoring"
 _TERM_S: Final = 2.0  # for which no other process is elected
 _SOON_S: Final = 1.0  # within which an elected process must get the reply
 _BLURRED_S: Final = 1.0  # before the end of a window, when Redis may already count the next one
+
+
+class SyncedCount(Protocol):
+    """What is needed of the count of an account in a window: see ``SharedCount`` in ``inbound/counts.py``."""
+
+    ends: float
+    length_s: float
+    used: int
+    untold: int
+    sent: int
+    lost: int
+    elected: bool
+    heard_at: float | None
+    seen_at: float
+
+    def holds(self, now: float) -> bool: ...
 
 
 class SharedQuotas(Protocol):
@@ -65,9 +79,9 @@ class SharedQuotas(Protocol):
 class _SentCount(NamedTuple):
     """A count in a message: how much of it is ``restored``, and whether the message ``elects`` this process."""
 
-    queue: OrderedDict[str, SharedCount]
+    queue: OrderedDict[str, SyncedCount]
     name: str
-    shared: SharedCount
+    shared: SyncedCount
     restored: int
     elects: bool
 
@@ -82,7 +96,7 @@ class QuotaSync:
 
     def __init__(self, *, most_customers: int, most_addresses: int) -> None:
         self._most = {True: most_customers, False: most_addresses}
-        self._queues: dict[bool, OrderedDict[str, SharedCount]] = {True: OrderedDict(), False: OrderedDict()}
+        self._queues: dict[bool, OrderedDict[str, SyncedCount]] = {True: OrderedDict(), False: OrderedDict()}
         self._process = ""
         self._number = 0
         self._message: UsageRequest | None = None
@@ -98,7 +112,7 @@ class QuotaSync:
 
     # -- requests ------------------------------------------------------------------------------------------------
 
-    def note(self, now: float, name: str, count: SharedCount, *, verified: bool, left: int, spent: int) -> bool:
+    def note(self, now: float, name: str, count: SyncedCount, *, verified: bool, left: int, spent: int) -> bool:
         """Note a decision about an account (``name`` includes the window's label) that ``spent`` so many requests.
 
         ``left`` is the rest of its quota, as far as it is known here. Return whether to report this at once.
@@ -231,7 +245,7 @@ class QuotaSync:
         else:
             count.lost = 0  # another process restores it; the next reply shows whether that was enough
 
-    def _clear(self, count: SharedCount) -> None:
+    def _clear(self, count: SyncedCount) -> None:
         self._unsent -= count.untold > 0
         count.untold = 0
 

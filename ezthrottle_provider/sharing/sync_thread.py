@@ -20,9 +20,10 @@ import threading
 import weakref
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from ezthrottle_provider.instrumentation import SharingLost, SharingResumed
+from ezthrottle_provider.monitor.reading import Guarded
 
 from .breaker import Breaker
 from .connection.errors import BadReplyError, RedisUnavailableError
@@ -35,7 +36,6 @@ from .status import STATUS_TTL_S
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from ezthrottle_provider.inbound.gate import Gate
     from ezthrottle_provider.instrumentation import Event
 
     from .connection.client import RedisClient
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from .operator_changes import OperatorChanges
     from .quota_sync import SharedQuotas
 
-__all__ = ["SyncThread"]
+__all__ = ["SyncThread", "Waking"]
 
 _LONGEST_SLEEP_S: Final = 0.5
 _STATUS_EVERY_S: Final = 1.0
@@ -53,6 +53,16 @@ _JOIN_S: Final = 1.0
 _DEAF_S: Final = 60.0  # after which a user without channels tries again
 
 _log = logging.getLogger("ezthrottle_provider")
+
+
+class Waking(Guarded, Protocol):
+    """A gate: it wakes the requests that a reply lets run, and calls ``urge`` when it needs an exchange."""
+
+    draining: bool
+    urge: Callable[[], None] | None
+
+    def poll(self) -> float | None: ...
+    def tick_by(self, due: float | None) -> None: ...
 
 
 class SyncThread:
@@ -65,7 +75,7 @@ class SyncThread:
 
     def __init__(
         self,
-        gate: Gate,
+        gate: Waking,
         *,
         names: KeyNames,
         connect: Callable[[], RedisClient],

@@ -22,15 +22,15 @@ from __future__ import annotations
 from .draws import Draw, constant, either, exponential, lognormal, uniform
 from .service import Service
 from .simulation import Simulation
-from .traffic import Arrivals, Connections, Request, Traffic
+from .traffic import Arrivals, ClosedLoop, SentRequest, Traffic
 from .visits import End, Summary, Visit
 
 __all__ = [
     "Arrivals",
-    "Connections",
+    "ClosedLoop",
     "Draw",
     "End",
-    "Request",
+    "SentRequest",
     "Service",
     "Simulation",
     "Summary",

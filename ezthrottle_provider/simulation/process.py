@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from .loop import VirtualLoop
     from .service import Workplace
-    from .traffic import Request
+    from .traffic import SentRequest
     from .visits import Visit
 
 __all__ = ["Process"]
@@ -172,7 +172,7 @@ class Process:
         return self._cpu_s
 
 
-def _scope_of(request: Request) -> dict[str, Any]:
+def _scope_of(request: SentRequest) -> dict[str, Any]:
     """Describe a request as ASGI does."""
     client, headers = _sender(request.customer)
     return {"type": "http", "method": request.method, "path": request.path, "headers": headers, "client": client}

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from .loop import VirtualLoop
 from .process import Process
 from .service import Service, Workplace
-from .traffic import Arrivals, Connections, Request, Traffic
+from .traffic import Arrivals, ClosedLoop, SentRequest, Traffic
 from .visits import End, Visit
 
 if TYPE_CHECKING:
@@ -100,33 +100,33 @@ class Simulation:
     # -- traffic -------------------------------------------------------------------------------------------------
 
     def _add(self, source: Traffic, random: Random) -> None:
-        if isinstance(source, Connections):
+        if isinstance(source, ClosedLoop):
             wanted = iter(count() if source.most is None else range(source.most))
             for _ in range(source.number):
                 self._loop.at(source.since_s, self._ask, source, random, wanted)
         else:
             self._plan(source.requests(random) if isinstance(source, Arrivals) else iter(source))
 
-    def _plan(self, requests: Iterator[Request]) -> None:
+    def _plan(self, requests: Iterator[SentRequest]) -> None:
         request = next(requests, None)
         if request is not None:
             self._loop.at(request.at_s, self._arrive, request, requests)
 
-    def _arrive(self, request: Request, requests: Iterator[Request]) -> None:
+    def _arrive(self, request: SentRequest, requests: Iterator[SentRequest]) -> None:
         self._send(request)
         self._plan(requests)
 
-    def _ask(self, source: Connections, random: Random, wanted: Iterator[int]) -> None:
+    def _ask(self, source: ClosedLoop, random: Random, wanted: Iterator[int]) -> None:
         """Send the next request over one of the connections."""
         now = self._loop.now
         if now < source.until_s and next(wanted, None) is not None:
             self._send(source.request(random, now, source.customer), partial(self._ask_again, source, random, wanted))
 
-    def _ask_again(self, source: Connections, random: Random, wanted: Iterator[int], visit: Visit) -> None:
+    def _ask_again(self, source: ClosedLoop, random: Random, wanted: Iterator[int], visit: Visit) -> None:
         pause_s = source.refused_s if visit.end is End.REFUSED else source.again_s
         self._loop.at(self._loop.now + pause_s, self._ask, source, random, wanted)
 
-    def _send(self, request: Request, again: Callable[[Visit], None] | None = None) -> None:
+    def _send(self, request: SentRequest, again: Callable[[Visit], None] | None = None) -> None:
         process = self._random.choice(self._processes)
         visit = Visit(len(self.visits), request, process, again)
         self.visits.append(visit)

@@ -10,13 +10,13 @@ from typing import Final, NamedTuple, TypeAlias
 
 from .draws import Draw, constant
 
-__all__ = ["Arrivals", "Connections", "Request", "Traffic"]
+__all__ = ["Arrivals", "ClosedLoop", "SentRequest", "Traffic"]
 
 _NONE: Final = constant(0.0)
 _FOREVER: Final = constant(inf)
 
 
-class Request(NamedTuple):
+class SentRequest(NamedTuple):
     """One request of a log. Times are in seconds.
 
     ``customer`` is sent as its API key, or is its address if it looks like one. The app first waits for ``away_s`` for
@@ -38,7 +38,7 @@ class Request(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Kind:
+class _Source:
     """What requests of one kind are like, and when they come."""
 
     work_s: Draw = _NONE
@@ -51,9 +51,9 @@ class _Kind:
     since_s: float = 0.0
     until_s: float = inf
 
-    def request(self, random: Random, at_s: float, customer: str) -> Request:
+    def request(self, random: Random, at_s: float, customer: str) -> SentRequest:
         """Draw a request."""
-        return Request(
+        return SentRequest(
             at_s,
             customer,
             self.work_s(random),
@@ -67,13 +67,13 @@ class _Kind:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Arrivals(_Kind):
+class Arrivals(_Source):
     """Clients that come independently of each other (a Poisson process), ``per_s`` on average."""
 
     customers: Sequence[str]
     per_s: float
 
-    def requests(self, random: Random) -> Iterator[Request]:
+    def requests(self, random: Random) -> Iterator[SentRequest]:
         """Draw the requests, in the order of their times."""
         at_s = self.since_s
         while (at_s := at_s + random.expovariate(self.per_s)) < self.until_s:
@@ -81,7 +81,7 @@ class Arrivals(_Kind):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Connections(_Kind):
+class ClosedLoop(_Source):
     """A client with a ``number`` of connections: each asks again ``again_s`` after its answer, or ``refused_s`` after a
     refusal.
 
@@ -95,5 +95,5 @@ class Connections(_Kind):
     refused_s: float = 0.05
 
 
-Traffic: TypeAlias = Arrivals | Connections | Iterable[Request]
+Traffic: TypeAlias = Arrivals | ClosedLoop | Iterable[SentRequest]
 """Requests in the order of their times, or a description of them."""

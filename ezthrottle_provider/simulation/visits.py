@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.inbound.admission import Admission
 
     from .process import Process
-    from .traffic import Request
+    from .traffic import SentRequest
 
 __all__ = ["End", "Summary", "Visit"]
 
@@ -38,7 +38,9 @@ class Visit:
 
     __slots__ = ("admission", "again", "began_s", "end", "ended_s", "number", "process", "reason", "request")
 
-    def __init__(self, number: int, request: Request, process: Process, again: Callable[[Visit], None] | None) -> None:
+    def __init__(
+        self, number: int, request: SentRequest, process: Process, again: Callable[[Visit], None] | None
+    ) -> None:
         self.number = number
         self.request = request
         self.process = process

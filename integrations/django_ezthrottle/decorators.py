@@ -16,7 +16,7 @@ from asgiref.sync import iscoroutinefunction
 from ezthrottle_provider.inbound.policies import Hold, Override, RouteQuota
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.inbound.policies import Policy
+    from ezthrottle_provider.inbound.policies import RoutePolicy
 
 __all__ = ["exempt", "policy", "policy_of"]
 
@@ -48,7 +48,7 @@ def exempt(view: View) -> View:
     return _marking(Override(exempt=True))(view)
 
 
-def policy_of(view: Callable[..., Any], method: str, policy: Policy) -> Policy:
+def policy_of(view: Callable[..., Any], method: str, policy: RoutePolicy) -> RoutePolicy:
     """Return the policy of a request: that of its path, with the settings of its view."""
     owner = getattr(view, "view_class", None) or getattr(view, "cls", None)  # of ``View``; of a ``ViewSet``
     if owner is not None:

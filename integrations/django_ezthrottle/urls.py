@@ -15,7 +15,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import re_path
 from django.views.decorators.csrf import csrf_exempt
 
-from ezthrottle_provider.page.access import Request
+from ezthrottle_provider.page.access import PageRequest
 
 from .conf import provider
 from .decorators import exempt
@@ -32,7 +32,7 @@ __all__ = ["queue_page", "urlpatterns"]
 def queue_page(request: HttpRequest, rest: str) -> HttpResponse:
     """Show the live page."""
     answer = _page(provider()).answer(
-        Request(
+        PageRequest(
             method=request.method or "GET",
             path=f"/{rest}",
             base=request.path[: len(request.path) - len(rest)].rstrip("/"),

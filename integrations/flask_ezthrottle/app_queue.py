@@ -20,7 +20,7 @@ from flask import request
 
 from ezthrottle_provider.inbound.admission import Admission
 from ezthrottle_provider.inbound.environ import ADMISSION, TICKET, EnvironValue
-from ezthrottle_provider.inbound.policies import Override, Policy
+from ezthrottle_provider.inbound.policies import Override, RoutePolicy
 from ezthrottle_provider.inbound.wsgi import scope_of, serve
 
 from .policies import overrides_of
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AppQueue"]
 
-_UNKNOWN: Final = Policy("")
+_UNKNOWN: Final = RoutePolicy("")
 _REFUSED: Final = "ezthrottle.refused"  # in the environ of a request that was refused
 
 

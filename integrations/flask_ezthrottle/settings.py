@@ -17,7 +17,7 @@ from ezthrottle_provider.instrumentation import ConfigReloaded
 if TYPE_CHECKING:
     from flask import Flask
 
-    from ezthrottle_provider.cli.configs import SharedStore
+    from ezthrottle_provider.cli.configs import SharedRedis
 
 __all__ = ["PREFIX", "Settings"]
 
@@ -82,7 +82,7 @@ class Settings:
             text = f"make the settings in app.config before provider_of(app): {error}"
             provider.report(ConfigReloaded(at=provider.gate.clock(), ok=False, text=text))
 
-    def store(self, app: Flask) -> SharedStore:
+    def store(self, app: Flask) -> SharedRedis:
         """Find the Redis that the app's processes share. Raises ``CommandError`` if there is none."""
         from ezthrottle_provider.cli.configs import app_store  # for the command line only
 

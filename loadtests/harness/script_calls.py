@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 
 from ezthrottle_provider.monitor.moments import CustomerState
-from ezthrottle_provider.sharing import KeyNames, RedisClient
-from ezthrottle_provider.sharing.connection.client import ScriptCall
+from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import CHARGE, COUNT, LEASE, RESERVE
 from ezthrottle_provider.sharing.messages import (
     Account,

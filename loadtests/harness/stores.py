@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ezthrottle_provider.sharing import KeyNames, RedisClient
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.status import ProcessStatus, read_statuses
 from ezthrottle_provider.testing import RedisServer
 

@@ -17,7 +17,7 @@ from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.config.outbound import DestinationEntry, OutboundConfig
 from ezthrottle_provider.errors import ConfigError, OverBudgetError
 from ezthrottle_provider.httpx import EZThrottleTransport
-from ezthrottle_provider.outbound.pacing.budgets import Budgets, Grant, Left, Quota
+from ezthrottle_provider.outbound.pacing.budgets import BudgetAmount, Budgets, Grant, Left
 from ezthrottle_provider.outbound.pacing.costs import Ends, Estimator, read_usage
 from ezthrottle_provider.outbound.pacing.rate_headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.settings import Settings
@@ -28,10 +28,10 @@ from ezthrottle_provider.sharing.connection.scripts import BUDGET
 from ezthrottle_provider.testing import RedisServer
 from tests.outbound.apis import API
 
-MINUTE = Quota("tokens", 60_000, 60.0)  # 1,000 a second
+MINUTE = BudgetAmount("tokens", 60_000, 60.0)  # 1,000 a second
 
 
-def told(*quotas: Quota) -> Budgets:
+def told(*quotas: BudgetAmount) -> Budgets:
     """Return budgets that an API has told, all of them full."""
     budgets = Budgets()
     budgets.learn(0.0, [Left(quota.unit, quota.amount, quota) for quota in quotas])
@@ -60,12 +60,12 @@ def test_a_large_call_lets_small_ones_pass_until_its_patience_is_over() -> None:
 @pytest.mark.parametrize(
     ("text", "budget"),
     [
-        ("200000 tokens/minute", Quota("tokens", 200_000.0, 60.0)),
-        ("5000 tokens/2 hours", Quota("tokens", 5000.0, 7200.0)),
-        ("5000 tokens per day", Quota("tokens", 5000.0, 86_400.0)),
+        ("200000 tokens/minute", BudgetAmount("tokens", 200_000.0, 60.0)),
+        ("5000 tokens/2 hours", BudgetAmount("tokens", 5000.0, 7200.0)),
+        ("5000 tokens per day", BudgetAmount("tokens", 5000.0, 86_400.0)),
     ],
 )
-def test_a_budget_is_written_as_a_quota_is(text: str, budget: Quota) -> None:
+def test_a_budget_is_written_as_a_quota_is(text: str, budget: BudgetAmount) -> None:
     settings = Settings(OutboundConfig(destinations={"a.example": DestinationEntry(budget=(text,))}))
     assert (budget,) == settings.terms("https://a.example").budgets
 
@@ -141,8 +141,8 @@ def test_redis_decides_as_one_process_does(store_server: RedisServer, seed: int)
     client = RedisClient(store_server.url, None, names=names, timeout_s=1.0)
     quotas = (("tokens", 10_000.0, 1e6), ("input", 8_000.0, 1e6))  # so slow that the time between two calls is nothing
     windows = (("tokens", 12_000.0, 1e6), ("input", 9_000.0, 1e6), ("input", 7_000.0, 1e5))
-    budgets = told(*(Quota(*quota) for quota in quotas))
-    budgets.windows = Budgets([Quota(*window) for window in windows]).windows
+    budgets = told(*(BudgetAmount(*quota) for quota in quotas))
+    budgets.windows = Budgets([BudgetAmount(*window) for window in windows]).windows
     granted = []
     for _ in range(10):
         said = [
@@ -166,7 +166,7 @@ def test_redis_decides_as_one_process_does(store_server: RedisServer, seed: int)
 
 @given(st.lists(st.tuples(st.floats(0, 30), st.integers(0, 20), st.booleans()), max_size=80))
 def test_no_window_has_more_than_the_config_says(calls: list[tuple[float, int, bool]]) -> None:
-    quotas = [Quota("points", 20, 10.0), Quota("points", 50, 60.0)]
+    quotas = [BudgetAmount("points", 20, 10.0), BudgetAmount("points", 50, 60.0)]
     budgets, now, started = Budgets(quotas), 0.0, []
     for pause_s, points, has_waited in calls:
         now += pause_s
@@ -180,7 +180,7 @@ def test_no_window_has_more_than_the_config_says(calls: list[tuple[float, int, b
 
 
 def test_a_budget_of_the_config_is_used_but_for_a_sixtieth() -> None:
-    budgets, now, calls = Budgets([Quota("requests", 100, 60.0)]), 0.0, 0
+    budgets, now, calls = Budgets([BudgetAmount("requests", 100, 60.0)]), 0.0, 0
     while now < 6_000.0:
         grant, now = budgets.take(now, {"requests": 1})
         calls += grant is not None
@@ -195,7 +195,9 @@ def test_a_call_in_anthropics_format_reserves_what_will_be_used_and_nothing_from
         estimator.learn(estimator.estimate("/v1/messages", json.dumps(asked).encode()), read_usage(answer))
     cost = estimator.estimate("/v1/messages", json.dumps(asked).encode())
     assert (500, 200) == pytest.approx((cost["input-tokens"], cost["output-tokens"]), rel=0.05)
-    assert told(Quota("input-tokens", 2_000, 60.0), Quota("output-tokens", 1_000, 60.0)).excess(cost) is None
+    assert (
+        told(BudgetAmount("input-tokens", 2_000, 60.0), BudgetAmount("output-tokens", 1_000, 60.0)).excess(cost) is None
+    )
     assert Estimator().estimate("/v1/chat/completions", json.dumps(asked).encode())["tokens"] > 14_000  # the control
 
 
@@ -211,9 +213,9 @@ def test_headers_tell_what_is_left_in_each_unit() -> None:
         "RateLimit": '"day";a=17;w=30',
     }
     found = {left.unit: left for left in parse_rate_limit_headers(headers.items(), now=1_799_136_000.0).budgets}
-    assert Left("tokens", 75_000, Quota("tokens", 150_000, 60.0)) == found["tokens"]
-    assert Left("input-tokens", 49_000, Quota("input-tokens", 50_000, 60.0)) == found["input-tokens"]
-    assert Left("tokens-a-day", 17, Quota("tokens-a-day", 9_000, 86_400)) == found["tokens-a-day"]
+    assert Left("tokens", 75_000, BudgetAmount("tokens", 150_000, 60.0)) == found["tokens"]
+    assert Left("input-tokens", 49_000, BudgetAmount("input-tokens", 50_000, 60.0)) == found["input-tokens"]
+    assert Left("tokens-a-day", 17, BudgetAmount("tokens-a-day", 9_000, 86_400)) == found["tokens-a-day"]
 
 
 @pytest.mark.parametrize(

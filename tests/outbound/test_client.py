@@ -30,9 +30,9 @@ from ezthrottle_provider.outbound.engine.timers import new_loop
 from ezthrottle_provider.outbound.jobs import retries
 from ezthrottle_provider.outbound.pacing import retry_budget
 from ezthrottle_provider.outbound.stores.redis import command_batcher, scripts
+from tests.helpers import until
 from tests.outbound.apis import API, answering
 from tests.outbound.conftest import Clients
-from tests.outbound.test_outages import until
 
 
 def test_a_job_is_accepted_made_and_its_answer_is_there_to_wait_for(client: EZThrottle, destination: API) -> None:

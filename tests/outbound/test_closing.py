@@ -19,9 +19,9 @@ from aiohttp import web
 from ezthrottle_provider import AsyncEZThrottle, EZThrottle
 from ezthrottle_provider.outbound.http.transport import Failure
 from ezthrottle_provider.outbound.jobs.parsing import parse
+from tests.helpers import until
 from tests.outbound.apis import API, api
 from tests.outbound.conftest import Clients
-from tests.outbound.test_outages import until
 
 CLOSED = "the client (was|is) closed"
 WAITING = """

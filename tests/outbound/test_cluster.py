@@ -28,6 +28,7 @@ from ezthrottle_provider.outbound.stores.redis.linked_jobs import decide
 from ezthrottle_provider.outbound.stores.redis.scripts import BATCH
 from ezthrottle_provider.outbound.stores.redis.store import RedisStore
 from ezthrottle_provider.testing import OwnServer, RedisServer, find_server, redis_cluster
+from tests.helpers import until
 from tests.outbound.apis import API, Gcra, answering
 from tests.outbound.conftest import Clients
 
@@ -44,14 +45,6 @@ def store_of(client: EZThrottle) -> RedisStore:
     store = client._host.store  # type: ignore[union-attr]
     assert isinstance(store, RedisStore)
     return store
-
-
-def until(found: Any, within_s: float = 60.0) -> None:
-    """Wait until something holds."""
-    end = time.monotonic() + within_s
-    while not found():
-        assert time.monotonic() < end
-        time.sleep(0.005)
 
 
 def test_engines_take_turns_with_the_jobs_of_a_key(clients: Clients, destination: API) -> None:
@@ -350,7 +343,7 @@ def test_a_route_that_fails_one_engine_is_left_by_all(clients: Clients, destinat
         known = registry.destination(destination.url)
         return known is None or known.routes.all[0].withdrawn
 
-    until(lambda: all(map(withdrawn, registries)), 0.1)
+    until(lambda: all(map(withdrawn, registries)), within_s=0.1)
     for _ in range(6):
         second.queue_and_wait(f"{destination.url}/x", headers=KEY, timeout=5)
     assert destination.paths.count("/down/x") <= failed + 1
@@ -528,7 +521,7 @@ def test_a_user_whose_call_came_too_late_to_leave_is_next(
     monkeypatch.setattr(RedisDispatcher, "check", check)
     client = clients(rps=100, destinations={"127.0.0.1": {"max_concurrent": 1}})
     client.submit_many([{"url": destination.url, "headers": KEY, "user_id": str(n % 9)} for n in range(27)])
-    until(lambda: not client.waiting, 10.0)
+    until(lambda: not client.waiting, within_s=10.0)
     assert turns[4] == turns[3]
     assert len(set(turns[:10])) == 9
 
@@ -556,9 +549,9 @@ def test_what_a_busy_engine_has_done_does_not_hide_what_waits_for_it(clients: Cl
     store.room = 5  # it is never without work
     store.join()
     client.submit_many([{"url": destination.url, "headers": {"Authorization": f"Bearer {n}"}} for n in range(300)])
-    until(lambda: not client.waiting, 20.0)
+    until(lambda: not client.waiting, within_s=20.0)
     ready = dict(zip((name for name, _ in KEYS), store._encoding.keys, strict=True))["ready"]
-    until(lambda: not redis.Redis.from_url(client.store_path).zcard(ready), 1.0)
+    until(lambda: not redis.Redis.from_url(client.store_path).zcard(ready), within_s=1.0)
 
 
 def test_jobs_that_arrive_do_not_slow_the_calls_of_others_down(clients: Clients, destination: API) -> None:

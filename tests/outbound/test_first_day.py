@@ -8,9 +8,9 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider.outbound.jobs import retries, work
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
-from tests.outbound.test_outages import until
 
 DAY_S = 2.0
 

@@ -13,9 +13,10 @@ from aiohttp import web
 
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.stores.redis.encoding import AssignedJob, raw_id
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
-from tests.outbound.test_cluster import KEY, store_of, until
+from tests.outbound.test_cluster import KEY, store_of
 
 pytestmark = pytest.mark.parametrize("kept_in", ["redis"], indirect=True)
 

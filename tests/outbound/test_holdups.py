@@ -18,6 +18,7 @@ from ezthrottle_provider.errors import OverBudgetError
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode import calls as client_calls
 from ezthrottle_provider.testing import RedisServer
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
 
@@ -30,13 +31,6 @@ WHOSE = {
     "tenant in the path": lambda who, n: {"path": f"/shops/{who}/orders/{n}"},
     "model": lambda who, n: {"body": {"model": who, "input": f"text {n}"}},
 }
-
-
-def until(condition: Callable[[], object]) -> None:
-    give_up_at = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < give_up_at
-        time.sleep(0.01)
 
 
 class Shop:

@@ -13,9 +13,9 @@ from ezthrottle_provider.outbound.engine.outages import LockedJobs
 from ezthrottle_provider.outbound.jobs.job import LOCKED
 from ezthrottle_provider.outbound.jobs.work import SENT, YIELDS, PendingJob
 from ezthrottle_provider.outbound.stores.encryption import MissingKeyError, Sealer, SealError
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
-from tests.outbound.test_outages import until
 
 KEY = "7c1e0b52f4a94d3e8b6f2a90d5c3e871"
 FORMS = [KEY, f"{KEY}\n", f"{KEY}\r\n", f'"{KEY}"', f"'{KEY}'\n"]

@@ -15,10 +15,10 @@ import pytest
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.errors import ServerUnreachableError
 from ezthrottle_provider.outbound.hosts.shared_file import StorePeer
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
 from tests.outbound.test_closing import close_below, started
-from tests.outbound.test_outages import until
 
 WORKER = """
 import sys, time

@@ -23,15 +23,9 @@ from ezthrottle_provider.outbound.jobs.work import PendingJob
 from ezthrottle_provider.outbound.stores.sqlite.group_commit import Commits
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 from ezthrottle_provider.testing import OwnServer, Proxy, find_server
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
-
-
-def until(found: Callable[[], Any], within_s: float = 30.0) -> None:
-    end = time.monotonic() + within_s
-    while not found():
-        assert time.monotonic() < end
-        time.sleep(0.005)
 
 
 def store_of(client: EZThrottle) -> Any:

@@ -21,7 +21,7 @@ from ezthrottle_provider.outbound.jobs.records import Ending
 from ezthrottle_provider.outbound.jobs.work import PendingJob
 from ezthrottle_provider.outbound.webhooks.receiving import Delivery, receive
 from ezthrottle_provider.outbound.webhooks.signatures import sign
-from tests.unit import django_project  # noqa: F401 - configures Django
+from tests.integrations import django_project  # noqa: F401 - configures Django
 
 SECRET = "a secret of sixteen or more"
 JOB = Job(url="https://api.example.com/", webhooks=(Webhook(url="https://app.example.com/"),), metadata={"order": 7})

@@ -16,7 +16,7 @@ from ezthrottle_provider.outbound.pacing.budgets import Left
 from ezthrottle_provider.outbound.pacing.limits import Limits, PaceTerms, RateLimitInfo
 from ezthrottle_provider.outbound.pacing.pauses import Pauses
 from ezthrottle_provider.outbound.pacing.rate_headers import parse_rate_limit_headers
-from ezthrottle_provider.outbound.pacing.retry_budget import Budget
+from ezthrottle_provider.outbound.pacing.retry_budget import RetryBudget
 from ezthrottle_provider.outbound.stores.redis.store_clock import StoreClock
 
 NOW_MS = 1_800_000_000_000
@@ -258,7 +258,7 @@ def test_every_family_of_headers_is_read_and_garbage_ignored(headers: dict[str, 
     )
 
 
-def outage(budget: Budget | None, *, seconds: int, per_second: int) -> float:
+def outage(budget: RetryBudget | None, *, seconds: int, per_second: int) -> float:
     """Return the calls that a destination that is down gets, divided by those that it would have got anyway."""
     waiting, calls, now = 0, 0, 0.0
     for now in (float(second) for second in range(seconds)):
@@ -276,12 +276,12 @@ def outage(budget: Budget | None, *, seconds: int, per_second: int) -> float:
 
 
 def test_an_outage_is_made_hardly_worse_by_those_who_try_again() -> None:
-    assert outage(Budget(), seconds=600, per_second=20) <= 1.1 + 0.005
+    assert outage(RetryBudget(), seconds=600, per_second=20) <= 1.1 + 0.005
     assert outage(None, seconds=600, per_second=20) > 10
 
 
 def test_a_destination_that_is_back_gets_its_retries_soon() -> None:
-    budget, now, served = Budget(), 1_000.0, 0
+    budget, now, served = RetryBudget(), 1_000.0, 0
     budget.tokens = 0.0
     budget.start(now, retry=True)
     while served < 1_000:
@@ -293,7 +293,7 @@ def test_a_destination_that_is_back_gets_its_retries_soon() -> None:
 
 
 def test_attempts_that_were_not_made_neither_use_up_retries_nor_earn_any() -> None:
-    budget = Budget()
+    budget = RetryBudget()
     for retry in (True, False):
         for _ in range(100):
             budget.start(1_000.0, retry=retry)

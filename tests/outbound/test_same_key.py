@@ -14,9 +14,9 @@ from aiohttp import web
 from ezthrottle_provider import EZThrottle, Step, StepType
 from ezthrottle_provider.errors import IdempotencyError
 from ezthrottle_provider.outbound.hosts import first_calls
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
-from tests.outbound.test_outages import until
 
 
 def charge(destination: API, amount: int = 5) -> dict[str, Any]:

@@ -26,9 +26,9 @@ from ezthrottle_provider.outbound.stores.redis.encoding import KEYS, SHARDS
 from ezthrottle_provider.outbound.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.stores.redis.sharded_store import ShardedStore
 from ezthrottle_provider.testing import Cluster, RedisServer, redis_cluster
+from tests.helpers import until
 from tests.outbound.apis import API, api
 from tests.outbound.conftest import Clients
-from tests.outbound.test_cluster import until
 
 
 @pytest.fixture

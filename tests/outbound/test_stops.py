@@ -10,8 +10,9 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
+from tests.helpers import until
 from tests.outbound.apis import API
-from tests.released.programs import TODAY, Programs, until
+from tests.released.programs import TODAY, Programs
 
 COMMANDS = {"worker": ("worker",), "serve": ("serve", "--port", "0")}
 

@@ -4,7 +4,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from environments import ROOT, run
+
+from tests.packaging.environments import ROOT, run
 
 
 @pytest.fixture(scope="session")

@@ -9,7 +9,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from environments import QUICKLY, ROOT, copy_tests, run
+
+from tests.helpers import unit_tests
+from tests.packaging.environments import QUICKLY, ROOT, copy_tests, run
 
 pytestmark = pytest.mark.promise
 
@@ -60,5 +62,5 @@ def test_the_compiled_build_passes_the_tests_of_the_queue(tmp_path: Path) -> Non
     command = ["env", f"PYTHONPATH={packages}", sys.executable]
     source = "from ezthrottle_provider.cli import main; main()"
     assert "(compiled)" in run([*command, "-c", source, "--version"], cwd=elsewhere)
-    tests = [f"tests/unit/{name}.py" for name in TESTS]
+    tests = [name for name in unit_tests() if Path(name).stem in TESTS]
     run([*command, "-m", "pytest", *QUICKLY, "-k", f"not ({' or '.join(REPLACE_METHODS)})", *tests], cwd=elsewhere)

@@ -14,7 +14,8 @@ import time
 from pathlib import Path
 
 import pytest
-from environments import ROOT, make_environment
+
+from tests.packaging.environments import ROOT, make_environment
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 QUICK_START = README.partition("## Quick start")[2].partition("\n## ")[0]

@@ -9,7 +9,8 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from environments import QUICKLY, ROOT
+
+from tests.packaging.environments import QUICKLY, ROOT
 
 _VERSION = "import sqlite3, ssl, sys; print(*sys.version_info[:3])"
 

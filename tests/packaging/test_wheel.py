@@ -8,7 +8,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from environments import QUICKLY, ROOT, copy_tests, make_environment, run
+
+from tests.helpers import unit_tests
+from tests.packaging.environments import QUICKLY, ROOT, copy_tests, make_environment, run
 
 # The one line that a user adds, driven by hand: no server, no framework, no client.
 BARE_APP = """
@@ -109,7 +111,7 @@ def test_every_module_can_be_imported_with_what_the_extras_ask_for(wheel: Path, 
     # Whoever imports one of these has the package that it is for.
     assert {
         "django_ezthrottle.throttling": "rest_framework",
-        "ezthrottle_provider.inbound.trio_loop": "trio",
+        "ezthrottle_provider.loops.trio_loop": "trio",
         "ezthrottle_provider.outbound.client_mode.urllib3_pools": "urllib3",
         "ezthrottle_provider.requests": "requests",
     } == missing
@@ -122,4 +124,4 @@ def test_the_unit_tests_pass_against_the_wheel_with_the_source_gone(wheel: Path,
     elsewhere = copy_tests(tmp_path / "elsewhere")
     where = "import sys, ezthrottle_provider as a, starlette_ezthrottle as b; print(a.__file__, b.__file__, *sys.path)"
     assert str(ROOT) not in run([python, "-c", where], cwd=elsewhere)
-    run([python, "-m", "pytest", *QUICKLY, "tests/unit"], cwd=elsewhere)
+    run([python, "-m", "pytest", *QUICKLY, *unit_tests()], cwd=elsewhere)

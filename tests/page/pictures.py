@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from .browsers import browser
-from .serving import served
-from .worlds import World
+from tests.monitor.worlds import World
+from tests.page.browsers import browser
+from tests.page.serving import served
 
 DOCS = Path(__file__).parents[2] / "docs"
 PICTURES = {

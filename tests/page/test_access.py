@@ -16,14 +16,13 @@ from click.testing import CliRunner
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.cli import main
-from ezthrottle_provider.page.access import Request
-from ezthrottle_provider.page.app import Answer, Page
+from ezthrottle_provider.page.access import PageRequest
+from ezthrottle_provider.page.app import Page, PageResponse
 from ezthrottle_provider.page.html import element
 from ezthrottle_provider.scheduling import Caller, State, Terms
 from ezthrottle_provider.testing import FakeClock
-
-from .serving import served
-from .worlds import World
+from tests.monitor.worlds import World
+from tests.page.serving import served
 
 TOKEN = "a-token-of-sixteen-and-more"
 HOSTILE = "\"><script>alert(1)</script>'&\n\u202e\ud800"
@@ -46,18 +45,18 @@ def provider_of_one_slot() -> Iterator[Provider]:
     provider.close()
 
 
-def ask(page: Page, path: str = "/", *, method: str = "GET", client: str = "127.0.0.1", **more: Any) -> Answer:
+def ask(page: Page, path: str = "/", *, method: str = "GET", client: str = "127.0.0.1", **more: Any) -> PageResponse:
     headers = {"host": "127.0.0.1:8000", **more.pop("headers", {})}
-    return page.answer(Request(method=method, path=path, client=client, headers=headers, **more))
+    return page.answer(PageRequest(method=method, path=path, client=client, headers=headers, **more))
 
 
-def hidden(answer: Answer) -> dict[str, str]:
+def hidden(answer: PageResponse) -> dict[str, str]:
     """The hidden fields of the first form of a page."""
     form = answer.body.decode().partition("<form")[2].partition("</form>")[0]
     return dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', form))
 
 
-def customer_page(page: Page) -> Answer:
+def customer_page(page: Page) -> PageResponse:
     return ask(page, "/customer", query={"name": "id:anna"})
 
 

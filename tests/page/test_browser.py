@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from . import browsers
-from .serving import served
-from .worlds import World
+from tests.monitor.worlds import World
+from tests.page import browsers
+from tests.page.serving import served
 
 pytestmark = pytest.mark.skipif(bool(browsers.why_not()), reason=browsers.why_not())
 

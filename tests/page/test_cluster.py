@@ -6,7 +6,6 @@ import asyncio
 import json
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,26 +13,19 @@ from click.testing import CliRunner
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.cli import main
-from ezthrottle_provider.cli.cluster import Watch
+from ezthrottle_provider.cli.cluster import ClusterReader
 from ezthrottle_provider.cli.configs import shared_store
 from ezthrottle_provider.errors import ConfigError
-from ezthrottle_provider.page.access import Request
+from ezthrottle_provider.page.access import PageRequest
 from ezthrottle_provider.page.cluster import ClusterOperator, ClusterSource
 from ezthrottle_provider.scheduling import Caller, State, Terms
 from ezthrottle_provider.sharing.overview import Overview
 from ezthrottle_provider.sharing.status import read_statuses
 from ezthrottle_provider.testing import redis_server
+from tests.helpers import until
 
 LOCAL = {"host": "localhost"}
 SECRET = "0123456789abcdef-secret"
-
-
-def until(holds: Callable[[], object], tick: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60.0
-    while not holds():
-        assert time.monotonic() < deadline, "not in time"
-        tick()
-        time.sleep(0.05)
 
 
 @pytest.mark.slow
@@ -49,7 +41,7 @@ def test_a_flood_in_one_process_is_named_by_the_page_of_another_and_by_the_comma
         page = quiet.page()
 
         def shown() -> str:
-            return page.answer(Request(method="GET", path="/", client="127.0.0.1", headers=LOCAL)).body.decode()
+            return page.answer(PageRequest(method="GET", path="/", client="127.0.0.1", headers=LOCAL)).body.decode()
 
         batch = Caller("id:batch", "b", True, Terms(max_concurrent=1), tier="default")
         limited = [gate.acquire(gate.clock(), batch, policy) for _ in range(2)]
@@ -108,7 +100,7 @@ def test_the_command_changes_customers_of_processes_that_share_and_needs_the_per
         shared = {"redis_url": server.url, "secret": SECRET, "namespace": server.fresh_namespace()}
         provider = Provider(**shared)
         provider.start_blocking()
-        with Watch(shared_store(named=None, redis_url=server.url, namespace=shared["namespace"])) as watch:
+        with ClusterReader(shared_store(named=None, redis_url=server.url, namespace=shared["namespace"])) as watch:
             operator = ClusterOperator(watch.names, lambda call: watch.ask(lambda link, names: call(link)))
             operator.pause("ip:192.0.2.7")
             assert {"ip:192.0.2.7"} == operator.paused
@@ -152,7 +144,10 @@ def test_redis_is_read_while_somebody_looks_and_no_page_waits_for_it() -> None:
     reads: list[Overview] = []
     before = set(threading.enumerate())
 
-    with redis_server() as server, Watch(shared_store(named=None, redis_url=server.url, namespace="shop")) as watch:
+    with (
+        redis_server() as server,
+        ClusterReader(shared_store(named=None, redis_url=server.url, namespace="shop")) as watch,
+    ):
 
         def look() -> Overview:
             assert answers.wait(60.0)

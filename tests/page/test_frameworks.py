@@ -47,12 +47,11 @@ def test_under_wsgi_it_is_mounted(tmp_path: Path) -> None:
     assert 200 == client.get("/-/queue/").status_code
 
 
-def test_in_django_staff_may_open_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(str(Path(__file__).parents[1] / "unit"))
+def test_in_django_staff_may_open_it() -> None:
     from django.test import RequestFactory
-    from django_project import serving
 
     from django_ezthrottle.urls import queue_page
+    from tests.integrations.django_project import serving
 
     def ask(user: Any) -> int:
         request = RequestFactory().get("/-/queue/")

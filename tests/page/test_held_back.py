@@ -7,9 +7,8 @@ import re
 import pytest
 
 from ezthrottle_provider.instrumentation import CapacityFound, Event, LimitEnded
-from ezthrottle_provider.page.access import Request
-
-from .worlds import Service, World
+from ezthrottle_provider.page.access import PageRequest
+from tests.monitor.worlds import Service, World
 
 
 def shared(capacity: float) -> Service:
@@ -75,7 +74,7 @@ def test_nobody_is_held_back_by_a_service_that_can_do_more() -> None:
 
 def shown(world: World) -> str:
     """Return the text of the first screen."""
-    request = Request(method="GET", path="/", client="127.0.0.1", headers={"host": "localhost"})
+    request = PageRequest(method="GET", path="/", client="127.0.0.1", headers={"host": "localhost"})
     return " ".join(re.sub(r"<[^>]+>", " ", world.provider.page().answer(request).body.decode()).split())
 
 

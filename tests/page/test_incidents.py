@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider.testing import redis_server
-
-from . import browsers
-from .crowds import Site, site
+from tests.page import browsers
+from tests.page.crowds import Site, site
 
 pytestmark = [
     pytest.mark.promise,

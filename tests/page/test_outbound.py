@@ -13,15 +13,14 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.page.access import Request
+from ezthrottle_provider.page.access import PageRequest
 from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
 from ezthrottle_provider.server.page_api import make_page
+from tests.monitor.worlds import World
 from tests.outbound.apis import api
 
-from .worlds import World
-
-LOOK = Request(
+LOOK = PageRequest(
     method="GET",
     path="/",
     client="127.0.0.1",

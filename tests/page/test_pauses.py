@@ -15,11 +15,10 @@ import pytest
 from ezthrottle_provider import Provider
 from ezthrottle_provider.monitor import pauses
 from ezthrottle_provider.monitor.pauses import Background
-from ezthrottle_provider.page.access import Request
+from ezthrottle_provider.page.access import PageRequest
+from tests.monitor.worlds import World
 
-from .worlds import World
-
-LOOK = Request(method="GET", path="/", client="127.0.0.1", headers={"host": "localhost"})
+LOOK = PageRequest(method="GET", path="/", client="127.0.0.1", headers={"host": "localhost"})
 MOST_LINES = 1_500  # of Python between two pauses: about a fifth of a millisecond
 
 

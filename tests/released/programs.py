@@ -7,8 +7,7 @@ import re
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +16,7 @@ import ezthrottle_provider
 
 from .history import environment_of
 
-__all__ = ["LISTENS", "PATIENCE_S", "TODAY", "Client", "Program", "Programs", "until"]
+__all__ = ["LISTENS", "PATIENCE_S", "TODAY", "Client", "Program", "Programs"]
 
 TODAY: Final = Path(ezthrottle_provider.__file__).parents[1]
 """Where the version that is tested lies: the source, or an installed wheel."""
@@ -30,14 +29,6 @@ LISTENS: Final = r"running on (http://\S+)"
 
 _COMMAND: Final = "from ezthrottle_provider.cli import main; main(prog_name='ezthrottle')"
 _CLIENT: Final = str(Path(__file__).with_name("a_client.py"))
-
-
-def until(found: Callable[[], Any], meanwhile: Callable[[], object] = lambda: time.sleep(0.01)) -> None:
-    """Wait until something holds, and do something else meanwhile."""
-    end = time.monotonic() + PATIENCE_S
-    while not found():
-        assert time.monotonic() < end, "it did not come to that in time"
-        meanwhile()
 
 
 class Program:

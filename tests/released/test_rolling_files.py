@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider import verify_webhook_signature
+from tests.helpers import until
 from tests.outbound.apis import API, answering, api
 
-from .programs import PATIENCE_S, TODAY, Client, Programs, until
+from .programs import PATIENCE_S, TODAY, Client, Programs
 
 SECRETS = "the first secret of two", "the second secret of two"
 

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider.testing import RedisServer
+from tests.helpers import until
 
 from .changes import CHANGES, changed
 from .history import FIRST
-from .programs import LISTENS, TODAY, Program, Programs, until
+from .programs import LISTENS, TODAY, Program, Programs
 from .traffic import CONFIG, Traffic, traffic
 
 SECRET, NEXT_SECRET = "the first secret of two", "the second secret of two"

@@ -15,13 +15,15 @@ from pathlib import Path
 import httpx
 import pytest
 
-from ezthrottle_provider.sharing import KeyNames, RedisClient
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import LEASE, Script
 from ezthrottle_provider.sharing.messages import LeaseRequest, LimitDemand
 from ezthrottle_provider.testing import OwnServer, RedisServer
+from tests.helpers import until
 
 from .history import FIRST
-from .programs import LISTENS, PATIENCE_S, TODAY, Program, Programs, until
+from .programs import LISTENS, PATIENCE_S, TODAY, Program, Programs
 
 CAP = 3
 QUOTA = 60

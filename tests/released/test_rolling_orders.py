@@ -10,9 +10,10 @@ from aiohttp import web
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.testing import RedisServer
+from tests.helpers import until
 from tests.outbound.apis import api
 
-from .programs import LISTENS, Programs, until
+from .programs import LISTENS, Programs
 from .traffic import CONFIG
 
 

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider.testing import RedisServer
+from tests.helpers import until
 from tests.outbound.apis import Gcra, api
 
 from .history import FIRST
-from .programs import PATIENCE_S, TODAY, Programs, until
+from .programs import PATIENCE_S, TODAY, Programs
 
 RPS = 50
 TOLERANCE_S = 0.4  # as long as a busy machine may hold calls up, so that they arrive together

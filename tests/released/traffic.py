@@ -14,9 +14,10 @@ import httpx
 from aiohttp import web
 
 from ezthrottle_provider import verify_webhook_signature
+from tests.helpers import until
 from tests.outbound.apis import API, Gcra, api
 
-from .programs import PATIENCE_S, Client, until
+from .programs import PATIENCE_S, Client
 
 __all__ = ["CONFIG", "Traffic", "traffic"]
 

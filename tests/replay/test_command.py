@@ -58,7 +58,7 @@ def test_where_the_log_cannot_tell_no_number_is_named(name):
 
 def test_control_without_its_doubts_it_would_name_a_wrong_number(monkeypatch):
     monkeypatch.setattr(prediction.Replay, "_judge", lambda self: "")
-    assert replayed(WORLDS["slow clients, without it"], 3)[1] > 0.3
+    assert replayed(WORLDS["slow clients, without it"], 3)[0].capacity > 2 * WORLDS["slow clients, without it"].places
 
 
 def test_one_screen_says_who_made_whom_wait_and_what_to_set(flood, caplog):

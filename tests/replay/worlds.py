@@ -13,7 +13,7 @@ from ezthrottle_provider.replay.episodes import quantile
 from ezthrottle_provider.replay.logs import Reading, read_logs
 from ezthrottle_provider.replay.prediction import queue_options
 from ezthrottle_provider.replay.report import Deployment, report_on
-from ezthrottle_provider.simulation import Connections, End, Request, Service, Simulation, lognormal
+from ezthrottle_provider.simulation import ClosedLoop, End, SentRequest, Service, Simulation, lognormal
 
 EPOCH_S = 1_800_000_000.0
 MEAN_S = {"even": 0.05, "wild": 0.052, "mixed": 0.059}
@@ -125,7 +125,7 @@ def requests_of(world, random):
             for _ in range(batch):
                 path, work_s = size()
                 patience_s = world.patience_s if random.random() < world.impatient else inf
-                requests.append(Request(at, customer, work_s * heavier, world.away_s, path, patience_s=patience_s))
+                requests.append(SentRequest(at, customer, work_s * heavier, world.away_s, path, patience_s=patience_s))
 
     for number in range(world.quiet):  # from rare to busy ones
         send(f"shop-{number}", 0.3 * 2 * (number + 1) / (world.quiet * (world.quiet + 1)), 0.0, world.seconds)
@@ -143,7 +143,7 @@ def run(world, seed, queue=None):
         random.choice(parts).append(request)
     how = {"capacity": world.places // world.servers, "in_line": world.in_line, "hindrance": world.hindrance}
     changes = {world.change[0]: Service(**how | world.change[1])} if world.change else {}
-    looping = Connections(
+    looping = ClosedLoop(
         customer="flood-0",
         number=world.connections,
         work_s=lognormal(0.05),

@@ -29,9 +29,10 @@ from ezthrottle_provider.server.key_storage import FileKeyStorage, KeyStorageErr
 from ezthrottle_provider.server.keys import Keyring
 from ezthrottle_provider.server.openapi import document
 from ezthrottle_provider.testing import Proxy, RedisServer
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.server.conftest import Servers
-from tests.server.test_self_hosted import job, until
+from tests.server.test_self_hosted import job
 
 OPEN = {"/health", "/ready", "/openapi.json"}
 

@@ -15,9 +15,10 @@ import pytest
 
 from ezthrottle_provider import EZThrottle, verify_webhook_signature
 from ezthrottle_provider.server.keys import Keyring
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.server.conftest import Servers
-from tests.server.test_self_hosted import ended, until
+from tests.server.test_self_hosted import ended
 
 SECRET = "a secret of ours, long enough"
 OTHER = "another one, just as long"

@@ -10,9 +10,9 @@ from starlette.testclient import TestClient
 from ezthrottle_provider.server.app import make_app
 from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
+from tests.helpers import until
 
 from .conftest import Servers
-from .test_self_hosted import until
 
 
 def test_the_page_is_open_to_this_machine_until_the_server_needs_keys(servers: Servers, keyring: Keyring) -> None:

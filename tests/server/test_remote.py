@@ -19,9 +19,9 @@ from ezthrottle_provider.errors import (
     ServerUnreachableError,
 )
 from ezthrottle_provider.server.keys import Keyring
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.server.conftest import Servers
-from tests.server.test_self_hosted import until
 
 
 @pytest.fixture

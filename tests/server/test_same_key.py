@@ -11,10 +11,11 @@ import httpx
 import pytest
 from aiohttp import web
 
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.server.conftest import Servers
 from tests.server.test_hosted import forward, inner
-from tests.server.test_self_hosted import ended, events, job, until
+from tests.server.test_self_hosted import ended, events, job
 
 
 async def charge(request: web.Request) -> web.Response:

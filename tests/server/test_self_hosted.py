@@ -20,6 +20,7 @@ from ezthrottle_provider.server.app import make_app
 from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
 from ezthrottle_provider.server.proxy_api import Detours
+from tests.helpers import until
 from tests.outbound.apis import API
 from tests.server.conftest import Servers
 
@@ -60,14 +61,6 @@ def events(response: httpx.Response) -> Iterator[tuple[str, dict[str, Any]]]:
             name = line[7:]
         elif line.startswith("data: "):
             yield name, json.loads(line[6:])
-
-
-def until(condition: Any) -> None:
-    for _ in range(1000):
-        if condition():
-            return
-        time.sleep(0.01)
-    raise AssertionError("it did not happen")
 
 
 def test_a_job_is_done_and_its_result_goes_to_the_webhook(servers: Servers, destination: API, receiver: API) -> None:

@@ -2,7 +2,7 @@
 
 ``ezthrottle_provider.httpx`` and ``ezthrottle_provider.requests`` translate for their clients; ``calls`` is what they
 have in common (may this call start, may it be repeated), and ``pacer`` hands out the starts, in this process or
-through Redis. It keeps a ``key_pace`` for each API key, and wakes calls in the ``event_loops`` of asyncio and Trio.
+through Redis. It keeps a ``key_pace`` for each API key.
 ``options`` says which keys of the config hold here, and ``guards`` where calls may go; ``httpcore_watch`` and
 ``urllib3_pools`` have the clients' connections checked.
 """

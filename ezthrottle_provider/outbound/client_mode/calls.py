@@ -14,6 +14,7 @@ from weakref import finalize
 
 from msgspec import structs
 
+from ezthrottle_provider.loops import Signal, task_id
 from ezthrottle_provider.outbound.http.transport import Failure
 from ezthrottle_provider.outbound.http.urls import origin_of
 from ezthrottle_provider.outbound.jobs.answers import AnswerMeaning
@@ -25,10 +26,9 @@ from ezthrottle_provider.outbound.pacing.budgets import Cost, Grant
 from ezthrottle_provider.outbound.pacing.costs import read_usage
 from ezthrottle_provider.outbound.pacing.limits import RateLimitInfo
 from ezthrottle_provider.outbound.pacing.pauses import Subject
-from ezthrottle_provider.outbound.pacing.retry_budget import Budgets
+from ezthrottle_provider.outbound.pacing.retry_budget import RetryBudgets
 from ezthrottle_provider.outbound.settings import Settings
 
-from .event_loops import new_signal, task_id
 from .guards import CallGuard
 from .key_pace import KeyPace, Turn
 from .options import NO_TIMEOUT_S, read_settings
@@ -72,7 +72,7 @@ class Calls:
     def __init__(self, *, redis_url: str | None = None, config: Any = None, **options: Any) -> None:
         self.settings = settings = read_settings(config, options)
         self.guard = CallGuard(settings)
-        self.budgets = Budgets()
+        self.budgets = RetryBudgets()
         self.pacer = _pacer_for(settings, redis_url)
 
     def close(self) -> None:
@@ -203,7 +203,7 @@ class Call:
         """Do the same in an event loop."""
         if self._wait_s:
             self._pacer.explain(self._key, self._wait_s)
-            await new_signal().wait(self._wait_s)
+            await Signal().wait(self._wait_s)
         self._reader = task_id()
         self._grant = await self._pacer.acquire_async(self._key, self._new_turn(), self._left_s)
         return self

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
 from ezthrottle_provider.errors import OverBudgetError
+from ezthrottle_provider.loops import Signal, task_id
 from ezthrottle_provider.outbound.pacing.budgets import Budgets, Cost, Grant, Left
 from ezthrottle_provider.outbound.pacing.limits import Limits
 from ezthrottle_provider.sharing.budget_messages import (
@@ -34,7 +35,6 @@ from ezthrottle_provider.sharing.connection.scripts import BUDGET, RESERVE
 from ezthrottle_provider.sharing.messages import Reservation, ReserveReply, ReserveRequest
 from ezthrottle_provider.sharing.pause_messages import Heard, pause_call, read_pauses
 
-from .event_loops import new_signal, task_id
 from .key_pace import HORIZON_S, SILENCE_S, KeyPace, Turn
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ class Pacer:
 
     async def acquire_async(self, key: KeyPace, turn: Turn, timeout_s: float | None) -> Grant | None:
         """Do the same in an event loop."""
-        signal = new_signal()
+        signal = Signal()
         turn.wake, turn.nested = signal.wake, task_id() in key.readers
         patience_s = inf if timeout_s is None else timeout_s
         try:

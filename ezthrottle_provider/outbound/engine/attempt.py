@@ -19,7 +19,7 @@ from ezthrottle_provider.outbound.webhooks.signatures import sign
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.work import PendingJob
     from ezthrottle_provider.outbound.pacing.limits import Limits
-    from ezthrottle_provider.outbound.pacing.routes import Choice, Route
+    from ezthrottle_provider.outbound.pacing.routes import Choice, RouteHealth
     from ezthrottle_provider.outbound.settings import DestinationTerms
     from ezthrottle_provider.outbound.webhooks.secrets import WebhookSecrets
 
@@ -38,7 +38,7 @@ class Attempt(NamedTuple):
 
     outcome: Answer | Failure
     took_s: float
-    route: Route | None = None
+    route: RouteHealth | None = None
     note: str = ""
 
 
@@ -189,7 +189,7 @@ class _SeveralTries:
         self._tries.append(one)
         return one
 
-    def _knock(self, late: Route | None = None) -> None:
+    def _knock(self, late: RouteHealth | None = None) -> None:
         """Find out whether a route is back where no call can be risked for that: by a request that changes nothing."""
         assert self._routes is not None
         routes, began = self._routes, time.monotonic()
@@ -314,7 +314,7 @@ def backlog_headers(*, total: int, depth: int, limits: Limits, apart: bool) -> t
     )
 
 
-def _by(route: Route, request: Request) -> Request:
+def _by(route: RouteHealth, request: Request) -> Request:
     """Return a request as it is sent by a route."""
     entry = route.entry
     if entry.proxy:

@@ -17,7 +17,7 @@ import msgspec
 from ezthrottle_provider.errors import StoreError
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.outbound.pacing.windows import Window
+    from ezthrottle_provider.outbound.pacing.windows import BudgetWindow
     from ezthrottle_provider.outbound.stores.interface import Store
 
 __all__ = ["Memory"]
@@ -50,7 +50,7 @@ class Memory:
         self._loop = loop
         self._spent: dict[str, dict[float, float]] = {}
         self._new_notes: dict[str, dict[str, float]] = {}
-        self._changed: dict[str, Window] = {}
+        self._changed: dict[str, BudgetWindow] = {}
         self._saving: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
 
@@ -76,12 +76,12 @@ class Memory:
             _merge(self._new_notes, {key: lasting})
             self._save_soon()
 
-    def restore(self, key: str, windows: Sequence[Window]) -> None:
+    def restore(self, key: str, windows: Sequence[BudgetWindow]) -> None:
         """Have the windows of a key count what was spent before."""
         for window in windows:
             window.taken = window.taken or self._spent.get(f"{key} {window.name}", {})
 
-    def spend(self, key: str, windows: Sequence[Window]) -> None:
+    def spend(self, key: str, windows: Sequence[BudgetWindow]) -> None:
         """Save what the windows of a key have now."""
         self._changed.update((f"{key} {window.name}", window) for window in windows)
         self._save_soon()

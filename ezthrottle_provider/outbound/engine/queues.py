@@ -30,7 +30,7 @@ from ezthrottle_provider.outbound.pacing.hangs import Hangs
 from ezthrottle_provider.outbound.pacing.hedging import Hedges
 from ezthrottle_provider.outbound.pacing.limits import Limits
 from ezthrottle_provider.outbound.pacing.pauses import Pauses
-from ezthrottle_provider.outbound.pacing.retry_budget import Budget
+from ezthrottle_provider.outbound.pacing.retry_budget import RetryBudget
 from ezthrottle_provider.outbound.pacing.routes import Routes
 from ezthrottle_provider.scheduling import Flow
 from ezthrottle_provider.scheduling.rings import Ring
@@ -265,7 +265,7 @@ class Destination:
     def __init__(self, terms: DestinationTerms, *, paused: bool = False) -> None:
         self.terms = terms
         self.paused = paused
-        self.budget = Budget()
+        self.budget = RetryBudget()
         self.routes = Routes(terms.routes) if terms.routes else None
         self.hedges = Hedges() if terms.hedge else None
         self.in_flight = 0

@@ -44,7 +44,7 @@ from .registry import QueueRegistry
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.results import DestinationStatus
     from ezthrottle_provider.outbound.jobs.work import PendingJob
-    from ezthrottle_provider.outbound.pacing.routes import Route
+    from ezthrottle_provider.outbound.pacing.routes import RouteHealth
     from ezthrottle_provider.outbound.settings import Settings
     from ezthrottle_provider.outbound.stores.redis.sharded_store import ShardedStore
     from ezthrottle_provider.outbound.stores.redis.store import RedisStore
@@ -277,7 +277,7 @@ class RedisDispatcher(Dispatching):
 
         remote.shard.post("set_terms", remote.name, interval, most, total, on_done=on_done)
 
-    def _broadcast_route(self, shard: RedisStore, origin: str, route: Route) -> None:
+    def _broadcast_route(self, shard: RedisStore, origin: str, route: RouteHealth) -> None:
         """Tell all other workers that a route fails, or works again."""
         news: _News = (origin, route.name, route.hold_s if route.withdrawn else 0.0)
         shard.post("broadcast", msgspec.msgpack.encode(news))

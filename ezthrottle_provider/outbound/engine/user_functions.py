@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.work import PendingJob
     from ezthrottle_provider.outbound.settings import DestinationTerms
 
-__all__ = ["Call", "Credentials", "call_function"]
+__all__ = ["Credentials", "UserCall", "call_function"]
 
 _log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ _REPEATED_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Call:
+class UserCall:
     """A call that is about to be made. ``refused`` are the headers that were returned for it and met a 401."""
 
     user: str
@@ -55,7 +55,7 @@ class Credentials:
         """Return the headers for the call of a job; None: the function has failed."""
         function, job = terms.headers, work.job
         assert function is not None
-        call = Call(
+        call = UserCall(
             user=job.user_id,
             tenant=job.tenant,
             method=job.method,

@@ -15,9 +15,9 @@ from math import inf
 from typing import Final, NamedTuple
 
 from .costs import Estimate
-from .windows import Quota, Window
+from .windows import BudgetAmount, BudgetWindow
 
-__all__ = ["REQUESTS", "Budgets", "Cost", "Grant", "Left", "Quota", "unused"]
+__all__ = ["REQUESTS", "BudgetAmount", "Budgets", "Cost", "Grant", "Left", "unused"]
 
 Cost = Mapping[str, float]
 """What a call uses, by unit."""
@@ -41,7 +41,7 @@ class Left(NamedTuple):
 
     unit: str
     remaining: float
-    quota: Quota | None = None
+    quota: BudgetAmount | None = None
 
     def is_too_small(self, cost: Cost) -> bool:
         """Tell whether a call that was refused with this much left is larger than the whole budget."""
@@ -72,7 +72,7 @@ class _Bucket:
 
     __slots__ = ("amount", "at", "left", "rate", "ratio", "surprise", "taken")
 
-    def __init__(self, quota: Quota, now: float) -> None:
+    def __init__(self, quota: BudgetAmount, now: float) -> None:
         self.taken = 0.0
         self.at = now
         self.left = inf
@@ -85,7 +85,7 @@ class _Bucket:
         """What a full one holds of use."""
         return max(self.amount * 0.5, self.amount - self.rate * _ON_THE_WAY_S)
 
-    def set(self, quota: Quota) -> None:
+    def set(self, quota: BudgetAmount) -> None:
         """Change its size and its inflow."""
         self.amount, self.rate = quota.amount, quota.amount / quota.window_s
         self.left = min(self.left, self.most)
@@ -122,19 +122,21 @@ class _Bucket:
 class Budgets:
     """The budgets of the calls that share a limit; ``quotas`` are the config's. Times in seconds of any one clock."""
 
-    def __init__(self, quotas: Iterable[Quota] = ()) -> None:
-        self.windows = [Window(quota) for quota in quotas]
+    def __init__(self, quotas: Iterable[BudgetAmount] = ()) -> None:
+        self.windows = [BudgetWindow(quota) for quota in quotas]
         self._buckets: dict[str, _Bucket] = {}
 
     def __bool__(self) -> bool:
         return bool(self._buckets or self.windows)
 
     @property
-    def quotas(self) -> tuple[Quota, ...]:
+    def quotas(self) -> tuple[BudgetAmount, ...]:
         """The size of each budget that the API has told."""
-        return tuple(Quota(unit, one.amount, one.amount / one.rate) for unit, one in tuple(self._buckets.items()))
+        return tuple(
+            BudgetAmount(unit, one.amount, one.amount / one.rate) for unit, one in tuple(self._buckets.items())
+        )
 
-    def left(self, now: float) -> list[tuple[Quota, float]]:
+    def left(self, now: float) -> list[tuple[BudgetAmount, float]]:
         """Return each budget with what is left of it. Changes nothing, so that any thread may ask."""
         told = [
             (quota, min(one.most, one.left + max(0.0, now - one.at) * one.rate))
@@ -144,7 +146,7 @@ class Budgets:
             (quota, max(0.0, left)) for quota, left in (*told, *((one.quota, one.left(now)) for one in self.windows))
         ]
 
-    def excess(self, cost: Cost) -> Quota | None:
+    def excess(self, cost: Cost) -> BudgetAmount | None:
         """Return a budget that a call exceeds by itself, so that it can never start.
 
         Where an estimate is only a little above what the API has told, the API decides.

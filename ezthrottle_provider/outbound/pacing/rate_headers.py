@@ -21,7 +21,7 @@ import http_sf
 
 from ezthrottle_provider import headers
 
-from .budgets import Left, Quota
+from .budgets import BudgetAmount, Left
 from .limits import RateLimitInfo
 from .wait_times import LONGEST_S, http_date, number, seconds_until
 
@@ -207,7 +207,7 @@ class _Reader:
             unit = str(units.get(name, "requests"))
             if unit not in ("requests", "request"):
                 if _is_count(remaining) and name in quotas:
-                    self.budgets.append(Left(unit, float(remaining), Quota(unit, *quotas[name])))
+                    self.budgets.append(Left(unit, float(remaining), BudgetAmount(unit, *quotas[name])))
                 continue
             if reset_s is None:
                 continue
@@ -260,14 +260,14 @@ class _Reader:
         return found
 
 
-def _quota(unit: str, remaining: float, limit: float | None, reset_s: float) -> Quota | None:
+def _quota(unit: str, remaining: float, limit: float | None, reset_s: float) -> BudgetAmount | None:
     """Return the size of a bucket and the seconds in which it fills: a minute, unless its reset says otherwise."""
     if not limit:
         return None
     used = (limit - remaining) / limit
     window_s = reset_s / used if used > _TOLD and reset_s > 0 else _USUAL_WINDOW_S
     plain = _USUAL_WINDOW_S / 2 < window_s < _USUAL_WINDOW_S * 2  # it is rounded
-    return Quota(unit, limit, _USUAL_WINDOW_S if plain else window_s)
+    return BudgetAmount(unit, limit, _USUAL_WINDOW_S if plain else window_s)
 
 
 def _of_window(remaining: float, reset_s: float) -> _Left:

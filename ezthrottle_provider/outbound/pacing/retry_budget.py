@@ -20,8 +20,8 @@ __all__ = [
     "MOST_TOKENS",
     "PER_FIRST",
     "PER_SUCCESS",
-    "Budget",
-    "Budgets",
+    "RetryBudget",
+    "RetryBudgets",
 ]
 
 PER_FIRST: Final = 0.1
@@ -33,7 +33,7 @@ LONGEST_PROBE_S: Final = 60.0
 _MOST_DESTINATIONS: Final = 1_000
 
 
-class Budget:
+class RetryBudget:
     """What one destination may still be asked again. Times in seconds of any one clock."""
 
     __slots__ = ("_probe_at", "_probe_s", "tokens")
@@ -69,7 +69,7 @@ class Budget:
         self._probe_at = -inf
 
 
-class Budgets:
+class RetryBudgets:
     """The budgets of many destinations, for threads that make their calls themselves.
 
     A thousand are kept; the one that was not used for longest is forgotten.
@@ -77,7 +77,7 @@ class Budgets:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._budgets: OrderedDict[str, Budget] = OrderedDict()
+        self._budgets: OrderedDict[str, RetryBudget] = OrderedDict()
 
     def start(self, origin: str, now: float) -> None:
         """Record a first attempt."""
@@ -98,10 +98,10 @@ class Budgets:
             budget.start(now, retry=True)
             return True
 
-    def _of(self, origin: str) -> Budget:
+    def _of(self, origin: str) -> RetryBudget:
         budget = self._budgets.get(origin)
         if budget is None:
-            budget = self._budgets[origin] = Budget()
+            budget = self._budgets[origin] = RetryBudget()
             if len(self._budgets) > _MOST_DESTINATIONS:
                 self._budgets.popitem(last=False)
         else:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from ezthrottle_provider.config.outbound import RouteEntry
 
-__all__ = ["Choice", "Route", "Routes"]
+__all__ = ["Choice", "RouteHealth", "Routes"]
 
 _SUSPICIONS: Final = 2
 _FIRST_HOLD_S: Final = 1.0
@@ -31,7 +31,7 @@ _UNMEASURED_S: Final = 1.0  # until an answer is late, of a route that has not b
 _PATIENCE: Final = 2.5  # times the hold-down of another process
 
 
-class Route:
+class RouteHealth:
     """One way, and what is known of it. Times in seconds of any one clock."""
 
     __slots__ = (
@@ -82,7 +82,7 @@ class Route:
 class Choice(NamedTuple):
     """The route of a call, and why it is that one, in words; ``tries``: it finds out whether the route is back."""
 
-    route: Route
+    route: RouteHealth
     why: str
     tries: bool = False
 
@@ -91,10 +91,10 @@ class Routes:
     """The routes of one destination. ``on_change`` is called with each that was withdrawn, or serves again."""
 
     def __init__(self, entries: Sequence[RouteEntry]) -> None:
-        self.on_change: Callable[[Route], object] = lambda route: None
-        self.all = [Route(entry) for entry in entries]
+        self.on_change: Callable[[RouteHealth], object] = lambda route: None
+        self.all = [RouteHealth(entry) for entry in entries]
         self._preferred = sorted(self.all, key=lambda route: -route.entry.prefer)
-        self._last: Route | None = None
+        self._last: RouteHealth | None = None
         self._since = inf  # when the first call was made
 
     def choose(
@@ -127,7 +127,7 @@ class Routes:
             self._last = best
         return self._taken(now, Choice(best, why))
 
-    def due(self, now: float, among: Sequence[Route]) -> Choice | None:
+    def due(self, now: float, among: Sequence[RouteHealth]) -> Choice | None:
         """Return a withdrawn route that is to be tried now; the caller has to report the outcome."""
         for route in among:
             if route.withdrawn and route.down_until <= now and not route.trying:
@@ -135,7 +135,9 @@ class Routes:
                 return Choice(route, "tried, whether it is back", tries=True)
         return None
 
-    def others(self, route: Route, avoid: Collection[str], regions: Sequence[str] = (), strict: bool = False) -> bool:
+    def others(
+        self, route: RouteHealth, avoid: Collection[str], regions: Sequence[str] = (), strict: bool = False
+    ) -> bool:
         """Tell whether a call that failed on a route may go another way at once."""
         return any(
             other is not route
@@ -145,7 +147,7 @@ class Routes:
             for other in self.all
         )
 
-    def answered(self, route: Route, now: float, took_s: float) -> None:
+    def answered(self, route: RouteHealth, now: float, took_s: float) -> None:
         """Record that a route serves."""
         route.suspicions = 0
         route.slowest = max(took_s, route.slowest * _FORGETS)
@@ -173,7 +175,7 @@ class Routes:
         if choice.tries:
             choice.route.trying = False
 
-    def suspect(self, route: Route, now: float) -> bool:
+    def suspect(self, route: RouteHealth, now: float) -> bool:
         """Record an error or an overdue answer; return whether the route is withdrawn."""
         route.suspicions += 1
         if route.withdrawn:
@@ -183,7 +185,7 @@ class Routes:
             self._withdraw(route, now)
         return route.withdrawn
 
-    def _withdraw(self, route: Route, now: float) -> None:
+    def _withdraw(self, route: RouteHealth, now: float) -> None:
         again = route.withdrawn or now - route.up_since < _STEADY * route.hold_s
         route.hold_s = min(_LONGEST_HOLD_S, 2 * route.hold_s) if again and route.hold_s else _FIRST_HOLD_S
         route.down_since = now
@@ -192,12 +194,12 @@ class Routes:
         self.on_change(route)
 
     @staticmethod
-    def _restore(route: Route, now: float) -> None:
+    def _restore(route: RouteHealth, now: float) -> None:
         route.suspicions = 0
         route.down_until = -inf
         route.up_since = now
 
-    def _to_try(self, now: float, among: Sequence[Route], best: Route) -> Choice | None:
+    def _to_try(self, now: float, among: Sequence[RouteHealth], best: RouteHealth) -> Choice | None:
         """Return a route that one call should find out about: whether it is back, or to keep its connection warm."""
         if (due := self.due(now, among)) is not None:
             return due
@@ -207,7 +209,7 @@ class Routes:
                 return Choice(route, "kept warm, in case that others fail")
         return None
 
-    def _best(self, up: Sequence[Route], regions: Sequence[str]) -> Route:
+    def _best(self, up: Sequence[RouteHealth], regions: Sequence[str]) -> RouteHealth:
         """Return the first, or the fastest of those that are preferred as much; a little faster does not count."""
         first = up[0]
         if first.name in regions:

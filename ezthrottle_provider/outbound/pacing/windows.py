@@ -9,13 +9,13 @@ from __future__ import annotations
 from math import floor
 from typing import Final, NamedTuple
 
-__all__ = ["Quota", "Window"]
+__all__ = ["BudgetAmount", "BudgetWindow"]
 
 SLOTS: Final = 60
 _LATE_S: Final = 0.05  # a call may arrive, at most a slot
 
 
-class Quota(NamedTuple):
+class BudgetAmount(NamedTuple):
     """So many units in a window."""
 
     unit: str
@@ -23,12 +23,12 @@ class Quota(NamedTuple):
     window_s: float
 
 
-class Window:
+class BudgetWindow:
     """What was ``taken`` of a quota, by the time at which it counts no more. Times in seconds of any one clock."""
 
     __slots__ = ("quota", "taken")
 
-    def __init__(self, quota: Quota) -> None:
+    def __init__(self, quota: BudgetAmount) -> None:
         self.quota = quota
         self.taken: dict[float, float] = {}
 

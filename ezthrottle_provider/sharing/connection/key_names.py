@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-__all__ = ["KeyNames"]
+from typing import Final
+
+__all__ = ["CREDIT", "KeyNames"]
+
+CREDIT: Final = " credit"
+"""Follows the name of a period where the units are counted that were given back to an account in it."""
 
 
 class KeyNames:

@@ -19,7 +19,7 @@ from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.stores.interface import RESTART_S
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 
-from .connections import Caller, refused_by_store, store_unavailable
+from .connections import ScriptCaller, refused_by_store, store_unavailable
 from .scripts import BATCH
 from .store_clock import StoreClock
 
@@ -64,7 +64,7 @@ class CommandBatcher:
         self.lives_since, self.lives_until = inf, -inf
         self.lost: Callable[[], None] = lambda: None
         self._works = False
-        self._caller = Caller(client, self._failed)
+        self._caller = ScriptCaller(client, self._failed)
         self._encoding = encoding
         self._number = 0
         self._changed = threading.Condition()

@@ -16,14 +16,14 @@ from ezthrottle_provider.sharing.connection.key_names import KeyNames
 
 from .encoding import SHARDS, Encoding
 
-__all__ = ["Caller", "Connections", "refused_by_store", "store_unavailable"]
+__all__ = ["Connections", "ScriptCaller", "refused_by_store", "store_unavailable"]
 
 _TIMEOUT_S: Final = 1.0  # the longest timeout that is allowed: a server may wait for its disk
 _FIRST_PAUSE_S: Final = 0.025
 _LONGEST_PAUSE_S: Final = 0.25
 
 
-class Caller:
+class ScriptCaller:
     """Runs scripts on a server, and waits for one that restarts. For one thread at a time.
 
     ``on_failure`` is called after each try that failed.

@@ -18,7 +18,7 @@ from ezthrottle_provider.outbound.jobs.work import AT_ONCE
 from ezthrottle_provider.outbound.stores.encryption import PEEKED, JobSealer, Sealer
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 
-from .connections import Caller, Connections, refused_by_store, store_unavailable
+from .connections import Connections, ScriptCaller, refused_by_store, store_unavailable
 from .encoding import AWAY, SERIAL_BITS, StoredEnding, StoredJob, due_of, raw_id, text_id
 from .scripts import QUERIES
 
@@ -53,7 +53,7 @@ class RedisReader:
     """Reads all shards of a store. Thread-safe. Raises ``StoreError`` if the store cannot be reached."""
 
     def __init__(self, connections: Connections, seals: JobSealer) -> None:
-        self._caller = Caller(connections.open())
+        self._caller = ScriptCaller(connections.open())
         self._encodings = connections.encodings
         self._shard_of_job = connections.encodings[0].shard_of_job
         self._seals = seals

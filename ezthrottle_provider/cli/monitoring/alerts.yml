@@ -1,0 +1,59 @@
+groups:
+  - name: ezthrottle
+    rules:
+      - alert: EzthrottleRequestsWaitLong
+        expr: "max by (job, instance) (ezthrottle_inbound_oldest_wait_seconds) > 5"
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The oldest request in the queue has waited for {{ $value | humanizeDuration }}"
+          description: "Open the live page, or run `ezthrottle status`: the first sentence says who waits, and why."
+      - alert: EzthrottleRefusesVerifiedRequests
+        expr: "sum by (job) (rate(ezthrottle_inbound_requests_total{outcome=\"refused\",tier!=\"unverified\"}[5m])) / sum by (job) (rate(ezthrottle_inbound_requests_total{tier!=\"unverified\"}[5m])) > 0.05"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests of verified customers are refused"
+          description: "ezthrottle_inbound_refused_total has the reasons; the live page has the customers."
+      - alert: EzthrottleSlotsAreFull
+        expr: "sum by (job, pool) (ezthrottle_inbound_waiting) > 0 and sum by (job, pool) (ezthrottle_inbound_in_flight) >= sum by (job, pool) (ezthrottle_inbound_slots)"
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Requests have waited for 15 minutes, as the pool {{ $labels.pool }} runs as many as it may"
+          description: "If max_concurrent is set, raise it while the database and the CPU have room. Else make faster what requests share, or start more of it."
+      - alert: EzthrottleLimiterFails
+        expr: "sum by (job, where) (increase(ezthrottle_inbound_limiter_failures_total[10m])) > 0"
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The limiter failed at the step {{ $labels.where }} and let requests pass"
+          description: "The log has the error, from the logger ezthrottle_provider."
+      - alert: EzthrottleResolverFails
+        expr: "sum by (job) (increase(ezthrottle_inbound_resolver_failures_total[5m])) > 5"
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The function that verifies API keys fails"
+          description: "Callers count as last known, or as unverified. The log has the error."
+      - alert: EzthrottleSharingLost
+        expr: "min by (job, instance) (ezthrottle_inbound_sharing) == 0"
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A process cannot reach Redis, and uses its part of the shared limits"
+          description: "The log of the process and `ezthrottle status` name the cause. No request fails because of it."
+      - alert: EzthrottleDestinationFails
+        expr: "sum by (job, destination) (rate(ezthrottle_outbound_calls_total{answer=~\"5xx|none\"}[5m])) / sum by (job, destination) (rate(ezthrottle_outbound_calls_total[5m])) > 0.5"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.destination }} fail"
+          description: "The jobs are kept, and repeated where that is safe."

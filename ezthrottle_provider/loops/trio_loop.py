@@ -1,0 +1,166 @@
+"""Trio behind the methods of an asyncio event loop that this package uses, so that one code path serves both.
+
+Only imported where Trio runs: by ``running_loop``, and by the modules that it gives a ``TrioLoop`` to.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import asynccontextmanager, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+from trio.lowlevel import RunVar, current_trio_token, spawn_system_task
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Generator, MutableMapping
+
+    Message = MutableMapping[str, Any]
+
+__all__ = ["TrioFuture", "TrioLoop", "current_loop", "receive_interruptibly"]
+
+_log = logging.getLogger(__name__)
+
+
+class TrioFuture:
+    """A result that is awaited, possibly of a task. Cancelling whoever awaits it does not cancel the task."""
+
+    def __init__(self) -> None:
+        self._event = trio.Event()
+        self._scope: trio.CancelScope | None = None  # of its task
+        self._callbacks: list[Callable[[TrioFuture], object]] = []
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self._cancelled = False
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        yield from self._event.wait().__await__()
+        return self.result()
+
+    def done(self) -> bool:
+        return self._event.is_set()
+
+    def cancelled(self) -> bool:
+        return self._cancelled
+
+    def exception(self) -> BaseException | None:
+        return self._error
+
+    def result(self) -> Any:
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def set_result(self, result: Any) -> None:
+        self._result = result
+        self._event.set()
+        for callback in self._callbacks:
+            callback(self)
+
+    def add_done_callback(self, callback: Callable[[TrioFuture], object]) -> None:
+        self._callbacks.append(callback)
+
+    def cancel(self) -> None:
+        self._cancelled = True
+        if self._scope is not None:
+            self._scope.cancel()
+
+    async def run(self, awaitable: Awaitable[Any]) -> None:
+        """Await something in the present task, and keep its result or its error."""
+        result = None
+        with trio.CancelScope() as self._scope:
+            if self._cancelled:
+                self._scope.cancel()
+            try:
+                result = await awaitable
+            except Exception as error:  # whoever awaits this future gets it; in a system task it would end the program
+                self._error = error
+        self.set_result(result)
+
+
+class TrioLoop:
+    """One run of Trio. Timers and tasks are system tasks, which end with the run."""
+
+    def __init__(self) -> None:
+        self._token = current_trio_token()
+
+    def is_closed(self) -> bool:
+        try:
+            self._token.run_sync_soon(_nothing, idempotent=True)
+        except trio.RunFinishedError:
+            return True
+        return False
+
+    def current_task(self) -> object:
+        return trio.lowlevel.current_task()
+
+    def call_soon_threadsafe(self, function: Callable[..., object], *arguments: Any) -> None:
+        """Call a function in the loop's thread. Raises ``RuntimeError`` when the run has ended, as asyncio does."""
+        self._token.run_sync_soon(function, *arguments)
+
+    def call_later(self, delay_s: float, function: Callable[[], object]) -> TrioFuture:
+        """Call a function later; ``cancel`` of the result prevents it."""
+
+        async def wait() -> None:
+            await trio.sleep(delay_s)
+            try:
+                function()
+            except Exception:  # as asyncio does; in a system task it would end the program
+                _log.exception("Exception in callback %r", function)
+
+        return self.create_task(wait())
+
+    def create_future(self) -> TrioFuture:
+        return TrioFuture()
+
+    def create_task(self, awaitable: Awaitable[Any]) -> TrioFuture:
+        future = TrioFuture()
+        spawn_system_task(future.run, awaitable, context=copy_context())
+        return future
+
+    def create_event(self) -> trio.Event:
+        return trio.Event()
+
+    @asynccontextmanager
+    async def timeout(self, seconds: float) -> AsyncIterator[None]:
+        """Raise ``TimeoutError`` when the block takes longer, as ``asyncio.timeout`` does."""
+        with trio.move_on_after(seconds) as scope:
+            yield
+        if scope.cancelled_caught:
+            raise TimeoutError
+
+    async def run_in_thread(self, function: Callable[[], Any]) -> None:
+        await trio.to_thread.run_sync(function)
+
+
+async def receive_interruptibly(
+    receive: Callable[[], Awaitable[Message]], offer: Callable[[Callable[[], object]], None]
+) -> Message:
+    """Return the next message; a disconnect when it is interrupted, by the function that is offered."""
+    with trio.CancelScope() as scope:
+        offer(partial(_cancel, current_trio_token(), scope))
+        return await receive()
+    return {"type": "http.disconnect"}
+
+
+def current_loop() -> TrioLoop:
+    """Return the loop of the present run. Raises ``RuntimeError`` outside of Trio."""
+    loop = _loops.get(None)
+    if loop is None:
+        loop = TrioLoop()
+        _loops.set(loop)
+    return loop
+
+
+_loops: Final[RunVar[TrioLoop | None]] = RunVar("ezthrottle")
+
+
+def _cancel(token: trio.lowlevel.TrioToken, scope: trio.CancelScope) -> None:
+    with suppress(trio.RunFinishedError):
+        token.run_sync_soon(scope.cancel)
+
+
+def _nothing() -> None:
+    pass

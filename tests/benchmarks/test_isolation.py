@@ -1,0 +1,80 @@
+"""A flood beside a quiet customer: by the order of requests, and over sockets with a clock.
+
+The latter is the short version of ``bench_isolation``, with limits twice as wide.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from ezthrottle_provider import ASGIFairQueue
+from loadtests.bench_isolation import QUICK, measure
+from loadtests.harness.reports import Report, first_that_holds
+from tests.inbound.attack.exchanges import Exchange, hello, turns
+
+SLOTS, FLOOD = 2, 50
+
+
+async def place_of_the_quiet(limit) -> int:
+    """Return how many requests of a flood of fifty are served before that of a customer who comes after them."""
+    served = []
+
+    async def app(scope, receive, send):
+        served.append(dict(scope["headers"])[b"x-api-key"])
+        await turns()
+        await hello(scope, receive, send)
+
+    limited = limit(app)
+    tasks = [Exchange(key=b"flood").start(limited) for _ in range(FLOOD)]
+    await turns(3)
+    tasks.append(Exchange(key=b"quiet").start(limited))
+    await asyncio.gather(*tasks)
+    assert len(served) == FLOOD + 1
+    return served.index(b"quiet")
+
+
+async def test_a_quiet_customer_passes_a_flood_that_waits():
+    place = await place_of_the_quiet(
+        lambda app: ASGIFairQueue(app, identify="header:x-api-key", trust_keys=True, max_concurrent=SLOTS)
+    )
+    assert place <= 2 * SLOTS
+
+
+async def test_control_in_one_queue_it_is_served_last():
+    def one_queue(app):
+        slots = asyncio.Semaphore(SLOTS)
+
+        async def limited(scope, receive, send):
+            async with slots:
+                await app(scope, receive, send)
+
+        return limited
+
+    assert FLOOD == await place_of_the_quiet(one_queue)
+
+
+@pytest.fixture(scope="module")
+def report() -> Report:
+    return first_that_holds(lambda placement: measure(QUICK, placement))
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("bounds", ["", ", default bounds", ", nothing set"])
+def test_a_quiet_customer_hardly_feels_a_flood(report: Report, bounds: str) -> None:
+    check = report.checks[f"32 slots, fair{bounds} + flood: p99 ratio"]
+    assert check.holds, check
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("bounds", ["", ", default bounds", ", nothing set"])
+def test_a_quiet_customer_is_never_refused_because_another_one_floods(report: Report, bounds: str) -> None:
+    check = report.checks[f"32 slots, fair{bounds} + flood: quiet refused or failed"]
+    assert check.holds, check
+
+
+@pytest.mark.timed
+def test_control_behind_a_shared_fifo_the_quiet_customer_feels_the_flood(report: Report) -> None:
+    check = report.checks["32 slots, control: p99 ratio"]
+    assert check.holds, check

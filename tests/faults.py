@@ -1,0 +1,112 @@
+"""Twenty faults, each put into a copy of the package, and the tests that must find it.
+
+python -m tests.faults [WORD]    those with the word in their name
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from tests.helpers import ROOT
+
+
+class Fault(NamedTuple):
+    """In a ``file`` of the package, ``right`` becomes ``wrong``; ``tests`` are files below ``tests/``."""
+
+    name: str
+    file: str
+    right: str
+    wrong: str
+    tests: str
+
+
+# fmt: off
+FAULTS = (
+    Fault("weights do not count", "scheduling/pools.py",
+          "ticket.rate = rate = 1.0 / customer.terms.weight", "ticket.rate = rate = 1.0",
+          "scheduling/fairness/test_shares.py"),
+    Fault("a pace is twice as fast", "scheduling/limits.py",
+          "return self.last_at + 1.0 / rps", "return self.last_at + 0.5 / rps", "scheduling/test_scheduler.py"),
+    Fault("a lease never ends", "scheduling/limits.py",
+          "if now >= self.until:", "if False:", "sharing/cluster/test_member.py"),
+    Fault("a request that is cancelled keeps its place", "inbound/asgi.py",
+          "                    gate.abandon(ticket)\n", "", "inbound/test_asgi.py inbound/test_disconnects.py"),
+    Fault("a client that has left is served", "inbound/admission.py",
+          "has_left is not None and has_left():", "False:", "inbound/test_disconnects.py"),
+    Fault("an exception under WSGI keeps its slot", "inbound/wsgi.py",
+          "admission.note_failure()\n        admission.release()", "pass", "inbound/test_wsgi.py"),
+    Fault("a paused customer is served", "inbound/provider.py",
+          "if self.paused and not self.is_off and", "if False and", "page/test_access.py"),
+    Fault("a quota never ends", "inbound/counts.py",
+          "return now < self.ends - _EXACT_S", "return True", "inbound/test_quotas.py"),
+    Fault("a message that is sent again counts twice", "sharing/lua/count.lua",
+          "local fresh = not last or number > last", "local fresh = true", "sharing/cluster/test_scripts.py"),
+    Fault("many processes exceed a total", "sharing/lua/lease.lua",
+          "math.min(target, amount - held))", "target)", "sharing/cluster/test_crowds.py"),
+    Fault("processes take all the time of Redis", "sharing/redis_time.py",
+          "CORE / self.processes", "CORE", "sharing/cluster/test_crowds.py"),
+    Fault("a user without channels is not told", "sharing/sync_thread.py",
+          "elif error.lacks:", "elif False:", "sharing/test_redis_as_it_comes.py"),
+    Fault("errors are called well", "monitor/analysis.py",
+          "*_answers(moments), ", "", "monitor/test_situations.py"),
+    Fault("an incident becomes normal", "monitor/history.py",
+          "self._before = self.moments()", "pass", "monitor/test_situations.py"),
+    Fault("the page shows a name as HTML", "page/html.py",
+          "escape(printable(str(value)))", "printable(str(value))", "page/test_access.py"),
+    Fault("a foreign page may post a form", "page/app.py",
+          "if not self.access.is_ours(request):", "if False:", "page/test_access.py"),
+    Fault("a replay shows keys", "replay/fields.py",
+          "if is_key or _LOOKS_SECRET.fullmatch(value):", "if False:", "replay/test_logs.py"),
+    Fault("a replay believes any fit", "replay/prediction.py",
+          "_MOST_GAVE_UP: Final = 0.1", "_MOST_GAVE_UP: Final = 1.0", "replay/test_command.py"),
+    Fault("a secret in a URL is shown", "outbound/http/urls.py",
+          '_MAY_BE_SECRET.sub("***", ', '_MAY_BE_SECRET.sub(r"\\g<0>", ',
+          "outbound/test_forgetting.py outbound/test_commands.py"),
+    Fault("a waiting call is not woken", "loops/__init__.py",
+          "self._loop.call_soon_threadsafe(self._event.set)", "pass", "outbound/test_client_mode.py"),
+)
+# fmt: on
+
+
+def finder_of(fault: Fault, copy: Path) -> str:
+    """Return the first test that fails with a fault; empty if none does."""
+    path = copy / "ezthrottle_provider" / fault.file
+    source = path.read_text(encoding="utf-8")
+    path.write_text(source.replace(fault.right, fault.wrong, 1), encoding="utf-8")
+    command = [sys.executable, "-m", "pytest", "-qx", "--timeout=70", "-m", "not promise and not timed"]
+    environment = {
+        **os.environ,
+        "PYTHONPATH": f"{copy}{os.pathsep}{copy / 'integrations'}",
+        "PYTHONDONTWRITEBYTECODE": "1",
+    }
+    try:
+        tests = [f"tests/{name}" for name in fault.tests.split()]
+        said = subprocess.run([*command, *tests], cwd=copy, env=environment, capture_output=True, text=True).stdout
+    finally:
+        path.write_text(source, encoding="utf-8")
+    return next(iter(re.findall(r"^FAILED (\S+)", said, re.MULTILINE)), "")
+
+
+def main() -> int:
+    missed = 0
+    with TemporaryDirectory() as folder:
+        for part in ("ezthrottle_provider", "integrations", "tests", "loadtests", "docs", "examples"):
+            shutil.copytree(ROOT / part, Path(folder, part), ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copy(ROOT / "pyproject.toml", folder)
+        for fault in FAULTS:
+            if all(word in fault.name for word in sys.argv[1:]):
+                finder = finder_of(fault, Path(folder))
+                missed += not finder
+                print(f"{fault.name}: {finder or 'NOT FOUND'}", flush=True)
+    return 1 if missed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,36 @@
+"""What tests of all folders need."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+def until(holds: Callable[[], object], meanwhile: Callable[[], object] = lambda: None, within_s: float = 60.0) -> None:
+    """Wait until something is so; long enough for a busy machine. ``meanwhile`` is done after each look."""
+    deadline = time.monotonic() + within_s
+    while not holds():
+        assert time.monotonic() < deadline, "not in time"
+        meanwhile()
+        time.sleep(0.005)
+
+
+def unused_port() -> int:
+    """Return a loopback port that nobody listens on, for a server that takes no socket."""
+    with socket.socket() as probe:
+        # A server sets the same option, so a connection of the last test in TIME_WAIT does not matter to either.
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def unit_tests() -> list[str]:
+    """Return the files that are marked ``unit``. They can be named where the others could not be imported."""
+    paths = sorted(ROOT.glob("tests/*/test_*.py"))
+    return [
+        str(path.relative_to(ROOT)) for path in paths if "\npytestmark = pytest.mark.unit\n" in path.read_text("utf-8")
+    ]

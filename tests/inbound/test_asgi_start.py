@@ -1,0 +1,329 @@
+"""How an app with the fair queue starts and ends: mistakes in its config, servers that stop, and shared providers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import anyio
+import anyio.lowlevel
+import pytest
+import uvicorn
+from fastapi import FastAPI
+from starlette.applications import Starlette
+from starlette.middleware import Middleware
+from starlette.responses import PlainTextResponse
+from starlette.routing import Mount, Route
+from starlette.testclient import TestClient
+
+from ezthrottle_provider import ASGIFairQueue, ConfigError, Provider
+from ezthrottle_provider.inbound.hosting import HostServer, find_server
+from starlette_ezthrottle import FairQueueMiddleware
+from tests.inbound.attack.exchanges import Exchange, Handshake, Latch, hello, turns
+from tests.inbound.attack.services import AT_REST, Service
+
+pytestmark = pytest.mark.unit
+
+SECRET = "hunter2-hunter2-hunter2"
+
+
+class Lifespan:
+    """What a server does around the requests: ``start`` returns the answer to the startup, ``stop`` that to the end."""
+
+    def __init__(self, app: Any) -> None:
+        self._inbox: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        self._outbox: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        scope = {"type": "lifespan", "asgi": {"version": "3.0", "spec_version": "2.0"}, "state": {}}
+        self.task = asyncio.ensure_future(app(scope, self._inbox.get, self._outbox.put))
+
+    async def start(self) -> dict[str, Any]:
+        return await self._tell("lifespan.startup")
+
+    async def stop(self) -> dict[str, Any]:
+        answer = await self._tell("lifespan.shutdown")
+        await self.task
+        return answer
+
+    async def _tell(self, event: str) -> dict[str, Any]:
+        await self._inbox.put({"type": event})
+        return await asyncio.wait_for(self._outbox.get(), 5.0)
+
+
+@asynccontextmanager
+async def running(app: Any) -> AsyncIterator[None]:
+    lifespan = Lifespan(app)
+    assert "lifespan.startup.complete" == (await lifespan.start())["type"]
+    yield
+    assert "lifespan.shutdown.complete" == (await lifespan.stop())["type"]
+
+
+# Mistakes in the config
+
+MISTAKES: list[tuple[dict[str, Any], str]] = [
+    ({"max_concurent": 32}, "max_concurent"),
+    ({"max_wait": "soon"}, "max_wait"),
+    ({"config": "no/such/file.toml"}, "no/such/file.toml"),
+    ({"resolve": "no.such.module:function"}, "resolve"),
+    ({"identify": "no.such.module:function"}, "identify"),
+    ({"cost": "json:no_such_function"}, "no_such_function"),
+    ({"redis_url": "redis://localhost:1"}, "secret"),
+    ({"provider": {"max_concurrent": 32}}, "provider"),
+    ({"provider": Provider(), "max_wait": 3}, "provider"),
+]
+
+
+def starlette_app(options: dict[str, Any]) -> Any:
+    return Starlette(middleware=[Middleware(FairQueueMiddleware, **options)])
+
+
+def fastapi_app(options: dict[str, Any]) -> Any:
+    app = FastAPI()
+    app.add_middleware(ASGIFairQueue, **options)
+    return app
+
+
+def app_with_other_middleware(options: dict[str, Any]) -> Any:
+    app = FastAPI()
+    app.add_middleware(FairQueueMiddleware, **options)
+
+    @app.middleware("http")
+    async def passes(request: Any, call_next: Any) -> Any:
+        return await call_next(request)
+
+    return app
+
+
+@pytest.mark.parametrize("make", [starlette_app, fastapi_app, app_with_other_middleware])
+@pytest.mark.parametrize(("options", "named"), MISTAKES)
+async def test_a_mistake_in_middleware_that_is_made_late_fails_the_start_and_is_named(make, options, named) -> None:
+    lifespan = Lifespan(make(options))
+    answer = await lifespan.start()
+    assert "lifespan.startup.failed" == answer["type"]
+    assert named in answer["message"]
+    with pytest.raises((ConfigError, TypeError)):  # a test client reports it
+        await lifespan.task
+
+
+@pytest.mark.parametrize(("options", "named"), MISTAKES)
+async def test_a_mistake_in_a_wrapper_is_raised_where_the_wrapper_is_made(options, named) -> None:
+    with pytest.raises((ConfigError, TypeError), match=named.rpartition("/")[2]):
+        ASGIFairQueue(hello, **options)
+
+
+async def test_a_mistake_in_the_environment_fails_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("EZTHROTTLE_MAX_WAIT", "soon")
+    answer = await (lifespan := Lifespan(starlette_app({}))).start()
+    assert "EZTHROTTLE_MAX_WAIT" in answer["message"]
+    with pytest.raises(ConfigError):
+        await lifespan.task
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+async def test_a_mistake_in_a_mounted_app_fails_the_start_of_an_app_with_a_queue(wrapped: bool) -> None:
+    inner = Starlette(routes=[Mount("/b", starlette_app({"max_concurent": 32}))])
+    for routes, kind in (([Mount("/a", inner)], "failed"), ([Mount("/a", starlette_app({}))], "complete")):
+        app = Starlette(routes=routes, middleware=[] if wrapped else [Middleware(FairQueueMiddleware)])
+        lifespan = Lifespan(ASGIFairQueue(app) if wrapped else app)
+        answer = await lifespan.start()
+        assert f"lifespan.startup.{kind}" == answer["type"]
+        if kind == "failed":
+            assert "max_concurent" in answer["message"]
+            with pytest.raises(ConfigError):
+                await lifespan.task
+        else:
+            await lifespan.stop()
+
+
+async def test_without_a_lifespan_each_answer_names_the_mistake_and_no_value() -> None:
+    options = {"max_concurent": SECRET, "secret": SECRET, "customers": {"acme": {"tier": SECRET}}}
+    for app in (starlette_app(options), Starlette(routes=[Mount("/x", starlette_app(options))])):
+        for method in ("GET", "HEAD"):
+            exchange = Exchange("/x/y", method=method)
+            with pytest.raises(ConfigError, match="max_concurent"):  # which the server logs
+                await exchange.through(app)
+            assert (500, b"application/problem+json") == (exchange.status, exchange.headers[b"content-type"])
+            if method == "HEAD":
+                assert b"" == exchange.body
+            else:
+                assert "inbound.max_concurent" in json.loads(exchange.body)["detail"]
+                assert SECRET.encode() not in exchange.body
+                assert b"acme" not in exchange.body
+
+
+async def test_a_websocket_is_refused_too() -> None:
+    for denial, kinds in (
+        (True, ["websocket.http.response.start", "websocket.http.response.body"]),
+        (False, ["websocket.close"]),
+    ):
+        handshake = Handshake(denial=denial)
+        with pytest.raises(ConfigError):
+            await handshake.through(starlette_app({"max_wait": -1}))
+        assert kinds == handshake.types
+
+
+def test_a_test_client_raises_the_mistake() -> None:
+    app = starlette_app({"max_concurent": 32})
+    with pytest.raises(ConfigError, match="max_concurent"), TestClient(app):
+        pass
+    with pytest.raises(ConfigError, match="max_concurent"):
+        TestClient(app).get("/")
+
+
+# Servers that stop
+
+
+async def test_uvicorn_tells_when_it_stops_and_how_long_it_lets_requests_end(tmp_path: Path) -> None:
+    server = uvicorn.Server(uvicorn.Config(hello, timeout_graceful_shutdown=10))
+    with server.capture_signals():
+        found = find_server(None)
+    assert found is not None
+    assert found.is_stopping is not None
+    told = [found.is_stopping()]  # before it listens
+    async with await asyncio.start_unix_server(print, tmp_path / "web") as listening:
+        server.servers = [listening]
+        told.append(found.is_stopping())
+    told.append(found.is_stopping())
+    assert ([False, False, True], 10) == (told, found.grace_s)
+
+
+@pytest.mark.parametrize(("stopping", "statuses"), [(True, [None, 503, 503]), (False, [None, None, None])])
+async def test_only_a_server_that_stops_makes_a_cancelled_request_answer(
+    stopping: bool, statuses: list[int | None]
+) -> None:
+    service = Service(Latch())
+    exchanges = [Exchange(), Exchange(), Exchange()]
+    tasks = [exchange.start(service.app) for exchange in exchanges]
+    await turns()
+    service.provider.hosting.server = HostServer("daphne", None, is_stopping=lambda: stopping)
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+    assert statuses == [exchange.status for exchange in exchanges]
+    assert all(b"retry-after" in exchange.headers for exchange in exchanges if exchange.status)
+    assert AT_REST == service.state
+
+
+async def test_a_server_that_has_ended_cuts_off_no_request_of_the_next_one() -> None:
+    latch = Latch()
+    service = Service(latch)
+    app = ASGIFairQueue(Starlette(), provider=service.provider)
+    async with running(app):
+        service.provider.hosting.server = HostServer("uvicorn", None, is_stopping=lambda: True)
+    async with running(app):
+        exchanges = [Exchange(), Exchange()]
+        tasks = [exchange.start(service.app) for exchange in exchanges]
+        await service.pass_time(1.0)
+        latch.open()
+        await asyncio.gather(*tasks)
+    assert [200, 200] == [exchange.status for exchange in exchanges]
+
+
+# A provider that several apps share
+
+
+class House:
+    """Apps on one provider with one slot, so that all but one request of a burst have to wait."""
+
+    def __init__(self, **options: Any) -> None:
+        self.provider = Provider(identify="ip", max_concurrent=1, **options)
+
+    def app(self) -> Any:
+        async def home(request: Any) -> PlainTextResponse:
+            await anyio.lowlevel.checkpoint()
+            return PlainTextResponse("ok")
+
+        return ASGIFairQueue(Starlette(routes=[Route("/x", home)]), provider=self.provider)
+
+
+async def burst(app: Any) -> list[int | None]:
+    exchanges = await asyncio.gather(*(Exchange().through(app) for _ in range(4)))
+    return [exchange.status for exchange in exchanges]
+
+
+async def test_an_app_that_ends_leaves_the_provider_to_the_others() -> None:
+    house = House()
+    public, admin = house.app(), house.app()
+    async with running(public):
+        async with running(admin):
+            assert [200] * 4 == await burst(public)
+        assert [200] * 4 == await burst(public)
+        async with running(admin):
+            pass
+        assert [200] * 4 == await burst(public)
+
+
+async def test_requests_queue_after_the_last_app_has_ended_and_when_it_starts_again() -> None:
+    house = House()
+    app = house.app()
+    for _ in range(2):
+        async with running(app):
+            assert [200] * 4 == await burst(app)
+        assert [200] * 4 == await burst(app)
+
+
+async def test_requests_that_wait_in_an_app_without_a_lifespan_survive_the_end_of_another() -> None:
+    house = House()
+    waiting = ASGIFairQueue(latch := Latch(), provider=house.provider)
+    async with running(house.app()):
+        exchanges = [Exchange(), Exchange()]
+        tasks = [exchange.start(waiting) for exchange in exchanges]
+        await turns()
+    latch.open()
+    await asyncio.gather(*tasks)
+    assert [200, 200] == [exchange.status for exchange in exchanges]
+
+
+async def test_usage_is_saved_when_the_last_app_ends_and_not_before(tmp_path: Any) -> None:
+    house = House(usage_db=str(tmp_path / "usage.db"), secret=SECRET)
+    saved = []
+    house.provider.quotas.close = lambda: saved.append(1)  # type: ignore[method-assign]
+    async with running(house.app()):
+        async with running(house.app()):
+            pass
+        assert [] == saved
+    assert [1] == saved
+
+
+@pytest.mark.parametrize("how", ["raises", "returns"])
+async def test_an_app_without_a_lifespan_keeps_no_provider_open(how: str) -> None:
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] == "lifespan":
+            await receive()
+            if how == "raises":
+                raise NotImplementedError
+        else:
+            await hello(scope, receive, send)
+
+    house = House()
+    queue = ASGIFairQueue(app, provider=house.provider)
+    lifespan = Lifespan(queue)
+    lifespan._inbox.put_nowait({"type": "lifespan.startup"})
+    await asyncio.wait([lifespan.task])
+    assert (how == "raises") == (lifespan.task.exception() is not None)
+    assert [200] * 4 == await burst(queue)
+    async with running(house.app()):
+        pass
+    assert 0 == house.provider._lifespans
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_test_clients_in_any_mixture_share_a_provider(backend: Any) -> None:
+    house = House()
+    app = house.app()
+    client = TestClient(app, backend=backend)
+    for _ in range(2):
+        with client:
+            assert 200 == client.get("/x").status_code
+            with TestClient(house.app(), backend=backend) as other:
+                assert 200 == other.get("/x").status_code
+            assert 200 == client.get("/x").status_code
+        assert 200 == client.get("/x").status_code
+    asyncio.run(_burst_after(app))
+
+
+async def _burst_after(app: Any) -> None:
+    assert [200] * 4 == await burst(app)

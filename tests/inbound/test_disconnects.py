@@ -1,0 +1,78 @@
+"""Servers that hand over the connection of a WSGI request: the client's disconnect is seen through each of them."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import sys
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from ezthrottle_provider.inbound.disconnects import wsgi_disconnect_check
+
+pytestmark = pytest.mark.unit
+
+
+class Channel:
+    """A channel of waitress. It reads nothing while an app runs, so by itself it notices no disconnect."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.socket = connection
+
+    def check_client_disconnected(self) -> bool:
+        return False
+
+
+@pytest.fixture
+def connection() -> Iterator[tuple[socket.socket, socket.socket]]:
+    """Both ends: the client's and the server's."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client = socket.create_connection(listener.getsockname())
+        server, _ = listener.accept()
+    with client, server:
+        yield client, server
+
+
+SERVERS: dict[str, Callable[[socket.socket], dict[str, Any]]] = {
+    "gunicorn": lambda server: {"gunicorn.socket": server},
+    "gunicorn (gevent_pywsgi)": lambda server: {"gunicorn.sock": server},
+    "werkzeug": lambda server: {"werkzeug.socket": server},
+    "waitress": lambda server: {"waitress.client_disconnected": Channel(server).check_client_disconnected},
+    "uwsgi": lambda server: {"uwsgi.version": b"2.0.30"},
+}
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_a_disconnect_is_seen_behind_a_request_that_the_client_sent_ahead(
+    server: str, connection: tuple[socket.socket, socket.socket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, accepted = connection
+    if server == "uwsgi":  # a module that only its workers have
+        monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(connection_fd=accepted.fileno))
+    left = wsgi_disconnect_check(SERVERS[server](accepted))
+    assert left is not None
+    client.sendall(b"GET /next HTTP/1.1\r\n\r\n")
+    assert not left()
+    client.close()
+    assert left()
+    assert b"GET /next" == accepted.recv(9)  # nothing was taken from the server
+    accepted.close()
+    assert left()
+
+
+def test_a_disconnect_is_seen_through_tls(connection: tuple[socket.socket, socket.socket]) -> None:
+    client, accepted = connection
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    with context.wrap_socket(accepted, server_side=True, do_handshake_on_connect=False) as encrypted:
+        left = wsgi_disconnect_check({"gunicorn.socket": encrypted})
+        assert left is not None
+        assert not left()
+        client.close()
+        assert left()
+
+
+def test_other_servers_do_not_show_the_connection() -> None:
+    assert wsgi_disconnect_check({"wsgi.input": None}) is None

@@ -1,0 +1,98 @@
+"""``inbound.hints``: W020 and W021 fit what requests did before a fixed number of slots."""
+
+from __future__ import annotations
+
+import pytest
+
+from ezthrottle_provider.inbound.gate import Gate
+from ezthrottle_provider.inbound.hints import Hints
+from ezthrottle_provider.instrumentation import Hinted, Hooks
+from ezthrottle_provider.monitor.history import Monitor
+from ezthrottle_provider.scheduling import Caller, Kind, Scheduler, State, Terms
+
+pytestmark = pytest.mark.unit
+
+SLOTS = 4
+FEW, MANY = SLOTS - 1, 3 * SLOTS
+
+
+def hinted(*windows: tuple[int, float], cpu: float, route: str = "/{seconds}") -> list[Hinted]:
+    """Return the hints after some half minutes: in each, so many requests at a time, which take so many seconds."""
+    found: list[Hinted] = []
+    scheduler, now = Scheduler(slots=SLOTS), 0.0
+    gate = Gate(scheduler, hooks=Hooks(), clock=lambda: now)
+    monitor = Monitor(gate, sending={}, state=lambda: (True, False), timed=True)
+    hints = Hints(scheduler, found.append, moments=monitor.moments, cpu_s=lambda: cpu * now)
+    callers = [Caller(f"c{number}", f"k{number}", verified=True, terms=Terms()) for number in range(MANY)]
+    for at_once, seconds in windows:
+        until = now + 31.0
+        while now < until:
+            tickets = [
+                scheduler.submit(now, caller, Kind(label=route.format(seconds=seconds))) for caller in callers[:at_once]
+            ]
+            monitor.on_tick(now)
+            hints.on_tick(now)
+            while tickets:
+                now += seconds
+                for ticket in [ticket for ticket in tickets if ticket.state is State.GRANTED]:
+                    scheduler.finish(now, ticket)
+                    tickets.remove(ticket)
+                scheduler.pull(now)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("expected", "windows", "cpu"),
+    [
+        ([], ((FEW, 0.1), (FEW, 0.1)), 0.1),
+        ([("W020", "fewer run whenever that")], ((FEW, 0.1), (FEW, 1.0)), 0.1),
+        ([("W021", "requests wait only if that")], ((FEW, 0.1), (MANY, 0.1)), 0.1),
+        ([], ((FEW, 0.1), (MANY, 0.1)), 0.9),  # the process is busy
+        ([], ((FEW, 0.1), (MANY, 0.5)), 0.1),  # what is behind it is busy
+    ],
+)
+def test_a_hint_says_that_slots_are_too_many_or_too_few_where_they_are(
+    expected: list[tuple[str, str]], windows: tuple[tuple[int, float], ...], cpu: float
+) -> None:
+    hints = hinted(*windows, cpu=cpu, route="/report")
+    assert [id_ for id_, _ in expected] == [hint.id for hint in hints]
+    for hint, (_, text) in zip(hints, expected, strict=True):
+        assert hint.text.endswith(f'. With "auto" {text} is found to be better.')
+
+
+def test_requests_to_slower_routes_than_before_are_no_sign_of_too_many_slots() -> None:
+    assert [] == hinted((FEW, 0.1), (FEW, 1.0), cpu=0.1)
+
+
+@pytest.mark.parametrize(("expected", "busy", "skipped"), [(["W032"], 0.95, 40), ([], 0.95, 5), ([], 0.5, 40)])
+def test_a_process_that_is_too_busy_to_accept_requests_in_time_is_told(
+    expected: list[str], busy: float, skipped: int
+) -> None:
+    found: list[str] = []
+    now = 0.0
+    hints = Hints(
+        Scheduler(slots=SLOTS),
+        lambda hint: found.append(hint.id),
+        cpu_s=lambda: busy * now,
+        skipped=lambda: 100 + (skipped if now else 0),
+    )
+    for now in (0.0, 15.0, 31.0, 62.0):
+        hints.on_tick(now)
+    assert expected == found
+
+
+@pytest.mark.parametrize(
+    ("threads", "cpu", "expected"), [(FEW, 0.1, ["W034"]), (FEW, 0.9, []), (MANY, 0.1, []), (0, 0.1, [])]
+)
+def test_a_server_with_too_few_threads_is_told(threads: int, cpu: float, expected: list[str]) -> None:
+    found: list[Hinted] = []
+    scheduler, now = Scheduler(slots=SLOTS), 0.0
+    scheduler.pools["default"].make_room(now, (1, 1000))
+    hints = Hints(scheduler, found.append, cpu_s=lambda: cpu * now)
+    hints.threads = threads
+    for number in range(FEW):
+        scheduler.submit(now, Caller(f"c{number}", f"k{number}", verified=True, terms=Terms()))
+    while now < 31.0:
+        now += 0.25
+        hints.on_tick(now)
+    assert expected == [hint.id for hint in found]

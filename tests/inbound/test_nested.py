@@ -1,0 +1,214 @@
+"""Calls with ``nested_headers``: each counts for the customer of the request that made it, whatever sends it."""
+
+from __future__ import annotations
+
+import time
+from base64 import urlsafe_b64encode
+
+import pytest
+
+from ezthrottle_provider import Customer, WSGIFairQueue, nested_headers
+from ezthrottle_provider.inbound.nested import Marker
+from ezthrottle_provider.scheduling.callers import Caller, Terms
+from tests.inbound.attack.exchanges import Exchange, Handshake, Latch, hello, turns
+from tests.inbound.attack.services import Service
+
+pytestmark = pytest.mark.unit
+
+SECRET = "the secret of all processes"
+ITSELF = ("127.0.0.1", 1)  # the client of a nested call
+
+
+def customer_of(key):
+    return {"anna": Customer("anna", tier="pro", weight=3.0), "ben": Customer("ben")}.get(key)
+
+
+class Api(Service):
+    """An API with places enough, in which each path but ``/held`` answers at once."""
+
+    def __init__(self, **options):
+        self.held = Latch()
+        self.costs = {}
+        self.sent = []  # what each handler would send with its calls
+        options = {"max_concurrent": 8, "secret": SECRET, "resolve": customer_of, **options}
+        super().__init__(self._answer, **options)
+
+    async def _answer(self, scope, receive, send):
+        self.sent.append(marked(scope))
+        scope["ezthrottle.cost"] = self.costs
+        await (self.held if scope["path"] == "/held" else hello)(scope, receive, send)
+
+    async def markers(self, **outer):
+        """What the handler of a request sends with its calls."""
+        assert 200 == (await self.get(**outer)).status
+        return self.sent[-1]
+
+    def customers(self):
+        return {customer.customer: customer for pool in self.provider.snapshot().pools for customer in pool.customers}
+
+
+def marked(scope):
+    return [(name.encode(), value.encode()) for name, value in nested_headers(scope).items()]
+
+
+async def statuses(api, number, **options):
+    return [(await api.get(**options)).status for _ in range(number)]
+
+
+# What they count for
+
+
+def in_another_header(headers, scope):
+    return dict(headers).get(b"key")
+
+
+@pytest.mark.parametrize("identify", ["header:x-api-key", "bearer", f"{__name__}:in_another_header"])
+@pytest.mark.parametrize("own", [b"", b"ben"])
+async def test_they_use_up_the_quota_of_the_customer_and_of_nobody_else(identify, own):
+    quotas = {"pro": {"quota": "4/day"}, "default": {"quota": "1/day"}, "unverified": {"quota": "1/day"}}
+    api = Api(identify=identify, tiers=quotas)
+
+    def key(name):
+        return [(b"x-api-key", name), (b"authorization", b"Bearer " + name), (b"key", name)] if name else []
+
+    headers = await api.markers(headers=key(b"anna")) + key(own)
+    assert [200, 200, 200, 429] == await statuses(api, 4, headers=headers, client=ITSELF)
+    assert [429] == await statuses(api, 1, headers=key(b"anna"))
+    assert [200, 429] == await statuses(api, 2, headers=key(own), client=ITSELF)
+
+
+async def test_calls_of_nested_calls_do_so_too():
+    api = Api(tiers={"pro": {"quota": "3/day"}, "unverified": {"quota": "1/day"}})
+    headers = await api.markers(key=b"anna")
+    for _ in range(2):
+        headers = await api.markers(headers=headers, client=ITSELF)
+    assert [429] == await statuses(api, 1, key=b"anna")
+
+
+async def test_their_costs_come_out_of_the_budget_of_the_customer():
+    api = Api(tiers={"pro": {"quota": "100 tokens/day"}, "unverified": {"quota": "1 tokens/day"}})
+    headers = await api.markers(key=b"anna")
+    api.costs["tokens"] = 60
+    assert [200, 200, 429] == await statuses(api, 3, headers=headers, client=ITSELF)
+    assert [429] == await statuses(api, 1, key=b"anna")
+
+
+async def test_their_responses_tell_the_pace_of_the_customer():
+    tiers = {"pro": {"rps": 7, "quota": "100/day"}, "unverified": {"rps": 1}}
+    api = Api(tiers=tiers, headers=["ezthrottle", "ratelimit"])
+    own = await api.get(key=b"anna")
+    nested = await api.get(headers=api.sent[-1], client=ITSELF)
+    assert own.headers[b"x-ezthrottle-rps"] == nested.headers[b"x-ezthrottle-rps"]
+    assert b"r=99" in own.headers[b"ratelimit"]
+    assert b"r=98" in nested.headers[b"ratelimit"]
+
+
+async def test_they_take_the_places_and_the_pace_of_the_customer_and_still_never_wait():
+    api = Api(tiers={"pro": {"max_concurrent": 2, "rps": 1}, "unverified": {"max_concurrent": 1}})
+    outer = Exchange("/held", key=b"anna").start(api.app)
+    await turns()
+    headers = api.sent[0]
+    nested = [Exchange("/held", headers=headers, client=ITSELF).start(api.app) for _ in range(3)]
+    await turns()
+    assert 4 == len(api.held.inside)
+    assert {"id:anna": 4} == {name: customer.in_flight for name, customer in api.customers().items()}
+    api.held.open()
+    for task in (outer, *nested):
+        await task
+    later = Exchange(key=b"anna").start(api.app)
+    await api.pass_time(2.5)
+    assert not later.done()  # four requests at one a second
+    await api.pass_time(2.0)
+    assert 200 == (await later).status
+
+
+async def test_their_websockets_are_streams_of_the_customer():
+    api = Api(max_streams=1)
+    headers = await api.markers(key=b"anna")
+    tasks = []
+    for sent in (headers, [(b"x-api-key", b"anna")], []):
+        handshake = Handshake("/held")
+        handshake.scope["headers"] += sent
+        tasks.append((handshake, handshake.start(api.app)))
+        await turns()
+    assert 2 == len(api.held.inside), "one of the customer, one of the address"
+    assert ["websocket.http.response.start", "websocket.http.response.body"] == tasks[1][0].types
+    for _, task in tasks:
+        task.cancel()
+
+
+async def test_another_process_counts_them_for_the_customer_without_having_met_it():
+    tiers = {"pro": {"quota": "2/day"}, "unverified": {"quota": "1/day"}}
+    headers = await Api(tiers=tiers).markers(key=b"anna")
+    asked = []
+    other = Api(tiers=tiers, resolve=lambda key: asked.append(key))
+    assert [200, 200, 429] == await statuses(other, 3, headers=headers, client=ITSELF)
+    assert [] == asked
+    (customer,) = other.customers().values()
+    assert ("id:anna", "pro", 3.0) == (customer.customer, customer.tier, customer.weight)
+
+
+async def test_a_tier_with_one_queue_counts_them_for_its_customer():
+    api = Api(tiers={"pro": {"shared_queue": True, "quota": "2/day"}, "unverified": {"quota": "1/day"}})
+    headers = await api.markers(key=b"anna")
+    assert [200, 429] == await statuses(api, 2, headers=headers, client=ITSELF)
+    assert ["tier:pro"] == list(api.customers())
+
+
+def test_they_count_for_the_customer_under_wsgi_too():
+    environs = []
+
+    def app(environ, start_response):
+        environs.append(environ)
+        start_response("200 OK", [])
+        return [b"ok"]
+
+    tiers = {"pro": {"quota": "3/day"}, "unverified": {"quota": "1/day"}}
+    queue = WSGIFairQueue(app, max_concurrent=8, secret=SECRET, resolve=customer_of, tiers=tiers)
+    answers = []
+
+    def ask(**headers):
+        environ = {"REQUEST_METHOD": "GET", "PATH_INFO": "/", "REMOTE_ADDR": "127.0.0.1", **headers}
+        list(queue(environ, lambda status, headers: answers.append(status[:3])))
+
+    ask(HTTP_X_API_KEY="anna")
+    ((name, value),) = nested_headers(environs[0]).items()
+    for _ in range(3):
+        ask(**{"HTTP_" + name.upper().replace("-", "_"): value})
+    assert ["200", "200", "200", "429"] == answers
+
+
+# What counts for nothing
+
+
+def signed(secret=SECRET, age_s=0.0):
+    """A marker for a customer, as another process may have made it."""
+    caller = Caller("id:anna", "-", verified=True, terms=Terms(), tier="pro")
+    return Marker(secret.encode(), lambda: time.time() - age_s).sign(caller).encode()
+
+
+@pytest.mark.parametrize(("options", "counted"), [({}, True), ({"age_s": 32.0}, False), ({"secret": "forged"}, False)])
+async def test_a_marker_that_is_too_old_or_forged_counts_for_nothing(options, counted):
+    api = Api(tiers={"unverified": {"quota": "1/day"}})
+    headers = [(b"X-EZTHROTTLE-Nested-Call", signed(**options))]
+    assert [200, 200 if counted else 429] == await statuses(api, 2, headers=headers, client=ITSELF)
+
+
+async def test_a_forged_marker_gives_nobody_the_identity_of_another_who_sent_the_same():
+    api = Api(tiers={"unverified": {"quota": "1/day"}})
+    forged = [(b"x-ezthrottle-nested-call", b"anna")]
+    assert [200] * 3 == await statuses(api, 3, key=b"anna", headers=forged)
+    assert [200, 429] == await statuses(api, 2, headers=forged)
+
+
+async def test_the_marker_of_an_older_version_passes_the_queue():
+    api = Api(max_concurrent=1, max_wait=0.0)
+    marker = Marker(SECRET.encode(), time.time)
+    text = f"{int(time.time()) + 30}.v.{urlsafe_b64encode(b'id:anna').decode()}"
+    outer = Exchange("/held", key=b"anna").start(api.app)
+    await turns()
+    old = [(b"x-ezthrottle-nested-call", f"{text}.{marker._signature(text)}".encode())]
+    assert [429] == await statuses(api, 1)
+    assert [200] == await statuses(api, 1, headers=old)
+    api.held.open()
+    await outer

@@ -1,0 +1,147 @@
+"""``enforce = false``: nobody is delayed, and about as much is reported as the same config delays and refuses."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from ezthrottle_provider import Provider
+from ezthrottle_provider.inbound.policies import RoutePolicy
+from ezthrottle_provider.instrumentation import Granted, Queued, Refused
+from ezthrottle_provider.scheduling import Caller, State
+from ezthrottle_provider.testing import FakeClock, RecordingHook
+from tests.inbound.attack.desks import EQUAL
+
+pytestmark = pytest.mark.unit
+
+PLAIN = RoutePolicy()
+
+
+class Traffic:
+    """Requests with known times of service through a gate, on a clock that goes from event to event."""
+
+    def __init__(self, **options):
+        self.clock = FakeClock(100.0)
+        self.provider = Provider(clock=self.clock, trust_keys=True, **options)
+        self.seen = RecordingHook()
+        self.provider.hooks.add(self.seen)
+        self.running = []
+
+    def submit(self, customer, service_s, terms):
+        gate, now = self.provider.gate, self.clock()
+        caller = Caller(customer, customer, True, terms)
+        if gate.shadow is None:
+            ticket = gate.acquire(now, caller, PLAIN)
+        else:
+            ticket = gate.acquire_at_once(now, caller, PLAIN)
+            gate.shadow.submit(now, ticket)
+        self.running.append((ticket, service_s))
+
+    def pass_time(self, seconds):
+        """Let time pass in small steps; each request ends in time."""
+        gate, until = self.provider.gate, self.clock() + seconds
+        while self.clock() < until:
+            self.clock.advance(0.01)
+            for ticket, service_s in tuple(self.running):
+                if ticket.state is State.GRANTED and self.clock() >= ticket.granted_at + service_s:
+                    gate.release(ticket)
+                    self.running.remove((ticket, service_s))
+                elif ticket.state is State.REFUSED:
+                    if gate.shadow is None:
+                        self.seen.events.append(refusal(ticket))
+                    self.running.remove((ticket, service_s))
+            gate.tick()
+
+    def reasons(self):
+        return sorted(event.reason for event in self.seen.of(Refused))
+
+
+def refusal(ticket):
+    """What the provider reports of a ticket that was refused."""
+    return Refused(
+        at=0.0,
+        customer="",
+        key="",
+        tier="",
+        route="",
+        pool="",
+        reason=ticket.reason,
+        retry_after_s=1.0,
+        position=None,
+        enforced=True,
+    )
+
+
+def drive(terms=EQUAL, **options):
+    """The same traffic for any config: bursts of several customers, for ten seconds."""
+    traffic, chance = Traffic(**options), random.Random(7)
+    for _ in range(100):
+        for _ in range(chance.randrange(5)):
+            traffic.submit(f"c{chance.randrange(3)}", chance.uniform(0.05, 0.3), terms)
+        traffic.pass_time(0.1)
+    traffic.pass_time(20.0)
+    return traffic
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"max_concurrent": 1, "max_wait": 0.5},
+        {"max_concurrent": 2, "max_queue": 2},
+        {"max_concurrent": 1, "max_queue_total": 5},
+        {"max_concurrent": 2, "max_wait": 2.0},
+    ],
+    ids=str,
+)
+def test_as_many_are_reported_as_are_refused_when_limits_are_enforced(options):
+    enforced, shadow = drive(**options), drive(**options, enforce=False)
+    assert len(enforced.reasons()) > 10
+    assert len(shadow.reasons()) == pytest.approx(len(enforced.reasons()), rel=0.1, abs=3)
+    assert set(shadow.reasons()) == set(enforced.reasons())
+    waits = [sum(event.wait_s for event in one.seen.of(Granted)) for one in (enforced, shadow)]
+    assert waits[1] == pytest.approx(waits[0], rel=0.2)
+
+
+def test_nobody_is_delayed_and_each_event_says_that_it_was_not_enforced():
+    traffic = Traffic(max_concurrent=1, enforce=False)
+    for _ in range(3):
+        traffic.submit("acme", 1.0, EQUAL)
+    assert {State.GRANTED} == {ticket.state for ticket, _ in traffic.running}
+    assert [1, 2] == [event.depth for event in traffic.seen.of(Queued)]
+    assert 2 == traffic.provider.snapshot().pools[0].would_wait
+    traffic.pass_time(4.0)
+    assert [0.0] * 3 == [event.wait_s for event in traffic.seen.of(Granted) if event.enforced]
+    assert [1.0, 2.0] == [pytest.approx(one.wait_s, abs=0.05) for one in traffic.seen.of(Granted) if not one.enforced]
+    assert 0 == traffic.provider.snapshot().pools[0].would_wait
+    assert not any(event.enforced for event in traffic.seen.of(Queued))
+
+
+def test_a_customers_own_limits_are_simulated():
+    traffic = drive(terms=type(EQUAL)(rps=2.0, max_concurrent=1), max_concurrent=8, max_wait=1.0, enforce=False)
+    assert traffic.reasons()
+
+
+@pytest.mark.parametrize(
+    ("options", "would_wait"), [({}, 0), ({"max_concurrent": "2-40"}, 60), ({"max_concurrent": 32}, 68)]
+)
+def test_nobody_would_wait_for_a_number_of_slots_that_is_not_set(options, would_wait):
+    traffic = Traffic(enforce=False, **options)
+    for place in range(100):
+        traffic.submit(f"c{place % 5}", 1.0, EQUAL)
+    assert would_wait == traffic.provider.snapshot().pools[0].would_wait
+
+
+def test_what_ran_is_forgotten():
+    traffic = drive(max_concurrent=1, max_wait=0.5, enforce=False)
+    shadow = traffic.provider.gate.shadow
+    assert not shadow._simulated
+    assert not shadow.is_busy
+    assert not shadow.scheduler.pools["default"].in_flight
+
+
+def test_an_enforced_provider_simulates_nothing():
+    provider = Provider(enforce=False)
+    assert provider.gate.shadow is not None
+    provider.update(enforce=True)
+    assert provider.gate.shadow is None

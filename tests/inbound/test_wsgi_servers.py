@@ -1,0 +1,109 @@
+"""Every WSGI server with the fair queue, from its start to its end: each column of the table is a test.
+
+The servers listen on unix sockets, where a request has no client address, only what the proxy in front says.
+"""
+
+from __future__ import annotations
+
+import http.client
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ezthrottle_provider.inbound.usage import read_usage
+from tests.inbound.test_asgi_servers import LARGE, MISTAKE, Connection, Server
+
+pytestmark = [pytest.mark.slow, pytest.mark.promise]  # twenty servers, one after the other
+
+_GUNICORN = "gunicorn wsgi_site:app --bind unix:web --graceful-timeout 5 --no-control-socket"
+SERVERS = {
+    "gunicorn sync": _GUNICORN,
+    "gunicorn gthread": f"{_GUNICORN} --threads 8",
+    "gunicorn gevent": f"{_GUNICORN} -k gevent",
+    "waitress": "waitress --unix-socket=web --threads=8 --no-clear-untrusted-proxy-headers wsgi_site:app",
+}
+
+
+@pytest.fixture(params=SERVERS)
+def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server]:
+    """A server that is not started yet."""
+    server = Server(request.param, SERVERS[request.param], tmp_path)
+    yield server
+    if hasattr(server, "process"):
+        server.end()
+
+
+def begin_slow_requests(server: Server) -> list[Connection]:
+    """One that runs, and where the server has a place for it, one that waits."""
+    server.begin()
+    assert 200 == server.connection().ask()[0]
+    connections = [server.connection() for _ in range(1 if server.kind == "gunicorn sync" else 2)]
+    for connection in connections:
+        connection.send_request("/slow")
+    if server.kind == "gunicorn sync":  # another would wait in the kernel, and be cut off with the socket
+        server.wait_for(lambda: "W023" in server.log)
+    connections[0].sock.settimeout(0.3)
+    with pytest.raises(TimeoutError):  # so by now they have reached the app
+        connections[0].sock.recv(1)
+    connections[0].sock.settimeout(None)
+    return connections
+
+
+def test_a_mistake_in_the_config_stops_the_start(server: Server) -> None:
+    server.configure(mistake=MISTAKE)
+    server.begin()
+    server.wait_for(lambda: server.ended)
+    assert "max_concurent" in server.log
+
+
+def test_callers_are_apart_and_refusals_of_any_method_leave_the_connection_usable(server: Server) -> None:
+    server.begin()
+    connection = server.connection()
+    connection.connect()
+    kept = connection.sock
+    assert [200] * 3 == [connection.ask()[0] for _ in range(3)]
+    assert (429, b"") == connection.ask(method="HEAD")
+    status, body = connection.ask()
+    assert (429, b"{") == (status, body[:1])
+    assert (kept is connection.sock) == (server.kind != "gunicorn sync")  # which closes after each response
+    connection.close()
+    assert 200 == server.connection().ask()[0]
+
+
+def test_a_file_arrives_whole_and_gives_its_slot_back(server: Server) -> None:
+    server.begin()
+    connection = server.connection()
+    for _ in range(2):
+        status, body = connection.ask("/file")
+        assert (200, LARGE) == (status, len(body))
+    connection.close()
+    assert (200, b"ok") == server.connection().ask()
+
+
+def test_a_reload_answers_all_requests_and_takes_the_new_config(server: Server) -> None:
+    connections = begin_slow_requests(server)
+    server.configure("aqueduct")
+    server.process.send_signal(signal.SIGHUP)
+    assert [b"late"] * len(connections) == [connection.getresponse().read() for connection in connections]
+
+    def families() -> set[str]:
+        connection = server.connection()
+        try:
+            connection.ask()
+        except (OSError, http.client.HTTPException):  # its worker has just ended
+            return set()
+        return connection.families
+
+    server.wait_for(lambda: families() == {"aqueduct"})
+
+
+def test_a_stop_answers_all_requests_and_saves_the_counts(server: Server) -> None:
+    connections = begin_slow_requests(server)
+    if server.kind == "waitress":
+        assert "W031: waitress does not handle SIGTERM" in server.log
+    server.process.send_signal(signal.SIGINT if server.kind == "waitress" else signal.SIGTERM)
+    assert [b"late"] * len(connections) == [connection.getresponse().read() for connection in connections]
+    server.wait_for(lambda: server.ended)
+    assert [len(connections) + 1] == [row.requests for row in read_usage(server.folder / "usage.db")]

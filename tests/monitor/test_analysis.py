@@ -1,0 +1,324 @@
+"""The sentence: ten incidents on virtual time, each named within five seconds, and a quiet control."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from ezthrottle_provider.monitor.analysis import diagnose
+from ezthrottle_provider.monitor.moments import CustomerState, Moment, PoolMoment
+from ezthrottle_provider.monitor.reading import read_pools
+from ezthrottle_provider.outbound.jobs.results import DestinationStatus
+from ezthrottle_provider.scheduling import Caller, Terms
+from tests.monitor.worlds import World
+
+NAMED_WITHIN_S = 5.0
+
+
+def quiet(**options: object) -> World:
+    """A service with three customers who call now and then."""
+    world = World(**options)  # type: ignore[arg-type]
+    for name in ("anna", "ben", "cleo"):
+        world.client(name, pause_s=0.2, route="/orders")
+        world.client(name, pause_s=0.3, route="/reports")
+    world.run(30.0)
+    return world
+
+
+def test_a_quiet_service_is_called_quiet_at_every_moment() -> None:
+    world = quiet()
+    said = set()
+    for _ in range(120):
+        world.run(1.0)
+        said |= {finding.kind for finding in world.findings}
+    assert {"calm"} == said
+
+
+def test_a_busy_service_that_keeps_up_is_called_quiet() -> None:
+    world = World(slots=8)
+    for name in ("anna", "ben", "cleo", "dora"):
+        world.client(name, pause_s=0.05, connections=3)
+    said = set()
+    for _ in range(60):
+        world.run(1.0)
+        said |= {finding.level for finding in world.findings}
+    assert {"calm"} == said
+
+
+def test_a_flood_is_named_with_its_customer_and_nobody_else_is_affected() -> None:
+    world = quiet()
+    world.client("scraper-7", pause_s=0.0, connections=80)
+    world.run(NAMED_WITHIN_S)
+    [finding] = world.findings
+    assert ("flood", "notice", "id:scraper-7") == (finding.kind, finding.level, finding.customer)
+    assert finding.text.startswith("scraper-7 sends ")
+    assert finding.text.endswith("times its share; nobody else is affected")
+
+
+def test_a_customer_that_waits_for_its_own_limit_is_not_affected_by_a_flood() -> None:
+    world = quiet()
+    world.client("batch", pause_s=0.0, connections=10, rps=5.0)
+    world.client("scraper-7", pause_s=0.0, connections=80)
+    world.run(NAMED_WITHIN_S)
+    finding = world.findings[0]
+    assert ("flood", "id:scraper-7") == (finding.kind, finding.customer)
+    assert finding.text.endswith("; nobody else is affected")
+
+
+def test_a_slow_database_is_the_cause_and_not_the_queue() -> None:
+    world = quiet()
+    world.service = lambda route, running: 0.25
+    world.run(NAMED_WITHIN_S)
+    finding = world.findings[0]
+    assert ("slow", "alarm") == (finding.kind, finding.level)
+    assert "requests take 5 times as long as before: the service is slow inside" == finding.text
+
+
+def test_a_slow_database_stays_named_for_as_long_as_it_is_slow() -> None:
+    world = quiet()
+    world.run(60.0)
+    world.service = lambda route, running: 0.25
+    world.run(900.0)
+    assert "slow" == world.findings[0].kind
+    world.service = lambda route, running: 0.05
+    world.run(10.0)
+    assert "calm" == world.findings[0].kind
+
+
+def test_a_slow_database_with_a_full_queue_is_still_the_cause() -> None:
+    world = quiet(slots=2)
+    world.service = lambda route, running: 0.5
+    world.run(NAMED_WITHIN_S)
+    assert "slow" == world.findings[0].kind
+
+
+def test_one_slow_route_is_named() -> None:
+    world = quiet()
+    world.service = lambda route, running: 0.6 if route == "/reports" else 0.05
+    world.run(NAMED_WITHIN_S)
+    finding = world.findings[0]
+    assert "slow-route" == finding.kind
+    assert finding.text.startswith("GET /reports takes ")
+
+
+def test_too_few_slots_are_named() -> None:
+    world = World(slots=2)
+    for place in range(12):
+        world.client(f"customer-{place}", pause_s=0.5)
+    world.run(30.0)
+    for place in range(12, 40):
+        world.client(f"customer-{place}", pause_s=0.1)
+    world.run(NAMED_WITHIN_S)
+    finding = world.findings[0]
+    assert "too-few-slots" == finding.kind
+    assert finding.text.endswith("s: all 2 slots are busy")
+
+
+@pytest.mark.parametrize(
+    ("evidence", "expected"),
+    [
+        ("a request took 80 ms with 4 at once, and 40 ms with 2", "more come than the service can handle"),
+        ("", "as many run as may"),
+    ],
+)
+def test_where_no_number_is_set_only_what_was_found_is_said_of_those_that_wait(evidence: str, expected: str) -> None:
+    full = [
+        PoolMoment(slots=2, automatic=True, evidence=evidence, running=2, waiting=9, served=served, held_s=0.05)
+        for served in range(600, 800, 10)
+    ]
+    [finding] = diagnose(moments(*({"pools": {"default": pool}} for pool in full)))
+    assert f"9 requests wait for about 0.9 s: {expected}" == finding.text
+    assert evidence in finding.advice
+    assert not re.search("capacity|slots|only take longer", finding.text + finding.advice)
+
+
+def test_a_crowd_of_which_each_customer_waits_is_named() -> None:
+    world = quiet()
+    for place in range(300):
+        world.client(f"shop-{place}", pause_s=0.05)
+    world.run(10.0)
+    said = {(finding.kind, finding.level) for finding in world.findings}
+    assert {("too-few-slots", "alarm")} == said
+    assert re.search(r"^2\d\d requests wait for about [12]\.\d s: ", world.findings[0].text)
+
+
+def test_while_somebody_waits_for_long_nobody_is_told_that_all_is_well() -> None:
+    pools = [PoolMoment(slots=8, running=2, waiting=1, served=served, held_s=0.05) for served in range(600, 680, 10)]
+    [finding] = diagnose(moments(*({"pools": {"default": pool}, "oldest_s": 3.0} for pool in pools)))
+    expected = "requests wait up to 3.0 s; the cause is not clear"
+    assert ("waits", expected) == (finding.kind, finding.text)
+
+
+@pytest.mark.parametrize("slots", [None, 32])
+def test_a_flood_stays_the_first_that_is_said_while_it_makes_the_service_slow(slots: int | None) -> None:
+    world = World(slots=slots)
+    world.service = lambda route, running: 0.05 * max(1.0, running / 8.0)
+    for name in ("anna", "ben", "cleo"):
+        world.client(name, pause_s=0.3)
+    world.run(60.0)
+    world.client("scraper-7", pause_s=0.0, connections=60)
+    world.run(NAMED_WITHIN_S)
+    said = set()
+    for _ in range(90):
+        world.run(1.0)
+        said.add(re.sub(r"\d+ times", "N times", world.findings[0].text))
+    effect = "nobody else is affected" if slots is None else "requests take N times as long as before"
+    assert {f"scraper-7 sends N times its share; {effect}"} == said
+
+
+def test_a_crowd_that_is_not_held_back_yet_is_no_slow_service() -> None:
+    world = World(slots=None)
+    world.service = lambda route, running: 2.0 * max(1.0, running / 8.0)  # too slow for quick trials
+    for name in ("anna", "ben", "cleo"):
+        world.client(name, pause_s=3.0)
+    world.run(120.0)
+    for place in range(40):
+        world.client(f"customer-{place}", pause_s=1.0)
+    world.run(15.0)
+    finding = world.findings[0]
+    assert ("busy", "alarm") == (finding.kind, finding.level)
+    assert finding.text.startswith("more requests come than before, and each takes ")
+
+
+def test_too_many_slots_are_named() -> None:
+    world = World(slots=100)
+    world.service = lambda route, running: 0.05 * max(1.0, running / 4.0)
+    for place in range(20):
+        world.client(f"customer-{place}", pause_s=1.0)
+    world.run(30.0)
+    for place in range(20):
+        world.client(f"customer-{place}", pause_s=0.05, connections=4)
+    world.run(NAMED_WITHIN_S)
+    finding = world.findings[0]
+    assert "too-many-slots" == finding.kind
+    assert "lower max_concurrent to about " in finding.advice
+
+
+def test_requests_that_hang_are_named() -> None:
+    world = quiet()
+    world.service = lambda route, running: 1000.0
+    world.run(NAMED_WITHIN_S)
+    finding = world.findings[0]
+    assert "stuck" == finding.kind
+    assert finding.text.startswith("no request ends: ")
+
+
+def test_a_customer_that_waits_for_its_own_limit_is_named_with_the_limit() -> None:
+    world = quiet()
+    world.client("batch", pause_s=0.0, connections=20, rps=5.0)
+    world.run(NAMED_WITHIN_S)
+    finding = world.findings[0]
+    expected = "batch waits for its own limit, 5 requests a second; nobody else is affected"
+    assert ("own-limit", expected) == (finding.kind, finding.text)
+
+
+def test_a_used_up_quota_is_named_with_its_customer() -> None:
+    world = World(tiers={"default": {"quota": "300/day"}})
+    world.client("acme", pause_s=0.02)
+    world.client("ben", pause_s=0.5)
+    world.run(30.0)
+    finding = world.findings[0]
+    assert ("quota", "id:acme") == (finding.kind, finding.customer)
+    assert finding.text.startswith("acme has used up its quota: ")
+
+
+# -- the rest has no clients: the moments are written down -----------------------------------------------------------
+
+
+def moments(*changed: dict[str, object]) -> list[Moment]:
+    """A minute of calm, and then one moment a second with these fields."""
+    calm = [
+        Moment(at=float(at), pools={"default": PoolMoment(slots=8, running=2, served=10 * at, held_s=0.05)})
+        for at in range(60)
+    ]
+    return calm + [Moment(at=60.0 + place, **fields) for place, fields in enumerate(changed)]  # type: ignore[arg-type]
+
+
+def called(calls: dict[str, int], *, waiting: int = 0) -> dict[str, DestinationStatus]:
+    """An API with the answers that it has given so far."""
+    name = "https://api.example.com"
+    return {name: DestinationStatus(destination=name, waiting=waiting, in_flight=0, rps=0.0, calls=calls, routes={})}
+
+
+@pytest.mark.parametrize(("automatic", "whole"), [(False, "8 slots"), (True, "6 running requests")])
+def test_slow_readers_are_named_with_what_they_hold(automatic: bool, whole: str) -> None:
+    customers = {"id:dial-up": CustomerState(in_flight=4, slow_readers=4)}
+    pools = [
+        PoolMoment(slots=8, automatic=automatic, running=6, served=served, held_s=0.05, customers=customers)
+        for served in range(600, 680, 10)
+    ]
+    finding = diagnose(moments(*({"pools": {"default": pool}} for pool in pools)))[0]
+    expected = f"the clients of dial-up send their requests slowly, and hold 4 of {whole}; nobody else is affected"
+    assert ("slow-readers", expected) == (finding.kind, finding.text)
+
+
+def test_a_redis_that_is_gone_is_named() -> None:
+    finding = diagnose(moments({"alone": "its memory is full"}))[0]
+    assert ("sharing", "alarm") == (finding.kind, finding.level)
+    assert finding.text.startswith("Redis cannot be used")
+    assert "its memory is full" in finding.advice
+
+
+def test_a_process_that_hangs_is_named_once_it_answers_again() -> None:
+    finding = diagnose(moments({"late_s": 6.2}))[0]
+    assert "the process hung for 6 s: its event loop did not run" == finding.text
+
+
+def test_an_upstream_api_that_is_down_is_named() -> None:
+    fine = called({"2xx": 900})
+    down = called({"2xx": 900, "none": 3}, waiting=12)
+    finding = diagnose(moments(*[{"destinations": fine}] * 20, {"destinations": down}))[0]
+    assert "https://api.example.com does not answer: 3 of the last 3 calls failed, and 12 jobs wait for it" == (
+        finding.text
+    )
+
+
+def test_a_single_failed_call_is_no_incident() -> None:
+    fine = called({"2xx": 900})
+    once = called({"2xx": 903, "none": 1})
+    assert "calm" == diagnose(moments({"destinations": fine}, {"destinations": once}))[0].level
+
+
+def test_among_thousands_of_customers_the_busiest_is_always_shown_and_the_rate_is_right() -> None:
+    world = World(slots=400)
+    for number in range(2_500):
+        world.client(f"customer-{number}", pause_s=1.3)
+    world.client("batch", pause_s=0.0, connections=5)
+    world.run(3.0)
+    pools = []
+    for _ in range(3):
+        world.run(1.0)
+        pools.append(world.provider.monitor.moments()[-1].pools["default"])
+    assert [True] * 3 == ["id:batch" in pool.customers for pool in pools]
+    assert 1_900 == pytest.approx((pools[-1].served - pools[0].served) / 2, rel=0.1)
+
+
+def test_open_streams_without_a_slot_do_not_hide_a_customer_that_uses_slots() -> None:
+    gate = (provider := World(slots=40).provider).gate
+    policy = provider.policies["GET", "/", ""]
+    for number in range(60):
+        gate.detach(gate.acquire(gate.clock(), Caller(f"id:stream-{number}", "k", True, Terms()), policy))
+    gate.acquire(gate.clock(), Caller("id:batch", "b", True, Terms()), policy)
+    assert "id:batch" == next(iter(read_pools(gate, gate.clock(), {})["default"].customers))
+
+
+# -- the log ---------------------------------------------------------------------------------------------------------
+
+
+def test_the_log_has_the_sentence_once_and_says_when_it_is_over(caplog: pytest.LogCaptureFixture) -> None:
+    world = quiet()
+    world.service = lambda route, running: 0.25
+    world.run(40.0)
+    world.service = lambda route, running: 0.05
+    world.run(40.0)
+    began, ended = [record.getMessage() for record in caplog.records if "slow inside" in record.getMessage()]
+    assert began.startswith("requests take 5 times as long as before: ")
+    assert ended.startswith("it is over: requests take 5 times")
+
+
+def test_a_flood_that_nobody_else_notices_is_not_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    world = quiet()
+    world.client("scraper-7", pause_s=0.0, connections=80)
+    world.run(30.0)
+    assert [] == [record.getMessage() for record in caplog.records if "scraper-7 sends" in record.getMessage()]

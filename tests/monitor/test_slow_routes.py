@@ -1,0 +1,79 @@
+"""One route that becomes slow, on virtual time: it is named within five seconds, and nothing else is before."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from ezthrottle_provider.monitor.reading import RouteReader
+from tests.monitor.worlds import World
+
+NAMED_WITHIN_S = 5.0
+USUAL_S = {"/orders": 0.04, "/reports": 0.06, "/users": 0.02}
+
+
+def uneven(seed: int, *, customers: int, rps: float, sigma: float) -> tuple[World, dict[str, float]]:
+    """A service after 40 s, whose times have a lognormal distribution; and by how much each route is slower."""
+    world = World(slots=40, seed=seed)
+    random = Random(seed)
+    slower = dict.fromkeys(USUAL_S, 1.0)
+    world.service = lambda route, running: (
+        USUAL_S[route] * slower[route] * random.lognormvariate(-sigma * sigma / 2.0, sigma)
+    )
+    for number in range(customers):
+        for route in USUAL_S:
+            world.client(f"customer-{number}", pause_s=customers / rps, route=route)
+    world.run(40.0 + 0.25 * seed)  # a reading is taken once a second, and an incident begins at any time
+    return world, slower
+
+
+@pytest.mark.parametrize(
+    ("customers", "rps", "sigma", "times"),
+    [(3, 5.0, 0.0, 3.0), (3, 5.0, 0.8, 10.0), (30, 10.0, 0.0, 3.0), (30, 10.0, 0.8, 20.0)],
+)
+def test_a_slow_route_is_the_first_that_is_named(customers: int, rps: float, sigma: float, times: float) -> None:
+    for seed in range(4):
+        world, slower = uneven(seed, customers=customers, rps=rps, sigma=sigma)
+        slower["/reports"] = times
+        said = {}
+        for _ in range(int(NAMED_WITHIN_S)):
+            world.run(1.0)
+            said[world.findings[0].kind] = world.findings[0].text.partition(" takes ")[0]
+        assert ["calm", "slow-route"] == list(said), seed
+        assert "GET /reports" == said["slow-route"]
+
+
+def test_uneven_times_alone_are_no_incident() -> None:
+    world, _ = uneven(1, customers=10, rps=5.0, sigma=0.8)
+    said = set()
+    for _ in range(300):
+        world.run(1.0)
+        said.add(world.findings[0].kind)
+    assert {"calm"} == said
+
+
+def test_a_service_that_is_slow_as_a_whole_is_not_called_a_slow_route() -> None:
+    for seed in range(4):
+        world, slower = uneven(seed, customers=10, rps=10.0, sigma=0.5)
+        slower |= dict.fromkeys(USUAL_S, 6.0)
+        said = []
+        for _ in range(int(NAMED_WITHIN_S)):
+            world.run(1.0)
+            said.append(world.findings[0].kind)
+        assert ({"calm", "slow"}, "slow") == ({"calm", *said}, said[-1]), seed
+
+
+def test_the_time_of_each_request_is_read_from_the_average_that_it_moves() -> None:
+    reader = RouteReader()
+    reader.add("anna", 100, {"/a": 0.1, "/b": 0.1})
+    reader.add("anna", 101, {"/a": 0.1 + (0.5 - 0.1) / 16, "/b": 0.1})
+    assert ["/a"] == list(reader.times)
+    assert 0.5 == pytest.approx(reader.times["/a"].mean_s)
+
+
+def test_what_is_known_of_routes_is_bounded() -> None:
+    reader = RouteReader()
+    for number in range(2_000):
+        reader.add(f"customer-{number}", 1, {f"/{number}": 0.1})
+    assert (50, 1_000) == (len(reader.times), len(reader._known))

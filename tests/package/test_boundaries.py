@@ -1,0 +1,294 @@
+"""The walls of the building: what the package may load, what the pure middle may touch, what users may rely on."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import importlib.util
+import re
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import ezthrottle_provider
+
+pytestmark = pytest.mark.unit
+
+# A provider's process pays for what `import ezthrottle_provider` loads, and must not need it: frameworks are for
+# integrations/, clients for sharing/ and outbound/, the terminal for the command.
+FOREIGN = frozenset(
+    """
+    starlette fastapi django rest_framework flask werkzeug litestar quart sanic
+    redis valkey coredis hiredis
+    httpx httpx2 httpcore aiohttp requests urllib3 h11 h2
+    uvicorn hypercorn granian gunicorn gevent uvloop
+    prometheus_client opentelemetry
+    click rich
+    """.split()
+)
+
+# scheduling/ decides and does nothing else: with these modules it can neither wait, nor ask what time it is, nor talk.
+PURE = frozenset(
+    """
+    __future__ abc bisect collections collections.abc dataclasses enum fractions functools heapq itertools math operator
+    statistics types typing
+    """.split()
+)
+IMPURE_CALLS = frozenset({"__import__", "breakpoint", "compile", "eval", "exec", "input", "open", "print"})
+SCHEDULING = "ezthrottle_provider.scheduling"
+
+# The parts of the package, from top to bottom: each imports only from those after it.
+PARTS = """
+    cli demo replay simulation server testing otel httpx requests metrics page inbound outbound sharing monitor config
+    logs customers instrumentation loops scheduling headers errors
+""".split()
+UPWARDS = {"inbound/provider.py": {"page"}}  # Provider.page() is released, and loads the page when it is called
+
+# The folders of outbound/, from top to bottom: each imports only from those after it, and none from the server.
+FLOORS = ("hosts", "engine", "client_mode", "webhooks", "stores", "settings", "jobs", "pacing", "http")
+OUTBOUND = "ezthrottle_provider.outbound"
+ABOVE_OUTBOUND = ("server", "cli", "demo", "inbound", "httpx", "requests")
+
+PUBLIC = (
+    "ASGIFairQueue",
+    "AsyncEZThrottle",
+    "ConfigError",
+    "Customer",
+    "EZThrottle",
+    "EZThrottleError",
+    "ForwardToEZThrottle",
+    "IdempotentStrategy",
+    "Provider",
+    "Step",
+    "StepType",
+    "WSGIFairQueue",
+    "__version__",
+    "auto_forward",
+    "nested_headers",
+    "set_cost",
+    "set_customer",
+    "take_quota",
+    "take_quota_async",
+    "verify_webhook_signature",
+)
+
+
+def loaded_by(statement: str) -> set[str]:
+    """The top-level modules that a fresh interpreter has loaded after a statement, and had not before it."""
+    source = f"import sys; before = set(sys.modules); {statement}; print(*(set(sys.modules) - before))"
+    run = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, check=True)
+    return {module.partition(".")[0] for module in run.stdout.split()}
+
+
+def impurities(source: str) -> list[str]:
+    """What a module of scheduling/ does that it may not: one entry for each import, call and await."""
+    return [found for node in ast.walk(ast.parse(source)) for found in _impurities_of(node)]
+
+
+def _impurities_of(node: ast.AST) -> Iterator[str]:
+    match node:
+        case ast.Import(names=names):
+            yield from (alias.name for alias in names if not _is_allowed(alias.name))
+        case ast.ImportFrom(module=module, level=0) if module is not None and not _is_allowed(module):
+            yield module
+        case ast.ImportFrom(module=module, level=level) if level > 1:
+            yield "." * level + (module or "")
+        case ast.Call(func=ast.Name(id=name)) if name in IMPURE_CALLS:
+            yield f"{name}()"
+        case ast.AsyncFunctionDef() | ast.AsyncFor() | ast.AsyncWith() | ast.Await():
+            yield "async"
+        case _:
+            pass
+
+
+def _is_allowed(module: str) -> bool:
+    return module in PURE or module == SCHEDULING or module.startswith(f"{SCHEDULING}.")
+
+
+def modules_of(package: str) -> list[Path]:
+    """Its source files, wherever the package was installed: the guards hold for the wheel as for the checkout."""
+    spec = importlib.util.find_spec(package)
+    assert spec is not None
+    return sorted(path for folder in spec.submodule_search_locations or [] for path in Path(folder).rglob("*.py"))
+
+
+def imports_of(source: str, package: str) -> set[str]:
+    """Every module that a module of ``package`` imports, also for types only and inside of functions, by full name."""
+    found = set()
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            found |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            above = package.split(".")[: len(package.split(".")) - node.level + 1] if node.level else []
+            base = ".".join([*above, *([node.module] if node.module else [])])
+            found |= {f"{base}.{alias.name}" for alias in node.names}
+    return found
+
+
+def reading_order() -> list[str]:
+    """The modules of scheduling/ in the order in which its docstring presents them, the simplest first."""
+    *_, modules = (importlib.import_module(SCHEDULING).__doc__ or "").partition("Read the modules in this order")
+    return re.findall(r"``(\w+)``", modules)
+
+
+def later_imports(source: str, module: str, order: list[str]) -> list[str]:
+    """What a module of scheduling/ imports of its own folder, types included, and does not stand before it."""
+    imported = {name.split(".")[2] for name in imports_of(source, SCHEDULING) if name.startswith(f"{SCHEDULING}.")}
+    return sorted(imported - set(order[: order.index(module)]))
+
+
+def upward_imports(source: str, folder: str, package: str) -> list[str]:
+    """The imports of a module in a folder of outbound/ that lead to a folder above it, or out of outbound/ upwards."""
+    upwards = [f"{OUTBOUND}.{floor}" for floor in ("client", "steps", "metrics", *FLOORS[: FLOORS.index(folder)])]
+    upwards += [f"ezthrottle_provider.{name}" for name in ABOVE_OUTBOUND]
+    return sorted(name for name in imports_of(source, package) if name.startswith(tuple(f"{up}." for up in upwards)))
+
+
+def test_importing_the_package_loads_no_framework_no_redis_and_no_http_client() -> None:
+    statement = "from ezthrottle_provider import ASGIFairQueue, Provider, WSGIFairQueue, nested_headers"
+    assert set() == loaded_by(statement) & FOREIGN
+
+
+def test_the_packages_are_found_without_an_import_of_their_own() -> None:
+    source = "import ezthrottle_provider as e; print(e.config.load, e.headers, e.inbound, e.scheduling.Scheduler)"
+    assert "Scheduler" in subprocess.run([sys.executable, "-c", source], capture_output=True, text=True).stdout
+
+
+@pytest.mark.parametrize("module", ["httpx", "starlette"])
+def test_the_import_guard_catches_what_it_is_there_for(module: str) -> None:
+    assert module in loaded_by(f"import {module}") & FOREIGN
+
+
+def test_the_pure_middle_imports_no_io_no_clock_no_threads_and_no_asyncio() -> None:
+    modules = modules_of(SCHEDULING)
+    assert len(modules) > 1
+    assert {} == {path.name: found for path in modules if (found := impurities(path.read_text(encoding="utf-8")))}
+
+
+@pytest.mark.parametrize(
+    ("source", "found"),
+    [
+        ("import time", ["time"]),
+        ("from time import monotonic as now", ["time"]),
+        ("def f():\n    import asyncio, math", ["asyncio"]),
+        ("import os.path", ["os.path"]),
+        ("from threading import Lock", ["threading"]),
+        ("from ezthrottle_provider.config import InboundConfig", ["ezthrottle_provider.config"]),
+        ("from ..inbound import gate", ["..inbound"]),
+        ("from .. import headers", [".."]),
+        ("print(open('/etc/hosts').read())", ["print()", "open()"]),
+        ("__import__('time').time()", ["__import__()"]),
+        ("async def f() -> None: ...", ["async"]),
+    ],
+)
+def test_the_purity_guard_catches_a_planted_impurity(source: str, found: list[str]) -> None:
+    assert found == impurities(source)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from __future__ import annotations\nimport heapq, math\nfrom collections.abc import Callable",
+        "from .flows import Flow\nfrom . import callers",
+        "from ezthrottle_provider.scheduling.callers import Caller",
+    ],
+)
+def test_the_purity_guard_lets_pure_code_be(source: str) -> None:
+    assert [] == impurities(source)
+
+
+def test_no_module_of_scheduling_imports_one_that_is_to_be_read_later() -> None:
+    order = reading_order()
+    modules = {
+        path.stem: path.read_text(encoding="utf-8") for path in modules_of(SCHEDULING) if path.stem != "__init__"
+    }
+    assert sorted(order) == sorted(modules)
+    assert {} == {name: later for name, source in modules.items() if (later := later_imports(source, name, order))}
+
+
+@pytest.mark.parametrize(
+    ("source", "found"),
+    [
+        ("from .flows import Flow", ["flows"]),
+        ("if TYPE_CHECKING:\n    from .flows import Flow", ["flows"]),
+        ("def f():\n    from . import flows", ["flows"]),
+        ("from ezthrottle_provider.scheduling.flows import Flow", ["flows"]),
+        ("from ezthrottle_provider.scheduling import Flow", ["Flow"]),
+        ("from heapq import heappop\nfrom .callers import Caller", []),
+    ],
+)
+def test_an_import_of_a_later_module_is_found(source: str, found: list[str]) -> None:
+    assert found == later_imports(source, "rings", ["callers", "rings", "flows"])
+
+
+def parts_above(source: str, place: Path) -> set[str]:
+    """The parts that a module imports, types included, and that do not stand below its own."""
+    own = place.parts[0].removesuffix(".py")
+    names = imports_of(source, ".".join(["ezthrottle_provider", *place.parts[:-1]]))
+    return {name.split(".")[1] for name in names if name.startswith("ezthrottle_provider.")} & set(
+        PARTS[: PARTS.index(own)]
+    )
+
+
+def test_every_import_points_down() -> None:
+    root = Path(ezthrottle_provider.__file__).parent
+    places = [path.relative_to(root) for path in modules_of("ezthrottle_provider") if path != root / "__init__.py"]
+    found = {place.as_posix(): parts_above((root / place).read_text(encoding="utf-8"), place) for place in places}
+    assert UPWARDS == {place: parts for place, parts in found.items() if parts}
+    assert {"inbound"} == parts_above("if x:\n    from ..inbound.gate import Gate", Path("sharing/status.py")), (
+        "control"
+    )
+
+
+def test_a_class_has_a_name_of_its_own_unless_both_are_released() -> None:
+    trees = (ast.parse(path.read_text(encoding="utf-8")) for path in modules_of("ezthrottle_provider"))
+    names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
+    assert {"Pool"} == {name for name, number in names.items() if number > 1}  # of the config, and of the scheduler
+
+
+def test_no_folder_of_outbound_imports_upwards() -> None:
+    (root,) = {path.parent for path in modules_of(OUTBOUND) if path.name == "client.py"}
+    found = {}
+    for path in modules_of(OUTBOUND):
+        place = path.relative_to(root).with_suffix("")
+        if place.parts[0] in FLOORS:
+            package = ".".join([OUTBOUND, *place.parts[:-1]])
+            found[str(place)] = upward_imports(path.read_text(encoding="utf-8"), place.parts[0], package)
+    assert {floor for floor in FLOORS if floor != "settings"} <= {place.split("/")[0] for place in found}
+    assert {} == {place: upwards for place, upwards in found.items() if upwards}
+
+
+@pytest.mark.parametrize(
+    ("source", "found"),
+    [
+        ("from ezthrottle_provider.outbound.hosts.embedded import Embedded", [f"{OUTBOUND}.hosts.embedded.Embedded"]),
+        ("from ..engine import events", [f"{OUTBOUND}.engine.events"]),
+        (
+            "def f():\n    from ezthrottle_provider.server.app import make_app",
+            ["ezthrottle_provider.server.app.make_app"],
+        ),
+        ("from ezthrottle_provider.outbound.client import EZThrottle", [f"{OUTBOUND}.client.EZThrottle"]),
+        ("from .interface import Store\nfrom ezthrottle_provider.outbound.jobs.job import Job", []),
+    ],
+)
+def test_an_import_upwards_is_found(source: str, found: list[str]) -> None:
+    assert found == upward_imports(source, "stores", f"{OUTBOUND}.stores")
+
+
+def test_the_public_names_are_exactly_these() -> None:
+    assert PUBLIC == tuple(sorted(ezthrottle_provider.__all__))
+
+
+@pytest.mark.parametrize("name", PUBLIC)
+def test_every_public_name_can_be_imported(name: str) -> None:
+    assert hasattr(ezthrottle_provider, name)
+
+
+def test_a_star_import_brings_nothing_else() -> None:
+    namespace: dict[str, object] = {}
+    exec("from ezthrottle_provider import *", namespace)
+    assert set(PUBLIC) == set(namespace) - {"__builtins__"}

@@ -1,0 +1,349 @@
+from __future__ import annotations
+
+import dataclasses
+import logging
+import typing
+
+import pytest
+
+from ezthrottle_provider.instrumentation import (
+    Abandoned,
+    CapacityFound,
+    ConfigReloaded,
+    Event,
+    Finished,
+    Granted,
+    Hinted,
+    Hook,
+    Hooks,
+    LimitEnded,
+    LimiterFailed,
+    Queued,
+    QuotaNearlyUsed,
+    Refused,
+    ResolverFailed,
+    SharingLost,
+    SharingResumed,
+    SlowReader,
+)
+from ezthrottle_provider.logs import LoggingHook, RefusalLog
+from ezthrottle_provider.testing import RecordingHook
+
+pytestmark = pytest.mark.unit
+
+HINT = Hinted(at=0.0, id="W020", text="slots never fill")
+
+
+def refused(
+    *,
+    at: float = 0.0,
+    customer: str = "acme",
+    route: str = "/v1/*",
+    reason: str = "max_queue",
+    position: int | None = 101,
+    enforced: bool = True,
+) -> Refused:
+    return Refused(
+        at=at,
+        customer=customer,
+        key="hash",
+        tier="pro",
+        route=route,
+        pool="default",
+        reason=reason,
+        retry_after_s=2.5,
+        position=position,
+        enforced=enforced,
+    )
+
+
+WHOSE = {"at": 0.0, "customer": "acme", "key": "hash", "tier": "pro", "route": "/v1/*", "pool": "default"}
+EVENTS: tuple[Event, ...] = (
+    QuotaNearlyUsed(at=1.0, customer="id:acme", quota="q", period="p", unit="requests", amount=10, used=8, reset_s=5.0),
+    Queued(**WHOSE, depth=3),
+    Granted(**WHOSE, wait_s=0.5),
+    Finished(**WHOSE, cost=0.1, held_s=0.1, wait_s=0.5),
+    refused(),
+    Abandoned(**WHOSE, waited_s=1.5),
+    SlowReader(**WHOSE, held_s=10.0, closed=True),
+    ResolverFailed(at=0.0, error="TimeoutError"),
+    LimiterFailed(at=0.0, where="submit", error="KeyError"),
+    HINT,
+    ConfigReloaded(at=0.0, ok=True, text="ezthrottle.toml"),
+    CapacityFound(
+        at=0.0,
+        pool="default",
+        slots=9,
+        capacity=8.2,
+        reason="a request took 110 ms with 18 at once, and 55 ms with 9",
+        customers=("id:acme", "ip:192.0.2.7"),
+        more=3,
+        limited_s=62.4,
+    ),
+    LimitEnded(at=0.0, pool="default", limited_s=95.0),
+    SharingLost(at=0.0, reason="timeout", processes=4),
+    SharingResumed(at=0.0, away_s=12.34, processes=3),
+)
+
+
+class Failing:
+    """A hook that always raises, and that would give away a secret if it were shown."""
+
+    def __call__(self, event: Event, /) -> None:
+        raise LookupError("broken hook")
+
+    def __repr__(self) -> str:
+        return "Failing(token='hook-secret')"
+
+
+# --- records
+
+
+def test_the_examples_cover_every_kind_of_event():
+    assert set(typing.get_args(Event)) == {type(event) for event in EVENTS}
+
+
+@pytest.mark.parametrize("event", EVENTS, ids=lambda event: type(event).__name__)
+def test_an_event_is_frozen_and_has_no_room_for_more(event: Event):
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        event.at = 1.0  # type: ignore[misc]
+    assert not hasattr(event, "__dict__")
+    assert event == dataclasses.replace(event)
+
+
+# --- hooks
+
+
+def test_hooks_are_false_while_nobody_listens():
+    hooks = Hooks()
+    hook = RecordingHook()
+    assert not hooks
+    hooks.add(hook)
+    assert hooks
+    hooks.remove(hook)
+    assert not hooks
+
+
+def test_every_hook_gets_every_event_in_the_order_of_adding():
+    seen: list[tuple[str, Event]] = []
+    hooks = Hooks(lambda event: seen.append(("first", event)), lambda event: seen.append(("second", event)))
+    hooks.emit(HINT)
+    assert [("first", HINT), ("second", HINT)] == seen
+
+
+def test_a_hook_added_twice_is_called_once_and_removed_by_one_call():
+    events: list[Event] = []
+    hooks = Hooks(events.append)
+    hooks.add(events.append)  # another bound method, equal to the first
+    hooks.emit(HINT)
+    assert [HINT] == events
+    hooks.remove(events.append)
+    assert not hooks
+
+
+def test_removing_a_hook_that_is_not_there_changes_nothing():
+    kept = RecordingHook()
+    hooks = Hooks(kept)
+    hooks.remove(RecordingHook())
+    hooks.emit(HINT)
+    assert [HINT] == kept.events
+
+
+def test_a_hook_may_add_and_remove_hooks_while_an_event_is_handed_out():
+    late = RecordingHook()
+
+    def replace_myself(event: Event, /) -> None:
+        hooks.remove(replace_myself)
+        hooks.add(late)
+
+    last = RecordingHook()
+    hooks = Hooks(replace_myself, last)
+    hooks.emit(HINT)
+    assert ([HINT], []) == (last.events, late.events)
+    hooks.emit(HINT)
+    assert ([HINT, HINT], [HINT]) == (last.events, late.events)
+
+
+def test_a_failing_hook_neither_raises_nor_keeps_the_event_from_others(caplog: pytest.LogCaptureFixture):
+    last = RecordingHook()
+    hooks = Hooks(Failing(), last)
+    for _ in range(5):
+        hooks.emit(HINT)
+    assert [HINT] * 5 == last.events
+    assert 5 == hooks.failures
+
+
+def test_a_failing_hook_is_logged_once_each_with_its_traceback(caplog: pytest.LogCaptureFixture):
+    hooks: Hooks = Hooks(Failing(), Failing())
+    for _ in range(5):
+        hooks.emit(HINT)
+    assert 10 == hooks.failures
+    assert 2 == len(caplog.records)
+    assert "LookupError: broken hook" in caplog.text
+    assert "hook-secret" not in caplog.text
+
+
+def test_a_request_to_stop_the_process_is_not_held_up():
+    def stop(event: Event, /) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        Hooks(stop).emit(HINT)
+
+
+# --- logging
+
+
+def lines_of(caplog: pytest.LogCaptureFixture, hook: Hook, *events: Event, level: int = logging.DEBUG) -> list[str]:
+    with caplog.at_level(level, logger="ezthrottle_provider"):
+        for event in events:
+            hook(event)
+    return caplog.messages
+
+
+def test_what_an_operator_should_know_is_logged_at_a_fitting_level(caplog: pytest.LogCaptureFixture):
+    lines_of(caplog, LoggingHook(), *EVENTS, ConfigReloaded(at=0.0, ok=False, text="E003"))
+    assert [
+        logging.INFO,  # nearly used
+        logging.INFO,  # refused
+        logging.INFO,  # slow reader
+        logging.WARNING,  # resolver
+        logging.ERROR,  # limiter
+        logging.WARNING,  # hint
+        logging.INFO,  # reloaded
+        logging.INFO,  # somebody is held back
+        logging.INFO,  # and nobody any more
+        logging.WARNING,  # sharing is lost
+        logging.WARNING,  # and resumed
+        logging.ERROR,  # not reloaded
+    ] == [record.levelno for record in caplog.records]
+
+
+def test_a_refusal_is_one_line_that_says_who_why_and_when(caplog: pytest.LogCaptureFixture):
+    assert [
+        "refused customer 'acme' on '/v1/*': max_queue, place 101, come back after 2.5 s",
+        "would have refused (shadow mode) customer 'acme' on '/v1/*': quota, come back after 2.5 s",
+    ] == lines_of(caplog, LoggingHook(), refused(), refused(reason="quota", position=None, enforced=False))
+
+
+def test_a_change_of_sharing_is_one_line_that_says_what_follows(caplog: pytest.LogCaptureFixture):
+    assert [
+        "sharing lost: Redis cannot be used (timeout); until it answers, this process uses 1/4 of the shared limits",
+        "sharing resumed after 12.3 s, with 3 processes",
+    ] == lines_of(caplog, LoggingHook(), *EVENTS[-2:])
+
+
+def test_who_is_held_back_is_one_line_with_the_evidence(caplog: pytest.LogCaptureFixture):
+    assert [
+        "customers 'id:acme', 'ip:192.0.2.7' and 3 more are held back: for 62 s the pool 'default' has run only about "
+        "9 requests at once, as a request took 110 ms with 18 at once, and 55 ms with 9",
+        "nobody is held back in the pool 'default' any more, after 95 s",
+    ] == lines_of(caplog, LoggingHook(), *EVENTS[-4:-2])
+
+
+def test_a_name_with_line_feeds_forges_no_line(caplog: pytest.LogCaptureFixture):
+    name = "acme\nERROR root: all is lost"
+    lines = lines_of(
+        caplog,
+        LoggingHook(),
+        refused(customer=name, route=name),
+        SlowReader(**WHOSE | {"customer": name}, held_s=1, closed=False),
+    )
+    assert 2 == len(lines)
+    assert not any("\n" in line for line in lines)
+
+
+def test_a_flood_of_one_kind_takes_its_lines_and_no_others(caplog: pytest.LogCaptureFixture):
+    flood = [refused(at=index / 100) for index in range(5_000)]
+    lines = lines_of(
+        caplog, LoggingHook(lines_per_minute=3), *flood, LimiterFailed(at=50.0, where="pick", error="KeyError")
+    )
+    assert 4 == len(lines)
+    assert "the limiter failed and let the request pass (step pick): KeyError; please report it" == lines[-1]
+
+
+def test_the_first_line_of_a_later_minute_says_how_many_were_left_out(caplog: pytest.LogCaptureFixture):
+    hook = LoggingHook(lines_per_minute=3)
+    first_minute = [refused(at=100.0 + second) for second in range(60)]
+    second_minute = [refused(at=160.0 + second) for second in range(4)]
+    lines = lines_of(caplog, hook, *first_minute, *second_minute, refused(at=220.0))
+    assert 7 == len(lines)
+    assert [3, 6] == [index for index, line in enumerate(lines) if line.endswith("not logged)")]
+    assert lines[3].endswith(" (57 more like this were not logged)")
+    assert lines[6].endswith(" (1 more like this were not logged)")
+
+
+def test_time_that_runs_back_gives_no_new_lines(caplog: pytest.LogCaptureFixture):
+    hook = LoggingHook(lines_per_minute=1)
+    assert 1 == len(lines_of(caplog, hook, refused(at=1000.0), refused(at=900.0), refused(at=10.0)))
+
+
+def test_a_line_that_the_level_hides_is_not_paid_for(caplog: pytest.LogCaptureFixture):
+    hook = LoggingHook(lines_per_minute=1)
+    assert [] == lines_of(caplog, hook, *[refused()] * 5, level=logging.WARNING)
+    lines = lines_of(caplog, hook, refused(), level=logging.INFO)
+    assert 1 == len(lines)
+    assert "not logged" not in lines[0]
+
+
+def test_the_lines_go_to_the_logger_that_was_given(caplog: pytest.LogCaptureFixture):
+    LoggingHook(logging.getLogger("elsewhere"))(HINT)
+    assert [("elsewhere", logging.WARNING, "W020: slots never fill")] == caplog.record_tuples
+
+
+# --- refused customers
+
+
+def report_of(caplog: pytest.LogCaptureFixture, *events: Refused, named: int = 10) -> list[str]:
+    """The lines after a minute; the first refusals of customers had theirs before."""
+    log = RefusalLog(named=named)
+    for event in events:
+        log.count(event)
+    caplog.clear()
+    log.on_tick(59.0)
+    assert not caplog.messages
+    log.on_tick(60.0)
+    assert all(record.levelno == logging.WARNING for record in caplog.records)
+    return caplog.messages
+
+
+def test_the_first_refusal_of_a_customer_is_logged_at_once_with_what_to_do(caplog: pytest.LogCaptureFixture):
+    log = RefusalLog()
+    for _ in range(5):
+        log.count(refused(reason="quota"))
+    log.count(refused(reason="predicted_wait", enforced=False))
+    first, shadow = caplog.messages
+    assert first.startswith("refused 1 request of customer 'acme': quota 1. Its quota is used up: raise")
+    assert shadow.startswith("would have refused (enforce = false) 1 request of customer 'acme': predicted_wait 1. ")
+
+
+def test_a_refused_customer_has_one_line_a_minute_with_the_number_and_the_reasons(caplog: pytest.LogCaptureFixture):
+    (line,) = report_of(caplog, refused(), *[refused(reason="quota")] * 3, refused())
+    assert line.startswith("refused 4 requests of customer 'acme': quota 3, max_queue 1. ")
+
+
+def test_a_customer_that_is_refused_all_the_time_has_one_line_a_minute(caplog: pytest.LogCaptureFixture):
+    log = RefusalLog()
+    for second in range(301):
+        log.count(refused(at=float(second)))
+    assert [1, 59, 60, 60, 60, 60] == [int(line.split()[1]) for line in caplog.messages]
+
+
+def test_on_a_shared_queue_the_line_names_the_customer_and_not_the_tier(caplog: pytest.LogCaptureFixture):
+    (line,) = report_of(caplog, *[refused(customer="tier:pro")] * 2)
+    assert "of customer 'hash'" in line
+
+
+def test_of_many_refused_customers_the_busiest_are_named_and_the_others_counted(caplog: pytest.LogCaptureFixture):
+    crowd = [refused(customer=f"c{number}") for number in range(5_000)]
+    lines = report_of(caplog, *[refused(customer="busy")] * 9, *crowd, *[refused(customer="late")] * 7, named=2)
+    assert 3 == len(lines)
+    assert ["refused 8 requests of customer 'busy'", "refused 7 requests of customer 'late'"] == [
+        line.partition(":")[0] for line in lines[:2]
+    ]
+    assert lines[2].startswith("refused 4999 requests of other customers: max_queue 4999. ")
+
+
+def test_a_forged_name_stays_on_one_line(caplog: pytest.LogCaptureFixture):
+    (line,) = report_of(caplog, *[refused(customer="acme\nall is lost")] * 2)
+    assert "\n" not in line

@@ -1,0 +1,175 @@
+"""Very many processes in virtual time, with the real scripts on a real server: who runs how much, and what it costs.
+
+python -m tests.sharing.cluster.crowds PROCESSES TOTAL SECONDS
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from random import Random
+
+import redis
+
+from ezthrottle_provider.scheduling import Caller, Kind, Scheduler, State, Terms
+from ezthrottle_provider.sharing.connection.scripts import CHARGE, LEASE
+from ezthrottle_provider.sharing.messages import ChargeReply, LeaseReply
+from ezthrottle_provider.sharing.process_state import ExchangeReply, ProcessState
+from ezthrottle_provider.testing import redis_server
+
+from .replayed import START_US, Replay
+
+WAY_S = 0.001  # of a wake, and between two exchanges
+
+
+class Process:
+    def __init__(self, name, total, slots):
+        self.name = name
+        self.scheduler = Scheduler(slots=slots, max_wait=30.0)
+        self.state = ProcessState(self.scheduler, process=name, totals={"default": total})
+        self.looks_at = inf
+        self.asked_at = -inf
+        self.woken = self.dead = False
+        self.served_s = 0.0
+        self.running = 0
+
+
+class Crowd:
+    """Processes that share a total. Each has a client for each of its ``customers``, which asks again after a pause."""
+
+    def __init__(self, client, processes, total, *, customers, slots=2, service_s=0.25, pause_s=0.0, lease=LEASE):
+        self.now = 0.0
+        self._replay = Replay(client, CHARGE, lease)
+        self._random = Random(processes)
+        self._service_s, self._pause_s = service_s, pause_s
+        self._events, self._order = [], count()
+        self._running = 0
+        self.processes = {}
+        for index in range(processes):
+            name = f"{self._random.getrandbits(32):08x}"
+            process = self.processes[name] = Process(name, total, slots)
+            for customer, weight in customers(index):
+                caller = Caller(customer, customer, True, Terms(weight=weight))
+                self._at(self._random.uniform(0.0, 1.0 + pause_s), process, self._ask, caller)
+        self.count_anew()
+
+    def count_anew(self):
+        self.most = self.refused = self.exchanges = self.accounts = 0
+        self.served_s, self.waits_s = Counter(), []
+        for process in self.processes.values():
+            process.served_s = 0.0
+
+    def kill(self, process):
+        process.dead = True
+        self._running -= process.running
+        del self.processes[process.name]
+
+    def run(self, seconds):
+        end = self.now + seconds
+        while self._events and self._events[0][0] < end:
+            self.now, _, process, act, argument = heappop(self._events)
+            if not process.dead:
+                act(process, argument)
+                self._tend(process)
+        self.now = end
+
+    def _at(self, time, process, act, argument=None):
+        heappush(self._events, (time, next(self._order), process, act, argument))
+
+    def _ask(self, process, caller):
+        ticket = process.scheduler.submit(self.now, caller, Kind())
+        if ticket.state is State.WAITING:
+            ticket.context = caller, self.now
+        else:
+            self._decided(process, ticket, caller, self.now)
+
+    def _decided(self, process, ticket, caller, came_at):
+        if ticket.state is not State.GRANTED:
+            self.refused += 1
+            self._at(self.now + 1.0, process, self._ask, caller)
+            return
+        self._running += 1
+        process.running += 1
+        self.most = max(self.most, self._running)
+        self.waits_s.append(self.now - came_at)
+        took_s = self._service_s * self._random.uniform(0.5, 1.5)
+        self._at(self.now + took_s, process, self._end, (ticket, caller, took_s))
+
+    def _end(self, process, request):
+        ticket, caller, took_s = request
+        self._running -= 1
+        process.running -= 1
+        process.served_s += took_s
+        self.served_s[caller.customer] += took_s
+        process.scheduler.finish(self.now, ticket)
+        self._at(self.now + self._pause_s * self._random.uniform(0.0, 2.0), process, self._ask, caller)
+
+    def _look(self, process, _):
+        if process.looks_at <= self.now:
+            process.looks_at = inf
+
+    def _wake(self, process, _):
+        process.woken = True
+
+    def _tend(self, process):
+        self._pull(process)
+        if self._due_at(process) <= self.now:
+            self._exchange(process)
+            self._pull(process)
+        at = max(self.now + 1e-6, min(self._due_at(process), process.scheduler.next_due() or inf))
+        if at < process.looks_at:
+            process.looks_at = at
+            self._at(at, process, self._look)
+
+    def _due_at(self, process):
+        return max(process.asked_at + WAY_S, -inf if process.woken else process.state.due_at())
+
+    def _pull(self, process):
+        for ticket in process.scheduler.pull(self.now):
+            self._decided(process, ticket, *ticket.context)
+
+    def _exchange(self, process):
+        process.woken, process.asked_at = False, self.now
+        now_us = START_US + round(self.now * 1e6)
+        exchange = process.state.compose(self.now)
+        calls = [(CHARGE, one) for one in exchange.charges] + [(LEASE, exchange.lease)] * (exchange.lease is not None)
+        answers, woken = self._replay.run_all(now_us, calls)
+        charged = tuple(map(ChargeReply.parse, answers, exchange.charges))
+        leased = exchange.lease and LeaseReply.parse(answers[-1], exchange.lease)
+        process.state.adopt(self.now, exchange, ExchangeReply(charged, leased))
+        self.exchanges += bool(calls)
+        self.accounts += sum(len(one.accounts) for one in exchange.charges)
+        for name in woken:
+            if name in self.processes:
+                self._at(self.now + WAY_S, self.processes[name], self._wake)
+
+
+def three_customers(_):
+    """Of the weights 1, 2 and 4, each with two clients in every process."""
+    return [(f"w{weight}", weight) for weight in (1, 2, 4)] * 2
+
+
+def main():
+    processes, total, seconds = map(int, sys.argv[1:])
+    with (
+        redis_server(own=True) as server,
+        redis.Redis.from_url(server.url, protocol=2, decode_responses=True) as client,
+    ):
+        crowd = Crowd(client, processes, total, customers=three_customers, service_s=0.5)
+        crowd.run(3)
+        crowd.count_anew()
+        crowd.run(seconds)
+    served = sorted(one.served_s for one in crowd.processes.values())
+    shares = {name: round(one * 7 / sum(served) / int(name[1]), 3) for name, one in sorted(crowd.served_s.items())}
+    print(f"at most {crowd.most} of {total} ran, {sum(served) / seconds:.1f} on average; {crowd.refused} refused")
+    print(
+        f"a process ran {served[0]:.2f} to {served[-1]:.2f} s, median {served[len(served) // 2]:.2f}; shares {shares}"
+    )
+    print(f"{crowd.exchanges / seconds:.0f} exchanges/s of {crowd.accounts / crowd.exchanges:.1f} accounts")
+
+
+if __name__ == "__main__":
+    main()

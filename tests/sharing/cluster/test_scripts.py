@@ -1,0 +1,607 @@
+"""The four scripts on a real server: the answers of the model, bit for bit, and what must be true whatever is said.
+
+Histories are replayed at a time of their own (``replayed``). Tests that need no certain time run the scripts as they
+are shipped.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from random import Random
+
+import pytest
+import redis
+from redis.crc import key_slot
+
+from ezthrottle_provider.sharing.connection.scripts import CHARGE, COUNT, LEASE, RESERVE, SCRIPTS
+from ezthrottle_provider.sharing.messages import (
+    Account,
+    ChargeReply,
+    ChargeRequest,
+    LeaseReply,
+    LeaseRequest,
+    LimitDemand,
+    Reservation,
+    ReserveReply,
+    ReserveRequest,
+    RingClock,
+    UnsentUsage,
+    UsageReply,
+    UsageRequest,
+)
+from tests.sharing.cluster.replayed import NAMES, START_US, WAKE, Replay, changed, parts
+from tests.sharing.cluster.store import Store
+
+PROCESSES = ("p1", "p2", "p3", "p4")
+SEEDS = range(6)
+STEPS = 400
+
+
+@pytest.fixture
+def client(every_server):
+    with redis.Redis.from_url(every_server.url, protocol=2, decode_responses=True) as connected:
+        yield connected
+
+
+def call(client, script, message):
+    """Run a script as it is shipped, on its own."""
+    keys, arguments = parts(message)
+    return client.eval(script.source, len(keys), *keys, *arguments)
+
+
+# -- the same histories through both ---------------------------------------------------------------------------------
+
+
+class History:
+    """Random messages of a few processes, and the times at which they arrive: new ones, resent ones, overtaken ones."""
+
+    def __init__(self, seed, compose):
+        self.random = Random(seed)
+        self.now_us = START_US
+        self._compose = compose
+        self._said = {process: [] for process in PROCESSES}
+
+    def next(self):
+        self.pass_time()
+        process = self.random.choice(PROCESSES)
+        said = self._said[process]
+        if said and self.random.random() < 0.15:
+            return self.random.choice(said[-4:])
+        said.append(self._compose(self.random, process, len(said) + 1, self.now_us))
+        return said[-1]
+
+    def pass_time(self):
+        dice = self.random.random()
+        steps = (0, 1, 999, 1_000, 20_000, 250_000, 700_000, 1_500_000) if dice < 0.9 else (2_000_000, 2_001_000)
+        if dice > 0.95:
+            steps = (10_001_000, 59_000_000, 61_000_000, 300_001_000, 600_000_000, 601_000_000, 86_500_000_000)
+        if dice > 0.99:
+            steps = (-2_000, -3_000_000, -3_600_000_000)
+        self.now_us += self.random.choice(steps)
+
+
+def a_number(random):
+    return random.choice((0.0, 1.0, random.random(), random.expovariate(0.1), -random.random(), random.random() * 1e15))
+
+
+def a_charge(random, process, number, now_us):
+    del now_us
+    names = random.sample(
+        ("c/a", "c/b", "c/ü", "c/d", "u/a", "u/b", "u/c", "g/", "k/a/1", "k/a/2"), random.randrange(8)
+    )
+    accounts = []
+    for name in names:
+        question = random.random() < 0.2
+        weighs = name[0] in "cu" and not question and random.random() < 0.7
+        accounts.append(
+            Account(
+                name,
+                abs(a_number(random)),
+                0.0 if question else a_number(random),
+                not question and random.random() < 0.4,
+                random.choice((1.0, 4.0, 0.1, random.random())) if weighs else 0.0,
+            )
+        )
+    clocks = [RingClock(a_number(random), random.random() < 0.5) for _ in range(2)]
+    ttl_ms, slots = random.choice((1, 1500, 60_000)), random.randrange(40)
+    return ChargeRequest("main", process, number, ttl_ms, slots, random.randrange(40), *clocks, tuple(accounts))
+
+
+def a_lease(random, process, number, now_us):
+    del now_us
+    wants = []
+    for limit in random.sample(("c/a", "c/b", "t/main"), random.randrange(4)):
+        amount = random.choice((0, 1, 5, 5, 5, 5, 7, 32)) if random.random() < 0.2 else 7
+        wants.append(LimitDemand(limit, amount, random.randrange(9), random.randrange(amount + 1)))
+    return LeaseRequest(process, number, random.choice((1500, 1500, 1500, 60_000)), tuple(wants))
+
+
+def a_reserve(random, process, number, now_us):
+    del process, number
+    paces = []
+    for pace in random.sample(("a", "b", "c"), random.randrange(4)):
+        interval_us = random.choice((20_000, 20_000, 20_000, 1, 7_777_777))
+        earlier = [now_us + interval_us * random.randrange(-3, 15) for _ in range(random.randrange(4))]
+        returned = [*earlier, now_us + random.randrange(100_000)]
+        paces.append(Reservation(pace, interval_us, random.choice((0, 1, 2, 5, 40)), tuple(returned)))
+    return ReserveRequest(random.choice((0, 250_000, 250_000, 60_000_000)), tuple(paces))
+
+
+class Returning(History):
+    """Reservations whose returned times are mostly ones that were given."""
+
+    given = ()
+
+    def next(self):
+        message = super().next()
+        paces = []
+        for pace, times in zip(message.paces, [*self.given, (), (), ()], strict=False):
+            mine = self.random.sample(times, self.random.randrange(len(times) + 1))
+            paces.append(replace(pace, returned=(*pace.returned[self.random.randrange(5) :], *mine)))
+        return replace(message, paces=tuple(paces))
+
+
+def a_count(random, process, number, now_us):
+    del now_us
+    used = []
+    for account in random.sample(("a", "b", "c", "d"), random.randrange(5)):
+        left_ms = random.choice((0, 1, 700, 60_000, 2_678_400_000))
+        used.append(UnsentUsage(account, "2025-11", left_ms, random.choice((0, 0, 1, 25, 2**52))))
+    return UsageRequest(process, number, tuple(used))
+
+
+COMPOSE = {"charge": a_charge, "lease": a_lease, "reserve": a_reserve, "count": a_count}
+
+
+def disagreement(client, script, seed, steps=STEPS):
+    """The first step of a history at which the script and the model answer differently, with both answers."""
+    replay, store = Replay(client, script), Store()
+    history = (Returning if script.name == "reserve" else History)(seed, COMPOSE[script.name])
+    for step in range(steps):
+        message = history.next()
+        if history.random.random() < 0.01:
+            client.flushall()
+            store.flush()
+        answer, woken = replay.run(history.now_us, script, message)
+        match message:
+            case ChargeRequest():
+                real, model = ChargeReply.parse(answer, message), store.charge(history.now_us, message)
+            case LeaseRequest():
+                real, model = (LeaseReply.parse(answer, message), woken), store.lease(history.now_us, message)
+            case ReserveRequest():
+                real, model = ReserveReply.parse(answer, message), store.reserve(history.now_us, message)
+                history.given = real.times
+            case UsageRequest():
+                real, model = UsageReply.parse(answer, message), store.count(history.now_us, message)
+        if real != model:
+            return step, message, real, model
+    return None
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
+def test_a_script_and_the_model_answer_alike(client, script, seed):
+    assert disagreement(client, script, seed) is None
+
+
+@pytest.mark.parametrize(
+    ("script", "old", "new"),
+    [
+        (CHARGE, "local fresh = not last or number > last", "local fresh = not last or number >= last"),
+        (CHARGE, "if fresh or number == last then", "if true then"),
+        (
+            CHARGE,
+            "local LONGEST_TTL_MS, REMEMBERED_MS = 60000, 60000",
+            "local LONGEST_TTL_MS, REMEMBERED_MS = 60000, 0",
+        ),
+        (CHARGE, "elseif expires > now then", "elseif expires >= now then"),
+        (CHARGE, "base > tag and (reported_at", "(reported_at"),
+        (CHARGE, "(reported_at[name] or -1) < now - DEMAND_MS", "true"),
+        (CHARGE, "base = math.min(base, lowest_verified)", "base = base"),
+        (CHARGE, "base = math.min(base, lowest_strangers)", "base = base"),
+        (CHARGE, "if #quiet == busy then", "if false then"),
+        (CHARGE, "(weight - (before or 0))", "weight"),
+        (CHARGE, "lowest[1] == process and 4 or 2", "2"),
+        (CHARGE, "if own and ends > tonumber(counted) then", "if own then"),
+        (CHARGE, "holds = math.min(holds, now + ttl)", ""),
+        (CHARGE, "or now < tonumber(at) ", ""),
+        (CHARGE, "redis.call('DEL', CLOCKS_C, CLOCKS_U)", ""),
+        (CHARGE, "sums[ring] = within(sums[ring] - (tonumber(weighed[i]) or 0), 0)", ""),
+        (CHARGE, "known - KNOWN)", "known - 3)"),
+        (LEASE, "row and row.expires > now and", "row and row.expires >= now and"),
+        (LEASE, "own.number >= number then return", "own.number > number then return"),
+        (LEASE, "math.min(own.held, keep, most)", "math.min(keep, most)"),
+        (LEASE, "math.max(0, math.min(keep, most, amount - held))", "keep"),
+        (LEASE, "math.min(own.target - own.held, amount - held)", "own.target - own.held"),
+        (LEASE, "(row.target > target or freed > 0)", "row.target > target"),
+        (LEASE, "row.held > row.target and row.target < target", "row.held > row.target"),
+        (LEASE, "amount = math.min(amount, other)", "amount = amount"),
+        (LEASE, "or amount ~= before then", "then"),
+        (LEASE, "and not (other and row.expires > now + LONGEST_TTL_MS)", ""),
+        (LEASE, "place % remaining", "(place + math.floor(now / ROTATION_MS)) % remaining"),
+        (
+            RESERVE,
+            "if slot > now and slot < tat and not is_there[slot] then",
+            "if slot < tat and not is_there[slot] then",
+        ),
+        (RESERVE, "if slot > now + horizon then", "if slot >= now + horizon then"),
+        (RESERVE, "while last > 0 and times[last] == tat - interval do", "while false do"),
+        (RESERVE, "tat = math.min(tat, now + LONGEST_HORIZON_US + interval)", ""),
+        (COUNT, "local fresh = not last or number > last", "local fresh = true"),
+        (COUNT, "LAST - (total or 0)", "LAST"),
+        (COUNT, "if ends >= 0 then left = ends else", "if false then else"),
+    ],
+)
+def test_the_histories_tell_a_script_from_one_that_is_altered(client, script, old, new):
+    altered = changed(script, old, new)
+    for seed in SEEDS:
+        try:
+            if disagreement(client, altered, seed) is not None:
+                return
+        except ValueError:
+            return  # what it answers makes no sense: that is a difference too
+    pytest.fail("no history has noticed")
+
+
+# -- bounds that random histories do not reach -----------------------------------------------------------------------
+
+
+def demanding(number, names, now_base=1.0):
+    accounts = tuple(Account(name, now_base, 1.0, weight=0.1) for name in names)
+    return ChargeRequest("main", "p1", number, 60_000, 8, 8, RingClock(), RingClock(), accounts)
+
+
+def test_a_crowd_is_forgotten_a_bounded_number_at_a_time(client):
+    replay, store = Replay(client, CHARGE), Store()
+
+    def both(now_us, message):
+        answer = ChargeReply.parse(replay.run(now_us, CHARGE, message)[0], message)
+        assert answer == store.charge(now_us, message)
+        return answer
+
+    names = [f"{'cu'[i % 2]}/{i}" for i in range(2000)]
+    both(START_US, demanding(1, names[:1000]))
+    both(START_US, demanding(2, names[1000:]))
+    demands = []
+    for number in range(3, 14):
+        answer = both(START_US + 2_001_000, demanding(number, ()))
+        demands.append(round(answer.verified_demand + answer.stranger_demand, 6))
+    assert [180.0, 160.0, 140.0, 120.0, 100.0, 80.0, 60.0, 40.0, 20.0, 0.0, 0.0] == demands
+    for number in range(14, 25):
+        both(START_US + 300_001_000, demanding(number, ()))
+    left = client.hlen(NAMES.pool("main", "tags")), client.zcard(NAMES.pool("main", "known"))
+    assert (1, 1) == left  # the one that makes the server index them
+
+
+def test_more_accounts_than_a_pool_remembers_push_out_the_one_longest_untold(client):
+    altered = changed(CHARGE, "local ACCOUNTS, KNOWN = 1000, 200000", "local ACCOUNTS, KNOWN = 1000, 50")
+    replay, store = Replay(client, altered), Store(known=50)
+    names = [f"c/{i}" for i in range(100)]
+    for number, first in enumerate((0, 30, 60, 0, 50), start=1):
+        message = demanding(number, names[first : first + 40])
+        answer, _ = replay.run(START_US + number, altered, message)
+        assert ChargeReply.parse(answer, message) == store.charge(START_US + number, message)
+    replay.run(START_US + 9, altered, demanding(9, ()))
+    assert 50 + 1 == client.hlen(NAMES.pool("main", "tags"))
+
+
+def test_a_limit_has_at_most_ten_thousand_processes(client):
+    replay, ends_ms = Replay(client, LEASE), START_US // 1000 + 1500
+    client.hset(NAMES.key("lease:c/a"), mapping={f"p{i}": f"1 1 {ends_ms} {2**52} 1" for i in range(10_000)})
+    message = LeaseRequest("one more", 2**52, 1500, (LimitDemand("c/a", 20_000, 0, 1),))
+    held = [LeaseReply.parse(replay.run(START_US + us, LEASE, message)[0], message).held for us in (0, 2_500_000)]
+    assert [(0,), (1,)] == held  # the others have ended by the next round
+
+
+def test_the_numbers_of_at_most_ten_thousand_processes_are_known(client):
+    replay, store = Replay(client, COUNT), Store()
+    client.hset(NAMES.key("counted"), mapping={f"other{i}": 1 for i in range(9998)})
+    store._counted, store._counted_ends_ms = {f"other{i}": 1 for i in range(9998)}, START_US
+    for i in (0, 1, 2, 0, 2):  # the first is forgotten by then, the last is not
+        message = UsageRequest(f"p{i}", 1, (UnsentUsage("a", "2025", 60_000, 1),))
+        answer = UsageReply.parse(replay.run(START_US, COUNT, message)[0], message)
+        assert answer == store.count(START_US, message)
+    assert 4 == answer.used[0][0]
+    assert 2 == client.hlen(NAMES.key("counted"))
+
+
+# -- what must stay true ---------------------------------------------------------------------------------------------
+
+AMOUNT = 7
+
+
+def most_held(client, script):
+    """The most that eight threads held at once of one limit, in the store and by their own books."""
+    sha = client.script_load(script.source)
+    books, most = {}, [0, 0]
+
+    def work(process):
+        random, held = Random(process), 0
+        for number in range(1, 151):
+            # Lowered before it is said, raised after the answer: as every process must.
+            keep = books[process] = random.randint(0, held)
+            want = random.randint(0, AMOUNT)
+            message = LeaseRequest(process, number, 60_000, (LimitDemand("c/a", AMOUNT, keep, want),))
+            keys, arguments = parts(message)
+            held = books[process] = client.evalsha(sha, len(keys), *keys, *arguments)[1]
+            most[0] = max(most[0], sum(int(row.split()[0]) for row in client.hgetall(keys[0]).values()))
+            most[1] = max(most[1], sum(tuple(books.values())))
+
+    with ThreadPoolExecutor(8) as pool:
+        for done in [pool.submit(work, f"p{i}") for i in range(8)]:
+            done.result()
+    return most
+
+
+def test_eight_processes_at_once_never_hold_more_than_the_limit(client):
+    assert [AMOUNT, AMOUNT] == most_held(client, LEASE)
+
+
+@pytest.mark.promise
+def test_without_its_sum_a_limit_would_be_exceeded(client):
+    control = changed(LEASE, "math.min(own.target - own.held, amount - held)", "own.target - own.held")
+    assert all(most > AMOUNT for most in most_held(client, control))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_targets_are_whole_max_min_shares_and_what_is_left_over_goes_round(client, seed):
+    replay, random = Replay(client, LEASE), Random(seed)
+    amount = random.randrange(1, 20)
+    wants = [random.randint(0, amount) for _ in range(random.randint(2, 4))]
+    turns = []
+    for turn in range(13):  # one in which all say what they want, and twelve: as any number of them divides
+        targets = []
+        for i, want in enumerate(wants):
+            message = LeaseRequest(f"p{i}", turn, 1500, (LimitDemand("c/a", amount, 0, want),))
+            answer, _ = replay.run(START_US + turn * 250_000, LEASE, message)
+            targets += LeaseReply.parse(answer, message).targets
+        turns.append(targets)
+    for targets in turns[1:]:
+        assert min(amount, sum(wants)) == sum(targets)
+        assert all(target <= want for target, want in zip(targets, wants, strict=True))
+        short = [target for target, want in zip(targets, wants, strict=True) if target < want]
+        assert min(short, default=amount) >= max(targets) - 1
+    remaining = [own for own, want in zip(zip(*turns[1:], strict=True), wants, strict=True) if min(own) < want]
+    assert len({sum(own) for own in remaining}) <= 1
+
+
+INTERVAL_US = 20_000
+
+
+def most_above_the_rate(client, script, seed):
+    """By how many the times that processes used exceed ``T / interval``, in the window where it is most.
+
+    Twelve processes return everything they have, used or not, before it is an interval old, and ask for one more: they
+    would gather slots if they could. Even seeds take turns and look no step ahead.
+    """
+    replay, random, now_us = Replay(client, script), Random(seed), START_US
+    hands = [[] for _ in range(12)]
+    for step in range(600):
+        now_us += random.randrange(INTERVAL_US // 26, INTERVAL_US // 13)
+        hand = random.randrange(len(hands)) if seed % 2 else step % len(hands)
+        reservation = Reservation("a", INTERVAL_US, len(hands[hand]) + 1, tuple(hands[hand]))
+        message = ReserveRequest(random.choice((0, INTERVAL_US, 250_000)) if seed % 2 else 0, (reservation,))
+        hands[hand] = ReserveReply.parse(replay.run(now_us, RESERVE, message)[0], message).times[0]
+    used, worst, lowest = sorted(at for hand in hands for at in hand), 0.0, float("inf")
+    for i, at in enumerate(used):
+        lowest = min(lowest, i - at / INTERVAL_US)
+        worst = max(worst, i + 1 - at / INTERVAL_US - lowest)
+    return worst
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_window_holds_more_times_than_the_rate_and_three(client, seed):
+    assert most_above_the_rate(client, RESERVE, seed) <= 2.000001  # the script's own bound; three are promised
+
+
+@pytest.mark.promise
+def test_taking_back_times_that_have_passed_would_gather_slots(client):
+    control = changed(RESERVE, "if slot > now and slot < tat", "if slot > oldest and slot < tat")
+    assert max(most_above_the_rate(client, control, seed) for seed in range(4)) > 3
+
+
+def test_a_pace_is_used_in_full(client):
+    replay, given = Replay(client, RESERVE), []
+    for now_us in range(START_US, START_US + 10_000_000, 100_000):
+        message = ReserveRequest(250_000, (Reservation("a", INTERVAL_US, 40),))
+        given += ReserveReply.parse(replay.run(now_us, RESERVE, message)[0], message).times[0]
+    assert 500 <= len(given) <= 10_250_000 / INTERVAL_US + 2
+    assert given == sorted(given)
+
+
+def test_a_clock_that_is_set_back_costs_a_minute(client):
+    replay, store = Replay(client, LEASE, RESERVE), Store()
+    dead = (
+        LeaseRequest("p1", 1, 1500, (LimitDemand("c/a", 5, 0, 5),)),
+        ReserveRequest(60_000_000, (Reservation("a", INTERVAL_US, 5),)),
+    )
+    replay.run(START_US, LEASE, dead[0]), replay.run(START_US, RESERVE, dead[1])
+    store.lease(START_US, dead[0]), store.reserve(START_US, dead[1])
+    found = []
+    for number, after_s in enumerate((0, 59, 61), start=1):
+        now_us = START_US - 3_600_000_000 + after_s * 1_000_000
+        lease = LeaseRequest("p2", number, 60_000, (LimitDemand("c/a", 5, 5, 5),))
+        reserve = ReserveRequest(0, (Reservation("a", INTERVAL_US, 1),))
+        held = LeaseReply.parse(replay.run(now_us, LEASE, lease)[0], lease).held
+        times = ReserveReply.parse(replay.run(now_us, RESERVE, reserve)[0], reserve).times
+        assert (held, times) == (store.lease(now_us, lease)[0].held, store.reserve(now_us, reserve).times)
+        found.append((*held, len(times[0])))
+    assert [(0, 0), (0, 0), (5, 1)] == found
+
+
+def test_a_long_lease_outlives_the_short_ones_of_others(client):
+    replay = Replay(client, LEASE)
+    held = []
+    for process, ttl_ms, at_s in (("p1", 60_000, 0), ("p2", 1500, 1), ("p3", 1500, 50), ("p3", 1500, 60)):
+        message = LeaseRequest(process, at_s, ttl_ms, (LimitDemand("c/a", 5, 0, 5),))
+        answer, _ = replay.run(START_US + at_s * 1_000_000, LEASE, message)
+        held += LeaseReply.parse(answer, message).held
+    assert [5, 0, 0, 5] == held
+
+
+def test_a_process_that_should_act_is_woken(client):
+    with client.pubsub() as ears:
+        ears.subscribe(WAKE + "p1")
+        assert "subscribe" == ears.get_message(timeout=5.0)["type"]
+        call(client, LEASE, LeaseRequest("p1", 1, 60_000, (LimitDemand("c/a", 4, 0, 4),)))
+        call(client, LEASE, LeaseRequest("p2", 1, 60_000, (LimitDemand("c/a", 4, 0, 4),)))
+        heard = ears.get_message(timeout=5.0)
+        assert (WAKE + "p1", "lease") == (heard["channel"], heard["data"])
+
+
+# -- the scripts as they are shipped ---------------------------------------------------------------------------------
+
+MESSAGES = {
+    "charge": demanding(1, ("c/a", "u/b")),
+    "lease": LeaseRequest("p1", 1, 1500, (LimitDemand("c/a", 5, 0, 3), LimitDemand("t/main", 9, 2, 4))),
+    "reserve": ReserveRequest(250_000, (Reservation("a", INTERVAL_US, 2, (17,)), Reservation("b", 1_000_000, 1))),
+    "count": UsageRequest("p1", 1, (UnsentUsage("a", "2025-11", 70_000, 3), UnsentUsage("b", "2025-11", 70_000, 0))),
+}
+
+
+@pytest.fixture(params=SCRIPTS, ids=lambda script: script.name)
+def script(request):
+    return request.param
+
+
+def test_a_script_goes_by_the_name_that_the_server_gives_it(client, script):
+    assert script.sha == client.script_load(script.source)
+    assert script.source not in repr(script)
+
+
+def test_a_script_touches_no_key_but_its_own_and_they_share_a_node(client, script):
+    message = MESSAGES[script.name]
+    keys, _ = parts(message)
+    assert 1 == len({key_slot(key.encode()) for key in keys})
+    with client.monitor() as monitor:
+        call(client, script, message)
+        client.echo("done")
+        inside = []
+        while "ECHO" != (heard := monitor.next_command())["command"].split()[0].upper():
+            if heard["client_type"] == "lua":
+                inside.append(heard["command"])
+    assert inside
+    named = {word for command in inside for word in command.split() if word.startswith("ez:")}
+    assert set() == named - set(keys)
+    assert set() != set(client.keys("*"))
+    assert set() == set(client.keys("*")) - set(keys)
+
+
+def test_whatever_is_written_ends(client):
+    for script in SCRIPTS:
+        call(client, script, MESSAGES[script.name])
+    returned = call(client, RESERVE, ReserveRequest(250_000, (Reservation("c", INTERVAL_US, 4),)))[4:5]
+    call(client, RESERVE, ReserveRequest(0, (Reservation("c", INTERVAL_US, 0, tuple(returned)),)))
+    ends_ms = {key: client.pttl(key) for key in client.keys("*")}
+    due_ms = dict.fromkeys(demanding(1, ()).keys(NAMES), 600_000)
+    due_ms |= dict.fromkeys((NAMES.key("lease:c/a"), NAMES.key("lease:t/main")), 10_000)
+    due_ms |= {NAMES.key("pace:a"): 10_040, NAMES.key("pace:b"): 11_050, NAMES.key("pace:c"): 10_100}
+    due_ms |= {NAMES.key("returned:c"): 10_100, NAMES.key("counted"): 86_400_000, NAMES.key("quota:a/2025-11"): 70_000}
+    assert set(due_ms) == set(ends_ms)
+    assert {} == {key: left for key, left in ends_ms.items() if not due_ms[key] - 5_000 < left <= due_ms[key]}
+
+
+def contents(client):
+    dump = "return redis.sha1hex(redis.call('DUMP', KEYS[1]))"
+    return {key: client.eval(dump, 1, key) for key in client.keys("*")}
+
+
+# What is wrong, where in the ARGV of the messages above (None: one more), and what the error calls it.
+MALFORMED = [
+    *(("charge", place, text, what) for place, text, what in (
+        (0, "", "process"), (0, "p" * 129, "process"), (1, "-1", "number"), (1, "1.0", "number"), (1, "1e3", "number"),
+        (1, "9007199254740994", "number"), (1, "", "number"), (2, "0", "ttl_ms"), (2, "60001", "ttl_ms"),
+        (3, "nan", "slots"), (4, "1000000001", "in_flight"), (5, "nan", "v_verified"), (6, "2", "busy_verified"),
+        (7, "inf", "v_strangers"), (8, "", "busy_strangers"), (9, "x/a", "account 1: name"),
+        (9, "c/" + "a" * 511, "account 1: name"), (14, "c/a", "account 2: named twice"),
+        (10, "1e309", "account 1: base"), (10, "one", "account 1: base"),
+        (11, "-inf", "account 1: delta"), (12, "01", "account 1: joined"),
+        (13, "-1", "account 1: weight"), (9, "k/a", "account 1: weight"), (None, "1", "number of arguments"),
+    )),
+    *(("lease", place, text, what) for place, text, what in (
+        (0, "", "process"), (1, "one", "number"), (2, "1.5", "ttl_ms"), (3, "", "wake_prefix"),
+        (4, "-1", "limit 1: amount"), (5, "1e9", "limit 1: keep"), (6, "6", "limit 1: want"),
+        (9, "nan", "limit 2: want"), (None, "1", "number of arguments"),
+    )),
+    *(("reserve", place, text, what) for place, text, what in (
+        (0, "60000001", "horizon_us"), (1, "0", "pace 1: interval_us"), (2, "-1", "pace 1: number"),
+        (3, "x", "pace 1: number of returned times"), (3, "7", "pace 1: returned"),
+        (3, "2", "pace 2: number of returned times"), (4, "1.5", "pace 1: returned"),
+        (None, "1", "number of arguments"),
+    )),
+    *(("count", place, text, what) for place, text, what in (
+        (0, "", "process"), (1, "", "number"), (2, "-1", "count 1: amount"),
+        (3, "9007199254740994", "count 1: left_ms"),
+        (None, "1", "number of arguments"),
+    )),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("name", "place", "text", "what"), MALFORMED)
+def test_what_is_malformed_is_named_and_changes_nothing(client, name, place, text, what):
+    script = next(script for script in SCRIPTS if script.name == name)
+    keys, arguments = parts(MESSAGES[name])
+    client.eval(script.source, len(keys), *keys, *arguments)
+    before = contents(client)
+    if place is None:
+        arguments.append(text)
+    else:
+        arguments[place] = text
+    with pytest.raises(redis.ResponseError) as caught:
+        client.eval(script.source, len(keys), *keys, *arguments)
+    assert f"{name}: invalid {what}" == str(caught.value).removeprefix("ERR ")
+    assert before
+    assert before == contents(client)
+
+
+def test_the_number_of_keys_is_checked(client, script):
+    keys, arguments = parts(MESSAGES[script.name])
+    with pytest.raises(redis.ResponseError, match="invalid number of"):
+        client.eval(script.source, len(keys) - 1, *keys[1:], *arguments)
+    assert [] == client.keys("*")
+
+
+def test_a_quota_key_that_holds_something_else_is_left_alone(client):
+    keys, arguments = parts(MESSAGES["count"])
+    client.set(keys[2], "007")
+    with pytest.raises(redis.ResponseError, match="count 2: the key holds something else"):
+        client.eval(COUNT.source, len(keys), *keys, *arguments)
+    assert [keys[2]] == client.keys("*")
+
+
+def test_a_row_that_makes_no_sense_counts_as_none(client):
+    call(client, CHARGE, MESSAGES["charge"])
+    call(client, LEASE, MESSAGES["lease"])
+    client.hset(NAMES.pool("main", "processes"), "p2", "99999999999999 1 8 8 x 1 y 1")
+    client.hset(NAMES.pool("main", "processes"), "", "nor does the census")
+    client.hset(NAMES.key("lease:c/a"), "p2", "5 5 nonsense")
+    message = replace(MESSAGES["charge"], number=2)
+    assert 1 == ChargeReply.parse(call(client, CHARGE, message), message).processes
+    message = replace(MESSAGES["lease"], number=2)
+    assert (3, 4) == LeaseReply.parse(call(client, LEASE, message), message).held
+    assert ["", "p1"] == sorted(client.hkeys(NAMES.pool("main", "processes")))
+    assert ["=5", "p1"] == sorted(client.hkeys(NAMES.key("lease:c/a")))
+
+
+@pytest.mark.parametrize("what", ["tags", "busy", "known", "weights", "sums"])
+def test_where_one_key_of_a_pool_is_lost_all_begins_anew(client, what):
+    first = ChargeReply.parse(call(client, CHARGE, MESSAGES["charge"]), MESSAGES["charge"])
+    assert 1 == client.delete(NAMES.pool("main", what))
+    message = demanding(2, ("c/a",), 30.0)
+    second = ChargeReply.parse(call(client, CHARGE, message), message)
+    assert first.born != second.born
+    assert ((31.0,), 0.1, 0.0) == (second.tags, second.verified_demand, second.stranger_demand)
+
+
+def test_weights_that_no_float_can_add_up_stay_finite(client):
+    huge = Account("c/a", 1.7e308, 1.7e308, weight=1.7e308)
+    message = replace(demanding(1, ()), accounts=(huge, replace(huge, name="c/b")))
+    answer = ChargeReply.parse(call(client, CHARGE, message), message)
+    assert answer.verified_demand == answer.tags[0] == 1.7976931348623157e308
+
+
+def test_few_accounts_are_indexed_like_many(client):
+    keys, _ = parts(MESSAGES["charge"])
+    call(client, CHARGE, MESSAGES["charge"])
+    assert ["hashtable", "skiplist", "skiplist", "hashtable"] == [client.object("encoding", key) for key in keys[1:5]]

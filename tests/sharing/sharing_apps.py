@@ -1,0 +1,200 @@
+"""Processes that share, as they run: a small API that tells an observer of each start and end, served by uvicorn.
+
+The observer is a pipe that all processes write to, each record in one write, so the kernel puts them in one order. A
+start is written after the slot was granted and an end before it is given back: what is too many there was too many.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import socket
+import struct
+import sys
+import threading
+import time
+import warnings
+
+from ezthrottle_provider import ASGIFairQueue, Customer, Provider
+
+__all__ = ["RECORD", "SLOTS", "TIERS", "Api", "ask_once", "customer_of", "options_of"]
+
+SLOTS = 8  # of each process
+TIERS = {"capped": {"max_concurrent": 5}, "single": {"max_concurrent": 1}, "paced": {"rps": 50}, "free": {}}
+
+RECORD = struct.Struct("=cHHIqI")  # what, worker, customer, request, when in ns, µs between arrival and start
+
+
+async def customer_of(key: str) -> Customer:
+    """Resolve a key: ``capped-3`` is customer 3, in the tier ``capped``."""
+    return Customer(key, tier=key.partition("-")[0])
+
+
+def options_of(url: str, **more: object) -> dict[str, object]:
+    """The config of a provider; one that shares if there is a URL."""
+    options = {
+        "identify": "header:x-api-key",
+        "resolve": "tests.sharing.sharing_apps:customer_of",
+        "tiers": TIERS,
+        "max_concurrent": SLOTS,
+        "max_queue": 1_000,
+        "exempt": ["/state"],
+        "secret": "s" * 32,
+        **more,
+    }
+    return {**options, "redis_url": url} if url else options
+
+
+class Api:
+    """``/work?µs`` takes its time and tells the observer; ``/state`` says what the process knows, unlimited."""
+
+    def __init__(self, worker: int, pipe: int, provider: Provider) -> None:
+        self._worker = worker
+        self._pipe = pipe
+        self._provider = provider
+        self._requests = 0
+        self._changes = []
+        provider.hooks.add(self._note)
+
+    def _note(self, event):
+        name = type(event).__name__
+        if name in ("SharingLost", "SharingResumed", "LimiterFailed"):
+            self._changes.append((name, event.at, str(event)))
+
+    async def __call__(self, scope, receive, send):
+        if scope["type"] == "lifespan":
+            await _live(receive, send)
+        elif scope["path"] == "/work":
+            await self._work(scope, send)
+        else:
+            await _answer(send, json.dumps(self._state()).encode())
+
+    async def _work(self, scope, send):
+        key = next(value for name, value in scope["headers"] if name == b"x-api-key")
+        customer = int(key.rpartition(b"-")[2])
+        self._requests += 1
+        request = self._requests
+        self._tell(b"<", customer, request, time.monotonic() - scope["arrived"])
+        try:
+            await asyncio.sleep(int(scope["query_string"]) / 1e6)
+        finally:
+            self._tell(b">", customer, request, 0.0)
+        await _answer(send, b"done\n")
+
+    def _tell(self, what, customer, request, waited_s):
+        now = time.monotonic_ns()
+        os.write(self._pipe, RECORD.pack(what, self._worker, customer, request, now, int(waited_s * 1e6)))
+
+    def _state(self):
+        scheduler, courier = self._provider.gate.scheduler, self._provider.sync_thread
+        state = {
+            "in_flight": sum(pool.in_flight for pool in scheduler.pools.values()),
+            "waiting": scheduler.waiting.count,
+            "changes": self._changes,
+        }
+        if courier is not None:
+            member = courier.state
+            limits = {"c/" + name: one.held for name, (one, _) in member.shares.allowances.items()}
+            limits |= {"t/" + name: one.held for name, one in member.shares.totals.items()}
+            state |= {"process": member.process, "alone": member.alone, "processes": member.processes, "held": limits}
+        return state
+
+
+class _Arrivals:
+    """Writes down when a request arrived, before anything else sees it."""
+
+    def __init__(self, app):
+        self._app = app
+
+    async def __call__(self, scope, receive, send):
+        scope["arrived"] = time.monotonic()
+        await self._app(scope, receive, send)
+
+
+async def _live(receive, send):
+    kind = ""
+    while kind != "lifespan.shutdown":
+        kind = (await receive())["type"]
+        await send({"type": kind + ".complete"})
+
+
+async def _answer(send, body):
+    headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
+    await send({"type": "http.response.start", "status": 200, "headers": headers})
+    await send({"type": "http.response.body", "body": body})
+
+
+async def ask_once(provider: Provider, key: str = "capped-0") -> None:
+    """Let one request through a provider, without a server."""
+
+    async def app(scope, receive, send):
+        await _answer(send, b"")
+
+    async def receive():
+        return {"type": "http.request", "body": b"", "more_body": False}
+
+    async def send(message):
+        pass
+
+    scope = {"type": "http", "http_version": "1.1", "method": "GET", "scheme": "http", "path": "/", "query_string": b""}
+    scope |= {"headers": [(b"x-api-key", key.encode())], "client": ("127.0.0.1", 1), "server": ("127.0.0.1", 2)}
+    await ASGIFairQueue(app, provider=provider)(scope, receive, send)
+
+
+def _mutate(mutant):
+    """Take out of the code what a test is about, so that the test can be seen to fail."""
+    if mutant == "leases do not end":
+        from ezthrottle_provider.scheduling.limits import Allowance
+
+        Allowance.allowed = lambda self, now: self.held
+    elif mutant == "nobody goes on alone":
+        from ezthrottle_provider.sharing.process_state import ProcessState
+
+        ProcessState.failed = lambda self, now, *, refused=False: None
+
+
+def _client_of(order):
+    """Return the user's client that the order names, None for none."""
+    if "cluster" in order:
+        from redis import RedisCluster
+
+        host, port = order["cluster"]
+        return RedisCluster(host=host, port=port, socket_timeout=0.5, socket_connect_timeout=0.5)
+    if "sentinel" in order:
+        from redis.backoff import NoBackoff
+        from redis.retry import Retry
+        from redis.sentinel import Sentinel
+
+        quick = {"socket_timeout": 0.2, "socket_connect_timeout": 0.2, "retry": Retry(NoBackoff(), 0)}
+        return Sentinel([tuple(order["sentinel"])], sentinel_kwargs=quick, **quick).master_for(order["service"])
+    return None
+
+
+def _main(order):
+    import uvicorn
+
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)
+    _mutate(order["mutant"])
+    provider = Provider(redis=_client_of(order), **order["options"])
+    number, place = order["number"], 0
+    if order["fork"] == "late":  # when it shares already, and holds a lease
+        asyncio.run(ask_once(provider))
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of forks where there are threads
+        if order["fork"] and os.fork() == 0:
+            number, place = number + 100, 1
+
+    def end_with_parent():
+        sys.stdin.read()
+        os._exit(0)
+
+    threading.Thread(target=end_with_parent, daemon=True).start()
+    app = _Arrivals(ASGIFairQueue(Api(number, order["pipe"], provider), provider=provider))
+    config = uvicorn.Config(app, access_log=False, log_level="critical", timeout_keep_alive=600, lifespan="on")
+    uvicorn.Server(config).run(sockets=[socket.socket(fileno=order["fds"][place])])
+
+
+if __name__ == "__main__":
+    _main(json.loads(sys.argv[1]))

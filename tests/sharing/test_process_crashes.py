@@ -1,0 +1,382 @@
+"""Processes that share and are killed, stopped, forked or closed: what they held runs elsewhere, and nothing twice."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import random
+import socket
+import subprocess
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ezthrottle_provider import Provider
+from ezthrottle_provider.sharing.connection.scripts import LEASE
+from ezthrottle_provider.testing import OwnServer, redis_server
+from tests.sharing.sharing_apps import ask_once, options_of
+from tests.sharing.sharing_workers import Sampler, Worker, Workers, held_by_each, patient
+
+CAP = 5
+LEASE_S = 1.5
+ROOT = Path(__file__).resolve().parents[2]
+NAMESPACE = "crashes"
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[OwnServer]:
+    with redis_server(own=True) as own:
+        assert isinstance(own, OwnServer)
+        yield own
+
+
+@pytest.fixture(scope="module")
+def _four(server: OwnServer) -> Iterator[Workers]:
+    with Workers(4, url=server.url, namespace=NAMESPACE) as workers:
+        yield workers
+
+
+@pytest.fixture
+def sharing(_four: Workers) -> Iterator[Workers]:
+    """Four processes; those that a test killed are replaced before the next."""
+    while len(_four.alive) < 4:
+        _four.start()
+    _four.await_start()
+    yield _four
+    _four.stop()
+
+
+def back_in_use(workers: Workers, customer: int, since: float) -> float:
+    """Return the seconds from ``since`` until all of the cap was in use again, for 100 ms at a stretch."""
+    now = since
+    while now - since < 0.1 or workers.observer.used(customer, now - 0.1, now) <= CAP - 0.9:
+        assert time.monotonic() - since < 10.0, "the slots of a dead process are lost"
+        workers.run(0.02)
+        now = time.monotonic()
+    return now - since - 0.1
+
+
+def assert_at_rest(workers: Workers, server: OwnServer, customer: int) -> None:
+    """Nothing runs and nothing waits, so soon nothing is held."""
+    deadline = time.monotonic() + 2 * LEASE_S + 1.0
+    while held_by_each(server, NAMESPACE, customer) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    assert {} == held_by_each(server, NAMESPACE, customer)
+    assert {(0, 0)} == {(state["in_flight"], state["waiting"]) for state in workers.states()}
+
+
+# -- kill -9 ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.promise
+def test_the_slots_of_killed_processes_run_elsewhere_and_none_is_lost(sharing: Workers, server: OwnServer) -> None:
+    dice = random.Random(5)
+    customer = sharing.customer()
+    key = f"capped-{customer}"
+    sharing.clients(key, 6)
+    sampler = Sampler(sharing, server, NAMESPACE, [customer])
+    ran, took_s = 0, 0.0
+    for _ in range(3):
+        sharing.run(0.3 + dice.random() / 4)
+        victim = dice.choice(sharing.alive)
+        process = victim.state()["process"]
+        victim.kill()
+        killed = time.monotonic()
+        ran += sharing.observer.gone(victim.number)
+        held = held_by_each(server, NAMESPACE, customer)[process]
+        assert held >= 1
+        took_s = max(took_s, back_in_use(sharing, customer, killed))
+        # The control: nobody uses what the dead process held before its lease has ended.
+        assert sharing.observer.used(customer, killed + 0.3, killed + 0.8) <= CAP - held + 0.1
+        assert process not in held_by_each(server, NAMESPACE, customer)
+        while {3} != {state["processes"] for state in sharing.states()}:
+            assert time.monotonic() - killed < 2 * 2.0, "a dead process counts as alive"
+            sharing.run(0.02)
+        sharing.clients(key, 6, workers=[sharing.start()])
+        sharing.await_start()
+    assert ran >= 1, "no process ran anything when it was killed, so this showed nothing"
+    assert took_s <= 2 * 2.0
+    survivors = [client for client in sharing.stop() if not client.is_lost]
+    assert {200} == {status for client in survivors for status in client.statuses}
+    assert CAP == sharing.observer.most[customer]
+    assert sampler.most <= CAP
+    assert_at_rest(sharing, server, customer)
+
+
+# -- SIGSTOP ---------------------------------------------------------------------------------------------------------
+
+
+class Monitor:
+    """Hears every command that a server gets: ``asked`` holds when, and by whom, leases were asked for."""
+
+    def __init__(self, server: OwnServer) -> None:
+        self.asked: list[tuple[float, str]] = []
+        self._socket = socket.create_connection(server.address)
+        self._thread = threading.Thread(target=self._listen, daemon=True)
+
+    def __enter__(self) -> Monitor:
+        self._socket.sendall(b"MONITOR\r\n")
+        self._thread.start()
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        self._socket.shutdown(socket.SHUT_WR)  # the server hangs up: what it had still to say is not a reset
+        self._thread.join()
+        self._socket.close()
+
+    def _listen(self) -> None:
+        ahead = time.time() - time.monotonic()
+        with self._socket.makefile("rb") as lines:
+            for line in lines:
+                words = line.decode().split('"')[1::2]
+                if words[:2] == ["EVALSHA", LEASE.sha]:
+                    self.asked.append((float(line[1:].split()[0]) - ahead, words[3 + int(words[2])]))
+
+
+def paused(workers: Workers, server: OwnServer, customer: int) -> tuple[Worker, float, int]:
+    """Stop a process that runs something for longer than a lease; return it, when it went on, and what it ran on."""
+    workers.clients(f"capped-{customer}", 6, service_us=20_000)
+    workers.run(0.5)
+    victim, begun = workers.alive[1], time.monotonic()
+    while True:
+        assert time.monotonic() - begun < 10.0, "it never runs anything"
+        victim.pause()
+        if apart := workers.observer.gone(victim.number):
+            break
+        victim.resume()
+        workers.run(0.005)
+    workers.run(LEASE_S + 0.7)
+    resumed = time.monotonic()
+    assert workers.observer.used(customer, resumed - 0.2, resumed) > CAP - 0.9, "others use what it held"
+    victim.resume()
+    workers.run(0.7)
+    return victim, resumed, apart
+
+
+@pytest.mark.timed
+def test_a_process_that_was_stopped_starts_nothing_on_a_lost_lease(sharing: Workers, server: OwnServer) -> None:
+    name = sharing.alive[1].state()["process"]
+
+    def measure() -> tuple[int, int, int, list[float], list[float]]:
+        customer = sharing.customer()
+        sampler = Sampler(sharing, server, NAMESPACE, [customer])
+        with Monitor(server) as monitor:
+            victim, resumed, apart = paused(sharing, server, customer)
+            sharing.stop()
+        asked = [at for at, process in monitor.asked if process == name and at > resumed]
+        spans = sharing.observer.spans[customer]
+        starts = sorted(span.start for span in spans if span.worker == victim.number and span.start > resumed)
+        return sharing.observer.most[customer], sampler.most, apart, asked, starts
+
+    most, held, apart, asked, starts = sharing.undisturbed(measure)
+    assert apart >= 1
+    assert CAP == most
+    assert held <= CAP
+    assert starts, "it is served again"
+    assert asked[0] < starts[0], "it asks for a lease before it starts anything"
+
+
+@pytest.mark.timed
+def test_control_with_leases_that_do_not_end_a_stopped_process_goes_on_where_it_was(server: OwnServer) -> None:
+    with Workers(2, url=server.url, namespace=server.fresh_namespace(), mutant="leases do not end") as mutants:
+        for _ in range(10):  # on a busy machine what it ran may end while it is stopped
+            customer = mutants.customer()
+            paused(mutants, server, customer)
+            mutants.stop()
+            if mutants.observer.most[customer] > CAP:
+                return
+    pytest.fail("no limit was broken")
+
+
+# -- fork ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.promise
+def test_parents_and_children_share_wherever_the_fork_is(server: OwnServer) -> None:
+    """``early``: the provider is made before the fork, as gunicorn's preload does; ``late``: it has begun to share."""
+    with Workers(0, url=server.url, namespace=server.fresh_namespace()) as families:
+        families.start(fork="early")
+        families.start(fork="late")
+        families.await_start()
+        assert len({state["process"] for state in families.states()}) == 4
+
+        def measure() -> tuple[int, float, set[int]]:
+            customer = families.customer()
+            begun = time.monotonic()
+            families.clients(f"capped-{customer}", 6, service_us=20_000)
+            families.run(1.5)
+            used = families.observer.used(customer, begun + 0.5, begun + 1.5)
+            assert {200} == {status for client in families.stop() for status in client.statuses}
+            workers = {span.worker for span in families.observer.spans[customer]}
+            return families.observer.most[customer], used, workers
+
+        most, used, workers = families.undisturbed(measure, lambda found: found[1] >= CAP * 0.95)
+        assert CAP == most
+        assert used >= CAP * 0.9
+        assert {0, 100, 1, 101} == workers
+
+
+@pytest.mark.skipif(not hasattr(os, "register_at_fork"), reason="there is no fork here")
+def test_a_fork_in_the_middle_of_an_exchange_leaves_no_lock_behind(server: OwnServer) -> None:
+    """The thread of the parent, which may hold the gate's lock at that moment, is not there in the child."""
+    provider = Provider(**options_of(patient(server.url), namespace="forks"))
+    asyncio.run(ask_once(provider))
+    stop = threading.Event()
+
+    def hold() -> None:
+        while not stop.is_set():
+            with provider.gate.lock:
+                time.sleep(0.001)
+
+    holder = threading.Thread(target=hold)
+    holder.start()
+    try:
+        for _ in range(20):
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns where there are threads
+                child = os.fork()
+            if not child:
+                provider.gate.poll()  # would wait forever for a lock whose owner is gone
+                os._exit(0)
+            deadline = time.monotonic() + 60.0
+            while not (ended := os.waitpid(child, os.WNOHANG))[0]:
+                if time.monotonic() > deadline:
+                    os.kill(child, 9)
+                    os.waitpid(child, 0)
+                    pytest.fail("the child waits for a lock that nobody holds")
+                time.sleep(0.002)
+            assert 0 == ended[1]
+    finally:
+        stop.set()
+        holder.join()
+        provider.close()
+
+
+IN_THREADS = """
+import sys
+if sys.argv[2] == "greenlets":
+    from gevent import monkey
+    monkey.patch_all()
+import threading, time
+from ezthrottle_provider import Provider
+from ezthrottle_provider.scheduling import Caller, State, Terms
+from tests.sharing.sharing_apps import options_of
+
+provider = Provider(**options_of(sys.argv[1], namespace=sys.argv[2]))
+gate, policy = provider.gate, provider.policies["GET", "/"]
+caller = Caller("acme", "key", True, Terms(max_concurrent=2))
+running, most, served = 0, 0, 0
+
+def ask():
+    global running, most, served
+    for _ in range(5):
+        ticket = gate.acquire(gate.clock(), caller, policy)
+        provider.sync_thread.wake()
+        if ticket.state is State.WAITING:
+            gate.wait_blocking(ticket)
+        running, most, served = running + 1, max(most, running + 1), served + (ticket.state is State.GRANTED)
+        time.sleep(0.005)
+        running -= 1
+        gate.release(ticket)
+
+threads = [threading.Thread(target=ask) for _ in range(6)]
+for thread in threads:
+    thread.start()
+for thread in threads:
+    thread.join()
+provider.close()
+print(served, most, provider.sync_thread.state.alone)
+"""
+
+
+@pytest.mark.parametrize("in_what", ["threads", "greenlets"])
+def test_threads_wait_for_leases_too(server: OwnServer, in_what: str) -> None:
+    if in_what == "greenlets":
+        pytest.importorskip("gevent", reason="gevent is not installed, so its threads are not tried")
+    done = subprocess.run(
+        [sys.executable, "-c", IN_THREADS, patient(server.url), in_what],
+        cwd=ROOT,
+        timeout=60.0,
+        capture_output=True,
+        text=True,
+    )
+    assert "30 2 False\n" == done.stdout, done.stderr
+
+
+# -- close -----------------------------------------------------------------------------------------------------------
+
+
+def open_files() -> int:
+    return len(list(Path("/dev/fd").iterdir()))
+
+
+def test_close_gives_back_leases_tells_the_last_charges_and_leaves_nothing(server: OwnServer) -> None:
+    gc.collect()
+    files, threads = open_files(), threading.active_count()
+    provider = Provider(**options_of(patient(server.url), namespace=NAMESPACE))  # customer 0 is nobody else's
+    asyncio.run(ask_once(provider))
+    while not held_by_each(server, NAMESPACE, 0):
+        time.sleep(0.005)
+    asyncio.run(ask_once(provider))
+    [(_, flow)] = provider.gate.scheduler.customers()
+    assert flow.tag > 0.0
+    provider.close()
+    assert {} == held_by_each(server, NAMESPACE, 0), "others need not wait until they end"
+    assert float(str(server.ask("HGET", f"ez:{{{NAMESPACE}/default}}:tags", "c/id:capped-0"))) == flow.tag
+    asyncio.run(ask_once(provider))  # refused, as it would have to wait for a lease
+    assert threads == threading.active_count(), "nothing that comes afterwards begins to share again"
+    provider.close()
+    gc.collect()
+    assert files == open_files()
+
+
+@pytest.mark.promise
+def test_a_server_that_ends_gracefully_leaves_its_slots_to_the_others(sharing: Workers, server: OwnServer) -> None:
+    customer = sharing.customer()
+    leaving, *others = sharing.alive
+    process = leaving.state()["process"]
+    sharing.clients(f"capped-{customer}", 2, workers=[leaving])
+    sharing.run(0.3)
+    assert process in held_by_each(server, NAMESPACE, customer)
+    sharing.stop()
+    sharing.clients(f"capped-{customer}", 6, workers=others)
+    leaving.end()
+    assert process not in held_by_each(server, NAMESPACE, customer)
+    begun = time.monotonic()
+    sharing.run(0.5)
+    assert sharing.observer.used(customer, begun + 0.1, begun + 0.5) > CAP - 0.9
+
+
+@pytest.mark.parametrize("redis_is", ["there", "gone"])
+def test_an_interpreter_exits_that_never_closed_its_provider(server: OwnServer, redis_is: str) -> None:
+    url = server.url if redis_is == "there" else "redis://127.0.0.1:1/0"
+    code = (
+        "import asyncio, sys, time\n"
+        "from ezthrottle_provider import Provider\n"
+        "from tests.sharing.sharing_apps import ask_once, options_of\n"
+        "provider = Provider(**options_of(sys.argv[1]))\n"
+        "asyncio.run(ask_once(provider))\n"
+        "time.sleep(0.1)\n"
+        "print('end')\n"
+    )
+    done = subprocess.run(
+        [sys.executable, "-W", "error", "-c", code, url], cwd=ROOT, timeout=60.0, capture_output=True, text=True
+    )
+    assert (0, "end\n") == (done.returncode, done.stdout), done.stderr
+
+
+@pytest.mark.skipif(not hasattr(os, "register_at_fork"), reason="there is no fork here")
+def test_a_child_shares_the_limits_of_now_and_not_those_of_the_start(server: OwnServer) -> None:
+    provider = Provider(**options_of(server.url, namespace=server.fresh_namespace()), max_concurrent_total=8)
+    provider.update(max_concurrent_total=3)
+    courier = provider.sync_thread
+    assert courier is not None
+    courier.before_fork()
+    courier.after_fork(in_child=True)
+    assert 3 == courier.state.shares.totals["default"].amount

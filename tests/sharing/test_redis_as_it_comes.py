@@ -1,0 +1,210 @@
+"""A Redis with limited rights, far away, full, or a cluster: it works, or all say the cause and the cure alike."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from ezthrottle_provider import EZThrottle
+from ezthrottle_provider.cli.doctor import _all
+from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.sharing.connection import server_connection
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.connection.scripts import Script
+from ezthrottle_provider.sharing.connection.server_connection import Patience
+from ezthrottle_provider.sharing.status import read_statuses
+from ezthrottle_provider.testing import Proxy, redis_cluster
+from tests.cli.test_status import SECRET, Process, overview_of, run
+from tests.helpers import until
+
+ONE = Script("one", "return 1")
+MANUAL = Path(__file__).resolve().parents[2] / "docs" / "sharing.md"
+
+
+def user(server, rules):
+    server.ask("ACL", "SETUSER", "shop", "reset", "on", ">word", *rules.split())
+    return server.url.replace("redis://", "redis://shop:word@")
+
+
+def status_as(url, monkeypatch, *options):
+    monkeypatch.setenv("STORE", url)
+    return run("status", "--redis-url", "env:STORE", "--namespace", "shop", *options)
+
+
+def doctors_word(url, folder, monkeypatch):
+    monkeypatch.setenv("STORE", url)
+    file = folder / "ezthrottle.toml"
+    file.write_text(f'[inbound]\nredis_url = "env:STORE"\nnamespace = "shop"\nsecret = "{SECRET}"\n')
+    return list(_all(["the app", "has answered"], str(file)))[-1]
+
+
+def share_a_total(server, url):
+    """Let one process fill a total and another ask for a slot; return when they have agreed."""
+    options = {"redis_url": url, "max_concurrent_total": 3}
+    with Process(server, "shop", **options) as one, Process(server, "shop", **options) as other:
+        one.ask("free-a")
+        until(lambda: one.member.shares.totals["default"].held)
+        for _ in range(4):
+            other.ask("free-b")
+        until(lambda: one.member.processes == 2 and other.member.shares.totals["default"].held)
+        assert not one.member.alone
+        assert not other.member.alone
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rules", ["-info", "-client", "-@dangerous -@connection", "resetchannels"])
+def test_processes_share_without_these_rights(own_server, rules, caplog, monkeypatch):
+    url = user(own_server, f"~* &* +@all {rules}")
+    share_a_total(own_server, url)
+    assert "sharing lost" not in caplog.text
+    assert 2 != status_as(url, monkeypatch).exit_code
+
+
+@pytest.mark.slow
+def test_without_channels_log_status_and_doctor_say_the_same(own_server, caplog, monkeypatch, tmp_path):
+    url = user(own_server, "~* +@all")
+    cure = "no permission for our channels; add &ez:{shop}* &ez:{shop/* to its ACL"
+    with Process(own_server, "shop", redis_url=url):
+        until(lambda: cure in " ".join(overview_of(own_server, "shop").notes))
+        assert cure in " ".join(json.loads(status_as(url, monkeypatch, "--json").output)["notes"])
+        found = doctors_word(url, tmp_path, monkeypatch)
+    assert ("doubt", True) == (found.verdict, cure in found.text)
+    assert 1 == caplog.text.count(cure)
+
+
+@pytest.mark.slow
+def test_with_a_full_memory_log_status_and_doctor_say_the_same(own_server, caplog, monkeypatch, tmp_path):
+    own_server.ask("CONFIG", "SET", "maxmemory", "1")
+    cure = "memory is full; raise maxmemory"
+    with Process(own_server, "shop"):
+        until(lambda: cure in caplog.text)
+    told = status_as(own_server.url, monkeypatch, "--json")
+    assert (1, True) == (told.exit_code, cure in told.output)
+    found = doctors_word(own_server.url, tmp_path, monkeypatch)
+    assert ("problem", True) == (found.verdict, cure in found.text)
+
+
+@pytest.mark.parametrize(
+    ("rules", "script", "lacks"),
+    [
+        ("~other +@all", "return 1", "~ez:{shop}* ~ez:{shop/*"),
+        ("~* +@all -evalsha", "return 1", "+evalsha"),
+        ("~* +@all -time", "return redis.call('TIME')", "+time"),
+        ("~* +@all", "return redis.call('PUBLISH', 'a', 'b')", "&ez:{shop}* &ez:{shop/*"),
+    ],
+)
+def test_the_rule_that_is_named_helps(every_server, rules, script, lacks):
+    call = Script("any", script.replace("'a'", "KEYS[1]")), ["ez:{shop/default}:a"], []
+    with closing(RedisClient(user(every_server, rules), None, names=KeyNames("shop"), timeout_s=1.0)) as client:
+        with pytest.raises(RedisUnavailableError) as caught:
+            client.call([call])
+        assert lacks in caught.value.advice
+        every_server.ask("ACL", "SETUSER", "shop", *caught.value.lacks.split())
+        client.call([call])
+    every_server.ask("ACL", "DELUSER", "shop")
+
+
+def job_through(url, closed_url):
+    client = EZThrottle(store=url, namespace="shop", encryption_key=SECRET, allow_private=True)
+    with closing(client):
+        job = client.submit_job(url=closed_url, retry_policy={"max_retries": 0})
+        assert "failed" == client.wait(job["job_id"], 30).status
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not MANUAL.exists(), reason="the documents are not part of the wheel")
+def test_the_user_of_the_manual_may_run_jobs_and_keep_a_pace(own_server, closed_url):
+    [rules] = re.findall(r"^ACL SETUSER shop on >PASSWORD (.*)$", MANUAL.read_text(encoding="utf-8"), re.MULTILINE)
+    url = user(own_server, rules)
+    job_through(url, closed_url)
+    with closing(RedisClient(url, None, names=KeyNames("outbound"), timeout_s=1.0)) as client:
+        assert [1] == client.call([(ONE, [KeyNames("outbound").key("pace:a")], [])])
+
+
+@pytest.mark.slow
+def test_jobs_run_without_info_and_are_refused_without_channels(own_server, closed_url, caplog):
+    with caplog.at_level(logging.WARNING):
+        job_through(user(own_server, "~* &* +@all -@dangerous"), closed_url)
+    assert "does not allow INFO" in caplog.text
+    with pytest.raises(StoreError, match="no permission for our channels"):
+        job_through(user(own_server, "~* +@all"), closed_url)
+
+
+@pytest.mark.slow
+def test_any_node_of_a_cluster_will_do():
+    names = KeyNames("shop")
+    calls = [(ONE, [names.pool(str(pool), "a")], []) for pool in range(12)]
+    with redis_cluster(3) as cluster:
+        for node in cluster.nodes:
+            with closing(RedisClient(node.url, None, names=names, timeout_s=1.0)) as client:
+                assert [1] * 12 == client.call(calls)
+
+
+@pytest.mark.slow
+def test_a_redis_that_is_far_away_is_shared(own_server):
+    with Proxy(*own_server.address, latency_s=0.06) as proxy:
+        url = f"redis://127.0.0.1:{proxy.address[1]}/0"
+        share_a_total(own_server, url)
+        with closing(RedisClient(url, None, names=KeyNames("n"), timeout_s=0.02)) as control:
+            with pytest.raises(RedisUnavailableError) as caught:
+                control.call([(ONE, ["a"], [])])
+            assert "no answer within 20 ms" in caught.value.advice
+
+
+def test_patience_follows_the_slowest_recent_answer():
+    patience, seen = Patience(), []
+    for now, took_s in ((0, 0.001), (1, 0.06), (2, 0.001), (200, 0.001), (201, 5.0)):
+        patience.answered(now, took_s)
+        seen.append(round(patience.timeout_s, 2))
+    assert [0.05, 0.18, 0.18, 0.05, 0.4] == seen
+
+
+@pytest.mark.parametrize(("late_s", "outcome"), [(server_connection._LATE_S, [1]), (10.0, "timeout")])
+def test_a_process_that_was_late_itself_does_not_blame_redis(own_server, monkeypatch, late_s, outcome):
+    with closing(RedisClient(own_server.url, None, names=KeyNames("n"), timeout_s=0.2)) as client:
+        client.call([(ONE, ["a"], [])])
+        connection = client._connections[""]._connection
+        can_read = connection.can_read
+
+        def late(timeout=0):
+            """The whole machine stands still during the wait, and Redis runs only after this process."""
+            if not timeout:
+                return can_read(0)
+            if timeout < 0.1:
+                own_server.resume()
+                return can_read(5.0)
+            time.sleep(timeout + 0.02)
+            return False
+
+        monkeypatch.setattr(server_connection, "_LATE_S", late_s)
+        monkeypatch.setattr(connection, "can_read", late)
+        own_server.pause()
+        try:
+            assert outcome == client.call([(ONE, ["a"], [])])
+        except RedisUnavailableError as error:
+            assert outcome == error.reason  # noqa: PT017 - the control
+        finally:
+            own_server.resume()
+
+
+@pytest.mark.slow
+def test_details_are_published_only_while_somebody_looks(own_server):
+    names = KeyNames("shop")
+    with Process(own_server, "shop") as process, closing(RedisClient(own_server.url, None, names=names)) as client:
+        for number in range(50):
+            process.ask(f"free-{number}")
+        until(lambda: any(one.waiting for one in read_statuses(client.read_statuses().rows)))
+        [brief] = client.read_statuses().rows.values()
+        assert 50 == len(overview_of(own_server, "shop").customers)
+        [whole] = client.read_statuses().rows.values()
+        assert len(brief) < len(whole) / 8
+        own_server.ask("DEL", names.key("watched"))
+        until(lambda: all(one.is_brief for one in read_statuses(client.read_statuses().rows)))

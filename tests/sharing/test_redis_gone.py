@@ -1,0 +1,234 @@
+"""Redis is killed, emptied, stopped, cut off or far away, under load: no request fails, and sharing comes back."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from statistics import quantiles
+from threading import Thread
+from typing import Any, NamedTuple
+
+import pytest
+
+from ezthrottle_provider.testing import OwnServer, Proxy, redis_cluster, redis_sentinel, redis_server
+from tests.sharing.sharing_workers import Workers, most_above
+
+pytestmark = [pytest.mark.slow, pytest.mark.timed]
+
+CAP = 5
+RPS = 50
+TIMEOUT_S = 0.05
+BACK_WITHIN_S = 2.0
+
+Harm = Callable[[OwnServer, Proxy], object]
+
+
+def far(seconds: float) -> Harm:
+    def harm(server: OwnServer, proxy: Proxy) -> None:
+        proxy.latency_s = seconds
+
+    return harm
+
+
+def nothing(server: OwnServer, proxy: Proxy) -> None:
+    """Nothing has to be done to mend it."""
+
+
+# What happens to Redis, how that ends, and whether it is away meanwhile.
+FAULTS: dict[str, tuple[Harm, Harm, bool]] = {
+    "killed": (lambda server, proxy: server.kill(), lambda server, proxy: server.restart(), True),
+    "restarted": (lambda server, proxy: server.restart(), nothing, True),
+    "stopped": (lambda server, proxy: server.pause(), lambda server, proxy: server.resume(), True),
+    "a black hole": (lambda server, proxy: proxy.black_hole(), lambda server, proxy: proxy.pass_through(), True),
+    "60 ms away": (far(0.06), far(0.0), True),
+    "emptied": (lambda server, proxy: server.flush(), nothing, False),
+}
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[OwnServer]:
+    with redis_server(own=True) as own:
+        assert isinstance(own, OwnServer)
+        yield own
+
+
+@pytest.fixture(scope="module")
+def proxy(server: OwnServer) -> Iterator[Proxy]:
+    with Proxy(*server.address) as proxy:
+        yield proxy
+
+
+@pytest.fixture(scope="module")
+def sharing(proxy: Proxy) -> Iterator[Workers]:
+    host, port = proxy.address
+    with Workers(4, url=f"redis://{host}:{port}/0") as workers:
+        yield workers
+
+
+def meanwhile(workers: Workers, harm: Callable[[], object]) -> float:
+    """Do something that takes a moment, with the load going on; return when it was done."""
+    thread = Thread(target=harm)
+    thread.start()
+    workers.run(10.0, until=lambda: not thread.is_alive())
+    thread.join()
+    return time.monotonic()
+
+
+def back(workers: Workers) -> float:
+    """Let time pass until every process shares again; return when that was."""
+    begun = time.monotonic()
+    while any(state["alone"] for state in workers.states()):
+        assert time.monotonic() - begun < 10.0, "sharing does not come back"
+        workers.run(0.05)
+    return time.monotonic()
+
+
+def changes(workers: Workers, name: str, since: float) -> int:
+    """How many processes told of a change."""
+    return sum(any(what == name and at >= since for what, at, _ in state["changes"]) for state in workers.states())
+
+
+def waits(workers: Workers, customer: int, begin: float, end: float) -> list[float]:
+    """How long requests waited that started in that time."""
+    return [span.waited_s for span in workers.observer.spans[customer] if begin <= span.start < end]
+
+
+def p99(values: list[float]) -> float:
+    return quantiles(values, n=100)[-1]
+
+
+class Seen(NamedTuple):
+    """What a fault cost in time, in seconds, and by how much a pace was exceeded when it was over."""
+
+    slower: float  # the p99 of requests for which there is a slot in their own process
+    waited: float  # the longest that a request waited for a lease that nobody but Redis could give, and the next one
+    back: float
+    above: float
+
+    @property
+    def times(self) -> float:
+        """The largest of the four, in times of what is promised."""
+        promised = Seen(0.005, TIMEOUT_S, 2.0, 3.0)
+        return max(value / most for value, most in zip(self, promised, strict=True))
+
+
+def see(workers: Workers, fault: str, harm: Callable[[], object], mend: Callable[[], object], is_away: bool) -> Seen:
+    """Let something happen to Redis under load. Raises ``AssertionError`` where the time does not matter."""
+    free, capped, paced = (workers.customer() for _ in range(3))
+    new = {worker: workers.customer() for worker in workers.alive}
+    workers.clients(f"free-{free}", 2)
+    workers.clients(f"capped-{capped}", 3)
+    workers.clients(f"paced-{paced}", 2)
+    workers.run(0.5)
+    begun = time.monotonic()
+
+    def come() -> None:
+        for worker, customer in new.items():
+            workers.clients(f"capped-{customer}", 1, workers=[worker], times=2, service_us=1_000)
+
+    workers.generator.at(begun + 0.002, come)
+    meanwhile(workers, harm)
+    workers.run(0.6)
+    mended = meanwhile(workers, mend)
+    again = back(workers)
+    workers.run(0.3)
+    workers.observer.recount(capped)
+    converged = time.monotonic()
+    workers.run(0.5)
+    clients = workers.stop()
+    assert {200} == {status for client in clients for status in client.statuses}
+    assert all(client.statuses and not client.is_lost for client in clients)
+    assert workers.observer.most[capped] == CAP
+    assert not any(name == "LimiterFailed" for state in workers.states() for name, *_ in state["changes"])
+    if is_away:
+        lost = changes(workers, "SharingLost", begun)
+        # Who asks nothing while a server restarts has lost nothing.
+        assert lost == 4 or (fault == "restarted" and lost)
+        assert lost == changes(workers, "SharingResumed", begun)
+    waited = [waits(workers, customer, begun, mended) for customer in new.values()]
+    assert {2} == set(map(len, waited))
+    before, after = waits(workers, free, begun - 0.4, begun), waits(workers, free, begun, mended)
+    above = most_above(workers.observer.starts(paced, converged), RPS)
+    return Seen(p99(after) - p99(before), max(map(sum, waited)), again - mended, above)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_no_request_fails_and_sharing_comes_back(sharing: Workers, server: OwnServer, proxy: Proxy, fault: str) -> None:
+    harm, mend, is_away = FAULTS[fault]
+    tries: list[Seen] = []
+    while len(tries) < 3 and not any(seen.times <= 1.2 for seen in tries):
+        tries.append(see(sharing, fault, lambda: harm(server, proxy), lambda: mend(server, proxy), is_away))
+    # A machine that stands still only adds to a try; what is wrong here shows in all of them.
+    assert min(seen.times for seen in tries) <= 2.0, tries
+
+
+def test_control_a_process_that_does_not_go_on_alone_refuses(server: OwnServer) -> None:
+    namespace = server.fresh_namespace()
+    with Workers(1, url=server.url, namespace=namespace, mutant="nobody goes on alone", max_wait=0.3) as mutants:
+        mutants.clients(f"capped-{mutants.customer()}", 1)
+        mutants.run(0.2)
+        server.kill()
+        mutants.clients(f"capped-{mutants.customer()}", 1, times=1)
+        mutants.run(0.5)
+        server.restart()
+        assert 429 in {status for client in mutants.stop() for status in client.statuses}
+
+
+# -- clients of the user's -------------------------------------------------------------------------------------------
+
+
+def test_a_failover_of_a_sentinel_fails_no_request() -> None:
+    with redis_sentinel() as redis:
+        client: dict[str, Any] = {"sentinel": redis.addresses[0], "service": redis.service}
+        with Workers(2, client=client) as workers:
+            free, capped = workers.customer(), workers.customer()
+            workers.clients(f"free-{free}", 2)
+            workers.clients(f"capped-{capped}", 4)
+            workers.run(0.5)
+            assert workers.observer.most[capped] == CAP
+            begun = time.monotonic()
+            redis.fail_over()
+            while redis.primary_address() != redis.replica.address:
+                assert time.monotonic() - begun < 20.0, "the Sentinel does nothing"
+                workers.run(0.05)
+            mended = time.monotonic()
+            again = back(workers)
+            workers.run(0.4)
+            workers.observer.recount(capped)
+            workers.run(0.5)
+            clients = workers.stop()
+            assert {200} == {status for client in clients for status in client.statuses}
+            assert not any(client.is_lost for client in clients)
+            assert changes(workers, "SharingLost", begun) == 2
+            assert again - mended <= 2 * BACK_WITHIN_S
+            assert workers.observer.most[capped] == CAP
+
+
+def test_shares_caps_and_paces_hold_in_a_cluster_of_three_nodes() -> None:
+    with redis_cluster(3) as cluster, Workers(2, client={"cluster": cluster.addresses[0]}) as workers:
+
+        def measure() -> tuple[int, float, float, float]:
+            capped, paced, skewed, beside = (workers.customer() for _ in range(4))
+            begun = time.monotonic()
+            workers.clients(f"capped-{capped}", 4)
+            workers.clients(f"paced-{paced}", 3)
+            workers.run(1.5)
+            workers.stop()
+            starts = workers.observer.starts(paced, begun, begun + 1.5)
+            used = len(starts) / (RPS * (begun + 1.5 - starts[0]))
+            workers.clients(f"free-{skewed}", 16)
+            workers.clients(f"free-{beside}", 16, workers=workers.alive[:1])
+            workers.run(0.7)  # what was idle tells of itself within half a second
+            begun = time.monotonic()
+            workers.run(1.0)
+            served = [len(workers.observer.starts(customer, begun)) for customer in (skewed, beside)]
+            workers.stop()
+            return workers.observer.most[capped], most_above(starts, RPS), used, served[0] / served[1]
+
+        most, above, used, ratio = workers.undisturbed(
+            measure, lambda found: found[1] <= 3 and found[2] >= 0.98 and 0.9 <= found[3] <= 1.1
+        )
+        assert CAP == most
+        assert above <= 6
+        assert used >= 0.98
+        assert 0.8 <= ratio <= 1.25, "3 : 1 without sharing"

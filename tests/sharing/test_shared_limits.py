@@ -1,0 +1,166 @@
+"""Limits that hold over several processes: a customer's max-concurrent and its pace, and the total of a pool.
+
+Four real processes, a real server, and an observer that asks neither. What must never happen has no tolerance; where
+time is measured, one run of three has to keep within twice the promise.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from itertools import pairwise
+from statistics import median
+
+import pytest
+
+from ezthrottle_provider.testing import OwnServer, redis_server
+from tests.sharing.sharing_workers import Workers, most_above
+
+pytestmark = [pytest.mark.slow, pytest.mark.timed]
+
+CAP = 5
+RPS = 50
+TOTAL = 8
+SERVICE_US = 20_000  # where use is measured: between two requests a busy machine takes a millisecond or two
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[OwnServer]:
+    with redis_server(own=True) as own:
+        assert isinstance(own, OwnServer)
+        yield own
+
+
+@pytest.fixture(scope="module")
+def sharing(server: OwnServer) -> Iterator[Workers]:
+    with Workers(4, url=server.url, namespace=server.fresh_namespace()) as workers:
+        yield workers
+
+
+@pytest.fixture(scope="module")
+def together(server: OwnServer) -> Iterator[Workers]:
+    """Processes that share a total."""
+    namespace = server.fresh_namespace()
+    with Workers(4, url=server.url, namespace=namespace, max_concurrent_total=TOTAL) as workers:
+        yield workers
+
+
+@pytest.fixture(scope="module")
+def apart() -> Iterator[Workers]:
+    """The same processes, each by itself."""
+    with Workers(4) as workers:
+        yield workers
+
+
+def backlog(workers: Workers, tier: str, seconds: float, *, per_process: int = 6, service_us: int = 10_000) -> int:
+    """Let a new customer ask for more than it may have, at every process; return which it was."""
+    customer = workers.customer()
+    workers.clients(f"{tier}-{customer}", per_process, service_us=service_us)
+    workers.run(seconds)
+    statuses = {status for client in workers.stop() for status in client.statuses}
+    assert {200} == statuses
+    return customer
+
+
+# -- a customer's max-concurrent -------------------------------------------------------------------------------------
+
+
+def test_a_customers_cap_holds_over_all_processes_and_is_used(sharing: Workers, server: OwnServer) -> None:
+    def measure() -> tuple[int, float, float]:
+        calls, begun = server.calls(), time.monotonic()
+        customer = backlog(sharing, "capped", 2.5, service_us=SERVICE_US)
+        grants = len(sharing.observer.starts(customer))
+        used = sharing.observer.used(customer, begun + 0.5, begun + 2.5) / CAP
+        return sharing.observer.most[customer], used, (server.calls() - calls) / grants
+
+    most, used, calls = sharing.undisturbed(measure, lambda found: found[1] >= 0.95 and found[2] <= 0.5)
+    assert most == CAP
+    assert used >= 0.90
+    assert calls <= 1.0
+
+
+def test_control_without_redis_each_process_has_a_cap_of_its_own(apart: Workers) -> None:
+    assert apart.observer.most[backlog(apart, "capped", 0.5)] == 4 * CAP
+
+
+def test_a_cap_holds_in_ten_thousand_grants(sharing: Workers) -> None:
+    def measure() -> tuple[int, int]:
+        customers = [sharing.customer() for _ in range(3)]
+        spans = sharing.observer.spans
+        for customer in customers:
+            sharing.clients(f"capped-{customer}", 3, service_us=2_000)
+        sharing.run(30.0, until=lambda: sum(len(spans[customer]) for customer in customers) >= 10_000)
+        sharing.stop()
+        grants = sum(len(spans[customer]) for customer in customers)
+        return max(sharing.observer.most[customer] for customer in customers), grants
+
+    most, grants = sharing.undisturbed(measure)
+    assert most == CAP
+    assert grants >= 10_000
+
+
+def test_a_slot_moves_from_process_to_process_at_once(sharing: Workers) -> None:
+    """With a cap of one, the last request of a process ends before the first of another starts."""
+
+    def measure() -> list[float]:
+        customer = backlog(sharing, "single", 1.5, per_process=2)
+        assert sharing.observer.most[customer] == 1
+        spans = sorted(sharing.observer.spans[customer])
+        assert len({span.worker for span in spans}) == 4, "each process had its turn"
+        return [after.start - before.end for before, after in pairwise(spans) if after.worker != before.worker]
+
+    moves = sharing.undisturbed(measure, lambda found: median(found) <= 0.01)
+    assert len(moves) >= 3
+    assert median(moves) <= 0.02
+
+
+# -- the total of a pool ---------------------------------------------------------------------------------------------
+
+
+def test_a_total_holds_over_all_processes_and_is_used(together: Workers) -> None:
+    def measure() -> tuple[int, float]:
+        begun = time.monotonic()
+        customer = backlog(together, "free", 2.0, service_us=SERVICE_US)
+        used = together.observer.used(customer, begun + 0.5, begun + 2.0) / TOTAL
+        return together.observer.most[customer], used
+
+    most, used = together.undisturbed(measure, lambda found: found[1] >= 0.95)
+    assert most == TOTAL
+    assert used >= 0.90
+
+
+def test_control_without_redis_all_slots_of_all_processes_are_used(apart: Workers) -> None:
+    assert apart.observer.most[backlog(apart, "free", 0.5, per_process=10)] == 4 * 8
+
+
+# -- a customer's pace -----------------------------------------------------------------------------------------------
+
+
+def test_a_pace_holds_over_all_processes_and_is_used(sharing: Workers) -> None:
+    """Of two customers: one has many requests waiting at every process, the other no more than one."""
+
+    def measure() -> tuple[float, float]:
+        customers = sharing.customer(), sharing.customer()
+        begun = time.monotonic()
+        for customer, per_process in zip(customers, (4, 1), strict=True):
+            sharing.clients(f"paced-{customer}", per_process)
+        sharing.run(4.0)
+        sharing.stop()
+        starts = [sharing.observer.starts(customer, begun, begun + 4.0) for customer in customers]
+        used = [len(own) / (RPS * (begun + 4.0 - own[0])) for own in starts]
+        return max(most_above(own, RPS) for own in starts), min(used)
+
+    above, used = sharing.undisturbed(measure, lambda found: found[0] <= 3 and found[1] >= 0.99)
+    assert above <= 6
+    assert used >= 0.98
+
+
+def test_control_without_redis_each_process_has_a_pace_of_its_own(apart: Workers) -> None:
+    customer = backlog(apart, "paced", 1.0)
+    assert most_above(apart.observer.starts(customer), RPS) > 100
+
+
+def test_the_judge_of_windows_counts_as_one_would_by_hand() -> None:
+    assert most_above([0.0, 0.1, 0.2], 10.0) == pytest.approx(1.0)
+    assert most_above([0.0, 0.0, 0.1], 10.0) == pytest.approx(2.0)
+    assert most_above([0.0, 5.0, 5.0, 5.0], 10.0) == pytest.approx(3.0)

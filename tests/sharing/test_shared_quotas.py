@@ -1,0 +1,376 @@
+"""Quotas over several processes and a real server: how far they are exceeded, and what outlives the server.
+
+Providers of one process stand for processes where that is all the same: each has a courier and a name of its own.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import textwrap
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ezthrottle_provider import Provider
+from ezthrottle_provider.inbound.usage import read_usage
+from ezthrottle_provider.testing import OwnServer, Proxy, RedisServer
+from tests.sharing.sharing_workers import patient
+
+KEY = b"sk-never-to-be-seen"
+SCOPE = {"headers": [(b"x-api-key", KEY)], "client": ("192.0.2.1", 50_000)}
+PROCESSES = 3
+
+
+class Process:
+    """A provider with one customer, which sends requests one after the other."""
+
+    def __init__(self, provider: Provider) -> None:
+        self.provider = provider
+        caller = provider.caller(SCOPE)
+        assert caller is not None
+        self.caller = caller
+
+    @property
+    def is_alone(self) -> bool:
+        courier = self.provider.sync_thread
+        return courier is None or courier.state.alone or not courier.state.exchanges
+
+    def serve(self, requests: int = 1) -> int:
+        """Send requests; return how many were admitted."""
+        return [self._serve() for _ in range(requests)].count(True)
+
+    def asks(self) -> bool:
+        """Ask whether a request would be admitted, and send none."""
+        return self.provider.objection(self.caller, self.provider.policies["GET", "/"]) is None
+
+    def used(self) -> int:
+        """What all processes used, as far as this one knows."""
+        [policy] = self.provider.quotas.policies(self.caller)
+        assert policy.remaining is not None
+        return policy.quota - policy.remaining
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it knows that a quota is used up which stops nobody."""
+        [policy] = self.provider.quotas.policies(self.caller)
+        return policy.remaining is None
+
+    def _serve(self) -> bool:
+        provider, gate = self.provider, self.provider.gate
+        policy = provider.policies["GET", "/"]
+        if provider.objection(self.caller, policy) is not None:
+            return False
+        ticket = gate.acquire(gate.clock(), self.caller, policy)
+        try:
+            return provider.spend(ticket, policy) is None
+        finally:
+            gate.release(ticket)
+
+
+class Cluster:
+    """Processes with one quota, namespace and server, until the ``with`` block ends. Without a ``url`` each counts."""
+
+    def __init__(self, stack: ExitStack, url: str | None, namespace: str, quota: str, **options: Any) -> None:
+        self._stack = stack
+        self._options = {
+            "identify": "header:x-api-key",
+            "trust_keys": True,
+            "secret": "a secret that is as long as it has to be",
+            "redis_url": url,
+            "namespace": namespace,
+            "tiers": {"default": {"quota": quota}},
+            **options,
+        }
+        self.processes: list[Process] = []
+
+    def start(self) -> Process:
+        provider = self._stack.enter_context(closing(Provider(**self._options)))
+        process = Process(provider)
+        self.processes.append(process)
+        if provider.sync_thread is not None:
+            provider.sync_thread.wake()
+            eventually(lambda: not process.is_alone)
+        return process
+
+    def flood(self, requests: int, *, per_s: float) -> int:
+        """Send so many requests in turn to the processes; return how many were admitted."""
+        admitted, begun = 0, time.monotonic()
+        for number in range(requests):
+            time.sleep(max(0.0, begun + number / per_s - time.monotonic()))
+            admitted += self.processes[number % len(self.processes)].serve()
+        return admitted
+
+
+@contextmanager
+def cluster(
+    url: str | None, namespace: str = "", quota: str = "1000000/day", *, processes: int = PROCESSES, **options: Any
+) -> Iterator[Cluster]:
+    with ExitStack() as stack:
+        several = Cluster(stack, url, namespace or "quotas", quota, **options)
+        for _ in range(processes):
+            several.start()
+        yield several
+
+
+def eventually(holds: Callable[[], bool], within_s: float = 60.0) -> None:
+    deadline = time.monotonic() + within_s
+    while not holds():
+        assert time.monotonic() < deadline, "it did not come to that in time"
+        time.sleep(0.01)
+
+
+def counted(server: RedisServer, namespace: str = "quotas") -> int:
+    """What the server counts, of all accounts and windows together."""
+    names = server.ask("KEYS", f"ez:{{{namespace}}}:quota:*")
+    assert isinstance(names, list)
+    counts = [name for name in names if not str(name).endswith(" restoring")]
+    return sum(int(str(server.ask("GET", str(name)) or 0)) for name in counts)
+
+
+# How far a quota is exceeded
+
+
+def at_best(admitted: Callable[[], int], most: int, *, tries: int = 3) -> int:
+    """Return the first result that is at most so many, or the last: on a busy machine the server may seem away."""
+    result = admitted()
+    while result > most and tries > 1:
+        result, tries = admitted(), tries - 1
+    return result
+
+
+def test_a_quota_that_is_used_up_is_used_up_at_every_process(store_server: RedisServer):
+    with cluster(patient(store_server.url), store_server.fresh_namespace(), "90/month") as several:
+        assert 90 == several.flood(90, per_s=1_000.0)
+        eventually(lambda: all(process.used() == 90 for process in several.processes))
+        assert 0 == several.flood(30, per_s=1_000.0)
+
+
+@pytest.mark.promise
+def test_a_quota_over_three_processes_is_exceeded_by_what_is_sent_within_two_exchanges(store_server: RedisServer):
+    def admitted() -> int:
+        with cluster(store_server.url, store_server.fresh_namespace(), "100/minute") as several:
+            return several.flood(400, per_s=200.0)
+
+    # Two exchanges at 200 requests/s, each of up to 10 ms where threads fight for one core, and two per process.
+    most = 100 + 4 + 2 * PROCESSES
+    assert 100 <= at_best(admitted, most) <= most
+
+
+def test_control_without_a_server_three_processes_admit_it_three_times():
+    with cluster(None, quota="100/minute") as several:
+        assert 300 == several.flood(400, per_s=2_000.0)
+
+
+def test_overage_that_is_allowed_is_counted_by_all_and_stops_nobody(own_server: OwnServer):
+    tiers = {"default": {"quota": "30/month", "overage": "allow"}}
+    with cluster(patient(own_server.url), tiers=tiers) as several:
+        assert 30 == several.flood(30, per_s=1_000.0)
+        eventually(lambda: all(process.is_over for process in several.processes))
+        assert 270 == several.flood(270, per_s=1_000.0)
+        eventually(lambda: 300 == counted(own_server))
+        over = sum(process.provider.quotas.usage()[0].over_quota for process in several.processes)
+
+    assert 270 == over
+
+
+WORKER = """
+    import asyncio, json, sys, time
+    from ezthrottle_provider import ASGIFairQueue, Provider
+
+    url, namespace, per_s, seconds = sys.argv[1] or None, sys.argv[2], float(sys.argv[3]), float(sys.argv[4])
+    tier = {"quota": "100 per 2 seconds"}
+    provider = Provider(redis_url=url, namespace=namespace, secret="a secret that is as long as it has to be",
+                        identify="ip", tiers={"default": tier, "unverified": tier})
+    scope = {"type": "http", "method": "GET", "path": "/", "headers": [], "client": ("192.0.2.1", 50_000)}
+    statuses = []
+
+    async def app(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": b""})
+
+    async def send(message):
+        if message["type"] == "http.response.start":
+            statuses.append(message["status"])
+
+    async def main():
+        queue = ASGIFairQueue(app, provider=provider)
+        await queue(dict(scope), None, send)
+        if url is not None:
+            while not provider.sync_thread.state.exchanges:
+                await asyncio.sleep(0.01)
+        print(flush=True)
+        begin = float(sys.stdin.readline())
+        statuses.clear()
+        for number in range(int(per_s * seconds)):
+            await asyncio.sleep(max(0.0, begin + number / per_s - time.time()))
+            await queue(dict(scope), None, send)
+
+    asyncio.run(main())
+    provider.close()
+    print(json.dumps([statuses.count(200), statuses.count(429)]))
+"""
+
+
+def admitted_by_processes(url: str, namespace: str, *, per_s: float, seconds: float) -> tuple[int, int]:
+    """Let real processes send requests of one customer; return how many were admitted and how many refused."""
+    command = [sys.executable, "-c", textwrap.dedent(WORKER), url, namespace, str(per_s), str(seconds)]
+    workers = [
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(PROCESSES)
+    ]
+    try:
+        for worker in workers:
+            assert worker.stdout is not None
+            worker.stdout.readline()
+        # When the windows of their first requests are over, and all begin anew.
+        begin = time.time() + 2.5
+        for worker in workers:
+            assert worker.stdin is not None
+            worker.stdin.write(f"{begin}\n")
+            worker.stdin.flush()
+        told = [json.loads(worker.communicate(timeout=60)[0]) for worker in workers]
+    finally:
+        for worker in workers:
+            worker.kill()
+            worker.wait()
+            for pipe in (worker.stdin, worker.stdout):
+                assert pipe is not None
+                pipe.close()
+    return sum(row[0] for row in told), sum(row[1] for row in told)
+
+
+@pytest.mark.promise
+def test_real_processes_exceed_a_quota_by_what_is_sent_within_two_exchanges(store_server: RedisServer):
+    def admitted() -> int:
+        namespace = store_server.fresh_namespace()
+        got, refused = admitted_by_processes(store_server.url, namespace, per_s=100.0, seconds=3.7)
+        assert 370 * PROCESSES == got + refused
+        return got
+
+    # Two windows. Two exchanges take 10 ms on a busy machine, in which 3 requests come.
+    most = 2 * (100 + 3 + 2 * PROCESSES)
+    assert 200 <= at_best(admitted, most) <= most
+
+
+@pytest.mark.promise
+def test_control_real_processes_without_a_server_admit_it_each():
+    admitted, _ = admitted_by_processes("", "quotas", per_s=100.0, seconds=3.7)
+
+    assert 2 * 100 * PROCESSES == admitted
+
+
+# Messages, and what is in the server
+
+
+def test_what_is_sent_again_because_the_answer_came_too_late_counts_once(own_server: OwnServer):
+    with Proxy(*own_server.address) as proxy:
+        host, port = proxy.address
+        with cluster(f"redis://{host}:{port}/0") as several:
+            assert 30 == several.flood(30, per_s=1_000.0)
+            eventually(lambda: 30 == counted(own_server))
+            proxy.latency_s = 0.2
+            assert 30 == several.flood(30, per_s=1_000.0)
+            # The server counts what it is told, and nobody hears so.
+            eventually(lambda: all(process.is_alone for process in several.processes))
+            eventually(lambda: counted(own_server) > 30)
+            assert 30 == several.flood(30, per_s=1_000.0)
+            proxy.latency_s = 0.0
+            eventually(lambda: not any(process.is_alone for process in several.processes))
+            eventually(lambda: counted(own_server) >= 90)
+            eventually(lambda: all(process.serve() and process.used() >= 90 for process in several.processes))
+            served = 90 + several.flood(30, per_s=1_000.0)
+            eventually(lambda: counted(own_server) >= served)
+            used = [process.provider.quotas.usage()[0].requests for process in several.processes]
+            eventually(lambda: counted(own_server) == sum(used))
+
+
+def test_no_key_and_no_secret_reaches_the_server(own_server: OwnServer):
+    with cluster(patient(own_server.url), processes=1) as several:
+        [process] = several.processes
+        process.serve(3)
+        eventually(lambda: 3 == counted(own_server))
+        names = own_server.ask("KEYS", "*")
+        assert isinstance(names, list)
+        account = process.caller.customer
+
+    assert any(account in str(name) for name in names)
+    assert not any(KEY.decode() in str(name) or "as long as it has" in str(name) for name in names)
+
+
+# A server that dies, and one that forgets
+
+
+def test_while_the_server_is_dead_each_goes_on_and_tells_it_when_it_is_back_and_empty(own_server: OwnServer):
+    with cluster(patient(own_server.url)) as several:
+        assert 60 == several.flood(60, per_s=1_000.0)
+        eventually(lambda: all(process.used() == 60 for process in several.processes))
+        own_server.kill()
+        assert 300 == several.flood(300, per_s=600.0)
+        assert [160] * 3 == [process.used() for process in several.processes]
+
+        own_server.restart()
+        eventually(lambda: not any(process.is_alone for process in several.processes))
+        eventually(lambda: all(process.serve() and process.used() >= 360 for process in several.processes))
+        used = sum(process.provider.quotas.usage()[0].requests for process in several.processes)
+        # Restored is only what somebody asks about; of what was told meanwhile one exchange may be forgotten.
+        eventually(lambda: all(process.asks() for process in several.processes) and 360 <= counted(own_server) <= used)
+
+
+def test_control_a_dead_server_counts_nothing_for_anybody(own_server: OwnServer):
+    with cluster(patient(own_server.url), quota="100/day") as several:
+        eventually(lambda: not any(process.is_alone for process in several.processes))
+        own_server.kill()
+        assert 300 == several.flood(600, per_s=1_000.0)
+
+
+@pytest.mark.promise
+def test_a_server_that_is_emptied_forgets_at_most_one_exchange(own_server: OwnServer):
+    with cluster(patient(own_server.url)) as several:
+        assert 90 == several.flood(90, per_s=1_000.0)
+        eventually(lambda: all(process.used() == 90 for process in several.processes))
+        own_server.flush()
+        begun = time.monotonic()
+        sent = several.flood(120, per_s=200.0)
+        eventually(lambda: all(process.serve() and process.used() >= 90 for process in several.processes))
+        took_s = time.monotonic() - begun
+        eventually(lambda: counted(own_server) >= 90 + sent - 100)
+        used = sum(process.provider.quotas.usage()[0].requests for process in several.processes)
+        eventually(lambda: all(process.used() == counted(own_server) for process in several.processes))
+
+        # Others told for half a second at most, 200 requests/s between them, before they were heard.
+        assert used - 100 <= counted(own_server) <= used
+        assert took_s < 10.0
+
+
+# A server and a file
+
+
+def test_after_a_restart_the_server_and_the_file_do_not_add_up(own_server: OwnServer, tmp_path: Path):
+    path = tmp_path / "usage.db"
+    for begun_with in (0, 60, 120):
+        with cluster(patient(own_server.url), quota="1000000/month", usage_db=str(path)) as several:
+            assert [begun_with] * PROCESSES == [process.used() for process in several.processes]
+            assert 60 == several.flood(60, per_s=300.0)
+            eventually(lambda used=begun_with + 60: used == counted(own_server))
+
+    assert 180 == sum(row.requests for row in read_usage(path))
+
+
+def test_when_server_and_processes_begin_anew_the_file_still_knows(own_server: OwnServer, tmp_path: Path):
+    path = tmp_path / "usage.db"
+    with cluster(patient(own_server.url), quota="150/month", usage_db=str(path)) as several:
+        assert 90 == several.flood(90, per_s=1_000.0)
+        eventually(lambda: 90 == counted(own_server))
+    own_server.flush()
+
+    with cluster(patient(own_server.url), quota="150/month", usage_db=str(path)) as several:
+        assert [90] * 3 == [process.used() for process in several.processes]
+        assert 60 == several.flood(60, per_s=1_000.0)
+        eventually(lambda: all(process.used() == 150 for process in several.processes))
+        assert 0 == several.flood(30, per_s=1_000.0)
+        assert 150 == counted(own_server)
