@@ -105,7 +105,7 @@ class Machine:
             "HOME": str(self._own),
             "PATH": f"{self._own}/bin:/usr/bin:/bin",
             "LANG": "C.UTF-8",
-            "PYTHONPATH": os.pathsep.join([str(HERE), str(ROOT / "tests"), str(self.folder)]),
+            "PYTHONPATH": os.pathsep.join([str(HERE), str(self.folder)]),
             "DOCS_MACHINE": str(self._own),
             "DOCS_PORTS": json.dumps(ports),
             "SSL_CERT_FILE": net["certificate"],

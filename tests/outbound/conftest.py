@@ -96,6 +96,7 @@ def all_that_is_kept(kept_in: dict[str, Any], tmp_path: Path) -> Callable[[], by
         server: Any = redis.RedisCluster.from_url(kept_in["store"]) if clustered else node
         everywhere = {"target_nodes": redis.RedisCluster.PRIMARIES} if clustered else {}
         reads = {
+            b"none": lambda key: b"",  # deleted meanwhile
             b"hash": server.hgetall,
             b"zset": lambda key: server.zrange(key, 0, -1),
             b"list": lambda key: server.lrange(key, 0, -1),

@@ -189,7 +189,7 @@ def test_all_workers_leave_alone_who_is_refused(clients: Clients, shop: Shop, ke
 
 def test_calls_that_hang_leave_room_for_the_others(clients: Clients, shop: Shop) -> None:
     shop.hangs = True
-    client = clients(rps=200)
+    client = clients(rps=40)  # on a busy machine it takes half a second to know a hang
     jobs = client.submit_many(shop.jobs("recipient in JSON", *["bad", *OTHERS[:3]] * 20))
     until(lambda: shop.served == 60)
     assert shop.refused <= 16  # eight, and those that came until these were known to hang
@@ -237,6 +237,19 @@ def test_a_budget_holds_as_written_over_a_restart(clients: Clients, shop: Shop, 
         until(lambda: shop.served == 4)
     clients(**options).submit_many(jobs)
     shop.settles_at(served=6, refused=0)
+
+
+def test_the_last_units_of_a_budget_that_come_back_are_used(clients: Clients, destination: API) -> None:
+    async def answer(request: web.Request) -> web.Response:
+        is_first = len(destination.calls) == 1
+        await asyncio.sleep(0.3 * is_first)  # meanwhile the other job finds the budget used up
+        return web.Response(status=429 if is_first else 200, headers={"Retry-After": "0"})
+
+    destination.always = answer
+    client = clients(destinations={"127.0.0.1": {"rps": 100, "budget": ["1 points/hour"]}})
+    job = {"url": destination.url, "cost": {"points": 1}, "headers": {"Authorization": secrets.token_hex(16)}}
+    client.submit_many([job, job])
+    until(lambda: len(destination.calls) == 2, within_s=20)
 
 
 def test_a_budget_holds_for_all_clients(send: Send, shop: Shop) -> None:

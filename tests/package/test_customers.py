@@ -251,7 +251,7 @@ def test_a_function_of_ones_own_gets_headers_and_scope():
 @pytest.mark.parametrize(
     ("scope", "failures"),
     [
-        ({"no tenant": 1}, ["KeyError at test_customers.py:30"]),
+        ({"no tenant": 1}, [f"KeyError at test_customers.py:{key_from_tenant.__code__.co_firstlineno + 2}"]),
         ({"tenant": 7}, ["TypeError: it returned int, not bytes, str or None"]),
         ({"tenant": None}, []),
         ({"tenant": ""}, []),

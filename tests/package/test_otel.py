@@ -91,6 +91,8 @@ async def test_a_request_is_followed_from_its_caller_through_the_wait_to_the_api
 
         async def app(scope: Any, receive: Any, send: Any) -> None:
             if scope["path"] == "/slow":
+                while not provider.gate.scheduler.waiting.count:
+                    await asyncio.sleep(0.005)
                 await asyncio.sleep(0.1)
             else:
                 parent = propagate.extract({header: dict(scope["headers"])[header.lower().encode()].decode()})
@@ -102,7 +104,8 @@ async def test_a_request_is_followed_from_its_caller_through_the_wait_to_the_api
         transport = httpx.ASGITransport(ASGIFairQueue(app, provider=provider))
         async with httpx.AsyncClient(transport=transport, base_url="http://shop") as shop:
             first = asyncio.create_task(shop.get("/slow", headers={"x-api-key": "a"}))
-            await asyncio.sleep(0.02)
+            while not provider.snapshot().pools["default"].in_flight:
+                await asyncio.sleep(0.005)
             carrier = {"x-api-key": "b"}
             with tracer.start_as_current_span("caller") as caller:
                 propagate.inject(carrier)

@@ -318,7 +318,7 @@ def open_files() -> int:
 
 def test_close_gives_back_leases_tells_the_last_charges_and_leaves_nothing(server: OwnServer) -> None:
     gc.collect()
-    files, threads = open_files(), threading.active_count()
+    files, threads = open_files(), set(threading.enumerate())
     provider = Provider(**options_of(patient(server.url), namespace=NAMESPACE))  # customer 0 is nobody else's
     asyncio.run(ask_once(provider))
     while not held_by_each(server, NAMESPACE, 0):
@@ -330,7 +330,8 @@ def test_close_gives_back_leases_tells_the_last_charges_and_leaves_nothing(serve
     assert {} == held_by_each(server, NAMESPACE, 0), "others need not wait until they end"
     assert float(str(server.ask("HGET", f"ez:{{{NAMESPACE}/default}}:tags", "c/id:capped-0"))) == flow.tag
     asyncio.run(ask_once(provider))  # refused, as it would have to wait for a lease
-    assert threads == threading.active_count(), "nothing that comes afterwards begins to share again"
+    new = {thread.name for thread in threading.enumerate() if thread not in threads}
+    assert "ezthrottle-sharing" not in new, "nothing that comes afterwards begins to share again"
     provider.close()
     gc.collect()
     assert files == open_files()

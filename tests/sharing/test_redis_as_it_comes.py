@@ -116,7 +116,7 @@ def job_through(url, closed_url):
     client = EZThrottle(store=url, namespace="shop", encryption_key=SECRET, allow_private=True)
     with closing(client):
         job = client.submit_job(url=closed_url, retry_policy={"max_retries": 0})
-        assert "failed" == client.wait(job["job_id"], 30).status
+        assert "connection_failed" == client.wait(job["job_id"], 30).reason
 
 
 @pytest.mark.slow

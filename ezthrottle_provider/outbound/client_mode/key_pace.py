@@ -77,6 +77,7 @@ class KeyPace:
     spent: dict[str, float] = field(default_factory=dict)  # by users who share the key, where calls name them
     served: float = 0.0  # what the user had spent whose call was served last
     least_cost: float = 0.0  # of the calls lately
+    used_up_at: float = inf  # since when no call has fitted into the budgets, and none was under way
     billed_at: float | None = None  # while Redis is being asked for the costs of calls
     silent_since: float = -inf  # the last answer, or the first call after a pause
     waiting: OrderedDict[Turn, None] = field(default_factory=OrderedDict)

@@ -7,6 +7,7 @@ answer that says what is left of a unit other than requests.
 from __future__ import annotations
 
 import time
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.outbound.client_mode.key_pace import KeyPace, Turn
@@ -28,6 +29,7 @@ __all__ = ["Purses", "UsedUpError"]
 _RISES: Final = 1.001
 _SHORT_WAIT_S: Final = 0.002
 _LONG_WAIT_S: Final = 0.5
+_GIVES_BACK_S: Final = 1.0  # the call that has taken the last units gives them back if it is late or refused
 
 
 class UsedUpError(Exception):
@@ -72,7 +74,11 @@ class Purses:
         try:
             grant = await self._pacer.acquire_async(purse, turn, _LONG_WAIT_S if leaves else None)
         except TurnTimeoutError:
-            raise UsedUpError(max(0.0, turn.starts_at - time.monotonic())) from None
+            now = time.monotonic()
+            purse.used_up_at = now if purse.in_flight else min(now, purse.used_up_at)
+            is_sure = now - purse.used_up_at >= _GIVES_BACK_S
+            raise UsedUpError(max(0.0, min(turn.starts_at - now, inf if is_sure else _GIVES_BACK_S))) from None
+        purse.used_up_at = inf
         self._keep(purse)
         if time.monotonic() - began > _SHORT_WAIT_S:
             dispatcher.delayed(place)
