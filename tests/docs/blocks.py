@@ -125,6 +125,21 @@ worker.stop()
 assert job.job_id == send_invoice(17)["job_id"]
 """
 
+# One file for both servers of the page.
+PRODUCTION_APP: Final = """
+cat > app.py <<END
+import sys
+from ezthrottle_provider import ASGIFairQueue, WSGIFairQueue
+from starlette.responses import PlainTextResponse
+from werkzeug import Response
+
+if "gunicorn.arbiter" in sys.modules:
+    app = WSGIFairQueue(Response("hello"), config="ezthrottle.toml")
+else:
+    app = ASGIFairQueue(PlainTextResponse("hello"), config="ezthrottle.toml")
+END
+"""
+
 SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
     ("README.md", "PlainTextResponse"): Run(file="app.py"),
     ("README.md", "FairQueueMiddleware, resolve="): Run(given=FASTAPI, then="verifies(app)", alone=True),
@@ -171,8 +186,11 @@ SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
         given=f"{FASTAPI}\nasgi_app = app\n{FLASK}\nwsgi_app = app",
         then="verifies(asgi_app)\nverifies(wsgi_app)",
     ),
-    ("docs/provider.md", "provider=provider"): Run(given=FASTAPI),
-    ("docs/provider.md", "provider.credit("): Run(
+    ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
+    ("docs/production.md", "gunicorn app:app"): Run(given='kill "$(cat "$DOCS_MACHINE/uvicorn.pid")"'),
+    ("docs/production.md", "ezthrottle status"): Run(given="sleep 2; curl http://localhost:8000/; sleep 1"),
+    ("docs/operating.md", "provider=provider"): Run(given=FASTAPI),
+    ("docs/quotas.md", "provider.credit("): Run(
         given="from ezthrottle_provider import Provider\n"
         "quotas = ['9/hour', '9 tokens/hour']\n"
         "provider = Provider(tiers={'default': {'quota': quotas}}, routes=[{'path': '/login', 'quota': '5/hour'}])"

@@ -43,7 +43,8 @@ def _addresses(host: Any, port: Any, family: int = 0, *rest: Any, **named: Any) 
 
 def _tell(self: socket.socket, *arguments: Any) -> None:
     _listen(self, *arguments)
-    Path(os.environ["DOCS_MACHINE"], f"listening-{os.getpid()}").touch()
+    for process in (os.getpid(), os.getppid()):  # with --workers, only uvicorn's children listen
+        Path(os.environ["DOCS_MACHINE"], f"listening-{process}").touch()
 
 
 socket.socket.connect = lambda self, address: _connect(self, _here(self, address))  # type: ignore[method-assign]
