@@ -139,6 +139,12 @@ else:
     app = ASGIFairQueue(PlainTextResponse("hello"), config="ezthrottle.toml")
 END
 """
+UVICORN_HAS_ENDED: Final = 'while kill "$(cat "$DOCS_MACHINE/uvicorn.pid")"; do sleep 0.2; done'
+# After the reload, a new worker has had its first request.
+A_WORKER_SHARES: Final = """
+sleep 2
+until curl http://localhost:8000/ && ezthrottle status; do sleep 0.2; done
+"""
 
 SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
     ("README.md", "PlainTextResponse"): Run(file="app.py"),
@@ -187,8 +193,8 @@ SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
         then="verifies(asgi_app)\nverifies(wsgi_app)",
     ),
     ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
-    ("docs/production.md", "gunicorn app:app"): Run(given='kill "$(cat "$DOCS_MACHINE/uvicorn.pid")"'),
-    ("docs/production.md", "ezthrottle status"): Run(given="sleep 2; curl http://localhost:8000/; sleep 1"),
+    ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
+    ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
     ("docs/operating.md", "provider=provider"): Run(given=FASTAPI),
     ("docs/quotas.md", "provider.credit("): Run(
         given="from ezthrottle_provider import Provider\n"
