@@ -125,6 +125,27 @@ worker.stop()
 assert job.job_id == send_invoice(17)["job_id"]
 """
 
+# One file for both servers of the page.
+PRODUCTION_APP: Final = """
+cat > app.py <<END
+import sys
+from ezthrottle_provider import ASGIFairQueue, WSGIFairQueue
+from starlette.responses import PlainTextResponse
+from werkzeug import Response
+
+if "gunicorn.arbiter" in sys.modules:
+    app = WSGIFairQueue(Response("hello"), config="ezthrottle.toml")
+else:
+    app = ASGIFairQueue(PlainTextResponse("hello"), config="ezthrottle.toml")
+END
+"""
+UVICORN_HAS_ENDED: Final = 'while kill "$(cat "$DOCS_MACHINE/uvicorn.pid")"; do sleep 0.2; done'
+# After the reload, a new worker has had its first request.
+A_WORKER_SHARES: Final = """
+sleep 2
+until curl http://localhost:8000/ && ezthrottle status; do sleep 0.2; done
+"""
+
 SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
     ("README.md", "PlainTextResponse"): Run(file="app.py"),
     ("README.md", "FairQueueMiddleware, resolve="): Run(given=FASTAPI, then="verifies(app)", alone=True),
@@ -171,8 +192,11 @@ SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
         given=f"{FASTAPI}\nasgi_app = app\n{FLASK}\nwsgi_app = app",
         then="verifies(asgi_app)\nverifies(wsgi_app)",
     ),
-    ("docs/provider.md", "provider=provider"): Run(given=FASTAPI),
-    ("docs/provider.md", "provider.credit("): Run(
+    ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
+    ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
+    ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
+    ("docs/operating.md", "provider=provider"): Run(given=FASTAPI),
+    ("docs/quotas.md", "provider.credit("): Run(
         given="from ezthrottle_provider import Provider\n"
         "quotas = ['9/hour', '9 tokens/hour']\n"
         "provider = Provider(tiers={'default': {'quota': quotas}}, routes=[{'path': '/login', 'quota': '5/hour'}])"
