@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import time
 from collections.abc import Callable
@@ -17,6 +18,14 @@ def until(holds: Callable[[], object], meanwhile: Callable[[], object] = lambda:
         assert time.monotonic() < deadline, "not in time"
         meanwhile()
         time.sleep(0.005)
+
+
+async def soon(holds: Callable[[], object], within_s: float = 60.0) -> None:
+    """Do as ``until`` in an event loop."""
+    deadline = time.monotonic() + within_s
+    while not holds():
+        assert time.monotonic() < deadline, "not in time"
+        await asyncio.sleep(0.001)
 
 
 def unused_port() -> int:

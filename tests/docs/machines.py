@@ -23,7 +23,7 @@ from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.testing import redis_sentinel, redis_server
 from ezthrottle_provider.testing.certificates import Certificate
 
-from .blocks import ROOT, Block, Run
+from .blocks import Block, Run
 
 __all__ = ["HOSTS", "Machine", "internet"]
 

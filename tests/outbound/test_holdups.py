@@ -241,15 +241,15 @@ def test_a_budget_holds_as_written_over_a_restart(clients: Clients, shop: Shop, 
 
 def test_the_last_units_of_a_budget_that_come_back_are_used(clients: Clients, destination: API) -> None:
     async def answer(request: web.Request) -> web.Response:
-        is_first = len(destination.calls) == 1
-        await asyncio.sleep(0.3 * is_first)  # meanwhile the other job finds the budget used up
-        return web.Response(status=429 if is_first else 200, headers={"Retry-After": "0"})
+        is_last = len(destination.calls) == 4
+        await asyncio.sleep(0.3 * is_last)  # meanwhile the next job finds the budget used up
+        return web.Response(status=429 if is_last else 200, headers={"Retry-After": "0"} if is_last else {})
 
     destination.always = answer
-    client = clients(destinations={"127.0.0.1": {"rps": 100, "budget": ["1 points/hour"]}})
+    client = clients(destinations={"127.0.0.1": {"rps": 100, "budget": ["4 points/hour"]}})
     job = {"url": destination.url, "cost": {"points": 1}, "headers": {"Authorization": secrets.token_hex(16)}}
-    client.submit_many([job, job])
-    until(lambda: len(destination.calls) == 2, within_s=20)
+    client.submit_many([job] * 5)
+    until(lambda: len(destination.calls) == 5, within_s=20)
 
 
 def test_a_budget_holds_for_all_clients(send: Send, shop: Shop) -> None:

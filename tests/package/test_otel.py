@@ -22,6 +22,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from ezthrottle_provider import ASGIFairQueue, EZThrottle, Provider
 from ezthrottle_provider.otel import instrument
+from tests.helpers import soon
 
 
 class Receiver(ThreadingHTTPServer):
@@ -91,8 +92,7 @@ async def test_a_request_is_followed_from_its_caller_through_the_wait_to_the_api
 
         async def app(scope: Any, receive: Any, send: Any) -> None:
             if scope["path"] == "/slow":
-                while not provider.gate.scheduler.waiting.count:
-                    await asyncio.sleep(0.005)
+                await soon(lambda: provider.gate.scheduler.waiting.count)
                 await asyncio.sleep(0.1)
             else:
                 parent = propagate.extract({header: dict(scope["headers"])[header.lower().encode()].decode()})
@@ -104,8 +104,7 @@ async def test_a_request_is_followed_from_its_caller_through_the_wait_to_the_api
         transport = httpx.ASGITransport(ASGIFairQueue(app, provider=provider))
         async with httpx.AsyncClient(transport=transport, base_url="http://shop") as shop:
             first = asyncio.create_task(shop.get("/slow", headers={"x-api-key": "a"}))
-            while not provider.snapshot().pools["default"].in_flight:
-                await asyncio.sleep(0.005)
+            await soon(lambda: provider.snapshot().pools["default"].in_flight)
             carrier = {"x-api-key": "b"}
             with tracer.start_as_current_span("caller") as caller:
                 propagate.inject(carrier)

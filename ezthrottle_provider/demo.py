@@ -1,0 +1,449 @@
+"""``ezthrottle demo``: one customer floods a real server, and fair queues keep the others fast.
+
+Four acts: no flood, no limiter, one shared queue, fair queues. Three processes run on 127.0.0.1, so that none slows
+another: this one draws, one is the API, and one plays its customers. Needs the extra ``demo`` (Starlette, uvicorn).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import importlib.util
+import json
+import logging
+import math
+import multiprocessing
+import os
+import random
+import socket
+import sys
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from rich import box
+from rich.console import Console, Group
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from .customers import Customer
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+    from multiprocessing.process import BaseProcess
+
+__all__ = ["run"]
+
+
+class DemoError(Exception):
+    """The demo could not run; the text has the reason."""
+
+
+class Role(NamedTuple):
+    """A customer. It keeps so many ``connections`` busy, or without any sends ``QUIET_RPS`` requests a second."""
+
+    name: str
+    tier: str
+    connections: int = 0
+
+
+class Act(NamedTuple):
+    """The API behind a ``limiter``, for a ``part`` of the demo's time."""
+
+    title: str
+    limiter: str
+    text: str
+    part: float = 0.26
+
+
+SLOTS: Final = 8  # of the simulated database, and so of both limiters
+TIERS: Final = {"free": {"weight": 1}, "pro": {"weight": 4}}
+MAX_QUEUE: Final = 100  # fewer than the connections of the flood, so that some of it is refused
+QUIET_RPS: Final = 20  # less than the smallest share here
+TOLERATED: Final = 3.0  # times the p99 alone; wide, as other programs run where a demo is shown
+
+QUIET: Final = (Role("anna", "free"), Role("ben", "free"), Role("carla", "pro"))
+IMPORTER: Final = Role("importer", "pro", 32)
+SCRAPER: Final = Role("scraper", "free", 128)
+ROLES: Final = (*QUIET, IMPORTER, SCRAPER)
+
+ALONE: Final = Act("Alone", "", "Prologue: only the quiet customers make requests. There is no flood.", 0.14)
+UNGUARDED: Final = Act(
+    "No limiter", "", "Act 1 of 3: the scraper floods the API. All queries run at once and slow each other down."
+)
+SHARED: Final = Act(
+    "Shared queue",
+    "shared",
+    f"Act 2 of 3: asyncio.Semaphore({SLOTS}). All customers wait in one queue, behind the flood.",
+)
+FAIR: Final = Act(
+    "Fair queues", "fair", "Act 3 of 3: FairQueueMiddleware. Each customer has a queue, and they take turns by weight."
+)
+ACTS: Final = (ALONE, UNGUARDED, SHARED, FAIR)
+
+_HOST: Final = "127.0.0.1"
+_PATIENCE_S: Final = 30.0
+_HOUR_S: Final = 3600.0
+_BUSY_MS: Final = 50.0  # customers that are later than this with a request show an overloaded machine
+_BROKEN: Final = (OSError, EOFError, ValueError)
+
+
+@dataclass(slots=True)
+class ActResult:
+    """What each customer got in ``counted_s`` of the ``seconds`` of an act; ``late_ms`` is how late one was to ask."""
+
+    seconds: float
+    counted_s: float = 0.0
+    late_ms: float = 0.0
+    latencies_ms: defaultdict[Role, list[float]] = field(default_factory=lambda: defaultdict(list))
+    served: Counter[Role] = field(default_factory=Counter)
+    refused: Counter[Role] = field(default_factory=Counter)
+
+    def note(self, role: Role, status: int, latency_ms: float) -> None:
+        """Count a request; the status 0 is no answer at all."""
+        (self.served if status == 200 else self.refused)[role] += 1
+        if status in (0, 200):
+            self.latencies_ms[role].append(latency_ms)
+
+    def percentile(self, part: float, *roles: Role) -> float:
+        """Return a percentile of the latencies of these customers, by default the quiet ones; NaN without any."""
+        ordered = sorted(latency for role in roles or QUIET for latency in self.latencies_ms[role])
+        return ordered[math.ceil(part * len(ordered)) - 1] if ordered else math.nan
+
+
+# -- the API ---------------------------------------------------------------------------------------------------------
+
+
+def _api(limiter: str, listening: socket.socket) -> None:
+    """Serve one route. Its queries take 10 to 30 ms on 8 cores; more share them, and each further 8 cost all 3 %."""
+    import uvicorn
+    from starlette.applications import Starlette
+    from starlette.responses import JSONResponse
+    from starlette.routing import Route
+
+    from starlette_ezthrottle import FairQueueMiddleware
+
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # its refusals would tear the table
+    running, slots = 0, asyncio.Semaphore(SLOTS if limiter == "shared" else sys.maxsize)
+    customers = {f"demo-{role.name}": Customer(role.name, tier=role.tier) for role in ROLES}
+
+    async def report(request: object) -> JSONResponse:
+        nonlocal running
+        async with slots:
+            running += 1
+            work_s, began = random.uniform(0.010, 0.030), time.perf_counter()  # noqa: S311 - no secret
+            while work_s > 0.0:
+                crowd, before = max(1.0, running / SLOTS), time.perf_counter()
+                slowdown = crowd * (1.0 + 0.03 * (crowd - 1.0))
+                await asyncio.sleep(min(work_s, 0.005) * slowdown)
+                work_s -= (time.perf_counter() - before) / slowdown
+            running -= 1
+        return JSONResponse({"report": "42 rows", "database_ms": round((time.perf_counter() - began) * 1e3, 1)})
+
+    async def customer_of(key: str) -> Customer | None:
+        return customers.get(key)
+
+    app = Starlette(routes=[Route("/report", report), Route("/health", JSONResponse("ok"))])
+    if limiter == "fair":
+        limits: dict[str, Any] = {"tiers": TIERS, "max_concurrent": SLOTS, "max_queue": MAX_QUEUE}
+        app.add_middleware(FairQueueMiddleware, identify="header:x-api-key", resolve=customer_of, **limits)
+    # Connections are kept for longer than any Retry-After here, so that no customer finds its own closed.
+    uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_keep_alive=75)).run([listening])
+
+
+@contextmanager
+def _serving(limiter: str, port: int = 0) -> Iterator[tuple[BaseProcess, int]]:
+    """Run the API; yield its process and its port once it answers."""
+    try:
+        listening = socket.create_server((_HOST, port), backlog=512)
+    except (OSError, OverflowError) as error:
+        raise DemoError(f"Cannot listen on {_HOST}:{port}: {error}. Use another --port.") from error
+    port = listening.getsockname()[1]
+    with listening, _child(_api, limiter, listening) as process:
+        listening.close()  # now connecting fails at once if the child has died
+        try:
+            with closing(http.client.HTTPConnection(_HOST, port, timeout=_PATIENCE_S)) as connection:
+                connection.request("GET", "/health")
+                connection.getresponse().read()
+        except (OSError, http.client.HTTPException) as error:
+            raise DemoError(f"The demo API did not start ({type(error).__name__}).") from error
+        yield process, port
+
+
+@contextmanager
+def _child(function: Callable[..., None], *arguments: object) -> Iterator[BaseProcess]:
+    process = multiprocessing.get_context("spawn").Process(target=_as_child, args=(function, *arguments))
+    process.start()
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.join()
+
+
+def _as_child(function: Callable[..., None], *arguments: object) -> None:
+    """Run a function out of the reach of Ctrl-C and of the user's settings, and end when the parent does."""
+
+    def watch(parent: Any) -> None:
+        parent.join()
+        os._exit(1)
+
+    os.setsid()
+    threading.Thread(target=watch, args=(multiprocessing.parent_process(),), daemon=True).start()
+    for name in [name for name in os.environ if name.startswith("EZTHROTTLE_")]:
+        del os.environ[name]
+    function(*arguments)
+
+
+# -- its customers ---------------------------------------------------------------------------------------------------
+
+
+def _customers(port: int, roles: tuple[Role, ...], seconds: float, pipe: Connection) -> None:
+    """Play customers, and send an ``ActResult`` four times a second. The first fifth, at most 1 s, is not counted."""
+    clock = time.perf_counter
+    begin = clock()
+    since, end = begin + min(1.0, seconds / 5), begin + seconds
+    result = ActResult(end - since)
+    idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
+
+    async def ask(role: Role, due: float) -> float:
+        """Return how long to wait afterwards. HTTP is written by hand: a client library would be the bottleneck."""
+        status, wait_s = 0, 0.5
+        try:
+            with suppress(*_BROKEN):
+                reader, writer = idle.pop() if idle else await asyncio.open_connection(_HOST, port)
+                writer.write(f"GET /report HTTP/1.1\r\nhost: demo\r\nx-api-key: demo-{role.name}\r\n\r\n".encode())
+                first, *lines = (await reader.readuntil(b"\r\n\r\n")).lower().split(b"\r\n")[:-2]
+                headers = dict(line.split(b": ", 1) for line in lines)
+                await reader.readexactly(int(headers[b"content-length"]))
+                status, wait_s = int(first.split()[1]), float(headers.get(b"retry-after", 0))
+                idle.append((reader, writer))
+        finally:
+            # A schedule is judged by all that left in the counted time, a busy connection by what came back in it.
+            if since <= (clock() if role.connections else due) < end:
+                result.note(role, status, (clock() - due) * 1e3)
+        return wait_s
+
+    async def flood(role: Role) -> None:
+        while True:
+            wait_s = await ask(role, clock())
+            await asyncio.sleep(wait_s)
+
+    async def tell() -> None:
+        while True:
+            await asyncio.sleep(0.25)
+            result.counted_s = max(0.0, min(clock(), end) - since)
+            pipe.send(result)
+
+    async def perform() -> None:
+        tasks = [asyncio.create_task(flood(role)) for role in roles for _ in range(role.connections)]
+        tasks.append(asyncio.create_task(tell()))
+        asked = []
+        for number in range(int(seconds * QUIET_RPS * len(QUIET))):  # on schedule, however slow the API is
+            due = begin + number / (QUIET_RPS * len(QUIET))
+            await asyncio.sleep(due - clock())
+            result.late_ms = max(result.late_ms, (clock() - due) * 1e3 if due >= since else 0.0)
+            asked.append(asyncio.create_task(ask(QUIET[number % len(QUIET)], due)))
+        await asyncio.sleep(end - clock())
+        await asyncio.wait(asked, timeout=3.0)
+
+    asyncio.run(perform())  # cancels what is left: a quiet request then counts as not answered
+    result.counted_s = result.seconds
+    pipe.send(result)
+
+
+def play(act: Act, seconds: float) -> Iterator[ActResult]:
+    """Run an act; yield its measurements so far, and last the complete ones. Raises ``DemoError``."""
+    ours, theirs = multiprocessing.Pipe(duplex=False)
+    roles = QUIET if act is ALONE else ROLES
+    with ours, theirs, _serving(act.limiter) as (_, port), _child(_customers, port, roles, seconds, theirs) as load:
+        theirs.close()
+        with suppress(EOFError):
+            while ours.poll(_PATIENCE_S):
+                yield ours.recv()
+        load.join(_PATIENCE_S)
+        if load.exitcode != 0:
+            raise DemoError("The process that plays the customers has failed.")
+
+
+# -- what is shown ---------------------------------------------------------------------------------------------------
+
+
+def judge(results: Mapping[Act, ActResult]) -> str:
+    """Return why a run does not show that fair queues keep the others fast; empty if it does."""
+    alone, _, shared, fair = p99s = [results[act].percentile(0.99) for act in ACTS]
+    if any(map(math.isnan, p99s)):
+        reason = "It measured no request of a quiet customer."
+    elif refused := sum(results[FAIR].refused[role] for role in QUIET):
+        reason = f"{refused} requests of quiet customers were refused or not answered with fair queues."
+    elif fair > TOLERATED * alone:
+        reason = f"With fair queues the quiet customers waited more than {TOLERATED:.0f} times as long as alone."
+    elif shared <= TOLERATED * alone:
+        reason = "The flood slowed no customer in the shared queue, so this run proves nothing."
+    else:
+        return ""
+    late_ms = max(result.late_ms for result in results.values())
+    if late_ms < _BUSY_MS:
+        return f"{reason} Run the demo again, and report a bug if the result is the same."
+    return f"{reason} This machine is busy (the customers were up to {late_ms:.0f} ms late): try again when it is idle."
+
+
+def summary(results: Mapping[Act, ActResult]) -> str:
+    """Return the figures of a run in two sentences."""
+    alone, unguarded, shared, fair = (f"{results[act].percentile(0.99):.0f} ms" for act in ACTS)
+    before, after = (results[act].served[IMPORTER] / max(1, results[act].served[SCRAPER]) for act in (SHARED, FAIR))
+    return (
+        f"99 of 100 requests of the quiet customers were answered within {alone} alone, {unguarded} without a limiter, "
+        f"{shared} in one shared queue and {fair} with fair queues. The importer pays for 4 times the share of the "
+        f"scraper: it was served {before:.1f} times as often in the shared queue, {after:.1f} times with fair queues."
+    )
+
+
+def table_of(results: Mapping[Act, ActResult]) -> Table:
+    """Return a row for each customer and a column for each act; it fits a terminal of 80 by 24."""
+    title = "Answer times in ms: p50 / p99 (half / 99 of 100 were faster)"
+    table = Table("Customer", title=title, title_style="bold", box=box.SIMPLE, show_edge=False)
+    for act in ACTS:
+        table.add_column(act.title, justify="right", min_width=12)
+    for role in ROLES:
+        sends = f"{role.connections} connections" if role.connections else f"{QUIET_RPS} requests/s"
+        name = Text.assemble((role.name, "bold"), f" ({role.tier})\n", (sends, "dim"))
+        table.add_row(name, *(_cell(results, act, role) for act in ACTS), end_section=role is QUIET[-1])
+    return table
+
+
+def _cell(results: Mapping[Act, ActResult], act: Act, role: Role) -> Text:
+    result = results.get(act)
+    if result is None or not result.latencies_ms[role]:
+        return Text("-", style="dim")
+    p99, style = result.percentile(0.99, role), ""
+    if act is not ALONE and role in QUIET:
+        style = "bold green" if p99 <= TOLERATED * results[ALONE].percentile(0.99, role) else "bold red"
+    return Text.assemble(
+        (f"{result.percentile(0.5, role):.0f} / {p99:.0f}", style),
+        (f"\n{result.served[role] / max(result.counted_s, 1e-9):.0f}/s served", "dim"),
+        (f"\n{result.refused[role]} refused" if result.refused[role] else "", "yellow"),
+    )
+
+
+def picture(act: Act, results: Mapping[Act, ActResult]) -> Group:
+    """Return the live display: what is played, for how long yet, and the table."""
+    left_s = math.ceil(results[act].seconds - results[act].counted_s)
+    state = f"{left_s} s left ..." if left_s else "waiting for the last responses ..."
+    return Group(Text.assemble((act.text, "bold"), f"\n{state}"), table_of(results))
+
+
+def perform(console: Console, seconds: float) -> dict[Act, ActResult]:
+    """Play all acts: in a live table on a terminal, else with two lines for each."""
+    results: dict[Act, ActResult] = {}
+    is_live = console.is_terminal and not console.is_dumb_terminal
+    with Live(console=console, auto_refresh=False, transient=True) as live:
+        for act in ACTS:
+            if not is_live:
+                console.print(act.text)
+            for result in play(act, act.part * seconds):
+                results[act] = result
+                if is_live:
+                    live.update(picture(act, results), refresh=True)
+            if not is_live:
+                half, most = (results[act].percentile(part) for part in (0.5, 0.99))
+                console.print(f"  quiet customers: p50 {half:.0f} ms, p99 {most:.0f} ms")
+    return results
+
+
+_INTRODUCTION: Final = f"""\
+One customer floods an API. How fast is it for the others?
+
+A real uvicorn server on {_HOST} serves an API with a simulated database: a query takes 10-30 ms while {SLOTS} or \
+fewer run at once, and longer when there are more.
+
+  anna (free), ben (free), carla (pro): quiet customers, {QUIET_RPS} requests/s each
+  scraper (free): a script out of control, {SCRAPER.connections} connections without a pause
+  importer (pro): a large job of a paying customer, {IMPORTER.connections} connections
+
+Free customers have weight 1, pro customers weight 4; only fair queues use the weights.
+"""
+
+_WHAT_NEXT: Final = f"""
+The only difference between act 1 and act 3 is this line (customer_of returns the customer of a key):
+
+  app.add_middleware(FairQueueMiddleware, identify="header:x-api-key",
+                     resolve=customer_of, max_concurrent={SLOTS},
+                     max_queue={MAX_QUEUE}, tiers={json.dumps(TIERS)})
+
+To try this API yourself: ezthrottle demo --serve
+"""
+
+_GUIDE: Final = f"""\
+The demo API is up at URL with fair queues for {SLOTS} slots.
+Tiers: free (weight 1), pro (weight 4). Ctrl-C stops it. From another terminal:
+
+1. Ask as a quiet customer (free), and look at the headers:
+
+     curl -i -H 'x-api-key: demo-anna' URL/report
+
+   X-EZTHROTTLE-RPS              requests/s that this customer may send now
+   X-EZTHROTTLE-MAX-CONCURRENT   how many of them at once
+   RateLimit-Policy, RateLimit   the same for clients that read the IETF draft
+
+2. Flood it for some seconds; the output counts the answers by status:
+
+     curl -sZ --parallel-max 100 -o /dev/null -w '%{{http_code}}\\n' \\
+       -H 'x-api-key: demo-scraper' 'URL/report?n=[1-5000]' \\
+       2>/dev/null | sort | uniq -c
+
+3. Meanwhile ask again: it takes hardly longer, and RPS is now your share.
+
+     curl -s -o /dev/null -w '%{{time_total}} s\\n' \\
+       -H 'x-api-key: demo-anna' URL/report
+     curl -i -H 'x-api-key: demo-carla' URL/report    # pro: a larger share
+
+4. Here one key may have {MAX_QUEUE} requests waiting. Ask 150 times at once, and some are
+   refused: look at the status, Retry-After, and the body, which says why.
+
+     curl -siZ --parallel-max 150 -H 'x-api-key: demo-scraper' \\
+       'URL/report?n=[1-150]' 2>/dev/null | grep -a -m1 -A13 ' 429 '
+"""
+
+
+def _keep_up(port: int) -> int:
+    with _serving(FAIR.limiter, port) as (api, port):
+        print(_GUIDE.replace("URL", f"http://{_HOST}:{port}"), flush=True)
+        with suppress(KeyboardInterrupt):
+            api.join(_HOUR_S)
+        if api.exitcode is not None:
+            raise DemoError("The demo API ended by itself.")
+    print("\nStopped.")
+    return 0
+
+
+def run(*, serve: bool = False, port: int = 8000, seconds: float = 30.0, plain: bool = False) -> int:
+    """Run the demo; return 0 if fair queues kept the others fast, 1 if not, 2 if it could not run, 130 after Ctrl-C.
+
+    ``plain`` prints lines instead of a live table. With ``serve`` only the API runs, until Ctrl-C or for an hour.
+    """
+    console = Console(highlight=False, markup=False, force_terminal=False if plain or not sys.stdout.isatty() else None)
+    try:
+        if missing := [name for name in ("starlette", "uvicorn") if importlib.util.find_spec(name) is None]:
+            raise DemoError(f'The demo needs {" and ".join(missing)}. Run: pip install "ezthrottle-provider[demo]"')
+        if serve:
+            return _keep_up(port)
+        console.print(_INTRODUCTION)
+        results = perform(console, seconds)
+    except DemoError as error:
+        print(error, file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        print("Interrupted. All processes of the demo have ended.", file=sys.stderr)
+        return 130
+    console.print("", table_of(results), "", summary(results), sep="\n")
+    if reason := judge(results):
+        print(f"The fair queues did not pass this run. {reason}", file=sys.stderr)
+        return 1
+    print(_WHAT_NEXT)
+    return 0
