@@ -14,7 +14,6 @@ to 3 times the rate that the best number can serve, and leave after two seconds.
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -30,11 +29,12 @@ from loadtests.harness.deployments import Deployment
 from loadtests.harness.fleets import Fleet
 from loadtests.harness.impatience import Crowd
 from loadtests.harness.legs import Leg, run_leg
-from loadtests.harness.reports import ANYHOW, Report, parse
-from loadtests.harness.servers import Placement
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, pinned
 from loadtests.harness.sources import Flood, request
 
-__all__ = ["main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 TOO_MANY: Final = 32
 CUSTOMERS: Final = 10
@@ -141,46 +141,54 @@ REAL: Final = {
 }
 
 
-def measure(
-    placement: Placement,
-    *,
-    cases: int,
-    servers: int,
-    loads: Sequence[float],
-    seconds: float,
-    useful: float,
-    average: float,
-    p99: float,
-) -> Report:
-    """Run all cases; the last three are the limits. ``loads`` are those of the real servers."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many of the cases and servers, the ``loads`` of the servers and for how long, and three limits."""
+
+    cases: int
+    servers: int
+    loads: tuple[float, ...]
+    seconds: float
+    useful: float
+    average: float
+    p99: float
+
+
+FULL = Plan(cases=len(CASES), servers=len(REAL), loads=LOADS, seconds=20.0, useful=0.93, average=0.95, p99=1.25)
+QUICK = Plan(cases=4, servers=1, loads=(), seconds=10.0, useful=0.8, average=0.9, p99=1.6)
+
+
+def measure(plan: Plan, placement: Placement) -> Report:
+    """Run all cases."""
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # simulated overloads would fill the screen
     report = Report("Nothing set ÷ the right number", "case", "number", "work", "p99 inside", "32 slots", calm=ANYHOW)
     parts, longest, controls = [], [], []
-    for name, case in islice(CASES.items(), cases):
+    for name, case in islice(CASES.items(), plan.cases):
         number = round(case.service.capacity) // case.processes
         found, best, control = map(case.run, ({}, {"max_concurrent": number}, {"max_concurrent": TOO_MANY}))
         parts.append(found[0] / best[0])
         longest.append(found[1] / best[1])
         controls.append(control[0] / best[0])
         report.row(name, number, parts[-1], longest[-1], controls[-1])
-    report.at_least("least work ÷ that of the right number", min(parts), useful)
-    report.at_least("average work ÷ that of the right number", fmean(parts), average)
-    report.at_most("longest p99 inside ÷ that of the right number", max(longest), p99)
+    report.at_least("least work ÷ that of the right number", min(parts), plan.useful)
+    report.at_least("average work ÷ that of the right number", fmean(parts), plan.average)
+    report.at_most("longest p99 inside ÷ that of the right number", max(longest), plan.p99)
     report.at_most("control, 32 slots: least work ÷ that of the right number", min(controls), 0.75)
     refusals = 0
-    for name, real in islice(REAL.items(), servers):
-        legs = {number: _serve(real, number, seconds, placement) for number in real.numbers}
+    for name, real in islice(REAL.items(), plan.servers):
+        legs = {number: _serve(real, number, plan.seconds, placement) for number in real.numbers}
         best = max(legs, key=lambda number: legs[number].flood_per_s)
-        leg = _serve(real, None, seconds, placement)
+        leg = _serve(real, None, plan.seconds, placement)
         refusals += leg.flood_refused
         done, control = (one.flood_per_s / legs[best].flood_per_s for one in (leg, legs[real.numbers[-1]]))
         report.row(name, best, done, _inside_s(leg) / _inside_s(legs[best]), control)
-        report.at_least(f"{name}: work ÷ that of the best number", done, useful)
-        if loads:
-            rates = [load * legs[best].flood_per_s for load in loads]
-            automatic, fixed = (_answer(real, slots, rates, seconds, placement) for slots in (None, best))
-            for load, ours, theirs in zip(loads, automatic, fixed, strict=True):
+        report.at_least(f"{name}: work ÷ that of the best number", done, plan.useful)
+        if plan.loads:
+            rates = [load * legs[best].flood_per_s for load in plan.loads]
+            automatic, fixed = (_answer(real, slots, rates, plan.seconds, placement) for slots in (None, best))
+            for load, ours, theirs in zip(plan.loads, automatic, fixed, strict=True):
                 report.row(f"{name}, {load:g} times", best, ours / theirs, "", "")
-                report.at_least(f"{name}, {load:g} times the capacity: answers in time", ours / theirs, useful)
+                report.at_least(f"{name}, {load:g} times the capacity: answers in time", ours / theirs, plan.useful)
     report.at_most("requests refused", refusals, 0)
     return report
 
@@ -226,26 +234,5 @@ def _inside_s(leg: Leg) -> float:
     return sum(leg.slot_s.values()) / leg.flood_per_s
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # simulated overloads would fill the screen
-    with Placement() as placement:
-        if options.quick:
-            report = measure(placement, cases=4, servers=1, loads=(), seconds=10.0, useful=0.8, average=0.9, p99=1.6)
-        else:
-            report = measure(
-                placement,
-                cases=len(CASES),
-                servers=len(REAL),
-                loads=LOADS,
-                seconds=20.0,
-                useful=0.93,
-                average=0.95,
-                p99=1.25,
-            )
-        return report.show(placement)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

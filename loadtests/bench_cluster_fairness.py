@@ -13,78 +13,71 @@ chance: the spread of the shared cluster may have grown by no more than that of 
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
 import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
 from multiprocessing import get_context
 from statistics import mean, median
 from typing import NamedTuple
 
-from rich.console import Console
-from rich.table import Table
-
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.sharing.cluster.skews import Spread, measured, one_scheduler, skewed_world
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _LEAST_RATIO = 0.99
 _MOST_ALONE = 0.8
 _WORLDS = ("shared", "one scheduler", "not shared")
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when the shared cluster is fair and the control is not."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=int, default=600, metavar="S", help="simulated, at least 200")
-    parser.add_argument("--seeds", type=int, default=3, metavar="N")
-    options = parser.parse_args(argv)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many seconds to simulate (at least 200), and with how many seeds."""
+
+    seconds: int
+    seeds: int
+
+
+FULL = Plan(seconds=600, seeds=3)
+
+
+def measure(plan: Plan) -> Report:
+    """Simulate each world with each seed."""
+    columns = ("spread in the second minute", "spread in the last", "÷", "min-max at the end")
+    report = Report("Service per weight of 100 customers, means over the seeds", "", *columns)
     early = [float(at) for at in range(60, 121, 2)]
-    late = [float(at) for at in range(options.seconds - 60, options.seconds + 1, 2)]
-    console = Console(width=120)
+    late = [float(at) for at in range(plan.seconds - 60, plan.seconds + 1, 2)]
     begun = time.monotonic()
     runs: dict[str, list[_Run]] = {name: [] for name in _WORLDS}
     # Each run is a process of its own: they share nothing, and their clocks are virtual.
     with ProcessPoolExecutor(mp_context=get_context("spawn")) as workers:
         asked = [
             (seed, name, workers.submit(_run, name, seed, early, late))
-            for seed in range(1, options.seeds + 1)
+            for seed in range(1, plan.seeds + 1)
             for name in _WORLDS
         ]
         for seed, name, done in asked:
-            run, last = done.result()
-            runs[name].append(run)
-            console.print(f"seed {seed}: {name:>14} {last}", highlight=False)
-    table = Table(title="Service per weight of 100 customers, means over the seeds", title_justify="left")
-    for column in ("", "spread in the second minute", "spread in the last", "÷", "min-max at the end"):
-        table.add_column(column)
-    for name, found in runs.items():
-        first, last = mean(run.first for run in found), mean(run.last for run in found)
-        ratio = mean(run.ratio for run in found)
-        table.add_row(name, f"{first:.3f}", f"{last:.3f}", f"{last / first:.2f}", f"{ratio:.4f}")
-    console.print(table)
-    shared = runs["shared"]
-    growth = mean(run.last for run in shared) / mean(run.first for run in shared)
-    chance = max(max(run.last / run.first, run.first / run.last) for run in runs["one scheduler"])
-    least = min(run.ratio for run in shared)
-    ok = least >= _LEAST_RATIO and growth <= chance and max(run.ratio for run in runs["not shared"]) < _MOST_ALONE
-    figures = {
-        "ok": ok,
-        "seconds": options.seconds,
-        "seeds": options.seeds,
-        "ratio": round(least, 4),
-        "ratio_one_scheduler": round(min(run.ratio for run in runs["one scheduler"]), 4),
-        "ratio_not_shared": round(max(run.ratio for run in runs["not shared"]), 4),
-        "spread_second_minute": round(mean(run.first for run in shared), 3),
-        "spread_last_minute": round(mean(run.last for run in shared), 3),
-        "growth": round(growth, 3),
-        "growth_by_chance": round(chance, 3),
-        "took_s": round(time.monotonic() - begun, 1),
-    }
-    print("RESULT " + json.dumps(figures), flush=True)
-    return 0 if ok else 1
+            one, look = done.result()
+            runs[name].append(one)
+            print(f"seed {seed}: {name:>14} {look}", flush=True)
+    means = {name: _Run(*map(mean, zip(*found, strict=True))) for name, found in runs.items()}
+    for name, (first, last, ratio) in means.items():
+        report.row(name, f"{first:.3f}", f"{last:.3f}", last / first, f"{ratio:.4f}")
+    shared = means["shared"]
+    chance = max(max(one.last / one.first, one.first / one.last) for one in runs["one scheduler"])
+    report.at_least("ratio", min(one.ratio for one in runs["shared"]), _LEAST_RATIO)
+    report.at_most("growth", shared.last / shared.first, chance)
+    report.below("ratio_not_shared", max(one.ratio for one in runs["not shared"]), _MOST_ALONE)
+    report.figures(
+        ratio_one_scheduler=round(min(one.ratio for one in runs["one scheduler"]), 4),
+        spread_second_minute=round(shared.first, 3),
+        spread_last_minute=round(shared.last, 3),
+        growth_by_chance=round(chance, 3),
+        took_s=round(time.monotonic() - begun, 1),
+    )
+    return report
 
 
 class _Run(NamedTuple):
@@ -99,8 +92,8 @@ def _run(name: str, seed: int, early: Sequence[float], late: Sequence[float]) ->
     alone = name == "not shared"
     times = early if alone else [*early, *late]
     spreads = list(measured(one_scheduler(world) if name == "one scheduler" else world, times, alone=alone))
-    run = _Run(_middle(spreads[: len(early)]), _middle(spreads[len(early) :] or spreads), spreads[-1].ratio)
-    return run, str(spreads[-1])
+    one = _Run(_middle(spreads[: len(early)]), _middle(spreads[len(early) :] or spreads), spreads[-1].ratio)
+    return one, str(spreads[-1])
 
 
 def _middle(spreads: Sequence[Spread]) -> float:
@@ -108,4 +101,4 @@ def _middle(spreads: Sequence[Spread]) -> float:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -9,22 +9,19 @@ Then a million customers come once each, one after another and in crowds, verifi
 
 from __future__ import annotations
 
-import argparse
 import gc
-import json
-import sys
 import time
 import tracemalloc
 from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import median
 
-from rich.console import Console
-from rich.table import Table
-
 from ezthrottle_provider.scheduling import Scheduler
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.inbound.attack.crowds import ClosedLoop, callers, census, in_crowds, one_after_another
 
-__all__ = ["main"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _MOST_TIMES = 2.0
 _MOST_BYTES = 1_000
@@ -33,42 +30,33 @@ _ROUNDS = 7
 _STEPS = 20_000
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every figure is within its limit."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="a tenth of the customers")
-    most = 100_000 if parser.parse_args(argv).quick else 1_000_000
-    sizes = (10, most // 10, most)
-    table = Table(title="submit + pick + finish, everybody waiting", title_justify="left")
-    for column in ("waiting customers", "µs (median)", "times the smallest"):
-        table.add_column(column, justify="right")
-    times = _decision_us(sizes)
-    ratios = {size: times[size] / times[sizes[0]] for size in sizes}
-    for size in sizes:
-        table.add_row(f"{size:,}", f"{times[size]:.2f}", f"{ratios[size]:.2f}")
-    used = _bytes_per_customer(most // 5)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The most customers that wait."""
+
+    customers: int
+
+
+FULL = Plan(customers=1_000_000)
+QUICK = Plan(customers=100_000)
+
+
+def measure(plan: Plan) -> Report:
+    """Time the decisions, weigh a customer, and count what one-off customers leave behind."""
+    report = Report("submit + pick + finish, everybody waiting", "customers", "µs (median)", "times the smallest")
+    times = _decision_us((10, plan.customers // 10, plan.customers))
+    for size, us in times.items():
+        report.row(f"{size:,}", us, us / times[10])
+    report.at_most("ratio", max(times.values()) / times[10], _MOST_TIMES)
+    report.at_most("bytes_per_waiting_customer", _bytes_per_customer(plan.customers // 5), _MOST_BYTES)
     left = {
-        f"{'verified' if verified else 'unverified'}, {'in crowds' if crowded else 'one after another'}": _left_behind(
-            most, verified=verified, crowded=crowded
-        )
-        for verified in (True, False)
-        for crowded in (False, True)
+        f"{who}, {how}": _left_behind(plan.customers, verified=who == "verified", crowded=how == "in crowds")
+        for who in ("verified", "unverified")
+        for how in ("one after another", "in crowds")
     }
-    console = Console(width=120)
-    console.print(table)
-    console.print(f"bytes per waiting customer: {used:.0f} (at most {_MOST_BYTES})")
-    for how, objects in left.items():
-        console.print(f"left of {most:,} one-off customers, {how}: {objects or 'nothing'}")
-    ok = max(ratios.values()) <= _MOST_TIMES and used <= _MOST_BYTES and not any(left.values())
-    result = {
-        "ok": ok,
-        "us": {str(size): round(times[size], 2) for size in sizes},
-        "ratio": round(max(ratios.values()), 3),
-        "bytes_per_waiting_customer": round(used),
-        "objects_left": left,
-    }
-    print("RESULT " + json.dumps(result), flush=True)
-    return 0 if ok else 1
+    report.at_most("kinds of objects left", sum(map(len, left.values())), 0)
+    report.figures(us={str(size): round(us, 2) for size, us in times.items()}, objects_left=left)
+    return report
 
 
 def _decision_us(sizes: Sequence[int]) -> dict[int, float]:
@@ -110,4 +98,4 @@ def _left_behind(number: int, *, verified: bool, crowded: bool) -> dict[str, int
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

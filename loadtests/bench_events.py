@@ -10,12 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import json
 import logging
 import secrets
-import sys
 import tempfile
 import time
+from dataclasses import dataclass
 from math import inf
 from typing import Any, Final
 
@@ -24,11 +23,12 @@ from standardwebhooks import Webhook
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.testing import redis_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.outbound.apis import api
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
-_EVENTS: Final = 100
 _RATE: Final = 5.0
 _GOOD: Final = tuple(map(str, range(47)))
 
@@ -40,7 +40,7 @@ async def _answer(request: web.Request) -> web.Response:
     return web.Response(status=410 if request.path == "/gone" else 200)
 
 
-def _longest_s(store: str, **options: Any) -> float:
+def _longest_s(plan: Plan, store: str, **options: Any) -> float:
     """Return the longest time that a good receiver has waited for an event."""
     keys = {
         name: "whsec_" + base64.b64encode(secrets.token_bytes(32)).decode() for name in ("down", "slow", "gone", *_GOOD)
@@ -49,27 +49,36 @@ def _longest_s(store: str, **options: Any) -> float:
         host.always = _answer
         receivers = [{"url": f"{host.url}/{name}", "secret": secret} for name, secret in keys.items()]
         began = time.monotonic()
-        for number in range(_EVENTS):
+        for number in range(plan.events):
             client.send_event(receivers, "tick", time.monotonic(), idempotent_key=str(number))
             time.sleep(max(0.0, began + (number + 1) / _RATE - time.monotonic()))
         time.sleep(1.0)
     good = [call for call in host.calls if call.path[1:] in _GOOD]
     waits = [call.at - Webhook(keys[call.path[1:]]).verify(call.body, dict(call.headers))["data"] for call in good]
-    return round(max(waits), 3) if len(waits) == _EVENTS * len(_GOOD) else inf
+    return round(max(waits), 3) if len(waits) == plan.events * len(_GOOD) else inf
 
 
-def main() -> int:
-    """The command line; returns 0 when every bound holds."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many events each receiver gets."""
+
+    events: int
+
+
+FULL = Plan(events=100)
+
+
+def measure(plan: Plan) -> Report:
+    """Send them from a file and from Redis, and with two calls at once."""
+    report = Report("The longest wait of a good receiver, in seconds")
     logging.disable(logging.WARNING)
     with tempfile.TemporaryDirectory() as folder, redis_server() as server:
-        found = {"file": _longest_s(f"sqlite:///{folder}/jobs.db"), "Redis": _longest_s(server.url)}
+        report.at_most("file", _longest_s(plan, f"sqlite:///{folder}/jobs.db"), 1.0)
+        report.at_most("Redis", _longest_s(plan, server.url), 1.0)
         few = {"127.0.0.1": {"max_concurrent_total": 2}}
-        control = _longest_s(f"sqlite:///{folder}/control.db", destinations=few)
-    print(f"the longest wait in seconds, at most 1: {found}; control: {control}")
-    ok = max(found.values()) <= 1.0 < control
-    print("RESULT", json.dumps({"ok": ok, **found, "control": str(control)}))
-    return 0 if ok else 1
+        report.above("control", _longest_s(plan, f"sqlite:///{folder}/control.db", destinations=few), 1.0)
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -10,8 +10,7 @@ slower for the quiet customer.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from statistics import median
@@ -23,16 +22,15 @@ from loadtests.harness.databases import find_postgres, postgres
 from loadtests.harness.deployments import Deployment
 from loadtests.harness.fleets import Fleet
 from loadtests.harness.legs import Leg, percentile, run_leg
-from loadtests.harness.reports import ANYHOW, CALM, Report, parse
-from loadtests.harness.servers import Placement
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, pinned
 from loadtests.harness.sources import Flood, Steady, request
 
-__all__ = ["main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _POOL: Final = 8
-_LIMIT: Final = 1.25
 _WARM_UP_S: Final = 10.0
-_SAMPLES: Final = 300
 _QUERY: Final = "/query?50000"
 
 
@@ -71,15 +69,28 @@ LEGS: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 
 
-def measure(placement: Placement, cells: Sequence[Cell], *, samples: int, rounds: int, limit: float) -> Report:
-    """Run all cells."""
-    report = Report(
-        "Floods with no number set", "cell", *LEGS, "p50 ms", "refused", calm=ANYHOW if rounds == 1 else CALM
-    )
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which cells, how much of each, and the largest ratio."""
+
+    cells: tuple[Cell, ...]
+    samples: int
+    limit: float
+    rounds: int = 1
+
+
+FULL = Plan(cells=CELLS, samples=300, limit=1.25)
+QUICK = Plan(cells=CELLS[1:2], samples=60, limit=2.0 * FULL.limit)
+
+
+def measure(plan: Plan, placement: Placement) -> Report:
+    """Run all cells, that with PostgreSQL only where one is installed."""
+    report = Report("Floods with no number set", "cell", *LEGS, "p50 ms", "refused", calm=ANYHOW)
     controls = []
-    for cell in cells:
+    for cell in [cell for cell in plan.cells if cell.path != _QUERY or find_postgres()]:
         legs = {
-            name: [_leg(placement, cell, options, samples) for _ in range(rounds)] for name, options in LEGS.items()
+            name: [_leg(placement, cell, options, plan.samples) for _ in range(plan.rounds)]
+            for name, options in LEGS.items()
         }
         p95 = {name: median(percentile(leg.latencies, 0.95) for leg in those) for name, those in legs.items()}
         unset = legs["nothing set"]
@@ -87,7 +98,7 @@ def measure(placement: Placement, cells: Sequence[Cell], *, samples: int, rounds
         report.row(
             str(cell), *(value * 1e3 for value in p95.values()), median(leg.p50_s for leg in unset) * 1e3, refused
         )
-        report.at_most(f"{cell}: p95 ÷ that with the number", p95["nothing set"] / p95["number set"], limit)
+        report.at_most(f"{cell}: p95 ÷ that with the number", p95["nothing set"] / p95["number set"], plan.limit)
         report.at_most(f"{cell}: quiet refused or failed", refused, 0)
         controls.append(p95["without the queue"] / p95["number set"])
     report.at_least("control, without the queue: median ratio", median(controls), 2.0)
@@ -113,15 +124,5 @@ def _leg(placement: Placement, cell: Cell, options: Mapping[str, Any], samples: 
             )
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    with Placement() as placement:
-        if options.quick:
-            return measure(placement, CELLS[1:2], samples=60, rounds=1, limit=2.0 * _LIMIT).show(placement)
-        cells = [cell for cell in CELLS if cell.path != _QUERY or find_postgres()]
-        return measure(placement, cells, samples=_SAMPLES, rounds=1, limit=_LIMIT).show(placement)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

@@ -14,22 +14,21 @@ Nothing is pinned, so Redis has a core of its own where there is one.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 from typing import Any, Final
 
 from redis import Redis
 
 from ezthrottle_provider.testing import redis_server
-from loadtests.harness.reports import ANYHOW, Report, parse
-from loadtests.harness.servers import Placement
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
 from loadtests.harness.stores import sharing
 from loadtests.harness.wsgi_calls import Leg, counting, django_apps, flask_apps, time_wsgi_calls
 
-__all__ = ["FULL", "PEERS", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "PEERS", "QUICK", "Plan", "measure"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,12 +90,5 @@ def _measure(plan: Plan, report: Report, legs: Mapping[str, Leg], peer: str, whe
     report.figure(f"{case}: overhead_us", {name: round(value, 2) for name, value in cost.items()})
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plan = QUICK if options.quick else FULL
-    return measure(replace(plan, rounds=options.rounds or plan.rounds)).show(Placement())
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -14,7 +14,6 @@ a client has left, no limit is promised.
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain, count, islice
@@ -26,11 +25,12 @@ from loadtests.harness.clients import Generator
 from loadtests.harness.deployments import Deployment
 from loadtests.harness.fleets import Fleet
 from loadtests.harness.impatience import Crowd
-from loadtests.harness.reports import Report, parse
-from loadtests.harness.servers import Placement, Serve, Server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Serve, Server, pinned
 from loadtests.harness.sources import work
 
-__all__ = ["FULL", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 SLOTS: Final = 8
 SERVICE_S: Final = 0.2
@@ -87,6 +87,7 @@ QUICK: Final = Plan(
 
 def measure(plan: Plan, placement: Placement) -> Report:
     """Run all cells."""
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # simulated overloads would fill the screen
     report = Report("Goodput: useful answers ÷ the best possible", "clients wait", "load", "goodput", "without")
     alone: list[Visit] = []
     beside: list[Visit] = []
@@ -95,11 +96,11 @@ def measure(plan: Plan, placement: Placement) -> Report:
         for load in plan.loads:
             goodputs = []
             for seed in islice(seeds, plan.seeds):  # the quiet ones send the same in both runs
-                run = _simulate(load, patience_s, plan.seconds, seed)
-                goodputs.append(_goodput(run, plan.seconds))
-                beside += run.select(path=QUIET, since_s=WARM_UP_S, until_s=plan.seconds)
-                run = _simulate(0.0, patience_s, plan.seconds, seed)
-                alone += run.select(path=QUIET, since_s=WARM_UP_S, until_s=plan.seconds)
+                world = _simulate(load, patience_s, plan.seconds, seed)
+                goodputs.append(_goodput(world, plan.seconds))
+                beside += world.select(path=QUIET, since_s=WARM_UP_S, until_s=plan.seconds)
+                world = _simulate(0.0, patience_s, plan.seconds, seed)
+                alone += world.select(path=QUIET, since_s=WARM_UP_S, until_s=plan.seconds)
             goodput = fmean(goodputs)
             control = _goodput(_simulate(load, patience_s, plan.seconds, 0, is_queued=False), plan.seconds)
             name = "mixed" if len(patience_s) > 1 else f"{patience_s[0]:g} s"
@@ -174,13 +175,5 @@ def _real(server: str, load: float, patience_s: float, seconds: float, placement
         return crowd.useful / (seconds * capacity)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # simulated overloads would fill the screen
-    with Placement() as placement:
-        return measure(QUICK if options.quick else FULL, placement).show(placement)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

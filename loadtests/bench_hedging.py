@@ -9,13 +9,9 @@ exceed it.
 
 from __future__ import annotations
 
-import argparse
-import json
 import multiprocessing
-import sys
 import tempfile
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -25,8 +21,10 @@ from rich.progress import Progress
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.engine.attempt import Attempt, Attempts
 from loadtests.harness.late_api import BASES, Base, serve
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 
-__all__ = ["Tail", "main", "measure"]
+__all__ = ["FULL", "Plan", "Tail", "measure", "tail_of"]
 
 _RPS: Final = 500  # well within what both sides can do: a call that waits for its process is not late
 _GAIN: Final = 10.0  # of the flat base
@@ -49,7 +47,7 @@ class Tail:
         return self.requests / self.calls - 1
 
 
-def measure(base: Base, count: int, *, hedge: bool, slow_s: float = 1.0) -> Tail:
+def tail_of(base: Base, count: int, *, hedge: bool, slow_s: float = 1.0) -> Tail:
     """Make so many calls to an API in a process of its own."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
@@ -88,26 +86,26 @@ def measure(base: Base, count: int, *, hedge: bool, slow_s: float = 1.0) -> Tail
     return Tail(p50=p50, p995=p995, p999=p999, calls=len(took), requests=requests)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when everything held."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--calls", type=int, default=20_000, metavar="N", help="of each run")
-    count = parser.parse_args(argv).calls
-    result: dict[str, Any] = {"ok": True}
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many calls each run makes."""
+
+    calls: int
+
+
+FULL = Plan(calls=20_000)
+
+
+def measure(plan: Plan) -> Report:
+    """Run each base with hedging and without."""
+    report = Report("Hedging", "base", "p50 ms", "hedged", "p99.9 ms", "hedged")
     for base in BASES:
-        plain, hedged = (measure(base, count, hedge=hedge) for hedge in (False, True))
-        gain = plain.p999 / hedged.p999
-        wanted = _GAIN if base == "flat" else 1.0
-        ok = gain >= wanted and hedged.extra <= _MOST_EXTRA
-        times = f"{plain.p999 * 1000:.0f} ms, hedged {hedged.p999 * 1000:.0f} ms"
-        print(f"{base}: p99.9 {times}, {gain:.1f} times less (≥ {wanted:g})")
-        medians = f"{plain.p50 * 1000:.1f} and {hedged.p50 * 1000:.1f} ms"
-        print(f"  {hedged.extra:.2%} more requests (≤ {_MOST_EXTRA:.0%}); p50 {medians}")
-        result |= {f"{base}: gain": round(gain, 2), f"{base}: extra requests": round(hedged.extra, 4)}
-        result["ok"] = result["ok"] and ok
-    print("RESULT " + json.dumps(result), flush=True)
-    return 0 if result["ok"] else 1
+        plain, hedged = (tail_of(base, plan.calls, hedge=hedge) for hedge in (False, True))
+        report.row(base, plain.p50 * 1e3, hedged.p50 * 1e3, plain.p999 * 1e3, hedged.p999 * 1e3)
+        report.at_least(f"{base}: gain", plain.p999 / hedged.p999, _GAIN if base == "flat" else 1.0)
+        report.at_most(f"{base}: extra requests", hedged.extra, _MOST_EXTRA)
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -13,13 +13,13 @@ import asyncio
 import json
 import logging
 import secrets
-import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 import httpx
@@ -28,9 +28,11 @@ from aiohttp import web
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.testing import redis_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.outbound.apis import api
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _WHO, _EACH, _BAD, _RPS = 30, 10, 7, 100
 _MOST, _GIVEN_UP_S = 1.1, 6.0
@@ -42,23 +44,31 @@ _KINDS: dict[str, Callable[[str, str], dict[str, Any]]] = {
 }
 
 
-def main() -> int:
-    """The command line; returns 0 when every bound holds."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which kinds of thirty."""
+
+    kinds: tuple[str, ...] = field(metadata={"choices": list(_KINDS)})
+
+
+FULL = Plan(kinds=tuple(_KINDS))
+
+
+def measure(plan: Plan) -> Report:
+    """Run each kind in each way, with each trouble."""
+    report = Report("The time of the others ÷ that without the trouble")
     logging.disable(logging.WARNING)
-    ratios = {}
     with redis_server() as server:
         for way, store in (("file", ""), ("Redis", server.url), ("httpx", None)):
-            for kind in [kind for kind in _KINDS if store is not None or kind != "receivers"]:
+            for kind in [kind for kind in plan.kinds if store is not None or kind != "receivers"]:
                 alone_s = _took_s(store, kind, "serves")
                 for trouble in ("refuses", "hangs"):
-                    ratio = ratios[f"{way}, {kind}, {trouble}"] = round(_took_s(store, kind, trouble) / alone_s, 2)
-                    print(f"{way:6} {kind:11} {trouble:8} {ratio:.2f}", flush=True)
+                    ratio = round(_took_s(store, kind, trouble) / alone_s, 2)
+                    report.at_most(f"{way}, {kind}, {trouble}", ratio, _MOST)
     rows = {"ours": {"hosts": ["127.0.0.1"], "about": "key"}}
     control = round(_took_s("", "recipients", "refuses", apis=rows) / _took_s("", "recipients", "serves"), 2)
-    print(f"control: {control:.2f} and more; at most {_MOST} is allowed")
-    ok = max(ratios.values()) <= _MOST < control
-    print("RESULT " + json.dumps({"ok": ok, **ratios, "control": control}), flush=True)
-    return 0 if ok else 1
+    report.above("control", control, _MOST)
+    return report
 
 
 def _took_s(store: str | None, kind: str, trouble: str, **options: Any) -> float:
@@ -107,4 +117,4 @@ def _call(client: httpx.Client, job: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

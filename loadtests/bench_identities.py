@@ -10,13 +10,12 @@ beyond the limit that it belongs to.
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from ezthrottle_provider.scheduling import Scheduler
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.scheduling.fairness.controls import Ideal, SharedFifo
 from tests.scheduling.fairness.identities import (
     BLUR,
@@ -34,7 +33,7 @@ from tests.scheduling.fairness.identities import (
 )
 from tests.scheduling.fairness.workloads import Client
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 Run = Callable[[int], float]  # a seed's figure
 
@@ -133,27 +132,29 @@ def promises(crowds: Crowds) -> tuple[Promise, ...]:
     )
 
 
-def main() -> int:
-    """The command line; returns the exit code."""
-    parser = argparse.ArgumentParser(description="What sybils gain and what sparse customers wait.")
-    parser.add_argument("--seeds", type=int, default=1)
-    seeds = parser.parse_args().seeds
-    print(f"{'what':45} {'limit':>8} {'measured':>9}   controls   (the largest over {seeds} seed(s); controls of one)")
-    figures: dict[str, object] = {}
-    ok = True
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Of how many seeds the largest figure counts; controls have one."""
+
+    seeds: int
+
+
+FULL = Plan(seeds=1)
+
+
+def measure(plan: Plan) -> Report:
+    """Run each promise and its controls."""
+    report = Report("What sybils gain and what sparse customers wait", "what", "measured", "controls")
     crowds = Crowds()
     for promise in promises(crowds):
-        value = max(promise.run(seed) for seed in range(1, seeds + 1))
-        controls = {name: run(1) for name, run in promise.controls.items()}
-        ok = ok and value <= promise.limit < min(controls.values())
-        figures[promise.name] = round(value, 4)
-        figures[f"{promise.name}_least_control"] = round(min(controls.values()), 4)
-        shown = ", ".join(f"{name} {control:.4g}" for name, control in controls.items())
-        print(f"{promise.text:45} {promise.limit:8.4f} {value:9.4f}   {shown}", flush=True)
-    figures = {"ok": ok and crowds.refused == 0, **figures, "verified_refused": crowds.refused, "seeds": seeds}
-    print(f"RESULT {json.dumps(figures)}")
-    return 0 if figures["ok"] else 1
+        value = max(promise.run(seed) for seed in range(1, plan.seeds + 1))
+        controls = {name: control(1) for name, control in promise.controls.items()}
+        report.row(promise.text, f"{value:.4f}", ", ".join(f"{name} {one:.4g}" for name, one in controls.items()))
+        report.at_most(promise.name, value, promise.limit)
+        report.above(f"{promise.name}_least_control", min(controls.values()), promise.limit)
+    report.at_most("verified_refused", crowds.refused, 0)
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -10,19 +10,18 @@ control's leg is shorter in each round; over all rounds it has as many samples a
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 
 from loadtests.harness.clients import Generator
 from loadtests.harness.legs import Leg, best, quickness, run_leg, settle
-from loadtests.harness.reports import ANYHOW, CALM, Calm, Report, parse
-from loadtests.harness.servers import Placement, Serve, Server
+from loadtests.harness.reports import ANYHOW, CALM, Calm, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Serve, Server, pinned
 from loadtests.harness.sources import Flood, Steady, work
 
-__all__ = ["FULL", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 MEAN_S = 0.01
 PER_SLOT = 16
@@ -138,13 +137,5 @@ def _leg(generator: Generator, placement: Placement, plan: Plan, slots: int, nam
     return run_leg(generator, placement, seconds=seconds, warm_up_s=plan.warm_up_s, quiet=quiet, floods=floods)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plan = QUICK if options.quick else FULL
-    with Placement() as placement:
-        return measure(replace(plan, rounds=options.rounds or plan.rounds), placement).show(placement)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

@@ -8,20 +8,17 @@ queues, each with pages of its own: with ``--per-queue 100000`` it is gone.
 Both stores are in use for as long, so both have their checkpoints, and their legs take turns; the small one gets new
 jobs between them, which is not counted. Start-up is the time from making a client to the first call of its engine.
 
-    python -m loadtests.bench_job_growth [--jobs 1000000] [--dispatches 100000] [--per-queue 100]
+    python -m loadtests.bench_job_growth [--quick] [--jobs 1000000] [--dispatches 100000] [--per-queue 100]
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import socket
-import sys
 import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
@@ -33,8 +30,10 @@ from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.records import EndedJob, Ending
 from ezthrottle_provider.outbound.jobs.work import Line, PendingJob
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 
-__all__ = ["main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 SMALL = 1_000
 PER_QUEUE = 100
@@ -49,34 +48,39 @@ _LEG = SMALL // 2  # dispatches, so that the small store never runs dry
 _ENDING = Ending(200, (("content-type", "text/plain"),), b"ok")
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when both limits held."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--jobs", type=int, default=1_000_000, metavar="N")
-    parser.add_argument("--dispatches", type=int, default=100_000, metavar="N")
-    parser.add_argument("--per-queue", type=int, default=PER_QUEUE, metavar="N", help="of the many jobs")
-    options = parser.parse_args(argv)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many jobs wait, how many of them in each queue, and how many are dispatched. ``slack`` widens the ratio."""
+
+    jobs: int
+    dispatches: int
+    per_queue: int = PER_QUEUE
+    slack: float = 1.0
+
+
+FULL = Plan(jobs=1_000_000, dispatches=100_000)
+QUICK = Plan(jobs=20_000, dispatches=5_000, slack=2.0)
+
+
+def measure(plan: Plan) -> Report:
+    """Compare a store of many jobs with one of few."""
+    report = Report(f"A dispatch with {plan.jobs:,} jobs ÷ with {SMALL:,}")
     with tempfile.TemporaryDirectory() as folder:
-        figures = measure(Path(folder), jobs=options.jobs, dispatches=options.dispatches, per_queue=options.per_queue)
-    ok = figures["ratio"] <= MOST_RATIO and figures["start_s"] <= MOST_START_S
-    print(f"{options.jobs:,} jobs ÷ {SMALL:,}: {figures['ratio']:.2f} ≤ {MOST_RATIO}")
-    print(f"start with {options.jobs:,} jobs: {figures['start_s']:.2f} s ≤ {MOST_START_S} s")
-    print("RESULT " + json.dumps({"ok": ok, **figures}), flush=True)
-    return 0 if ok else 1
+        _compare(plan, Path(folder), report)
+    return report
 
 
-def measure(folder: Path, *, jobs: int, dispatches: int, per_queue: int = PER_QUEUE) -> dict[str, float]:
-    """Return the µs of a dispatch with few and with many jobs, their ratio, and how many seconds a start takes."""
+def _compare(plan: Plan, folder: Path, report: Report) -> None:
     with socket.create_server(("127.0.0.1", 0)) as destination:
         url = f"http://127.0.0.1:{destination.getsockname()[1]}"
-        _fill(folder / "many.db", jobs, url, users=max(1, jobs // per_queue))
+        _fill(folder / "many.db", plan.jobs, url, users=max(1, plan.jobs // plan.per_queue))
         start_s = _start(folder / "many.db", destination)
     _fill(folder / "few.db", SMALL, url, users=SMALL // PER_QUEUE)
     many, few = SQLiteStore(folder / "many.db"), SQLiteStore(folder / "few.db")
     from_few, from_many = _Dispatches(few), _Dispatches(many)
     rounds: dict[str, list[float]] = {"few": [], "many": []}
-    rounds_ = max(_ROUNDS, dispatches // _ROUND)
-    legs = max(1, dispatches // rounds_ // _LEG)
+    rounds_ = max(_ROUNDS, plan.dispatches // _ROUND)
+    legs = max(1, plan.dispatches // rounds_ // _LEG)
     for round_ in range(rounds_ + 1):
         spent = {"few": 0.0, "many": 0.0}
         for _ in range(legs):
@@ -90,13 +94,10 @@ def measure(folder: Path, *, jobs: int, dispatches: int, per_queue: int = PER_QU
     few.close()
     many.close()
     few_s, many_s = median(rounds["few"]), median(rounds["many"])
-    return {
-        "ratio": round(median(slow / fast for fast, slow in zip(rounds["few"], rounds["many"], strict=True)), 3),
-        "start_s": round(start_s, 3),
-        "queues": queues,
-        "few_us": round(few_s * 1e6, 1),
-        "many_us": round(many_s * 1e6, 1),
-    }
+    ratio = median(slow / fast for fast, slow in zip(rounds["few"], rounds["many"], strict=True))
+    report.at_most("ratio", round(ratio, 3), MOST_RATIO * plan.slack)
+    report.at_most("start_s", round(start_s, 3), MOST_START_S)
+    report.figures(queues=queues, few_us=round(few_s * 1e6, 1), many_us=round(many_s * 1e6, 1))
 
 
 def _start(path: Path, destination: socket.socket) -> float:
@@ -181,4 +182,4 @@ class _Dispatches:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

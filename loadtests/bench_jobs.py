@@ -17,10 +17,9 @@ is not durable is printed for comparison, and never counted.
 from __future__ import annotations
 
 import math
-import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from statistics import median
 from typing import Final
@@ -28,10 +27,10 @@ from typing import Final
 from loadtests.harness.peers.destination import Destination
 from loadtests.harness.peers.environment import PEERS, peers_python
 from loadtests.harness.peers.legs import IN_FILES, Legs, best
-from loadtests.harness.reports import ANYHOW, Report, parse
-from loadtests.harness.servers import Placement
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
 
-__all__ = ["FULL", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _CALLERS: Final = 64
 _USERS: Final = 64
@@ -124,12 +123,5 @@ def _whole(rate: float) -> int | None:
     return round(rate) if math.isfinite(rate) else None
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plan = QUICK if options.quick else FULL
-    return measure(replace(plan, rounds=options.rounds or plan.rounds)).show(Placement())
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

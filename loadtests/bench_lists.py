@@ -8,8 +8,6 @@ ones a server may take at most 50 MB of memory and a second more for all of it.
 
 from __future__ import annotations
 
-import argparse
-import json
 import subprocess
 import sys
 import tempfile
@@ -17,59 +15,58 @@ import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.testing import OwnServer, find_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.helpers import unused_port
 from tests.outbound.apis import api, closed_port
 
-__all__ = ["main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
-RESULTS: Final = 200
 SIZE: Final = 9_900_000  # bytes
-WAITING: Final = 200_000
 MOST_MB: Final = 50.0
 MOST_S: Final = 1.0
 _BATCH: Final = 5_000
 _STARTS_S: Final = 60.0
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when both limits held."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="a tenth of the results and jobs")
-    parser.add_argument("--redis", action="store_true", help="a store in Redis instead of a file; it needs the memory")
-    options = parser.parse_args(argv)
-    part = 0.1 if options.quick else 1.0
-    figures: dict[str, Any] = {}
-    empty = measure(lambda client: "", in_redis=options.redis)
-    ok = True
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many results and waiting jobs; in ``redis`` instead of a file they need the memory."""
+
+    results: int
+    waiting: int
+    redis: bool = False
+
+
+FULL = Plan(results=200, waiting=200_000)
+QUICK = Plan(results=20, waiting=20_000)
+
+
+def measure(plan: Plan) -> Report:
+    """Compare both full stores with the empty one."""
+    report = Report("What a server takes more than with an empty store")
+    empty = _cost(lambda client: "", in_redis=plan.redis)
     with closed_port() as closed:  # an engine sees the jobs that wait
         for name, fill in (
-            (f"{int(RESULTS * part)} results", lambda client: _fill_results(client, int(RESULTS * part))),
-            (
-                f"{int(WAITING * part):,} waiting jobs",
-                lambda client: _fill_waiting(client, closed, int(WAITING * part)),
-            ),
+            (f"{plan.results} results", lambda client: _fill_results(client, plan.results)),
+            (f"{plan.waiting:,} waiting jobs", lambda client: _fill_waiting(client, closed, plan.waiting)),
         ):
-            found = measure(fill, in_redis=options.redis)
-            more_mb, more_s = found["mb"] - empty["mb"], found["s"] - empty["s"]
-            print(
-                f"{name}: {more_mb:.0f} MB ≤ {MOST_MB:.0f} and {more_s:.2f} s ≤ {MOST_S} more than with none",
-                flush=True,
-            )
-            ok = ok and more_mb <= MOST_MB and more_s <= MOST_S
-            figures |= {f"{name}: MB": round(more_mb, 1), f"{name}: s": round(more_s, 2)}
-    print("RESULT " + json.dumps({"ok": ok, **figures}), flush=True)
-    return 0 if ok else 1
+            found = _cost(fill, in_redis=plan.redis)
+            report.at_most(f"{name}: MB", found["mb"] - empty["mb"], MOST_MB)
+            report.at_most(f"{name}: s", found["s"] - empty["s"], MOST_S)
+    return report
 
 
-def measure(fill: Callable[[EZThrottle], str], *, in_redis: bool = False) -> dict[str, float]:
+def _cost(fill: Callable[[EZThrottle], str], *, in_redis: bool) -> dict[str, float]:
     """Fill a store, ask a server on it for lists, a status and metrics, and return the memory (MB) and the seconds."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -159,4 +156,4 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -12,25 +12,25 @@ In the control each visitor gets a page of its own, made in the event loop; it m
 
 from __future__ import annotations
 
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
 from ezthrottle_provider import EZThrottle
 from loadtests.harness.clients import Answer, Connection, Generator, header
 from loadtests.harness.legs import Leg, books, percentile
-from loadtests.harness.reports import ANYHOW, CALM, Calm, Report, parse
-from loadtests.harness.servers import Placement, Server
+from loadtests.harness.reports import ANYHOW, CALM, Calm, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Server, pinned
 from loadtests.harness.sources import Flood, Steady, work
 from loadtests.harness.watched import NAIVE, PAGE, Watched
 from tests.outbound.apis import closed_port
 
-__all__ = ["FULL", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 PAGES: Final = 10
 CUSTOMERS: Final = 10_000
@@ -231,13 +231,5 @@ def _filled(jobs: int) -> Iterator[str]:
         yield store
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plan = QUICK if options.quick else FULL
-    with Placement() as placement:
-        return measure(replace(plan, rounds=options.rounds or plan.rounds), placement).show(placement)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

@@ -10,58 +10,49 @@ its cheapest. Other legs are printed only: trusted keys, and the smallest ASGI a
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
-from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
 from ratelimit import RateLimitMiddleware, Rule
 from ratelimit.backends.simple import MemoryBackend
-from rich.console import Console
-from rich.table import Table
 
 from loadtests.harness.calls import UNREACHED, slowapi_app, starlette_app, time_calls
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from starlette_ezthrottle import FairQueueMiddleware
 
-__all__ = ["main"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _MOST_OF_ASGI_RATELIMIT = 1.25
 _MOST_OF_SLOWAPI = 0.2
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when ours costs no more than it may beside either of them."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="fewer calls, with the limits twice as wide")
-    parser.add_argument("--rounds", type=int, default=9, metavar="N", help="how often each leg is run; 5 or more")
-    options = parser.parse_args(argv)
-    calls = 1_000 if options.quick else 4_000
-    taken = time_calls(_apps(), rounds=options.rounds, calls=calls, warm_up=calls // 10)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much to measure, in five rounds or more; ``slack`` multiplies the limits."""
+
+    calls: int
+    rounds: int = 9
+    slack: float = 1.0
+
+
+FULL = Plan(calls=4_000)
+QUICK = Plan(calls=1_000, slack=2.0)
+
+
+def measure(plan: Plan) -> Report:
+    """Run all legs."""
+    report = Report("µs per call", "app", "median", "overhead")
+    taken = time_calls(_apps(), rounds=plan.rounds, calls=plan.calls, warm_up=plan.calls // 10)
     us = {name: median(rounds) for name, rounds in taken.items()}
     cost = {name: us[name] - us["bare minimum" if "minimum" in name else "bare"] for name in us}
-    beside_ratelimit = cost["ours"] / cost["asgi-ratelimit"]
-    beside_slowapi = cost["ours"] / cost["slowapi"]
-    slack = 2.0 if options.quick else 1.0
-    ok = beside_ratelimit <= _MOST_OF_ASGI_RATELIMIT * slack and beside_slowapi <= _MOST_OF_SLOWAPI * slack
-    table = Table(title="µs per call", title_justify="left")
-    for column in ("app", "median", "overhead"):
-        table.add_column(column, justify="left" if column == "app" else "right")
-    for name, taken_us in us.items():
-        table.add_row(name, f"{taken_us:.2f}", f"{cost[name]:.2f}")
-    Console(width=100).print(table)
-    print(f"ours / asgi-ratelimit: {beside_ratelimit:.2f} (at most {_MOST_OF_ASGI_RATELIMIT * slack})")
-    print(f"ours / slowapi: {beside_slowapi:.3f} (at most {_MOST_OF_SLOWAPI * slack})")
-    result = {
-        "ok": ok,
-        "beside_asgi_ratelimit": round(beside_ratelimit, 3),
-        "beside_slowapi": round(beside_slowapi, 3),
-        "overhead_us": {name: round(value, 2) for name, value in cost.items()},
-        "bare_us": round(us["bare"], 2),
-    }
-    print("RESULT " + json.dumps(result), flush=True)
-    return 0 if ok else 1
+    for name in us:
+        report.row(name, us[name], cost[name])
+    report.at_most("beside_asgi_ratelimit", cost["ours"] / cost["asgi-ratelimit"], _MOST_OF_ASGI_RATELIMIT * plan.slack)
+    report.at_most("beside_slowapi", cost["ours"] / cost["slowapi"], _MOST_OF_SLOWAPI * plan.slack)
+    report.figures(overhead_us={name: round(value, 2) for name, value in cost.items()}, bare_us=round(us["bare"], 2))
+    return report
 
 
 def _apps() -> dict[str, Any]:
@@ -94,4 +85,4 @@ async def _minimum(scope: Any, receive: Any, send: Any) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -10,7 +10,6 @@ control. The servers have one core; Redis, the proxy in front of it and the gene
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -21,22 +20,13 @@ from ezthrottle_provider.testing import Proxy, RedisServer, redis_server
 from loadtests.harness.apps import Framework
 from loadtests.harness.clients import Generator
 from loadtests.harness.legs import Leg, best, per_cpu_s, per_s, quickness, run_leg, settle
-from loadtests.harness.reports import ANYHOW, CALM, Calm, Report, parse
-from loadtests.harness.servers import Placement, Serve, Server
+from loadtests.harness.reports import ANYHOW, CALM, Calm, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Serve, Server, pinned
 from loadtests.harness.sources import Flood, Steady, trivial, work
 from loadtests.harness.stores import Tally, sharing, statuses, tally
 
-__all__ = [
-    "FULL",
-    "QUICK_AT_WORK",
-    "QUICK_LATENCY",
-    "QUICK_TRIVIAL",
-    "Latency",
-    "Plan",
-    "Throughput",
-    "main",
-    "measure",
-]
+__all__ = ["FULL", "QUICK", "Latency", "Plan", "Throughput", "measure"]
 
 PER_S: Final = 300.0
 SERVICE_S: Final = 0.005
@@ -165,7 +155,7 @@ FULL = Plan(
         warm_up_s=0.3,
     ),
 )
-QUICK_LATENCY = Plan(
+QUICK = Plan(
     latency=Latency(
         limit_s=0.002,
         control_at_least_s=0.02,
@@ -176,14 +166,14 @@ QUICK_LATENCY = Plan(
         warm_up_s=0.1,
         best_of=3,
     ),
-    throughput=None,
-    calm=ANYHOW,
-)
-_SHORT: Final = Throughput(least={}, calls_slack=2.0, rounds=5, best_of=5, seconds=0.25, warm_up_s=0.1)
-QUICK_AT_WORK = Plan(latency=None, throughput=replace(_SHORT, least={"10 ms, 8 slots": 0.90}), calm=ANYHOW)
-QUICK_TRIVIAL = Plan(
-    latency=None,
-    throughput=replace(_SHORT, least={"trivial handler": 0.90}),
+    throughput=Throughput(
+        least={"10 ms, 8 slots": 0.90, "trivial handler": 0.90},
+        calls_slack=2.0,
+        rounds=5,
+        best_of=5,
+        seconds=0.25,
+        warm_up_s=0.1,
+    ),
     calm=ANYHOW,
 )
 
@@ -369,24 +359,5 @@ def _shown(asked: Sequence[Asked]) -> tuple[str, str, str, str]:
     return f"{per_s:.1f}", f"{calls / requests:.4f}", f"{inner / requests:.3f}", f"{bytes_ / requests:.0f}"
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plans = (QUICK_LATENCY, QUICK_AT_WORK, QUICK_TRIVIAL) if options.quick else (FULL,)
-    with Placement() as placement:
-        reports = [measure(_repeated(plan, options.rounds), placement) for plan in plans]
-        return max(report.show(placement) for report in reports)
-
-
-def _repeated(plan: Plan, rounds: int | None) -> Plan:
-    if rounds is None:
-        return plan
-    return replace(
-        plan,
-        latency=plan.latency and replace(plan.latency, rounds=rounds),
-        throughput=plan.throughput and replace(plan.throughput, rounds=rounds),
-    )
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

@@ -8,18 +8,17 @@ scenario and for every seed, and both controls fail every scenario.
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.scheduling.fairness.controls import NoLimit, SharedFifo
 from tests.scheduling.fairness.judge import LIMIT, judge, unbounded
 from tests.scheduling.fairness.scenarios import SCENARIOS, Scenario
 from tests.scheduling.fairness.simulator import Policy
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 
 def worst_of(scenario: Scenario, make: Callable[[int], Policy], *, seeds: int) -> float:
@@ -33,32 +32,31 @@ def worst_of(scenario: Scenario, make: Callable[[int], Policy], *, seeds: int) -
     return worst
 
 
-def main() -> int:
-    """The command line; returns the exit code."""
-    parser = argparse.ArgumentParser(description="Share error against the weighted max-min oracle.")
-    parser.add_argument("--seeds", type=int, default=5)
-    seeds = parser.parse_args().seeds
-    print(f"{'scenario':45} {'scheduler':>10} {'one FIFO':>10} {'no limit':>10}   (largest error of {seeds} seeds)")
-    errors: dict[str, float] = {}
-    weakest_control = float("inf")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Of how many seeds the largest error counts; controls have one."""
+
+    seeds: int
+
+
+FULL = Plan(seeds=5)
+
+
+def measure(plan: Plan) -> Report:
+    """Run each scenario with the scheduler and with both controls."""
+    report = Report("Share error against the weighted max-min oracle", "scenario", "scheduler", "one FIFO", "no limit")
+    errors, controls = dict[str, float](), list[float]()
     for scenario in SCENARIOS:
-        error = errors[scenario.name] = worst_of(scenario, unbounded, seeds=seeds)
+        error = errors[scenario.name] = worst_of(scenario, unbounded, seeds=plan.seeds)
         fifo = worst_of(scenario, lambda slots: SharedFifo(slots=slots), seeds=1)
         none = worst_of(scenario, lambda slots: NoLimit(), seeds=1)
-        weakest_control = min(weakest_control, fifo, none)
-        print(f"{scenario.name:45} {error:10.3%} {fifo:10.1%} {none:10.1%}", flush=True)
-    worst = max(errors.values())
-    figures = {
-        "ok": worst <= LIMIT < weakest_control,
-        "worst_error": round(worst, 6),
-        "worst_scenario": max(errors, key=errors.__getitem__),
-        "least_control_error": round(weakest_control, 4),
-        "scenarios": len(errors),
-        "seeds": seeds,
-    }
-    print(f"RESULT {json.dumps(figures)}")
-    return 0 if figures["ok"] else 1
+        controls += fifo, none
+        report.row(scenario.name, f"{error:.3%}", f"{fifo:.1%}", f"{none:.1%}")
+    report.at_most("worst_error", max(errors.values()), LIMIT)
+    report.above("least_control_error", min(controls), LIMIT)
+    report.figures(worst_scenario=max(errors, key=errors.__getitem__), scenarios=len(errors))
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -9,31 +9,30 @@ submitted mixed, or key after key. The run without order is the control: there j
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import random
-import sys
 import time
 from collections import defaultdict
+from dataclasses import dataclass
 from typing import Final
 
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.testing import redis_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
+from loadtests.harness.workers import Workers
 from tests.outbound.apis import api
 
-from .harness.workers import Workers
+__all__ = ["FULL", "Plan", "measure"]
 
-__all__ = ["main"]
-
-_KEYS: Final = 500
 _EACH: Final = 20
 _MOST: Final = 1.2
 _KILLED_S: Final = 10.0
 
 
-def _measure(url: str, *, is_ordered: bool, is_mixed: bool) -> dict[str, float]:
+def _measure(plan: Plan, url: str, *, is_ordered: bool, is_mixed: bool) -> dict[str, float]:
     chance, called, served = random.Random(1), defaultdict(list), set()
 
     async def answer(request: web.Request) -> web.Response:
@@ -47,7 +46,9 @@ def _measure(url: str, *, is_ordered: bool, is_mixed: bool) -> dict[str, float]:
         return web.Response()
 
     options = {"store": url, "namespace": f"n{time.monotonic_ns()}", "plaintext": True, "rps": 200}
-    pairs = sorted(((key, number) for key in range(_KEYS) for number in range(_EACH)), key=lambda pair: pair[is_mixed])
+    pairs = sorted(
+        ((key, number) for key in range(plan.keys) for number in range(_EACH)), key=lambda pair: pair[is_mixed]
+    )
     with api() as destination, Workers(3, **options) as workers, EZThrottle(**options, idle=True) as client:
         destination.always = answer
         began = killed_at = time.monotonic()
@@ -73,27 +74,31 @@ def _measure(url: str, *, is_ordered: bool, is_mixed: bool) -> dict[str, float]:
     return {"seconds": round(took_s, 1), "served": len(served), "keys_out_of_order": sum(map(any, called.values()))}
 
 
-def main() -> int:
-    """The command line; returns 0 when every bound holds."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many order keys."""
+
+    keys: int
+
+
+FULL = Plan(keys=500)
+
+
+def measure(plan: Plan) -> Report:
+    """Do the jobs without order, and then with it in both ways."""
+    report = Report("Jobs in order ÷ without order")
     logging.disable(logging.WARNING)
     with redis_server() as server:
-        control = _measure(server.url, is_ordered=False, is_mixed=False)
-        runs = {
-            name: _measure(server.url, is_ordered=True, is_mixed=is_mixed)
-            for name, is_mixed in (("mixed", True), ("key after key", False))
-        }
-    print(f"without order: {control}")
-    for name, run in runs.items():
-        run["ratio"] = round(run["seconds"] / control["seconds"], 2)
-        print(f"{name}: {run}")
-    holds = (
-        run["ratio"] <= _MOST and run["served"] == _KEYS * _EACH and not run["keys_out_of_order"]
-        for run in runs.values()
-    )
-    ok = all(holds) and control["keys_out_of_order"] > 0
-    print("RESULT", json.dumps({"ok": ok, **runs, "control": control}))
-    return 0 if ok else 1
+        control = _measure(plan, server.url, is_ordered=False, is_mixed=False)
+        for name, is_mixed in (("mixed", True), ("key after key", False)):
+            found = _measure(plan, server.url, is_ordered=True, is_mixed=is_mixed)
+            report.limits(name, found, keys_out_of_order=0)
+            report.at_most(f"{name}: ratio", round(found["seconds"] / control["seconds"], 2), _MOST)
+            report.exactly(f"{name}: served", found["served"], plan.keys * _EACH)
+    report.figure("control", control)
+    report.above("control: keys_out_of_order", control["keys_out_of_order"], 0)
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

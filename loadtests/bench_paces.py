@@ -10,12 +10,9 @@ spaced from the answer to the last. The control asks "may I? else sleep", and ha
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
-import json
 import os
-import sys
 import tempfile
 import threading
 import time
@@ -28,15 +25,14 @@ from multiprocessing import get_context
 from statistics import quantiles
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-
 from ezthrottle_provider import AsyncEZThrottle, EZThrottle
 from loadtests.harness.cores import awake
 from loadtests.harness.limited_api import LimitedAPI
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from loadtests.harness.servers import Placement
 
-__all__ = ["Leg", "main", "measure", "most_above"]
+__all__ = ["FULL", "QUICK", "Leg", "Plan", "measure", "most_above"]
 
 THREADS = 50
 TOLERANCE_S = 0.010
@@ -70,33 +66,36 @@ LEGS = (
 )
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every limit was kept and used, and the control did worse."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="a twentieth of the time")
-    options = parser.parse_args(argv)
-    table = Table(title="Paces", title_justify="left")
-    for column in ("rate", "refused", "used", "most above in a window", "p99 gap error (ms)", "held"):
-        table.add_column(column, justify="right")
-    figures: dict[str, Any] = {}
-    ok = True
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which part of its time each leg runs, but two seconds at least."""
+
+    part: float
+
+
+FULL = Plan(part=1.0)
+QUICK = Plan(part=0.05)
+
+
+def measure(plan: Plan) -> Report:
+    """Run all legs."""
+    report = Report("Paces")
     for leg in LEGS:
-        seconds = max(2.0, leg.seconds / 20) if options.quick else leg.seconds
-        found = measure(leg, seconds)
-        held = found["refused"] == 0 and found["above"] <= 0 and found["used"] >= leg.used
-        held = held and (leg.gap_ms is None or found["gap_ms"] <= leg.gap_ms)
-        ok = ok and held is not leg.control
-        figures.update({f"{leg.name}: {name}": value for name, value in found.items()})
-        row = (leg.name, f"{found['refused']}", f"{found['used']:.4f}", f"{found['above']}", f"{found['gap_ms']:.2f}")
-        table.add_row(*row, "yes" if held else "no")
-    Console().print(table)
-    print("RESULT " + json.dumps({"ok": ok, **figures}))
-    return 0 if ok else 1
+        found = _seen(leg, max(2.0, leg.seconds * plan.part))
+        most = {"refused": 0, "above": 0} | ({} if leg.gap_ms is None else {"gap_ms": leg.gap_ms})
+        if leg.control:
+            report.figure(leg.name, found)
+            missed = sum(found[name] > limit for name, limit in most.items()) + (found["used"] < leg.used)
+            report.above(f"{leg.name}: limits missed", missed, 0)
+        else:
+            report.limits(leg.name, found, **most)
+            report.at_least(f"{leg.name}: used", found["used"], leg.used)
+    return report
 
 
-def measure(leg: Leg, seconds: float, *, tolerance_s: float = TOLERANCE_S) -> dict[str, float]:
+def _seen(leg: Leg, seconds: float) -> dict[str, float]:
     """Return what the destination saw of a leg: refusals, the part of the rate that was used, and how even it was."""
-    tolerance_s = 0.0 if leg.strict else tolerance_s
+    tolerance_s = 0.0 if leg.strict else TOLERANCE_S
     # The destination is another machine in truth: who calls it here must not hold it up, and keeps to one core.
     nicely = ProcessPoolExecutor(1, mp_context=get_context("spawn"), initializer=os.nice, initargs=(5,))
     with LimitedAPI(rps=leg.rps, tolerance_s=tolerance_s) as api, awake(), Placement(), nicely as caller:
@@ -207,4 +206,4 @@ def _run_threads(work: Any) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -13,17 +13,15 @@ may take half the CPU time that it does when they have one destination, whose qu
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
 import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
+from dataclasses import dataclass
 from multiprocessing import get_context
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.outbound.hosts.opening import open_redis
@@ -37,9 +35,11 @@ from ezthrottle_provider.testing import OwnServer, find_server, redis_cluster
 from loadtests.harness.peers.destination import Destination
 from loadtests.harness.peers.environment import peers_python
 from loadtests.harness.peers.legs import Legs
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.outbound.apis import closed_port
 
-__all__ = ["main", "measure", "spread"]
+__all__ = ["FULL", "Plan", "measure"]
 
 FEW: Final = 1_000
 MOST_BYTES: Final = 1_000
@@ -55,40 +55,29 @@ _DURABLE: Final = (("appendonly", "yes"), ("appendfsync", "always"), ("auto-aof-
 _ENDING: Final = Ending(200, (("content-type", "text/plain"),), b"ok")
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when all limits held."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--queues", type=int, default=1_000_000, metavar="N")
-    parser.add_argument("--dispatches", type=int, default=20_000, metavar="N")
-    options = parser.parse_args(argv)
-    figures = measure(options.queues, options.dispatches) | spread(options.dispatches)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many queues, and how many of their jobs are done."""
+
+    queues: int
+    dispatches: int
+
+
+FULL = Plan(queues=1_000_000, dispatches=20_000)
+
+
+def measure(plan: Plan) -> Report:
+    """Measure one server, a cluster of three, and arq."""
+    report = Report(f"{plan.queues:,} queues, beside {FEW:,}")
+    _one_server(plan.queues, plan.dispatches, report)
+    _cluster(plan.dispatches, report)
     with Destination() as destination:
-        figures["arq_accepts_per_s"] = round(Legs(destination, peers_python()).peer("arq", "accepts", 4_000, 64))
-    ok = (
-        figures["bytes_per_queue"] <= MOST_BYTES
-        and figures["ratio"] <= MOST_RATIO
-        and figures["accepts_per_s"] >= LEAST_ACCEPTS
-        and figures["busiest_node"] <= MOST_OF_A_NODE
-    )
-    print(f"{options.queues:,} queues: {figures['bytes_per_queue']} ≤ {MOST_BYTES} bytes each, with a job")
-    print(f"dispatch: {figures['few_us']} µs with {FEW:,}, {figures['many_us']} µs: {figures['ratio']} ≤ {MOST_RATIO}")
-    print(
-        f"a job takes {figures['accept_us']} µs of the server to accept and {figures['few_us']} to hand out and end: "
-        f"one node carries {figures['jobs_per_s_of_a_node']:,} a second"
-    )
-    print(
-        f"accepted per second: {figures['accepts_per_s']:,} ≥ {LEAST_ACCEPTS:,} (arq: {figures['arq_accepts_per_s']:,})"
-    )
-    print(
-        f"three nodes: the busiest takes {figures['node_us']} µs a job, ÷ one with all queues: "
-        f"{figures['busiest_node']} ≤ {MOST_OF_A_NODE}"
-    )
-    print("RESULT " + json.dumps({"ok": ok, **figures}), flush=True)
-    return 0 if ok else 1
+        report.figure("arq_accepts_per_s", round(Legs(destination, peers_python()).peer("arq", "accepts", 4_000, 64)))
+    return report
 
 
-def measure(queues: int, dispatches: int) -> dict[str, Any]:
-    """Return the bytes of a queue, the µs of a job with few and with many queues, and the accepts per second."""
+def _one_server(queues: int, dispatches: int, report: Report) -> None:
+    """Report the bytes of a queue, the µs of a job with few and with many queues, and the accepts per second."""
     with closed_port() as api, OwnServer(find_server(), options=_DURABLE) as server:
         before = int(server.info("memory")["used_memory"])
         began = time.perf_counter()
@@ -105,27 +94,23 @@ def measure(queues: int, dispatches: int) -> dict[str, Any]:
             _fill(server.url, "few", range(FEW), [api])
             spent.append((sum(few.do(FEW)), sum(many.do(FEW))))
     few_us, many_us = (median(column) for column in zip(*spent[1:], strict=True))  # the first warms up
-    return {
-        "queues": queues,
-        "bytes_per_queue": round(used / queues),
-        "few_us": round(few_us, 1),
-        "many_us": round(many_us, 1),
-        "ratio": round(many_us / few_us, 3),
-        "accept_us": round(accept_us, 1),
-        "jobs_per_s_of_a_node": round(1e6 / (accept_us + few_us)),
-        "accepts_per_s": round(queues / accepted_s),
-    }
+    report.at_most("bytes_per_queue", round(used / queues), MOST_BYTES)
+    report.at_most("ratio", round(many_us / few_us, 3), MOST_RATIO)
+    report.at_least("accepts_per_s", round(queues / accepted_s), LEAST_ACCEPTS)
+    report.figures(few_us=round(few_us, 1), many_us=round(many_us, 1), accept_us=round(accept_us, 1))
+    report.figure("jobs_per_s_of_a_node", round(1e6 / (accept_us + few_us)))
 
 
-def spread(jobs: int) -> dict[str, Any]:
-    """Return the µs of CPU that the busiest node of a cluster spends on a job, ÷ what it does if it has all queues."""
+def _cluster(jobs: int, report: Report) -> None:
+    """Report the µs of CPU that the busiest node of a cluster spends on a job, ÷ what it does if it has all queues."""
     legs = [(number, destinations) for number in range(_LEGS) for destinations in (1, _DESTINATIONS)]
     with ExitStack() as stack:
         apis = [stack.enter_context(closed_port()) for _ in range(_DESTINATIONS)]
         cluster = stack.enter_context(redis_cluster())
         spent = [_busiest(cluster.nodes, jobs, number, apis[:destinations]) for number, destinations in legs]
     one, many = median(spent[::2]), median(spent[1::2])
-    return {"node_us": round(many, 1), "busiest_node": round(many / one, 2)}
+    report.figure("node_us", round(many, 1))
+    report.at_most("busiest_node", round(many / one, 2), MOST_OF_A_NODE)
 
 
 def _busiest(nodes: Sequence[OwnServer], jobs: int, number: int, apis: Sequence[str]) -> float:
@@ -197,4 +182,4 @@ def _spent(servers: Sequence[OwnServer]) -> list[int]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

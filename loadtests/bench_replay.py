@@ -3,73 +3,76 @@
 Where a log can tell, it must name a number in 90 %; the error of the others' p95 must be at most 10 % in half of these
 and 30 % in 95 %; where a log cannot tell, it must say so.
 
-    python -m loadtests.bench_replay [SEED...]
+    python -m loadtests.bench_replay [--seeds SEED...]
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import logging
 import os
 import random
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from dataclasses import dataclass
 from heapq import heapreplace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.replay.worlds import EPOCH_S, WORLDS, replayed
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
-_LINES = 1_000_000
 _MOST_S, _MOST_MB = 60.0, 500.0
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every figure is within its limit."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("seeds", nargs="*", type=int, default=[2])
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The seeds of the worlds, and the lines of the long log."""
+
+    seeds: tuple[int, ...]
+    lines: int
+
+
+FULL = Plan(seeds=(2,), lines=1_000_000)
+
+
+def measure(plan: Plan) -> Report:
+    """Replay the long log, and then each world with each seed."""
+    report = Report("Replays of simulated worlds", "world", "verdict", "error")
     logging.disable()
-    took_s, megabytes, sentence = _million()
-    print(f"{_LINES:,} lines in {took_s:.0f} s and {megabytes:.0f} MB: {sentence}", flush=True)
+    took_s, megabytes, sentence = _million(plan.lines)
     answered, unfounded, errors = list[bool](), list[str](), list[float]()
-    for seed in parser.parse_args(argv).seeds:
+    for seed in plan.seeds:
         for name, world in WORLDS.items():
-            report, error = replayed(world, seed)
-            print(f"{name:44}{report.verdict:14}{'' if error is None else format(error, '.0%')}", flush=True)
+            replay, error = replayed(world, seed)
+            report.row(name, replay.verdict, "" if error is None else f"{error:.0%}")
             if world.tells:
-                answered.append(report.verdict != "cannot tell")
-            elif report.verdict != "cannot tell":
+                answered.append(replay.verdict != "cannot tell")
+            elif replay.verdict != "cannot tell":
                 unfounded.append(name)
             errors += [] if error is None else [error]
-    named, within = sum(answered) / len(answered), sum(error <= 0.3 for error in errors) / len(errors)
-    is_right = named >= 0.9 and median(errors) <= 0.1 and within >= 0.95 and not unfounded
-    result = {
-        "ok": is_right and took_s <= _MOST_S and megabytes <= _MOST_MB and sentence.startswith("scraper made"),
-        "answered": round(named, 3),
-        "median_error": round(median(errors), 3),
-        "within_30": round(within, 3),
-        "worst_error": round(max(errors), 3),
-        "unfounded": unfounded,
-        "million_s": round(took_s, 1),
-        "million_mb": round(megabytes),
-    }
-    print("RESULT " + json.dumps(result), flush=True)
-    return 0 if result["ok"] else 1
+    report.at_least("answered", sum(answered) / len(answered), 0.9)
+    report.at_most("median_error", median(errors), 0.1)
+    report.at_least("within_30", sum(error <= 0.3 for error in errors) / len(errors), 0.95)
+    report.at_most("unfounded verdicts", len(unfounded), 0)
+    report.at_most("million_s", took_s, _MOST_S)
+    report.at_most("million_mb", megabytes, _MOST_MB)
+    report.exactly("names the scraper", sentence.startswith("scraper made"), True)
+    report.figures(worst_error=round(max(errors), 3), unfounded=unfounded, sentence=sentence)
+    return report
 
 
-def _million() -> tuple[float, float, str]:
+def _million(lines: int) -> tuple[float, float, str]:
     """Replay four hours of 2,000 customers with a flood of five minutes; return seconds, megabytes and the sentence."""
     dice, free_at, at = random.Random(1), [0.0] * 8, 0.0
     with TemporaryDirectory() as folder:
         path = Path(folder, "access.log")
         with path.open("w") as file:
-            for number in range(_LINES):
+            for number in range(lines):
                 is_flood = 7_000 <= at < 7_300
                 at += dice.expovariate(180.0 if is_flood else 65.0)
                 name = "scraper" if is_flood and dice.random() < 115 / 180 else f"shop-{dice.randrange(2_000)}"
@@ -94,4 +97,4 @@ def _million() -> tuple[float, float, str]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

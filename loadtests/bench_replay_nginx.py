@@ -3,14 +3,12 @@
 Needs nginx. The control is the run without the queue, in which the others must wait at least three times as long. For
 threads that compute in Python the prediction is too low, as the manual says: ``python`` measures by how much.
 
-    python -m loadtests.bench_replay_nginx [--keep FOLDER] [SERVICE...]
+    python -m loadtests.bench_replay_nginx [--keep FOLDER] [--services SERVICE...]
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import logging
 import os
 import random
@@ -22,6 +20,7 @@ import time
 from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -31,9 +30,11 @@ from ezthrottle_provider.replay.episodes import quantile
 from ezthrottle_provider.replay.formats import TIMED
 from ezthrottle_provider.replay.logs import Reading, read_logs
 from ezthrottle_provider.replay.report import Deployment, report_on
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.helpers import unused_port
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _GUNICORN = "gunicorn --threads 200 --keep-alive 60 --log-level error --bind 127.0.0.1:{port} tests.replay.services:"
 SERVICES = {  # how each is started, and how many requests it can serve in a second
@@ -62,40 +63,44 @@ http {{
 """
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when each prediction is within 30 % of what is measured."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("services", nargs="*", default=["threads", "asyncio", "cpu"])
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="for the logs")
-    options = parser.parse_args(argv)
-    logging.disable()
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which services, and a folder in which to ``keep`` their logs."""
+
+    services: tuple[str, ...] = field(metadata={"choices": list(SERVICES)})
+    keep: Path | None = None
+
+
+FULL = Plan(services=("threads", "asyncio", "cpu"))
+
+
+def measure(plan: Plan) -> Report:
+    """Predict and measure each service."""
     if shutil.which("nginx") is None:
         print("There is no nginx on PATH.")
-        return 2
+        sys.exit(2)
+    report = Report("The others' p95 with the queue, predicted and measured")
+    logging.disable()
     with TemporaryDirectory() as folder:
-        figures = {name: _judge(name, options.keep or Path(folder)) for name in options.services}
-    ok = all(one["ok"] for one in figures.values())
-    print("RESULT " + json.dumps({"ok": ok, **figures}), flush=True)
-    return 0 if ok else 1
+        for name in plan.services:
+            _judge(name, plan.keep or Path(folder), report)
+    return report
 
 
-def _judge(name: str, folder: Path) -> dict[str, object]:
-    report = report_on(read_logs([_flood(name, folder, 0)], Reading()), Deployment())
-    print(f"{name}: {report.sentence}", flush=True)
-    if report.others is None or report.others.was is None or report.others.fair is None:
-        return {"ok": False, "verdict": report.verdict}
-    hits = read_logs([_flood(name, folder, report.max_concurrent or 0)], Reading()).hits
+def _judge(name: str, folder: Path, report: Report) -> None:
+    replay = report_on(read_logs([_flood(name, folder, 0)], Reading()), Deployment())
+    report.figure(f"{name}: {replay.verdict}", replay.sentence)
+    if replay.others is None or replay.others.was is None or replay.others.fair is None:
+        report.at_least(f"{name}: predictions", 0, 1)
+        return
+    hits = read_logs([_flood(name, folder, replay.max_concurrent or 0)], Reading()).hits
     flood = [hit.came for hit in hits if hit.customer == "scraper"]
     others = [hit for hit in hits if hit.customer != "scraper" and flood[0] <= hit.came <= flood[-1]]
     measured_s = quantile([hit.ended - hit.came + hit.outside_s for hit in others], 0.95)
-    was_s, predicted_s = report.others.was.p95_s, report.others.fair.p95_s
-    return {
-        "ok": abs(predicted_s / measured_s - 1.0) <= _MOST_OFF and was_s > 3 * measured_s,
-        "max_concurrent": report.max_concurrent,
-        "was_s": was_s,
-        "predicted_s": predicted_s,
-        "measured_s": round(measured_s, 3),
-    }
+    was_s, predicted_s = replay.others.was.p95_s, replay.others.fair.p95_s
+    report.at_most(f"{name}: off by", abs(predicted_s / measured_s - 1.0), _MOST_OFF)
+    report.above(f"{name}, control: was_s", was_s, 3 * measured_s)
+    report.figure(name, {"max_concurrent": replay.max_concurrent, "predicted_s": predicted_s, "measured_s": measured_s})
 
 
 def _flood(name: str, folder: Path, slots: int) -> Path:
@@ -157,4 +162,4 @@ def _running(command: Sequence[str], port: int, slots: int) -> Iterator[None]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -20,10 +20,9 @@ connection less than there are slots, so nobody ever queues, and all wait for th
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from statistics import median
 from typing import Final
@@ -32,11 +31,12 @@ from loadtests.harness.clients import Generator
 from loadtests.harness.deployments import COMMANDS, Deployment
 from loadtests.harness.fleets import Fleet
 from loadtests.harness.legs import Leg, Load, run_legs, settle
-from loadtests.harness.reports import ANYHOW, CALM, Calm, Report, parse
-from loadtests.harness.servers import Placement
+from loadtests.harness.reports import ANYHOW, CALM, Calm, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, pinned
 from loadtests.harness.sources import Flood, Steady, work
 
-__all__ = ["FULL", "QUICK", "Kind", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Kind", "Plan", "measure"]
 
 SLOTS: Final = 8
 PER_SLOT: Final = 16
@@ -45,7 +45,7 @@ QUIET_PART: Final = 0.05
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kind:
-    """Servers that are measured side by side, the mean service time there, and the largest ratio.
+    """Servers that are measured side by side, the mean service time there, the largest ratio and the control's least.
 
     With ``floor`` it is not the slots that are scarce: the limit is what the ratio may be above that without any queue.
     """
@@ -53,6 +53,7 @@ class Kind:
     servers: tuple[str, ...]
     mean_s: float
     limit: float
+    fifo_at_least: float = 5.0
     floor: bool = False
 
     def label(self, server: str) -> str:
@@ -75,25 +76,16 @@ def _loop(*servers: str, mean_s: float = 0.01) -> Kind:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How much to measure, on which servers."""
+    """How much to measure, on which servers, or on which ``server`` of them alone."""
 
     kinds: tuple[Kind, ...]
-    fifo_at_least: float
     rounds: int
     samples: int
     control_samples: int
     warm_up_s: float
     patience_s: float = 2.0
     calm: Calm = CALM
-
-    def __str__(self) -> str:
-        return ", ".join(server for kind in self.kinds for server in kind.servers)
-
-    def of(self, server: str) -> Plan:
-        """Return the plan for one server alone; without kinds when that is none of its servers."""
-        return replace(
-            self, kinds=tuple(replace(kind, servers=(server,)) for kind in self.kinds if server in kind.servers)
-        )
+    server: str | None = field(default=None, metadata={"choices": list(COMMANDS)})
 
 
 FULL = Plan(
@@ -106,7 +98,6 @@ FULL = Plan(
         Kind(servers=("uvicorn-django",), mean_s=0.01, limit=1.5, floor=True),
         _loop("granian-starlette"),
     ),
-    fifo_at_least=5.0,
     rounds=3,
     samples=400,
     control_samples=100,
@@ -114,23 +105,25 @@ FULL = Plan(
 )
 
 
-def _quick(server: str) -> Plan:
-    """Return a plan of some seconds, with the limit twice as wide; the control must exceed the same."""
-    kind = FULL.of(server).kinds[0]
-    limit = 2.0 * kind.limit
-    return Plan(
-        kinds=(replace(kind, mean_s=0.02, limit=limit),),
-        fifo_at_least=limit,
-        rounds=1,
-        samples=12,
-        control_samples=6,
-        warm_up_s=0.2,
-        patience_s=0.3,
-        calm=ANYHOW,
-    )
+def _alone(server: str, kinds: Sequence[Kind]) -> list[Kind]:
+    return [replace(kind, servers=(server,)) for kind in kinds if server in kind.servers]
 
 
-QUICK: Final = tuple(_quick(server) for server in COMMANDS)
+def _quick(server: str) -> Kind:
+    """Return a server alone, with the limit twice as wide; the control must exceed the same."""
+    kind = _alone(server, FULL.kinds)[0]
+    return replace(kind, mean_s=0.02, limit=2.0 * kind.limit, fifo_at_least=2.0 * kind.limit)
+
+
+QUICK = Plan(
+    kinds=tuple(map(_quick, COMMANDS)),
+    rounds=1,
+    samples=12,
+    control_samples=6,
+    warm_up_s=0.2,
+    patience_s=0.3,
+    calm=ANYHOW,
+)
 
 ALONE, FAIR, FIFO, FLOOR = "alone", "fair + flood", "shared FIFO + flood", "nobody queues"
 LEGS: Final = {ALONE: "fair", FIFO: "fifo", FAIR: "fair"}
@@ -140,7 +133,7 @@ def measure(plan: Plan, placement: Placement) -> Report:
     """Run all legs on all servers."""
     columns = ("p50 ms", "p99 ms", "÷ alone", "samples", "refused", "flood/s", "refused", "server CPU", "lag p99 ms")
     report = Report("Isolation on every server (medians over the rounds)", "leg", *columns, calm=plan.calm)
-    for kind in plan.kinds:
+    for kind in _alone(plan.server, plan.kinds) if plan.server else plan.kinds:
         _measure(plan, kind, report, placement)
     return report
 
@@ -209,21 +202,8 @@ def _report(plan: Plan, kind: Kind, report: Report, server: str, legs: dict[str,
     else:
         report.at_most(f"{server}: p99 ratio", ratios[FAIR], kind.limit)
     report.at_most(f"{server}: quiet refused or failed", sum(leg.refused + leg.failed for leg in legs[FAIR]), 0)
-    report.at_least(f"{server}: control, p99 ratio", ratios[FIFO], plan.fifo_at_least)
-
-
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv, servers=COMMANDS)
-    plans = list(QUICK) if options.quick else [FULL]
-    if options.server:
-        plans = [plan.of(options.server) for plan in plans]
-    with Placement() as placement:
-        reports = [
-            measure(replace(plan, rounds=options.rounds or plan.rounds), placement) for plan in plans if plan.kinds
-        ]
-        return max(report.show(placement) for report in reports)
+    report.at_least(f"{server}: control, p99 ratio", ratios[FIFO], kind.fifo_at_least)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

@@ -7,19 +7,18 @@ gives 1:1 and 1:5. The figure is the median over the rounds.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 
 from loadtests.harness.clients import Generator
 from loadtests.harness.legs import Leg, run_leg, settle
-from loadtests.harness.reports import ANYHOW, Report, parse
-from loadtests.harness.servers import Placement, Serve, Server
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Serve, Server, pinned
 from loadtests.harness.sources import Flood, work
 
-__all__ = ["FULL", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 SLOTS = 8
 # Each customer's share is at most 6.4 slots; a customer is saturating with clients enough for ten times that.
@@ -100,13 +99,5 @@ def _leg(server: Server, placement: Placement, plan: Plan, pair: Pair, number: i
         return run_leg(generator, placement, seconds=seconds, warm_up_s=plan.warm_up_s, floods=floods)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plan = QUICK if options.quick else FULL
-    with Placement() as placement:
-        return measure(replace(plan, rounds=options.rounds or plan.rounds), placement).show(placement)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

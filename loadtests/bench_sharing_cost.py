@@ -13,10 +13,9 @@ where there is one.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
@@ -25,12 +24,12 @@ from redis import Redis
 from ezthrottle_provider import Provider
 from ezthrottle_provider.testing import RedisServer, redis_server
 from loadtests.harness.calls import App, slowapi_app, starlette_app, time_calls
-from loadtests.harness.reports import ANYHOW, Report, parse
-from loadtests.harness.servers import Placement
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
 from loadtests.harness.stores import sharing, tally
 from starlette_ezthrottle import FairQueueMiddleware
 
-__all__ = ["FULL", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,12 +89,5 @@ def _counting(client: Redis, app: App) -> App:
     return count
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plan = QUICK if options.quick else FULL
-    return measure(replace(plan, rounds=options.rounds or plan.rounds)).show(Placement())
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -12,10 +12,9 @@ they get what each process gives by itself.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from itertools import combinations
 from random import Random
 from typing import Any, Final
@@ -25,14 +24,15 @@ from ezthrottle_provider.testing import RedisServer, redis_server
 from loadtests.harness.clients import Generator
 from loadtests.harness.deployments import COMMANDS, Deployment
 from loadtests.harness.fleets import Fleet, FleetLeg, Timed, run_fleet
-from loadtests.harness.reports import ANYHOW, Report, parse
-from loadtests.harness.servers import Placement, Serve
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Serve, pinned
 from loadtests.harness.sources import Flood, work
 from loadtests.harness.stores import sharing
 from tests.scheduling.fairness.simulator import Simulator
 from tests.scheduling.fairness.workloads import Client, lognormal
 
-__all__ = ["FULL", "QUICK", "QUICK_CROWD", "Crowd", "Plan", "main", "measure", "measure_crowd"]
+__all__ = ["FULL", "QUICK", "Crowd", "Plan", "measure"]
 
 PROCESSES: Final = 4
 SLOTS: Final = 8
@@ -91,11 +91,7 @@ class Plan:
     warm_up_s: float
     max_wait: float
     crowd: Crowd | None
-
-    def of(self, name: str) -> Plan:
-        """Return the plan for one host alone."""
-        hosts = tuple(host for host in self.hosts if host.name == name)
-        return replace(self, hosts=hosts, crowd=self.crowd if name == UVICORN.name else None)
+    server: str | None = field(default=None, metadata={"choices": [UVICORN.name, GTHREAD.name]})  # this host alone
 
 
 FULL = Plan(
@@ -117,31 +113,23 @@ QUICK = Plan(
     control_seconds=0.5,
     warm_up_s=1.0,
     max_wait=3.0,
-    crowd=None,
+    # Few customers: their spread is in slot-seconds, so a ratio needs the more time the less each of them gets.
+    crowd=Crowd(least=0.90, seconds=2.0, warm_up_s=1.5, control_seconds=0.5, customers=4),
 )
-# Few customers: the spread between them is in slot-seconds, so a ratio needs the more time the less each of them gets.
-QUICK_CROWD = Crowd(least=0.90, seconds=2.0, warm_up_s=1.5, control_seconds=0.5, customers=4)
 
 
 def measure(plan: Plan, placement: Placement) -> Report:
     """Run the two customers with Redis and without, and then the crowd."""
-    report = _report()
+    columns = ("first/s", "second/s", "ratio", "slot-s ratio", "calls per request", "bytes per request", "server CPU")
+    report = Report("Skew over 4 processes", "leg", *columns, calm=ANYHOW)
     with redis_server(own=True) as store:
         for host in plan.hosts:
-            _two(plan, host, placement, report, store)
-            _two(plan, host, placement, report, None)
-        if plan.crowd is not None:
+            if plan.server in (None, host.name):
+                _two(plan, host, placement, report, store)
+                _two(plan, host, placement, report, None)
+        if plan.crowd is not None and plan.server in (None, UVICORN.name):
             _crowd(plan.crowd, placement, report, store)
             _crowd(plan.crowd, placement, report, None)
-    return report
-
-
-def measure_crowd(plan: Crowd, placement: Placement) -> Report:
-    """Run the crowd alone, with Redis and without: then its shares are what each process gives by itself."""
-    report = _report()
-    with redis_server(own=True) as store:
-        _crowd(plan, placement, report, store)
-        _crowd(plan, placement, report, None)
     return report
 
 
@@ -303,11 +291,6 @@ def _ideal(plan: Crowd, drawn: Sequence[Member]) -> list[float]:
 # -- the report ------------------------------------------------------------------------------------------------------
 
 
-def _report() -> Report:
-    columns = ("first/s", "second/s", "ratio", "slot-s ratio", "calls per request", "bytes per request", "server CPU")
-    return Report("Skew over 4 processes", "leg", *columns, calm=ANYHOW)
-
-
 def _costs(leg: FleetLeg) -> tuple[str, str, str]:
     """Return script calls and bytes per request, and the servers' CPU, as they are shown."""
     cpu, asked, requests = f"{leg.server_cpu:.2f}", leg.asked, max(1, sum(leg.served))
@@ -316,18 +299,5 @@ def _costs(leg: FleetLeg) -> tuple[str, str, str]:
     return f"{asked.calls / requests:.3f}", f"{(asked.bytes_in + asked.bytes_out) / requests:.0f}", cpu
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv, servers=[host.name for host in FULL.hosts])
-    plan = QUICK if options.quick else FULL
-    if options.server is not None:
-        plan = plan.of(options.server)
-    with Placement() as placement:
-        reports = [measure(plan, placement)]
-        if options.quick and UVICORN in plan.hosts:
-            reports.append(measure_crowd(QUICK_CROWD, placement))
-        return max(report.show(placement) for report in reports)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

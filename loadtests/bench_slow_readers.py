@@ -8,20 +8,19 @@ clients are a new customer, else what is remembered of the last would help.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 from typing import Literal
 
 from loadtests.harness.clients import Generator
 from loadtests.harness.legs import Leg, percentile, run_leg, settle
-from loadtests.harness.reports import ANYHOW, CALM, Calm, Report, parse
-from loadtests.harness.servers import Placement, Serve, Server
+from loadtests.harness.reports import ANYHOW, CALM, Calm, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Serve, Server, pinned
 from loadtests.harness.sources import Readers, Senders, Steady, work
 
-__all__ = ["FULL", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 SLOTS = 32
 CLIENTS = 200  # of each kind
@@ -107,13 +106,5 @@ def _leg(generator: Generator, placement: Placement, plan: Plan, name: str, numb
     return leg, sum(clients.closed for clients in crowd)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plan = QUICK if options.quick else FULL
-    with Placement() as placement:
-        return measure(replace(plan, rounds=options.rounds or plan.rounds), placement).show(placement)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

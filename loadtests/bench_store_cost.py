@@ -9,24 +9,20 @@ is right is tried on four providers under load. Control: the same accounts told 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
-import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
-
-from rich.console import Console
-from rich.table import Table
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.sharing.redis_time import CORE, LEAST_ACCOUNTS, LONGEST_PAUSE_S
 from ezthrottle_provider.testing import Proxy, RedisServer, redis_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from loadtests.harness.script_calls import FEW, MANY, Costs, cost_of, costs_of, further, script_us, url_of
 
-__all__ = ["main"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _MOST_PART: Final = 0.25  # of a call of one account that each account of a call of 100 may take
 _MOST_BYTES: Final = 140  # to the store and back, for each further account
@@ -70,8 +66,9 @@ class Work:
         return self.bytes_in_per_s + self.bytes_out_per_s
 
     def cells(self) -> list[str]:
-        """Return it as people read it: calls/s, calls per request, KB/s to the store and back, part of a core."""
+        """Return it as people read it: requests/s, calls/s, calls per request, KB/s to and fro, part of a core."""
         return [
+            f"{self.requests_per_s:,.0f}",
             f"{self.calls_per_s:,.0f}",
             f"{self.calls_per_s / self.requests_per_s:.3f}",
             f"{self.bytes_in_per_s / 1e3:,.0f}",
@@ -93,46 +90,49 @@ _LOADS: Final = (
 )
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every figure is within its limit."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="fewer calls")
-    quick = parser.parse_args(argv).quick
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many calls of each kind are timed, and for how long the four providers run."""
+
+    calls: int
+    seconds: float
+
+
+FULL = Plan(calls=200, seconds=10.0)
+QUICK = Plan(calls=20, seconds=3.0)
+
+
+def measure(plan: Plan) -> Report:
+    """Time the calls, compute the deployments, and try one."""
+    report = Report("What sharing costs the store")
     with redis_server(own=True) as server, Proxy(*server.address) as proxy:
-        costs = costs_of(server, proxy, calls=20 if quick else 200)
-        name = _name_of(server)
-        seconds = 3.0 if quick else 10.0
-        found = asyncio.run(_measured(server, proxy, seconds=seconds))
-        capped = asyncio.run(_measured(server, proxy, seconds=seconds, tiers={"default": {"max_concurrent": _CAP}}))
-    load = Load(FEW, _CUSTOMERS, found.requests_per_s, waiting=True)
-    expected = _expected(load, costs)
-    off = max(abs(getattr(found, field) / getattr(expected, field) - 1.0) for field in ("calls_per_s", "bytes_per_s"))
-    single, hundred = costs["charge", 1], costs["charge", 100]
-    part, control = hundred.us / 100 / single.us, costs["one by one", 100].us / 100 / single.us
-    more = further(costs, "charge")
-    ok = part <= _MOST_PART < control and more.bytes_in + more.bytes_out <= _MOST_BYTES and off <= _MOST_OFF
-    ends, growth = _where_it_ends(costs), _growth(costs)
-    ok = ok and all(growth[kind] <= _MOST_GROWTH[kind] and ends[kind] >= _LEAST_PROCESSES[kind] for kind in ends)
-    _show(name, costs, {"measured": found, "computed": expected, f"measured, max_concurrent = {_CAP}": capped})
-    result = {
-        "ok": ok,
-        "server": name,
-        "us": {f"{kind} {size}": round(cost.us, 1) for (kind, size), cost in costs.items()},
-        "account_of_100_over_call_of_1": round(part, 3),
-        "growth_with_processes": {kind: round(one, 2) for kind, one in growth.items()},
-        "processes": ends["charge"],
-        "processes_with_a_total": ends["lease"],
-        "control": round(control, 3),
-        "bytes_in_per_account": round(more.bytes_in, 1),
-        "bytes_out_per_account": round(more.bytes_out, 1),
-        "calls_per_request_where_a_limit_binds": round(capped.calls_per_s / capped.requests_per_s, 3),
-        "calls_per_s": round(found.calls_per_s, 1),
-        "calls_per_s_computed": round(expected.calls_per_s, 1),
-        "kb_per_s": round(found.bytes_per_s / 1e3, 1),
-        "kb_per_s_computed": round(expected.bytes_per_s / 1e3, 1),
-    }
-    print("RESULT " + json.dumps(result), flush=True)
-    return 0 if ok else 1
+        costs = costs_of(server, proxy, calls=plan.calls)
+        report.figure("server", _name_of(server))
+        found = asyncio.run(_measured(server, proxy, seconds=plan.seconds))
+        tiers = {"default": {"max_concurrent": _CAP}}
+        capped = asyncio.run(_measured(server, proxy, seconds=plan.seconds, tiers=tiers))
+    expected = _expected(Load(FEW, _CUSTOMERS, found.requests_per_s, waiting=True), costs)
+    _tables(report, costs, {"measured": found, "computed": expected, f"measured, max_concurrent = {_CAP}": capped})
+    single, more, ends = costs["charge", 1], further(costs, "charge"), _where_it_ends(costs)
+    report.at_most("account_of_100_over_call_of_1", costs["charge", 100].us / 100 / single.us, _MOST_PART)
+    report.above("control", costs["one by one", 100].us / 100 / single.us, _MOST_PART)
+    report.at_most("bytes_per_account", more.bytes_in + more.bytes_out, _MOST_BYTES)
+    for name in ("calls_per_s", "bytes_per_s"):
+        report.at_most(f"{name}: computed off by", abs(getattr(found, name) / getattr(expected, name) - 1.0), _MOST_OFF)
+    for kind, growth in _growth(costs).items():
+        report.at_most(f"{kind}: growth with processes", growth, _MOST_GROWTH[kind])
+        report.at_least(f"{kind}: processes that take {_CORE:.0%} of a core", ends[kind], _LEAST_PROCESSES[kind])
+    report.figures(
+        us={f"{kind} {size}": round(cost.us, 1) for (kind, size), cost in costs.items()},
+        bytes_in_per_account=round(more.bytes_in, 1),
+        bytes_out_per_account=round(more.bytes_out, 1),
+        calls_per_request_where_a_limit_binds=round(capped.calls_per_s / capped.requests_per_s, 3),
+        calls_per_s=round(found.calls_per_s, 1),
+        calls_per_s_computed=round(expected.calls_per_s, 1),
+        kb_per_s=round(found.bytes_per_s / 1e3, 1),
+        kb_per_s_computed=round(expected.bytes_per_s / 1e3, 1),
+    )
+    return report
 
 
 # -- a deployment ----------------------------------------------------------------------------------------------------
@@ -245,42 +245,20 @@ def _name_of(server: RedisServer) -> str:
     return f"{product} {told.get(f'{product}_version', told['redis_version'])}"
 
 
-def _show(server: str, costs: Costs, tries: Mapping[str, Work]) -> None:
-    console = Console(width=120)
-    measured = Table(title=f"Measured: one script call on {server}", title_justify="left")
-    for column in ("script", "accounts", "µs of the server", "bytes to it", "bytes back", "calls/s"):
-        measured.add_column(column, justify="left" if column == "script" else "right")
+def _tables(report: Report, costs: Costs, tries: Mapping[str, Work]) -> None:
+    columns = ("accounts", "µs of the server", "bytes to it", "bytes back", f"calls/s in {_CORE:.0%} of a core")
+    report.table("Measured: one script call", "script", *columns)
     for (name, size), cost in costs.items():
         calls = f"{_CORE * 1e6 / cost.us:,.0f}"
-        measured.add_row(name, str(size), f"{cost.us:.0f}", f"{cost.bytes_in:.0f}", f"{cost.bytes_out:.0f}", calls)
-    console.print(measured, f"calls/s: while the scripts take {_CORE:.0%} of a core, as much as one would give them\n")
-    computed = Table(title="Computed from it and from the intervals of exchanges", title_justify="left")
-    for column in ("processes", "customers each", "requests/s", "wait", "calls/s", "per request", "KB/s to it", "back"):
-        computed.add_column(column, justify="right")
-    computed.add_column("of a core", justify="right")
+        report.row(name, size, f"{cost.us:.0f}", f"{cost.bytes_in:.0f}", f"{cost.bytes_out:.0f}", calls)
+    cells = ("requests/s", "calls/s", "per request", "KB/s to it", "back", "of a core")
+    report.table("Computed from it and from the intervals of exchanges", "processes", "customers each", "wait", *cells)
     for load in _LOADS:
-        work = _expected(load, costs)
-        computed.add_row(
-            str(load.processes),
-            str(load.customers),
-            f"{load.requests_per_s:,.0f}",
-            "yes" if load.waiting else "no",
-            *work.cells(),
-        )
-    console.print(computed)
-    ends, growth = _where_it_ends(costs), _growth(costs)
-    console.print(
-        f"Computed: the scripts take {_CORE:.0%} of a core with {ends['charge']:,} processes, and with "
-        f"{ends['lease']:,} that share a total.\nWith up to {MANY[-1]:,} processes a charge costs "
-        f"{growth['charge']:.2f} times as much as with one, a lease {growth['lease']:.2f} times.\n"
-    )
-    tried = Table(title=f"Tried: {FEW} providers, {_CUSTOMERS} customers that wait", title_justify="left")
-    for column in ("", "requests/s", "calls/s", "per request", "KB/s to it", "back", "of a core"):
-        tried.add_column(column, justify="right")
+        report.row(load.processes, load.customers, "yes" if load.waiting else "no", *_expected(load, costs).cells())
+    report.table(f"Tried: {FEW} providers, {_CUSTOMERS} customers that wait", "", *cells)
     for how, work in tries.items():
-        tried.add_row(how, f"{work.requests_per_s:,.0f}", *work.cells())
-    console.print(tried)
+        report.row(how, *work.cells())
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

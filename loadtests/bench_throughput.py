@@ -17,8 +17,7 @@ do. What the headers alone cost is shown by a FIFO that sends three of them.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -29,11 +28,12 @@ from loadtests.harness.apps import Framework
 from loadtests.harness.clients import Generator
 from loadtests.harness.legs import Leg, best, per_cpu_s, per_s, run_leg, run_legs, settle
 from loadtests.harness.legs import Load as Sent
-from loadtests.harness.reports import ANYHOW, CALM, Calm, Report, parse
-from loadtests.harness.servers import Placement, Serve, Server
+from loadtests.harness.reports import ANYHOW, CALM, Calm, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Serve, Server, pinned
 from loadtests.harness.sources import Flood, request, trivial, work
 
-__all__ = ["FULL", "FULL_TRIVIAL", "QUICK", "QUICK_TRIVIAL", "Plan", "main", "measure", "measure_cost"]
+__all__ = ["FULL", "QUICK", "Part", "Plan", "measure"]
 
 Side = Literal["fair", "fifo", "telling", "control"]
 
@@ -77,7 +77,7 @@ class Load:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class Part:
     """How much to measure, and the least ratio for each load.
 
     Of every ``best_of`` rounds the best legs are compared, and the figure is the median over these groups: what other
@@ -90,6 +90,14 @@ class Plan:
     seconds: float
     warm_up_s: float
     best_of: int = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What to measure where the slots are the limit, and where the core is."""
+
+    at_work: Part | None
+    saturated: Part | None
     calm: Calm = CALM
 
 
@@ -131,30 +139,43 @@ AWAITING_8, AWAITING_32 = (
 TELLING = replace(AWAITING_8, name="the same, FIFO with headers", sides=("telling", "fifo"))
 _LEAST_AWAITING: Final = 0.95 if find_spec("ezthrottle_provider__mypyc") is not None else 0.88
 
-FULL = Plan(least={AT_32: 0.98, AT_8: 0.98}, rounds=30, best_of=10, seconds=0.5, warm_up_s=0.2)
-FULL_TRIVIAL = Plan(
-    least={
-        TRIVIAL: 0.85,
-        FASTAPI: 0.85,
-        AWAITING_8: _LEAST_AWAITING,
-        AWAITING_32: _LEAST_AWAITING,
-        TELLING: 0.0,
-        BURDENED: 0.85,
-    },
-    rounds=36,
-    seconds=0.7,
-    warm_up_s=0.2,
+FULL = Plan(
+    at_work=Part(least={AT_32: 0.98, AT_8: 0.98}, rounds=30, best_of=10, seconds=0.5, warm_up_s=0.2),
+    saturated=Part(
+        least={
+            TRIVIAL: 0.85,
+            FASTAPI: 0.85,
+            AWAITING_8: _LEAST_AWAITING,
+            AWAITING_32: _LEAST_AWAITING,
+            TELLING: 0.0,
+            BURDENED: 0.85,
+        },
+        rounds=36,
+        seconds=0.7,
+        warm_up_s=0.2,
+    ),
 )
-QUICK = Plan(least={AT_8: 0.96}, rounds=5, best_of=5, seconds=0.3, warm_up_s=0.1, calm=ANYHOW)
-QUICK_TRIVIAL = Plan(least={TRIVIAL: 0.70, BURDENED: 0.85}, rounds=1, seconds=1.0, warm_up_s=0.1, calm=ANYHOW)
+QUICK = Plan(
+    at_work=Part(least={AT_8: 0.96}, rounds=5, best_of=5, seconds=0.3, warm_up_s=0.1),
+    saturated=Part(least={TRIVIAL: 0.70, BURDENED: 0.85}, rounds=1, seconds=1.0, warm_up_s=0.1),
+    calm=ANYHOW,
+)
 
 
 def measure(plan: Plan, placement: Placement) -> Report:
+    """Run what the plan has."""
+    report = Report("Throughput", calm=plan.calm)
+    if plan.at_work is not None:
+        _in_turn(plan.at_work, placement, report)
+    if plan.saturated is not None:
+        _at_once(plan.saturated, placement, report)
+    return report
+
+
+def _in_turn(plan: Part, placement: Placement, report: Report) -> None:
     """Run all sides of each load, in turn."""
     columns = ("requests/s", "÷ FIFO", "server CPU", "requests per CPU second", "÷ FIFO")
-    report = Report(
-        "Throughput (the best legs; ratios: medians over groups of rounds)", "load", *columns, calm=plan.calm
-    )
+    report.table("In turn (the best legs; ratios: medians over groups of rounds)", "load", *columns)
     with ExitStack() as running:
         servers = {
             (load, side): running.enter_context(Server(load.serve(side), placement))
@@ -172,10 +193,9 @@ def measure(plan: Plan, placement: Placement) -> Report:
                 settle()
     for load, least in plan.least.items():
         _judge(report, plan, load, least, {side: legs[load, side] for side in load.sides})
-    return report
 
 
-def _judge(report: Report, plan: Plan, load: Load, least: float, sides: dict[Side, list[Leg]]) -> None:
+def _judge(report: Report, plan: Part, load: Load, least: float, sides: dict[Side, list[Leg]]) -> None:
     for side, those in sides.items():
         by_time, by_cpu = (_ratio(plan, rate, those, sides["fifo"]) for rate in (per_s, per_cpu_s))
         report.row(
@@ -194,15 +214,14 @@ def _judge(report: Report, plan: Plan, load: Load, least: float, sides: dict[Sid
         report.disturbed(best(those, per_s, of=plan.best_of))
 
 
-def _ratio(plan: Plan, rate: Callable[[Leg], float], those: list[Leg], fifo: list[Leg]) -> float:
+def _ratio(plan: Part, rate: Callable[[Leg], float], those: list[Leg], fifo: list[Leg]) -> float:
     pairs = zip(best(those, rate, of=plan.best_of), best(fifo, rate, of=plan.best_of), strict=True)
     return median(rate(leg) / rate(base) for leg, base in pairs)
 
 
-def measure_cost(plan: Plan, placement: Placement) -> Report:
+def _at_once(plan: Part, placement: Placement, report: Report) -> None:
     """Run both sides of each load at the same time, on one core that they saturate."""
-    columns = ("requests per CPU second", "part of the core")
-    report = Report("Throughput on a saturated core, both at once (medians)", "load", *columns, calm=plan.calm)
+    report.table("On a saturated core, both at once (medians)", "load", "requests per CPU second", "part of the core")
     for load, least in plan.least.items():
         rounds: list[list[Leg]] = []
         while len(rounds) < plan.rounds:
@@ -226,7 +245,6 @@ def measure_cost(plan: Plan, placement: Placement) -> Report:
             report.at_least(f"{load.name}: throughput ratio", ratio, least)
         report.disturbed(middle)
         report.saturated(load.name, [sum(leg.server_cpu for leg in both) for both in rounds])
-    return report
 
 
 def _cost_ratio(both: list[Leg]) -> float:
@@ -234,7 +252,7 @@ def _cost_ratio(both: list[Leg]) -> float:
     return per_cpu_s(fair) / per_cpu_s(fifo)
 
 
-def _both(servers: list[Server], placement: Placement, plan: Plan, load: Load, number: int) -> list[Leg]:
+def _both(servers: list[Server], placement: Placement, plan: Part, load: Load, number: int) -> list[Leg]:
     with Generator(servers[0].port) as generator:
         sent = [
             Sent(
@@ -246,22 +264,11 @@ def _both(servers: list[Server], placement: Placement, plan: Plan, load: Load, n
         return run_legs(generator, placement, sent, seconds=plan.seconds, warm_up_s=plan.warm_up_s)
 
 
-def _leg(server: Server, placement: Placement, plan: Plan, load: Load, number: int) -> Leg:
+def _leg(server: Server, placement: Placement, plan: Part, load: Load, number: int) -> Leg:
     with Generator(server.port) as generator:
         flood = Flood(generator, load.requests(number), connections=load.connections)
         return run_leg(generator, placement, seconds=plan.seconds, warm_up_s=plan.warm_up_s, floods=[flood])
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    at_work, trivial = (QUICK, QUICK_TRIVIAL) if options.quick else (FULL, FULL_TRIVIAL)
-    if options.rounds:
-        at_work, trivial = (replace(plan, rounds=options.rounds) for plan in (at_work, trivial))
-    with Placement() as placement:
-        reports = (measure(at_work, placement), measure_cost(trivial, placement))
-        return max(report.show(placement) for report in reports)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

@@ -17,7 +17,6 @@ quantiles of the Azure LLM inference trace of 2023), and go through the SDK of O
 
 from __future__ import annotations
 
-import argparse
 import json
 import math
 import random
@@ -28,13 +27,15 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 from ezthrottle_provider.testing import redis_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
+from loadtests.harness.token_api import TokenAPI
 
-from .harness.token_api import TokenAPI
-
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _PROCESSES, _THREADS = 5, 10
 _TOKENS, _REQUESTS = 1_200_000, 2_000  # a minute
@@ -52,37 +53,36 @@ _RUNS = {
     "token buckets": {"buckets": 1.0},
     "alone": {"alone": 1.0},
 }
-_COMPARISONS = ("token buckets", "alone")
+_WORKER = "import json, sys; from loadtests.bench_tokens import _worker; _worker(json.loads(sys.argv[1]))"
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every bound holds."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=180.0)
-    parser.add_argument("--only", choices=_RUNS, action="append")
-    parser.add_argument("--worker", help=argparse.SUPPRESS)
-    options = parser.parse_args(argv)
-    if options.worker:
-        return _worker(json.loads(options.worker))
-    figures: dict[str, dict[str, float]] = {}
-    for name in options.only or _RUNS:
-        found = figures[name] = _run(_RUNS[name], options.seconds)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How long each run takes, and which to make."""
+
+    seconds: float
+    only: tuple[str, ...] = field(metadata={"choices": list(_RUNS)})
+
+
+FULL = Plan(seconds=180.0, only=tuple(_RUNS))
+
+
+def measure(plan: Plan) -> Report:
+    """Make the runs, one after another."""
+    report = Report("One key's budget of tokens", "run", "used", "served", "429", "of all", "failed")
+    for name in plan.only:
+        found = _run(_RUNS[name], plan.seconds)
         part = found["refused"] / max(1.0, found["served"] + found["refused"])
-        print(
-            f"{name:24} used {found['used']:6.1%}  served {found['served']:5.0f}  "
-            f"429: {found['refused']:4.0f} ({part:.2%})  failed {found['failed']:3.0f}",
-            flush=True,
-        )
-        plain = name == "plain"
-        least_used = 0.97 if plain else 0.95 if "output" in _RUNS[name] else 0.9
-        found["ok"] = (
-            name != "alone" or found["refused"] > 0
-            if name in _COMPARISONS
-            else part <= (0.0 if plain else 0.005) and not found["failed"] and found["used"] >= least_used
-        )
-    ok = all(found["ok"] for found in figures.values())
-    print("RESULT " + json.dumps({"ok": ok, "runs": figures}), flush=True)
-    return 0 if ok else 1
+        report.row(name, f"{found['used']:.1%}", found["served"], found["refused"], f"{part:.2%}", found["failed"])
+        report.figure(name, found)
+        if name == "alone":
+            report.above("control, alone: refused", found["refused"], 0)
+        elif name != "token buckets":
+            plain = name == "plain"
+            report.at_most(f"{name}: part refused", part, 0.0 if plain else 0.005)
+            report.at_most(f"{name}: failed", found["failed"], 0)
+            report.at_least(f"{name}: used", found["used"], 0.97 if plain else 0.95 if "output" in _RUNS[name] else 0.9)
+    return report
 
 
 def _run(options: dict[str, float], seconds: float) -> dict[str, float]:
@@ -104,16 +104,14 @@ def _run(options: dict[str, float], seconds: float) -> dict[str, float]:
             for seed in range(_PROCESSES)
         ]
         workers = [
-            subprocess.Popen(
-                [sys.executable, "-m", __spec__.name, "--worker", json.dumps(order)], stdout=subprocess.PIPE, text=True
-            )
+            subprocess.Popen([sys.executable, "-c", _WORKER, json.dumps(order)], stdout=subprocess.PIPE, text=True)
             for order in orders
         ]
         failed = sum(int(worker.communicate()[0]) for worker in workers)
     return {"used": api.used, "served": api.served, "refused": api.refused, "failed": failed}
 
 
-def _worker(order: dict[str, object]) -> int:
+def _worker(order: dict[str, object]) -> None:
     """Call from ten threads until the time is over; print how many calls have failed."""
     import anthropic
     import openai
@@ -179,7 +177,6 @@ def _worker(order: dict[str, object]) -> int:
     with ThreadPoolExecutor(_THREADS) as threads:
         list(threads.map(work, range(_THREADS)))
     print(failed)
-    return 0
 
 
 def _draw(chance: random.Random, sizes: Sequence[int]) -> int:
@@ -192,4 +189,4 @@ def _draw(chance: random.Random, sizes: Sequence[int]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

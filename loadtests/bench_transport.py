@@ -8,10 +8,9 @@ CPU time of the calling thread for 5,000 calls to loopback, 32 at once; the two 
 from __future__ import annotations
 
 import asyncio
-import json
-import sys
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
@@ -20,9 +19,11 @@ import aiohttp
 from ezthrottle_provider.outbound.http.address_guard import Guard
 from ezthrottle_provider.outbound.http.http1 import HTTPTransport
 from ezthrottle_provider.outbound.http.transport import Request
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.outbound.apis import api
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _AT_ONCE: Final = 32
 _EACH: Final = 156
@@ -39,7 +40,7 @@ async def _cost_us(call: Callable[[], Awaitable[object]]) -> float:
     return (time.thread_time() - began) * 1e6 / (_AT_ONCE * _EACH)
 
 
-async def _measure(url: str) -> list[float]:
+async def _measure(plan: Plan, url: str) -> list[float]:
     guard = Guard(allow_private=True)
     transport = HTTPTransport(guard, user_agent="ours")
     connector = aiohttp.TCPConnector(limit=0, socket_factory=guard.socket)
@@ -50,20 +51,30 @@ async def _measure(url: str) -> list[float]:
                 return await answer.read()
 
         ways = (lambda: transport.send(Request("POST", url, _HEADERS, b"{}", 60.0)), public)
-        rounds = [[await _cost_us(way) for way in ways] for _ in range(5)]
+        rounds = [[await _cost_us(way) for way in ways] for _ in range(plan.rounds)]
     await transport.close()
     return [round(median(costs)) for costs in zip(*rounds, strict=True)]
 
 
-def main() -> int:
-    """The command line; returns 0 while the session costs a quarter more: else it should be used."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How often each way has its turn."""
+
+    rounds: int
+
+
+FULL = Plan(rounds=5)
+
+
+def measure(plan: Plan) -> Report:
+    """Hold while the session costs a quarter more: else it should be used."""
+    report = Report("CPU time of a call")
     with api() as destination:
-        ours, public = asyncio.run(_measure(destination.url))
-    print(f"a call takes {ours} µs, and through the session {public} µs: {public / ours:.2f} times as much")
-    ok = public >= 1.25 * ours
-    print("RESULT", json.dumps({"ok": ok, "ours_us": ours, "session_us": public}))
-    return 0 if ok else 1
+        ours, public = asyncio.run(_measure(plan, destination.url))
+    report.figures(ours_us=ours, session_us=public)
+    report.at_least("session ÷ ours", public / ours, 1.25)
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

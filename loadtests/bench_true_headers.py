@@ -13,18 +13,18 @@ is not steady, and a newcomer's share that leaves out its own weight.
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 
 from loadtests.harness.clients import Answer, Connection, Generator, header
 from loadtests.harness.legs import percentile, settle
-from loadtests.harness.reports import ANYHOW, Report, parse
-from loadtests.harness.servers import Placement, Serve, Server
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import Placement, Serve, Server, pinned
 from loadtests.harness.sources import Flood, Shown, work
 
-__all__ = ["FULL", "QUICK", "Plan", "main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 SLOTS = 8
 CONNECTIONS = 64
@@ -170,13 +170,5 @@ def _unsteady_by(values: Sequence[float]) -> float:
     return percentile([abs(value - middle) / middle for value in values], 0.99)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Measure, print, and return the exit code."""
-    options = parse(__doc__, argv)
-    plan = QUICK if options.quick else FULL
-    with Placement() as placement:
-        return measure(replace(plan, rounds=options.rounds or plan.rounds), placement).show(placement)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    run(pinned(measure), FULL, QUICK)

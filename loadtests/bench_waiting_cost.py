@@ -15,27 +15,23 @@ The control is slowapi inside the semaphore: it must fail the limit.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
-import json
 import logging
 import random
-import sys
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Any
 
 import uvloop
-from rich.console import Console
-from rich.table import Table
 
 from loadtests.harness.calls import App, call_at_once, slowapi_app, starlette_app
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from starlette_ezthrottle import FairQueueMiddleware
 
-__all__ = ["main"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _COMPILED = find_spec("ezthrottle_provider__mypyc") is not None
 _MOST_BEYOND = 0.8 if _COMPILED else 1.6  # calls of the bare app
@@ -63,45 +59,43 @@ _FIRST = _Load(8, 64, 0)
 _MORE = (_Load(8, 1_000, 10), _Load(8, 5_000, 10), _Load(8, 64, 1_000), _Load(8, 64, 100_000))
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every figure is within its limit."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="the usual load only, with the limits a half wider")
-    parser.add_argument("--rounds", type=int, default=40, metavar="N", help="how often each leg is run; 10 or more")
-    options = parser.parse_args(argv)
-    slack = 1.5 if options.quick else 1.0
-    table = Table(title="CPU time of a request, µs", title_justify="left")
-    for column in ("load", "bare", "semaphore", "fair queue", "beyond the semaphore", "in bare calls"):
-        table.add_column(column, justify="left" if column == "load" else "right")
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which loads, in ten rounds or more; ``slack`` multiplies the limits."""
+
+    loads: tuple[_Load, ...]
+    rounds: int = 40
+    slack: float = 1.0
+
+
+FULL = Plan(loads=(*_USUAL, *_MORE, _FIRST))
+QUICK = Plan(loads=_USUAL, slack=1.5)
+
+
+def measure(plan: Plan) -> Report:
+    """Run all loads, and the control."""
+    columns = ("bare", "semaphore", "fair queue", "beyond the semaphore", "in bare calls")
+    report = Report("CPU time of a request, µs", "load", *columns)
     beyond = {}
     logging.disable()  # the queue says what it finds: far too few slots
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        for load in _USUAL if options.quick else (*_USUAL, *_MORE, _FIRST):
-            us = _measure(runner, load, _sides(load), rounds=options.rounds)
+        for load in plan.loads:
+            us = _measure(runner, load, _sides(load), rounds=plan.rounds)
             beyond_us = us["fair"] - us["semaphore"]
             beyond[load] = beyond_us / us["bare"]
-            table.add_row(str(load), *(f"{one:.1f}" for one in (*us.values(), beyond_us)), f"{beyond[load]:.2f}")
+            report.row(load, *us.values(), beyond_us, beyond[load])
         sides = _sides(_USUAL[0])
         sides["control"] = _behind_semaphore(slowapi_app(awaits=True), _USUAL[0].slots)
         us = _measure(runner, _USUAL[0], sides, rounds=10)
-        control = (us["control"] - us["semaphore"]) / us["bare"]
-    usual = max(beyond[load] for load in _USUAL)
-    first = beyond.get(_FIRST, 0.0)
+    report.at_most("usual loads", max(beyond[load] for load in _USUAL), _MOST_BEYOND * plan.slack)
+    report.above("control", (us["control"] - us["semaphore"]) / us["bare"], _MOST_BEYOND * plan.slack)
     # In bare calls too, as the speed of a core changes between the loads.
     growth = max(calls for load, calls in beyond.items() if load != _FIRST) / beyond[_USUAL[0]]
-    Console(width=120).print(table)
-    print(f"beyond the semaphore: {usual:.2f} bare calls (at most {_MOST_BEYOND * slack}); control: {control:.2f}")
-    print(f"growth with clients and customers: {growth:.2f} (at most {_MOST_GROWTH * slack})")
-    print(f"first call of a customer: {first:.2f} bare calls (at most {_MOST_FIRST * slack})")
-    ok = usual <= _MOST_BEYOND * slack < control and growth <= _MOST_GROWTH * slack and first <= _MOST_FIRST * slack
-    result = {
-        "ok": ok,
-        "beyond_semaphore": {str(load): round(calls, 3) for load, calls in beyond.items()},
-        "growth": round(growth, 3),
-        "control": round(control, 2),
-    }
-    print("RESULT " + json.dumps(result), flush=True)
-    return 0 if ok else 1
+    report.at_most("growth", growth, _MOST_GROWTH * plan.slack)
+    if _FIRST in beyond:
+        report.at_most("first call of a customer", beyond[_FIRST], _MOST_FIRST * plan.slack)
+    report.figure("beyond_semaphore", {str(load): round(calls, 3) for load, calls in beyond.items()})
+    return report
 
 
 def _sides(load: _Load) -> dict[str, App]:
@@ -148,4 +142,4 @@ def _measure(runner: asyncio.Runner, load: _Load, sides: dict[str, App], *, roun
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -11,25 +11,21 @@ jobs and all of the pace: they have to be refused.
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
 import time
-from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any, Final
-
-from rich.console import Console
-from rich.table import Table
 
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.testing import redis_server
 from loadtests.bench_paces import most_above
 from loadtests.harness.cores import awake
 from loadtests.harness.limited_api import LimitedAPI
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from loadtests.harness.workers import Workers
 
-__all__ = ["main", "measure_cap", "measure_pace"]
+__all__ = ["FULL", "QUICK", "Plan", "measure", "measure_cap", "measure_pace"]
 
 PROCESSES: Final = 5
 ENGINES: Final = 10
@@ -37,38 +33,30 @@ TOLERANCE_S: Final = 0.010
 CAP: Final = 5
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every limit was kept and used, and the control was refused."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="a tenth of the time")
-    part = 0.1 if parser.parse_args(argv).quick else 1.0
-    figures: dict[str, Any] = {}
-    table = Table(title="Fifty workers, one key", title_justify="left")
-    for column in ("limit", "refused", "above", "used", "round trips a send", "most - least sends", "held"):
-        table.add_column(column, justify="right")
-    ok = True
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which part of its time each leg runs."""
+
+    part: float
+
+
+FULL = Plan(part=1.0)
+QUICK = Plan(part=0.1)
+
+
+def measure(plan: Plan) -> Report:
+    """Run both paces, both limits of calls at once, and the control."""
+    report = Report("Fifty workers, one key")
     for rps, seconds in ((200, 20), (5, 80)):
-        found = measure_pace(rps, seconds * part)
-        held = not found["refused"] and not found["above"] and found["used"] >= 0.99
-        held = held and found["round_trips"] <= 1.1 and found["apart"] <= 2
-        row = (found["refused"], found["above"], found["used"], found["round_trips"], found["apart"])
-        table.add_row(f"{rps}/s", *map(str, row), "yes" if held else "no")
-        figures |= {f"{rps}/s: {name}": value for name, value in found.items()}
-        ok = ok and held
+        found = measure_pace(rps, seconds * plan.part)
+        report.limits(f"{rps}/s", found, refused=0, above=0, round_trips=1.1, apart=2)
+        report.at_least(f"{rps}/s: used", found["used"], 0.99)
     for takes_s in (0.05, 0.1):
-        found = measure_cap(20 * part, takes_s)
-        held = found["most"] <= CAP and found["used"] >= 0.95
-        leg = f"{CAP} at once, {takes_s * 1000:.0f} ms"
-        above = str(max(0, found["most"] - CAP))
-        table.add_row(leg, "-", above, str(found["used"]), "-", "-", "yes" if held else "no")
-        figures |= {f"{leg}: {name}": value for name, value in found.items()}
-        ok = ok and held
-    control = measure_pace(200, 5 * part, shared=False)["refused"]
-    table.add_row("200/s, control", str(control), "-", "-", "-", "-", "no" if control else "yes")
-    Console().print(table)
-    ok = ok and control > 0
-    print("RESULT " + json.dumps({"ok": ok, **figures, "control_refused": control}))
-    return 0 if ok else 1
+        leg, found = f"{CAP} at once, {takes_s * 1000:.0f} ms", measure_cap(20 * plan.part, takes_s)
+        report.limits(leg, found, most=CAP)
+        report.at_least(f"{leg}: used", found["used"], 0.95)
+    report.above("control_refused", measure_pace(200, 5 * plan.part, shared=False)["refused"], 0)
+    return report
 
 
 def measure_pace(
@@ -123,4 +111,4 @@ def _submit(store: str, namespace: str, url: str, jobs: int, options: dict[str, 
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -8,17 +8,18 @@ be one that it does not name. No job leads anywhere: the server may call no host
 
 from __future__ import annotations
 
-import argparse
-import json
 import re
 import secrets
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-__all__ = ["main"]
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
+
+__all__ = ["FULL", "Plan", "measure"]
 
 CONFIG = """
 [outbound]
@@ -31,11 +32,19 @@ expected-statuses = ["2xx", "401", "403", "404", "422", "429", "502", "503"]
 """
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when nothing was found."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--examples", type=int, default=200, help="for each operation and kind of request")
-    options = parser.parse_args(argv)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many examples for each operation and kind of request."""
+
+    examples: int
+
+
+FULL = Plan(examples=200)
+
+
+def measure(plan: Plan) -> Report:
+    """Start a server, and let schemathesis try it."""
+    report = Report("The API against its description")
     key = secrets.token_urlsafe(24)
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "ezthrottle.toml").write_text(CONFIG, encoding="utf-8")
@@ -52,7 +61,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         try:
             url = _address(server)
             tool = [str(Path(sys.executable).with_name("schemathesis")), "run", f"{url}/openapi.json"]
-            limits = ["--max-examples", str(options.examples), "--exclude-path-regex", "stream", "--no-color"]
+            limits = ["--max-examples", str(plan.examples), "--exclude-path-regex", "stream", "--no-color"]
             done = subprocess.run(
                 [*tool, *limits, "-H", f"Authorization: Bearer {key}"],
                 cwd=folder,
@@ -65,9 +74,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             server.communicate()
     print(done.stdout[-6_000:])
     made = re.search(r"(\d+) generated", done.stdout)
-    figures = {"ok": done.returncode == 0, "requests_made_up": int(made[1]) if made else 0}
-    print("RESULT " + json.dumps(figures))
-    return done.returncode
+    report.figure("requests_made_up", int(made[1]) if made else 0)
+    report.exactly("exit code of schemathesis", done.returncode, 0)
+    return report
 
 
 def _address(server: subprocess.Popen[str]) -> str:
@@ -80,4 +89,4 @@ def _address(server: subprocess.Popen[str]) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -13,21 +13,19 @@ The control repeats whatever has no answer: it is served twice.
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from dataclasses import dataclass
 
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.testing import redis_server
+from loadtests.harness.real_apis import APIS, Apis
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
+from loadtests.harness.workers import Workers
 
-from .harness.real_apis import APIS, Apis
-from .harness.workers import Workers
-
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _WORKERS = 50
 _PROCESSES = 5
@@ -35,21 +33,23 @@ _KILL_EVERY_S = 15.0
 _WAIT_S = 90.0
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every promise held."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=120.0)
-    parser.add_argument("--seed", type=int, default=1)
-    options = parser.parse_args(argv)
-    figures = _run(options.seconds, options.seed, control=False)
-    control = _run(min(15.0, options.seconds), options.seed, control=True)
-    print(f"{figures['jobs']} jobs, {figures['refusals']} refusals, {figures['unknown']} ended as outcome_unknown")
-    for name in ("lost", "served_twice", "disturbed"):
-        print(f"  {name}: {figures[name]}, 0 are allowed")
-    print(f"  served twice by the control: {control['served_twice']} ≥ 1")
-    ok = not (figures["lost"] or figures["served_twice"] or figures["disturbed"]) and control["served_twice"] > 0
-    print("RESULT " + json.dumps({"ok": ok, **figures, "control_served_twice": control["served_twice"]}), flush=True)
-    return 0 if ok else 1
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """For how long jobs are submitted, and the seed of the APIs."""
+
+    seconds: float
+    seed: int
+
+
+FULL = Plan(seconds=120.0, seed=1)
+
+
+def measure(plan: Plan) -> Report:
+    """Run the workers, and then the control."""
+    report = Report("Twelve APIs, fifty workers")
+    report.limits("jobs", _run(plan.seconds, plan.seed, control=False), lost=0, served_twice=0, disturbed=0)
+    report.above("control_served_twice", _run(min(15.0, plan.seconds), plan.seed, control=True)["served_twice"], 0)
+    return report
 
 
 def _run(seconds: float, seed: int, *, control: bool) -> dict[str, int]:
@@ -115,4 +115,4 @@ def _work(client: EZThrottle, apis: Apis, worker: int, stopping: threading.Event
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

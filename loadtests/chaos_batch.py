@@ -8,30 +8,35 @@ the disk, at the kill.
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
 import tempfile
-from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.outbound.apis import api
 from tests.outbound.test_long_work import AT_RISK, killed_batch
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when it held. Raises ``AssertionError`` when a record is missing."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--records", type=int, default=100_000, metavar="N")
-    records = parser.parse_args(argv).records
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many records the batch has."""
+
+    records: int
+
+
+FULL = Plan(records=100_000)
+
+
+def measure(plan: Plan) -> Report:
+    """Kill the batch and let it go on. Raises ``AssertionError`` when a record is missing."""
+    report = Report(f"All of {plan.records:,} records arrived")
     with tempfile.TemporaryDirectory() as folder, api() as destination:
-        again = killed_batch(destination, Path(folder), records)
-    print(f"{records:,} records arrived; {again} calls were made again (≤ {AT_RISK})")
-    print("RESULT " + json.dumps({"ok": again <= AT_RISK, "records": records, "calls again": again}), flush=True)
-    return 0 if again <= AT_RISK else 1
+        report.at_most("calls again", killed_batch(destination, Path(folder), plan.records), AT_RISK)
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -7,21 +7,22 @@ Each of three workers keeps the token until it is refused. In the control the jo
 
 from __future__ import annotations
 
-import json
 import logging
-import sys
 import tempfile
 import time
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any
 
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.testing import redis_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.outbound.apis import api
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 
 def _token() -> str:
@@ -44,7 +45,7 @@ async def _answer(request: web.Request) -> web.Response:
     return web.Response(status=200 if request.headers["Authorization"] == _token() else 401)
 
 
-def _refused(store: str, workers: int, *, is_asked: bool = True) -> int:
+def _refused(plan: Plan, store: str, workers: int, *, is_asked: bool = True) -> int:
     with api() as destination, ExitStack() as stack:
         destination.always = _answer
         for _ in range(workers):
@@ -53,20 +54,29 @@ def _refused(store: str, workers: int, *, is_asked: bool = True) -> int:
                 EZThrottle(store=store, plaintext=True, allow_private=True, destinations=entry)
             )
         job = {"url": destination.url, "method": "POST", "headers": {"Authorization": _token()}}
-        return sum(not client.wait(receipt["job_id"], 120).ok for receipt in client.submit_many([job] * 200))
+        return sum(not client.wait(receipt["job_id"], 120).ok for receipt in client.submit_many([job] * plan.jobs))
 
 
-def main() -> int:
-    """The command line; returns 0 when every bound holds."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many jobs wait; the control needs more than fifty to outlast a token."""
+
+    jobs: int
+
+
+FULL = Plan(jobs=200)
+
+
+def measure(plan: Plan) -> Report:
+    """Do the jobs from a file and from Redis, and with the first token alone."""
+    report = Report("Jobs that failed")
     logging.disable(logging.WARNING)
     with tempfile.TemporaryDirectory() as folder, redis_server() as server:
-        found = {"file": _refused(f"sqlite:///{folder}/jobs.db", 1), "Redis": _refused(server.url, 3)}
-        control = _refused(f"sqlite:///{folder}/control.db", 1, is_asked=False)
-    print(f"jobs that failed, 0 are allowed: {found}; control: {control}")
-    ok = not any(found.values()) and control > 0
-    print("RESULT", json.dumps({"ok": ok, **found, "control": control}))
-    return 0 if ok else 1
+        report.at_most("file", _refused(plan, f"sqlite:///{folder}/jobs.db", 1), 0)
+        report.at_most("Redis", _refused(plan, server.url, 3), 0)
+        report.above("control", _refused(plan, f"sqlite:///{folder}/control.db", 1, is_asked=False), 0)
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

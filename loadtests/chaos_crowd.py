@@ -7,8 +7,6 @@ The total is never exceeded, customers get their shares, no process starves, and
 
 from __future__ import annotations
 
-import argparse
-import json
 import os
 import subprocess
 import sys
@@ -16,12 +14,14 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from dataclasses import dataclass
 
 from ezthrottle_provider.testing import redis_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.sharing.sharing_workers import Workers
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 TOTAL = 40
 WEIGHTS = (1, 2, 4)
@@ -29,27 +29,28 @@ _MOST_OFF = 0.05
 _MOST_ALONE = 0.01
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when all of that held."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--processes", type=int, default=30)
-    parser.add_argument("--seconds", type=float, default=300.0)
-    options = parser.parse_args(argv)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many processes, and for how long."""
+
+    processes: int
+    seconds: float
+
+
+FULL = Plan(processes=30, seconds=300.0)
+
+
+def measure(plan: Plan) -> Report:
+    """Let them share while all cores are taken."""
+    report = Report("A total on a busy machine")
     tiers = {f"w{weight}": {"weight": weight} for weight in WEIGHTS}
     with (
         redis_server(own=True) as server,
-        Workers(options.processes, url=server.url, tiers=tiers, max_concurrent_total=TOTAL, max_wait=30) as workers,
-        _all_cores_taken(options.seconds + 30.0),
+        Workers(plan.processes, url=server.url, tiers=tiers, max_concurrent_total=TOTAL, max_wait=30) as workers,
+        _all_cores_taken(plan.seconds + 30.0),
     ):
-        figures = _measure(workers, options.seconds)
-    figures["ok"] = (
-        figures["most at once"] <= TOTAL
-        and all(abs(share - 1.0) <= _MOST_OFF for share in figures["shares"])
-        and figures["least of a process"] > 0.5
-        and figures["longest alone"] <= _MOST_ALONE
-    )
-    print("RESULT " + json.dumps(figures), flush=True)
-    return 0 if figures["ok"] else 1
+        _measure(workers, plan.seconds, report)
+    return report
 
 
 @contextmanager
@@ -62,7 +63,7 @@ def _all_cores_taken(seconds: float) -> Iterator[None]:
         yield
 
 
-def _measure(workers: Workers, seconds: float) -> dict[str, Any]:
+def _measure(workers: Workers, seconds: float, report: Report) -> None:
     for weight in WEIGHTS:
         workers.clients(f"w{weight}-{weight}", 3, service_us=200_000)
     workers.run(3.0)
@@ -72,15 +73,14 @@ def _measure(workers: Workers, seconds: float) -> dict[str, Any]:
     used = [observer.used(weight, begun, begun + seconds) for weight in WEIGHTS]
     served = Counter(span.worker for weight in WEIGHTS for span in observer.spans[weight])
     states = workers.states()
-    return {
-        "most at once": observer.most_of_all,
-        "used": round(sum(used) / TOTAL, 3),
-        "shares": [
-            round(one / sum(used) * sum(WEIGHTS) / weight, 3) for one, weight in zip(used, WEIGHTS, strict=True)
-        ],
-        "least of a process": round(min(served[one.number] for one in workers.alive) * len(states) / served.total(), 3),
-        "longest alone": round(max(_alone_s(state["changes"], begun) for state in states) / seconds, 4),
-    }
+    shares = [round(one / sum(used) * sum(WEIGHTS) / weight, 3) for one, weight in zip(used, WEIGHTS, strict=True)]
+    least = min(served[one.number] for one in workers.alive) * len(states) / served.total()
+    alone_s = max(_alone_s(state["changes"], begun) for state in states)
+    report.figures(used=round(sum(used) / TOTAL, 3), shares=shares)
+    report.at_most("most at once", observer.most_of_all, TOTAL)
+    report.at_most("shares off by", max(abs(share - 1.0) for share in shares), _MOST_OFF)
+    report.above("least of a process", round(least, 3), 0.5)
+    report.at_most("longest alone", round(alone_s / seconds, 4), _MOST_ALONE)
 
 
 def _alone_s(changes: Sequence[tuple[str, float, str]], begun: float) -> float:
@@ -90,4 +90,4 @@ def _alone_s(changes: Sequence[tuple[str, float, str]], begun: float) -> float:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -9,9 +9,7 @@ A client submits 20 payments a second, and tries another server when one refuses
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import logging
 import random
 import subprocess
@@ -20,6 +18,7 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import ExitStack
+from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -29,11 +28,13 @@ from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.testing import OwnServer, find_server
+from loadtests.chaos_servers import DURABLE, _end
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
+from tests.helpers import unused_port
 from tests.outbound.apis import api
 
-from .chaos_servers import DURABLE, _end, _free_port
-
-__all__ = ["main"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _RATE: Final = 20.0
 _AWAY_S: Final = 5.0
@@ -50,7 +51,7 @@ class _Fleet:
     """Three servers and three workers."""
 
     def __init__(self, folder: Path, stack: ExitStack, options: tuple[str, ...]) -> None:
-        self.ports = [_free_port() for _ in range(3)]
+        self.ports = [unused_port() for _ in range(3)]
         self._commands = [
             (*one, *options) for port in self.ports for one in (("serve", "--port", str(port)), ("worker",))
         ]
@@ -138,22 +139,32 @@ def _measure(*options: str, deploys: int, restart: bool = False) -> dict[str, in
     return {"jobs": len(ids), "not_accepted": ids.count(""), "failed": failed, "called_twice": twice}
 
 
-def main() -> int:
-    """The command line; returns 0 when every bound holds."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="one deploy, with the restart of Redis")
-    quick = parser.parse_args().quick
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many deploys in a run, and whether there is a ``plain`` one beside that with a restart of Redis."""
+
+    deploys: int
+    plain: bool
+
+
+FULL = Plan(deploys=3, plain=True)
+QUICK = Plan(deploys=1, plain=False)
+
+
+def measure(plan: Plan) -> Report:
+    """Deploy under load, and then with too little grace."""
+    report = Report("Rolling deploys")
     logging.disable(logging.ERROR)
-    runs = {} if quick else {"deploys": _measure(deploys=3)}
-    runs["with a restart of Redis"] = _measure(deploys=1 if quick else 3, restart=True)
+    unharmed = {"not_accepted": 0, "failed": 0, "called_twice": 0}
+    if plan.plain:
+        report.limits("deploys", _measure(deploys=plan.deploys), **unharmed)
+    report.limits("with a restart of Redis", _measure(deploys=plan.deploys, restart=True), **unharmed)
     control = _measure("--grace", "5", deploys=1)
-    for name, found in {**runs, "control": control}.items():
-        print(f"{name}: {found}")
-    harmed = [run["not_accepted"] + run["failed"] + run["called_twice"] for run in runs.values()]
-    ok = not any(harmed) and control["failed"] > 0 and control["called_twice"] > 0
-    print("RESULT", json.dumps({"ok": ok, **runs, "control": control}))
-    return 0 if ok else 1
+    report.figure("control", control)
+    for harm in ("failed", "called_twice"):
+        report.above(f"control: {harm}", control[harm], 0)
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -8,63 +8,57 @@ still fill all of its slots. The control serves the same storm through a wrapper
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
-import sys
 import time
-from collections.abc import Sequence
+from dataclasses import dataclass
 from math import inf
 
-from rich.console import Console
-from rich.table import Table
-
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.inbound.attack.servers import SERVERS, Server
 from tests.inbound.attack.storms import storm
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _SLOTS = 6  # as tests/inbound/attack/apps.py says
 _LONGEST_DISCONNECT_S = 1.5
 _UNAWARE = ("granian",)  # it does not tell that a client has left: its place is free after its turn, or max_wait
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when nothing leaked on any server and the control did."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--requests", type=int, default=10_000, metavar="N", help="per server")
-    requests = parser.parse_args(argv).requests
-    table = Table(title="What is held after the storm", title_justify="left")
-    for column in ("server", "requests", "answered", "given up by the client", "still held", "place freed after"):
-        table.add_column(column)
-    figures: dict[str, object] = {}
-    ok = True
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many requests each server gets."""
+
+    requests: int
+
+
+FULL = Plan(requests=10_000)
+
+
+def measure(plan: Plan) -> Report:
+    """Send the storm to each server, and a twentieth of it to the control."""
+    report = Report("What is held after the storm", "server", "answered", "given up by the client", "still held")
     for kind in SERVERS:
         with Server(kind) as server:
             begun = time.monotonic()
-            ended = asyncio.run(storm(server.port, requests, seed=len(kind)))
+            ended = asyncio.run(storm(server.port, plan.requests, seed=len(kind)))
             held = server.at_rest(within_s=10.0)
             freed_s = _free_a_place(server)
-            answered = sum(number for how, number in ended.items() if how.startswith("read "))
-            table.add_row(
-                kind, str(requests), str(answered), str(requests - answered), json.dumps(held), f"{freed_s:.2f} s"
-            )
-            figures[kind] = {
-                "held": held,
-                "place_freed_s": round(freed_s, 2),
-                "storm_s": round(time.monotonic() - begun, 1),
-                "ended": dict(sorted(ended.items())),
-            }
-            ok = ok and not held and (freed_s <= _LONGEST_DISCONNECT_S or (kind in _UNAWARE and freed_s < inf))
+            storm_s = round(time.monotonic() - begun, 1)
+        answered = sum(number for how, number in ended.items() if how.startswith("read "))
+        report.row(kind, answered, plan.requests - answered, held)
+        report.figure(kind, {"held": held, "storm_s": storm_s, "ended": dict(sorted(ended.items()))})
+        report.at_most(f"{kind}: kinds of things held", len(held), 0)
+        if kind in _UNAWARE:
+            report.below(f"{kind}: place_freed_s", freed_s, inf)
+        else:
+            report.at_most(f"{kind}: place_freed_s", freed_s, _LONGEST_DISCONNECT_S)
     with Server("uvicorn", app="forgetful") as server:
-        asyncio.run(storm(server.port, requests // 20))
+        asyncio.run(storm(server.port, plan.requests // 20))
         held = server.at_rest(within_s=2.0)
-        table.add_row("control: forgets to leave", str(requests // 20), "", "", json.dumps(held), "")
-        figures["control_held"] = held
-        ok = ok and bool(held)
-    Console(width=140).print(table)
-    print("RESULT " + json.dumps({"ok": ok, **figures}), flush=True)
-    return 0 if ok else 1
+    report.figure("control_held", held)
+    report.above("control: kinds of things held", len(held), 0)
+    return report
 
 
 def _free_a_place(server: Server) -> float:
@@ -80,4 +74,4 @@ def _free_a_place(server: Server) -> float:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -7,22 +7,22 @@ It must never be wrong after 5, 15 and 60 s or later, and change at most once a 
 
 from __future__ import annotations
 
-import argparse
 import html
-import json
 import re
-import sys
 import time
 import urllib.request
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
 
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.helpers import unused_port
 from tests.page.crowds import Site, site
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _AT_ONCE = 6
 _BEFORE_S = 20.0
@@ -57,24 +57,31 @@ SITUATIONS = {
 }
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when the page was right and steady in all."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=int, default=120)
-    seconds = parser.parse_args(argv).seconds
-    names, right = list(SITUATIONS), 0
-    for first in range(0, len(names), _AT_ONCE):
-        for name, said in _watch(names[first : first + _AT_ONCE], seconds).items():
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which situations, and for how long each is watched: 60 s or more."""
+
+    seconds: int
+    situations: tuple[str, ...] = field(metadata={"choices": list(SITUATIONS)})
+
+
+FULL = Plan(seconds=120, situations=tuple(SITUATIONS))
+
+
+def measure(plan: Plan) -> Report:
+    """Watch the page in each situation, some of them at once."""
+    report = Report("What the page says first", "situation", "at 5 s", "at the end", "wrong")
+    for first in range(0, len(plan.situations), _AT_ONCE):
+        for name, said in _watch(plan.situations[first : first + _AT_ONCE], plan.seconds).items():
             pattern, later = SITUATIONS[name].says, said[_LOOKS_S[-1] - 1 :]
             wrong = {one for one in (said[_LOOKS_S[1] - 1], *later) if pattern not in one}
             wrong |= {
                 one for one in said[_LOOKS_S[0] - 1 : _LOOKS_S[0]] if pattern not in one and "not known" not in one
             }
-            changes = sum(one != other for one, other in pairwise(later))
-            right += not wrong and changes <= len(later) / 60
-            print(f"{name}: {changes} changes; at 5 s: {said[4]}; at the end: {said[-1]}; wrong: {wrong or None}")
-    print("RESULT " + json.dumps({"ok": right == len(names), "right": right, "of": len(names)}), flush=True)
-    return 0 if right == len(names) else 1
+            report.row(name, said[4], said[-1], wrong or "")
+            report.at_most(f"{name}: wrong sentences", len(wrong), 0)
+            report.at_most(f"{name}: changes", sum(one != other for one, other in pairwise(later)), len(later) / 60)
+    return report
 
 
 def _watch(names: Sequence[str], seconds: int) -> dict[str, list[str]]:
@@ -101,4 +108,4 @@ def _sentence(served: Site) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

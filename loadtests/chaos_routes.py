@@ -9,36 +9,44 @@ calls through one Redis, all of them together.
 
 from __future__ import annotations
 
-import json
-import sys
 import tempfile
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.outbound.dying_routes import HARMS, die, die_for_all
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _PROCESSES = 5
 
 
-def main() -> int:
-    """Return 0 when everything held."""
-    ok, result = True, {}
-    for harm in HARMS:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """In which ways the route dies."""
+
+    harms: tuple[str, ...] = field(metadata={"choices": list(HARMS)})
+
+
+FULL = Plan(harms=tuple(HARMS))
+
+
+def measure(plan: Plan) -> Report:
+    """Let it die in each way, with each number of calls under way."""
+    report = Report("What a route costs that dies")
+    for harm in plan.harms:
         for at_once, processes in ((1, 1), (5, 1), (50, 1), (50, _PROCESSES)):
             with tempfile.TemporaryDirectory() as folder:
                 shared = processes > 1
                 death = die_for_all(harm, at_once, processes=processes) if shared else die(Path(folder), harm, at_once)
-            holds = not death.jobs_failed and death.calls_failed <= at_once + 5 and death.tried <= 1 + death.lasted_s
-            ok &= holds
-            cost = f"{death.calls_failed} calls failed (≤ {at_once + 5}), {death.jobs_failed} jobs"
-            last = f"the last began {death.last_s * 1000:.0f} ms after"
             name = f"{harm}, {at_once} calls under way" + f", {processes} processes" * shared
-            print(f"{name}: {cost}; {last}: {'yes' if holds else 'NO'}")
-            result[name] = {"calls failed": death.calls_failed, "last ms": round(death.last_s * 1000)}
-    print("RESULT " + json.dumps({"ok": ok, **result}), flush=True)
-    return 0 if ok else 1
+            report.at_most(f"{name}: jobs failed", death.jobs_failed, 0)
+            report.at_most(f"{name}: calls failed", death.calls_failed, at_once + 5)
+            report.at_most(f"{name}: tried", death.tried, 1 + death.lasted_s)
+            report.figure(f"{name}: last ms", round(death.last_s * 1000))
+    return report
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

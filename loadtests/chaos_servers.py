@@ -10,9 +10,7 @@ docs/workers.md says, and no client may have waited for more than two seconds wh
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import signal
 import subprocess
 import sys
@@ -21,6 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,10 +27,12 @@ import aiohttp
 from aiohttp import web
 
 from ezthrottle_provider.testing import OwnServer, Proxy, find_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.helpers import unused_port
 from tests.outbound.apis import API, api
 
-__all__ = ["main", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 DURABLE: Final = (("appendonly", "yes"), ("appendfsync", "always"))
 RATE: Final = 40.0
@@ -222,26 +223,31 @@ NO_SERVER: Final = frozenset({"the store is restarted", "the store is silent"})
 """The faults in which no server can accept a job: each has to say so."""
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when nothing was lost, done twice or left without an answer."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="four of the faults")
-    names = list(FAULTS)[::3] if parser.parse_args(argv).quick else list(FAULTS)
-    ok, figures = True, {}
-    for name in names:
-        found = measure(name)
-        held = not (found["lost"] or found["unfinished"] or found["twice"]) and found["slowest_s"] <= LONGEST_S
-        held = held and (name in NO_SERVER or found["longest_s"] <= LONGEST_S)
-        held = held and (not found["again"] or name in REPEATS)
-        ok = ok and held
-        figures[name] = found
-        print(f"{'held ' if held else 'BROKE'} {name}: {found}", flush=True)
-    flat = {f"{name}: {key}": value for name, found in figures.items() for key, value in found.items()}
-    print("RESULT " + json.dumps({"ok": ok, **flat}))
-    return 0 if ok else 1
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which faults."""
+
+    faults: tuple[str, ...] = field(metadata={"choices": list(FAULTS)})
 
 
-def measure(fault: str) -> dict[str, Any]:
+FULL = Plan(faults=tuple(FAULTS))
+QUICK = Plan(faults=FULL.faults[::3])
+
+
+def measure(plan: Plan) -> Report:
+    """Give each fault a cluster of its own."""
+    report = Report("Faults of servers and their store")
+    for name in plan.faults:
+        found = _during(name)
+        report.limits(name, found, lost=0, unfinished=0, twice=0, slowest_s=LONGEST_S)
+        if name not in NO_SERVER:
+            report.limits(name, found, longest_s=LONGEST_S)
+        if name not in REPEATS:
+            report.limits(name, found, again=0)
+    return report
+
+
+def _during(fault: str) -> dict[str, Any]:
     """Submit jobs during a fault, wait for all of them, and count what went wrong."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -322,4 +328,4 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

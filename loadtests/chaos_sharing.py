@@ -10,23 +10,19 @@ does the same without Redis, and has to break every limit.
 
 from __future__ import annotations
 
-import argparse
-import json
 import random
-import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import dataclass
 from statistics import quantiles
 from threading import Thread
-from typing import Any
-
-from rich.console import Console
-from rich.table import Table
 
 from ezthrottle_provider.testing import OwnServer, Proxy, redis_server
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.sharing.sharing_workers import Sampler, Worker, Workers, held_by_each, most_above
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 CAP, RPS, TOTAL = 5, 50, 8  # as tests/sharing/sharing_apps.py says, but for the total
 NAMESPACE = "chaos"
@@ -35,37 +31,38 @@ _BACK_S = 2.0
 _KILLS_OF_TEN = 8  # the others are stops
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when every limit held, no request failed, and the control broke them."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--grants", type=int, default=1_000_000, metavar="N", help="under a cap, at least")
-    parser.add_argument("--kills", type=int, default=200, metavar="N", help="of processes, at least")
-    parser.add_argument("--faults", type=int, default=30, metavar="N", help="of Redis")
-    parser.add_argument("--seconds", type=float, default=20.0, help="for the total and the pace each")
-    parser.add_argument("--seed", type=int, default=5)
-    options = parser.parse_args(argv)
-    dice = random.Random(options.seed)
-    figures: dict[str, Any] = {}
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The least grants under a cap and kills, the faults of Redis, and the seconds of the total and of the pace."""
+
+    grants: int
+    kills: int
+    faults: int
+    seconds: float
+    seed: int
+
+
+FULL = Plan(grants=1_000_000, kills=200, faults=30, seconds=20.0, seed=5)
+
+
+def measure(plan: Plan) -> Report:
+    """Try the caps, the pace, the total, the faults of Redis, and the control."""
+    report = Report("Four processes that share")
+    dice = random.Random(plan.seed)
     with redis_server(own=True) as server:
         assert isinstance(server, OwnServer)
         with Workers(4, url=server.url, namespace=NAMESPACE) as workers:
-            figures["caps"] = _Crashes(workers, server, dice).run(options.grants, options.kills)
-            figures["pace"] = _pace(workers, options.seconds)
+            _Crashes(workers, server, dice).run(plan.grants, plan.kills, report)
+            _pace(workers, plan.seconds, report)
         with Workers(4, url=server.url, namespace="total", max_concurrent_total=TOTAL) as workers:
-            figures["total"] = _total(workers, options.seconds)
+            _total(workers, plan.seconds, report)
         with Proxy(*server.address) as proxy:
             host, port = proxy.address
             with Workers(4, url=f"redis://{host}:{port}/0", namespace="faults") as workers:
-                figures["redis gone"] = _Faults(workers, server, proxy, dice).run(options.faults)
+                _Faults(workers, server, proxy, dice).run(plan.faults, report)
     with Workers(4) as workers:
-        figures["control"] = _control(workers)
-    table = Table("", "figures", title="Four processes that share", title_justify="left")
-    for name, found in figures.items():
-        table.add_row(name, json.dumps(found))
-    Console(width=140).print(table)
-    ok = all(found["ok"] for found in figures.values())
-    print("RESULT " + json.dumps({"ok": ok, **figures}), flush=True)
-    return 0 if ok else 1
+        _control(workers, report)
+    return report
 
 
 class _Crashes:
@@ -82,8 +79,8 @@ class _Crashes:
         self._statuses: set[int] = set()
         self._known: dict[str, int] = {}
 
-    def run(self, grants: int, kills: int) -> dict[str, object]:
-        """Go on until there were so many; return what was seen."""
+    def run(self, grants: int, kills: int, report: Report) -> None:
+        """Go on until there were so many; report what was seen."""
         workers, observer = self._workers, self._workers.observer
         for worker in workers.alive:
             self._ask_at(worker)
@@ -107,27 +104,25 @@ class _Crashes:
         self._statuses |= {status for client in workers.stop() for status in client.statuses}
         held, running = self._held_and_running()
         left = self._left()
-        return {
-            "ok": self._most == CAP
-            and self._sampler.most <= CAP
-            and self._free_after_s <= _BACK_S
-            and held == running == CAP
-            and not left
-            and self._statuses == {200},
+        report.exactly("caps: most at once", self._most, CAP)
+        report.at_most("caps: most leases", self._sampler.most, CAP)
+        report.at_most("caps: slots of a dead process free after s", self._free_after_s, _BACK_S)
+        report.exactly("caps: in flight in the end", running, CAP)
+        report.exactly("caps: held in the end", held, CAP)
+        report.at_most("caps: left over at rest", len(left), 0)
+        report.exactly("caps: all statuses are 200", self._statuses == {200}, True)
+        found = {
             "grants": self._grants,
             "kills": self._kills,
             "stops": self._stops,
-            "most at once": self._most,
-            "most leases": self._sampler.most,
             "ran on when its process was killed or stopped": self._apart,
-            "slots of a dead process free after s, at most": round(self._free_after_s, 2),
-            "in flight and held in the end": [running, held],
             "left over at rest": left,
             "script calls per request": round(calls / self._grants, 3),
             "requests per second": round(self._grants / took_s),
             "rounds not judged, a process lost Redis": self._disturbed,
             "statuses": sorted(self._statuses),
         }
+        report.figure("caps", found)
 
     def _ask_at(self, worker: Worker) -> None:
         for customer in self._customers:
@@ -194,7 +189,7 @@ def _is_up(worker: Worker) -> bool:
         return False
 
 
-def _pace(workers: Workers, seconds: float) -> dict[str, object]:
+def _pace(workers: Workers, seconds: float, report: Report) -> None:
     customers = [workers.customer() for _ in range(2)]
     begun = time.monotonic()
     for customer, per_process in zip(customers, (4, 1), strict=True):
@@ -204,10 +199,11 @@ def _pace(workers: Workers, seconds: float) -> dict[str, object]:
     starts = [workers.observer.starts(customer, begun, begun + seconds) for customer in customers]
     above = max(most_above(own, RPS) for own in starts)
     used = min(len(own) / (RPS * (begun + seconds - own[0])) for own in starts)
-    return {"ok": above <= 3 and used >= 0.99, "above rate x time": round(above, 2), "used": round(used, 4)}
+    report.at_most("pace: above rate x time", above, 3)
+    report.at_least("pace: used", used, 0.99)
 
 
-def _total(workers: Workers, seconds: float) -> dict[str, object]:
+def _total(workers: Workers, seconds: float, report: Report) -> None:
     customers = [workers.customer() for _ in range(3)]
     for customer in customers:
         workers.clients(f"free-{customer}", 3)
@@ -216,8 +212,8 @@ def _total(workers: Workers, seconds: float) -> dict[str, object]:
     workers.run(seconds)
     used = sum(workers.observer.used(customer, begun, begun + seconds) for customer in customers) / TOTAL
     workers.stop()
-    most = workers.observer.most_of_all
-    return {"ok": most == TOTAL and used >= 0.95, "most at once": most, "used": round(used, 4)}
+    report.exactly("total: most at once", workers.observer.most_of_all, TOTAL)
+    report.at_least("total: used", used, 0.95)
 
 
 class _Faults:
@@ -237,8 +233,8 @@ class _Faults:
             "20 ms away": (lambda: _put(proxy, 0.02), lambda: _put(proxy, 0.0)),
         }
 
-    def run(self, faults: int) -> dict[str, object]:
-        """Do so much harm; return what was seen."""
+    def run(self, faults: int, report: Report) -> None:
+        """Do so much harm; report what was seen."""
         workers, observer = self._workers, self._workers.observer
         free, capped, paced = (workers.customer() for _ in range(3))
         workers.clients(f"free-{free}", 2)
@@ -272,23 +268,14 @@ class _Faults:
         lost = sum(client.is_lost for client in clients)
         failures = [text for state in workers.states() for name, _, text in state["changes"] if name == "LimiterFailed"]
         slower_s = quantiles(late, n=100)[-1] - quantiles(calm, n=100)[-1]
-        return {
-            "ok": statuses == [200]
-            and not lost
-            and not failures
-            and back_s <= _BACK_S
-            and most == CAP
-            and above <= 3
-            and slower_s <= 0.005,
-            "faults": faults,
-            "statuses": statuses,
-            "lost connections": lost,
-            "failures": failures[:3],
-            "back after s, at most": round(back_s, 2),
-            "most at once of the capped afterwards": most,
-            "above rate x time afterwards": round(above, 2),
-            "p99 of requests with a free slot, ms more": round(slower_s * 1e3, 2),
-        }
+        report.exactly("redis gone: all statuses are 200", statuses == [200], True)
+        report.at_most("redis gone: lost connections", lost, 0)
+        report.at_most("redis gone: failures", len(failures), 0)
+        report.at_most("redis gone: back after s", back_s, _BACK_S)
+        report.exactly("redis gone: most at once of the capped afterwards", most, CAP)
+        report.at_most("redis gone: above rate x time afterwards", above, 3)
+        report.at_most("redis gone: p99 of requests with a free slot, ms more", slower_s * 1e3, 5.0)
+        report.figure("redis gone", {"statuses": statuses, "failures": failures[:3]})
 
     def _meanwhile(self, act: Callable[[], object]) -> float:
         thread = Thread(target=act)
@@ -306,17 +293,17 @@ def _put(proxy: Proxy, latency_s: float) -> None:
     proxy.latency_s = latency_s
 
 
-def _control(workers: Workers) -> dict[str, object]:
+def _control(workers: Workers, report: Report) -> None:
     """Without Redis every process has limits of its own."""
     capped, paced = workers.customer(), workers.customer()
     workers.clients(f"capped-{capped}", 6)
     workers.clients(f"paced-{paced}", 6)
     workers.run(1.0)
     workers.stop()
-    most, above = workers.observer.most[capped], most_above(workers.observer.starts(paced), RPS)
-    ok = most > CAP and above > 3 and workers.observer.most_of_all > TOTAL
-    return {"ok": ok, "most at once": most, "above rate x time": round(above, 1)}
+    report.above("control: most at once", workers.observer.most[capped], CAP)
+    report.above("control: above rate x time", most_above(workers.observer.starts(paced), RPS), 3)
+    report.above("control: most at once of all", workers.observer.most_of_all, TOTAL)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -8,69 +8,64 @@ command that replays each.
 
 from __future__ import annotations
 
-import argparse
-import json
 import os
-import sys
 import time
-from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import dataclass
 from multiprocessing import get_context
 
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.sharing.cluster.replays import SeedError, command, replay
 
-__all__ = ["main"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _CHUNK = 20
 _SHOWN = 10
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when no invariant was broken."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--first", type=int, default=0, metavar="SEED")
-    parser.add_argument("--seeds", type=int, default=10_000, metavar="N")
-    parser.add_argument("--steps", type=int, default=10_000, metavar="N", help="events of each before its faults end")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="N")
-    options = parser.parse_args(argv)
-    last = options.first + options.seeds
-    chunks = [range(first, min(first + _CHUNK, last)) for first in range(options.first, last, _CHUNK)]
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which seeds, how many events each has before its faults end, and in how many processes."""
+
+    first: int
+    seeds: int
+    steps: int
+    jobs: int
+
+
+FULL = Plan(first=0, seeds=10_000, steps=10_000, jobs=os.cpu_count() or 1)
+
+
+def measure(plan: Plan) -> Report:
+    """Run all seeds."""
+    report = Report("The simulated cluster")
+    last = plan.first + plan.seeds
+    chunks = [range(first, min(first + _CHUNK, last)) for first in range(plan.first, last, _CHUNK)]
     begun = time.monotonic()
     failures: list[tuple[int, str]] = []
     totals = {"seeds": 0, "events": 0, "starts": 0, "starts_alone": 0, "starts_excused": 0}
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     # Spawned: the children inherit nothing that the parent's threads might hold.
     with (
-        ProcessPoolExecutor(options.jobs, mp_context=get_context("spawn")) as workers,
+        ProcessPoolExecutor(plan.jobs, mp_context=get_context("spawn")) as workers,
         Progress(*columns, refresh_per_second=1) as progress,
     ):
-        bar = progress.add_task("seeds", total=options.seeds)
-        for done in as_completed([workers.submit(run_seeds, chunk, options.steps) for chunk in chunks]):
+        bar = progress.add_task("seeds", total=plan.seeds)
+        for done in as_completed([workers.submit(run_seeds, chunk, plan.steps) for chunk in chunks]):
             figures, failed = done.result()
             failures += failed
             for key, value in figures.items():
                 totals[key] += value
             progress.update(bar, advance=figures["seeds"], description=f"seeds, {len(failures)} failed")
     for seed, what in sorted(failures)[:_SHOWN]:
-        print(f"{what}\n    {command(seed, options.steps)}")
-    print(
-        "RESULT "
-        + json.dumps(
-            {
-                "ok": not failures,
-                "first": options.first,
-                "steps": options.steps,
-                **totals,
-                "violations": len(failures),
-                "failed_seeds": sorted(seed for seed, _ in failures)[:_SHOWN],
-                "took_s": round(time.monotonic() - begun, 1),
-            }
-        ),
-        flush=True,
-    )
-    return 1 if failures else 0
+        print(f"{what}\n    {command(seed, plan.steps)}")
+    report.at_most("violations", len(failures), 0)
+    report.figure("failed_seeds", sorted(seed for seed, _ in failures)[:_SHOWN])
+    report.figures(**totals, took_s=round(time.monotonic() - begun, 1))
+    return report
 
 
 def run_seeds(seeds: range, steps: int) -> tuple[dict[str, int], list[tuple[int, str]]]:
@@ -93,4 +88,4 @@ def run_seeds(seeds: range, steps: int) -> tuple[dict[str, int], list[tuple[int,
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL)

@@ -10,7 +10,6 @@ speaks before it commits: it has to lose some.
 
 from __future__ import annotations
 
-import argparse
 import json
 import random
 import resource
@@ -20,7 +19,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -28,41 +27,46 @@ from typing import Any, Final
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from tests.outbound.apis import API, api
 
-__all__ = ["FAULTS", "main", "measure"]
+__all__ = ["FAULTS", "FULL", "Plan", "measure"]
 
 FAULTS: Final = ("full", "full, then killed", "killed", "journal full")
 _NUMBERS: Final = 1_000_000  # of the jobs of each run
 _CONTROL_RUNS: Final = 5
 _DRAIN_S: Final = 300.0
 _MOST_RECORDS: Final = 10_000_000
+_VICTIM: Final = "import json, sys; from loadtests.chaos_store import _victim; _victim(*json.loads(sys.argv[1]))"
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when nothing was lost, except by the control."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--runs", type=int, default=200, metavar="N")
-    runs = parser.parse_args(argv).runs
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How many engines are harmed."""
+
+    runs: int
+
+
+FULL = Plan(runs=200)
+
+
+def measure(plan: Plan) -> Report:
+    """Harm engines, and then those of the control."""
+    report = Report("A full disk and kills")
     with tempfile.TemporaryDirectory() as folder, api() as destination:
-        found = measure(Path(folder) / "jobs.db", destination, runs)
-        control = measure(Path(folder) / "hasty.db", destination, _CONTROL_RUNS, hasty=True)
-    print(
-        f"{runs} runs, {found['accepted']:,} jobs accepted, {found['refused']:,} refused: {found['lost']} lost, ",
-        end="",
-    )
-    print(f"{found['uncalled']} never called; by an engine that speaks before it commits {control['lost']} ≥ 1")
-    ok = not found["lost"] and not found["uncalled"] and control["lost"] > 0
-    print("RESULT " + json.dumps({"ok": ok, **found, "control_lost": control["lost"]}), flush=True)
-    return 0 if ok else 1
+        report.limits("jobs", _losses(Path(folder) / "jobs.db", destination, plan.runs), lost=0, uncalled=0)
+        control = _losses(Path(folder) / "hasty.db", destination, _CONTROL_RUNS, hasty=True)
+    report.above("control_lost", control["lost"], 0)
+    return report
 
 
-def measure(store: Path, destination: API, runs: int, *, hasty: bool = False) -> dict[str, Any]:
+def _losses(store: Path, destination: API, runs: int, *, hasty: bool = False) -> dict[str, Any]:
     """Harm so many engines, let one finish, and count what is missing."""
     accepted: set[int] = set()
     refused = 0
-    for run in range(runs):
-        lines = _harm(store, destination.url, run * _NUMBERS, random.choice(FAULTS), hasty=hasty)
+    for turn in range(runs):
+        lines = _harm(store, destination.url, turn * _NUMBERS, random.choice(FAULTS), hasty=hasty)
         accepted |= {int(line) for line in lines if line.isdecimal()}
         refused += lines.count("refused")
     with EZThrottle(store=f"sqlite:///{store}", allow_private=True, rps=100_000) as client:
@@ -87,7 +91,7 @@ def measure(store: Path, destination: API, runs: int, *, hasty: bool = False) ->
 
 def _harm(store: Path, url: str, first: int, fault: str, *, hasty: bool) -> list[str]:
     """Run an engine, do something to it, and return the lines that it said."""
-    command = [sys.executable, "-m", "loadtests.chaos_store", "victim", str(store), url, str(first), str(int(hasty))]
+    command = [sys.executable, "-c", _VICTIM, json.dumps([str(store), url, first, hasty])]
     victim = subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     )
@@ -115,7 +119,7 @@ def _harm(store: Path, url: str, first: int, fault: str, *, hasty: bool) -> list
     return [line.strip() for line in said if line.endswith("\n")]
 
 
-def _submit_until_told(store: str, url: str, first: int, hasty: bool) -> None:
+def _victim(store: str, url: str, first: int, hasty: bool) -> None:
     """Submit jobs, and say the number of each that was accepted, until the input ends."""
     numbers, speaking, over = count(first), threading.Lock(), threading.Event()
 
@@ -151,7 +155,4 @@ def _submit_until_told(store: str, url: str, first: int, hasty: bool) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["victim"]:
-        _submit_until_told(sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5] == "1")
-    else:
-        sys.exit(main())
+    run(measure, FULL)

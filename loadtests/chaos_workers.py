@@ -12,16 +12,14 @@ all of them are made, though a worker is killed every second.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import random
-import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any, Final
 
 from aiohttp import web
@@ -32,10 +30,12 @@ from ezthrottle_provider.outbound.jobs.results import JobStatus
 from ezthrottle_provider.testing import OwnServer, find_server, redis_cluster, redis_server
 from loadtests.bench_paces import most_above
 from loadtests.harness.limited_api import LimitedAPI
+from loadtests.harness.reports import Report
+from loadtests.harness.runner import run
 from loadtests.harness.workers import Workers
 from tests.outbound.apis import Call, api, closed_port
 
-__all__ = ["crashes", "followed", "main", "pace_under_kills", "restarts"]
+__all__ = ["FULL", "QUICK", "Plan", "crashes", "followed", "measure", "pace_under_kills", "restarts"]
 
 PROCESSES: Final = 5
 JOBS: Final = 1_000
@@ -47,34 +47,27 @@ AGAIN_WITHIN_S: Final = 2.0
 DURABLE: Final = (("appendonly", "yes"), ("appendfsync", "always"))
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns 0 when nothing was lost and no limit broken."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="a tenth of the jobs and of the time")
-    part = 0.1 if parser.parse_args(argv).quick else 1.0
-    killed = crashes(int(JOBS * part))
-    print(
-        f"{killed['jobs']} jobs, {killed['kills']} kills: {killed['lost']} lost, {killed['again']} called again, ",
-        end="",
-    )
-    print(f"{killed['needless']} without need; what a dead worker had went on after {killed['slowest_s']} s")
-    paced = pace_under_kills(20 * part)
-    print(f"200/s under {paced['harms']} kills and stops: {paced['refused']} refused, {paced['used']:.1%} used")
-    restarted = restarts(int(10 * part) or 1)
-    print(f"{restarted['accepted']} jobs accepted while Redis was killed {restarted['kills']} times: ", end="")
-    print(f"{restarted['lost']} lost")
-    spread = followed(int(JOBS * part))
-    print(f"{spread['jobs']} jobs on a Redis Cluster, {spread['kills']} kills: {spread['lost']} lost, and ", end="")
-    print(f"{spread['missing']} of {2 * spread['jobs']} calls that follow from them; ", end="")
-    print(f"{spread['needless']} made again without need; what a dead worker had went on after {spread['slowest_s']} s")
-    ok = not killed["lost"] and not killed["needless"] and killed["slowest_s"] <= AGAIN_WITHIN_S
-    ok = ok and not paced["refused"] and not paced["above"] and paced["used"] >= 0.95 and not restarted["lost"]
-    ok = ok and not spread["lost"] and not spread["missing"] and not spread["needless"]
-    ok = ok and spread["slowest_s"] <= AGAIN_WITHIN_S
-    figures = {"crash": killed, "pace": paced, "restart": restarted, "cluster": spread}
-    flat = {f"{leg}: {name}": value for leg, found in figures.items() for name, value in found.items()}
-    print("RESULT " + json.dumps({"ok": ok, **flat}))
-    return 0 if ok else 1
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Which part of the jobs and of the time."""
+
+    part: float
+
+
+FULL = Plan(part=1.0)
+QUICK = Plan(part=0.1)
+
+
+def measure(plan: Plan) -> Report:
+    """Do all four harms."""
+    report = Report("Workers that die")
+    report.limits("crash", crashes(int(JOBS * plan.part)), lost=0, needless=0, slowest_s=AGAIN_WITHIN_S)
+    paced = pace_under_kills(20 * plan.part)
+    report.limits("pace", paced, refused=0, above=0)
+    report.at_least("pace: used", paced["used"], 0.95)
+    report.limits("restart", restarts(int(10 * plan.part) or 1), lost=0)
+    report.limits("cluster", followed(int(JOBS * plan.part)), lost=0, missing=0, needless=0, slowest_s=AGAIN_WITHIN_S)
+    return report
 
 
 def crashes(jobs: int, *, processes: int = PROCESSES, every_s: float = 1.0) -> dict[str, Any]:
@@ -236,4 +229,4 @@ def _is_there(client: EZThrottle, job_id: str) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run(measure, FULL, QUICK)

@@ -1,6 +1,6 @@
 """Runs the benchmarks (``bench_*.py``) or the fault runs (``chaos_*.py``) of this folder, one after another.
 
-A script prints what it likes and, last, one line ``RESULT {json object}`` with its figures. It has failed when it exits
+A script shows its report, whose last line is ``RESULT {json object}`` with its figures. It has failed when it exits
 non-zero, prints no such line, says ``"ok": false`` in it, or takes too long. The scripts never run side by side: each
 would measure the other. All figures go to ``build/<kind>.json``, the exit code says whether every script held.
 
@@ -25,10 +25,11 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from loadtests.harness.reports import RESULT_PREFIX
+
 __all__ = ["Outcome", "discover", "main", "parse_result", "run_script"]
 
 HERE = Path(__file__).resolve().parent
-RESULT_PREFIX = "RESULT "
 # The longest of them, a hundred million steps of a simulated cluster, takes 20 minutes on two cores: beyond it one is
 # stuck.
 TIME_LIMIT_S = 3600.0

@@ -20,7 +20,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeVar
 
 import uvicorn
 
@@ -28,9 +28,12 @@ from .apps import Framework, build
 
 if TYPE_CHECKING:
     from .deployments import Deployment
+    from .reports import Report
     from .watched import Watched
 
-__all__ = ["Placement", "Serve", "Server", "raise_open_files", "run", "stack"]
+__all__ = ["Placement", "Serve", "Server", "pinned", "raise_open_files", "run", "stack"]
+
+Plan = TypeVar("Plan")
 
 _ROOT: Final = Path(__file__).resolve().parents[2]
 _STAT: Final = Path("/proc/stat")
@@ -95,6 +98,18 @@ class Placement:
 
     def __str__(self) -> str:
         return "not pinned" if self.server_core is None else "server and generator pinned to a core each"
+
+
+def pinned(measure: Callable[[Plan, Placement], Report]) -> Callable[[Plan], Report]:
+    """Give a measurement its ``Placement``. Only for those that want it: all that they start is bound to one core."""
+
+    def placed(plan: Plan) -> Report:
+        with Placement() as placement:
+            report = measure(plan, placement)
+        report.figure("servers", f"{stack()}, {placement}")
+        return report
+
+    return placed
 
 
 class Server:

@@ -17,6 +17,7 @@ import pytest
 from loadtests import bench_job_growth, bench_lists, chaos_jobs, chaos_servers, chaos_store
 from loadtests.harness.peers.destination import Destination
 from loadtests.harness.peers.legs import Legs, best
+from loadtests.harness.reports import Report
 
 pytestmark = [pytest.mark.slow, pytest.mark.promise]
 
@@ -38,14 +39,13 @@ def test_a_leg_that_fails_has_no_figure_and_no_peer_is_the_best_then(legs: Legs)
     assert math.isnan(best([3.0, math.nan, 5.0]))
 
 
-def test_a_dispatch_costs_the_store_no_more_with_many_jobs(tmp_path: Path) -> None:
-    figures = bench_job_growth.measure(tmp_path, jobs=20_000, dispatches=5_000)
-    assert figures["ratio"] <= 2 * bench_job_growth.MOST_RATIO
-    assert figures["start_s"] <= bench_job_growth.MOST_START_S
+def test_a_dispatch_costs_the_store_no_more_with_many_jobs() -> None:
+    report = bench_job_growth.measure(bench_job_growth.QUICK)
+    assert report.ok, report.checks
 
 
 def test_the_fault_run_says_what_it_found_in_its_last_line(capsys: pytest.CaptureFixture[str]) -> None:
-    code = chaos_jobs.main(["--kills", "3"])
+    code = chaos_jobs.measure(chaos_jobs.Plan(kills=3)).show()
     result = json.loads(capsys.readouterr().out.splitlines()[-1].removeprefix("RESULT "))
     assert (result["ok"], result["jobs_lost"], result["results_lost"], code) == (True, 0, 0, 0)
     assert result["control_lost"] > 0
@@ -53,13 +53,13 @@ def test_the_fault_run_says_what_it_found_in_its_last_line(capsys: pytest.Captur
 
 @pytest.mark.parametrize(
     "run",
-    [lambda: chaos_store.main(["--runs", "10"]), lambda: chaos_servers.main(["--quick"])],
+    [lambda: chaos_store.measure(chaos_store.Plan(runs=10)), lambda: chaos_servers.measure(chaos_servers.QUICK)],
     ids=["a full disk and kills", "faults of servers and their store"],
 )
-def test_nothing_is_lost(run: Callable[[], int]) -> None:
-    assert run() == 0
+def test_nothing_is_lost(run: Callable[[], Report]) -> None:
+    assert run().show() == 0
 
 
 @pytest.mark.timed
 def test_a_list_costs_no_more_in_a_large_store() -> None:
-    assert bench_lists.main(["--quick"]) == 0
+    assert bench_lists.measure(bench_lists.QUICK).show() == 0

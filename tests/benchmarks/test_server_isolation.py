@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from loadtests.bench_servers import QUICK, measure
+from loadtests.harness.deployments import COMMANDS
 from loadtests.harness.reports import Report, first_that_holds
 
 pytestmark = [pytest.mark.slow, pytest.mark.timed]
 
 
-@pytest.fixture(scope="module", params=QUICK, ids=str)
+@pytest.fixture(scope="module", params=list(COMMANDS))
 def report(request: pytest.FixtureRequest) -> Report:
-    return first_that_holds(lambda placement: measure(request.param, placement))
+    return first_that_holds(lambda placement: measure(replace(QUICK, server=request.param), placement))
 
 
 def _hold(report: Report, figure: str) -> None:

@@ -6,6 +6,8 @@ pass if the benchmark could not tell.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from loadtests import bench_off_path, bench_sharing_cost, bench_skew
@@ -21,22 +23,27 @@ def host(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def skew(host: str) -> Report:
-    return first_that_holds(lambda placement: bench_skew.measure(bench_skew.QUICK.of(host), placement))
+    plan = replace(bench_skew.QUICK, server=host, crowd=None)
+    return first_that_holds(lambda placement: bench_skew.measure(plan, placement))
 
 
 @pytest.fixture(scope="module")
 def crowd() -> Report:
-    return first_that_holds(lambda placement: bench_skew.measure_crowd(bench_skew.QUICK_CROWD, placement))
+    return first_that_holds(lambda placement: bench_skew.measure(replace(bench_skew.QUICK, hosts=()), placement))
 
 
 @pytest.fixture(scope="module")
 def latency() -> Report:
-    return first_that_holds(lambda placement: bench_off_path.measure(bench_off_path.QUICK_LATENCY, placement))
+    plan = replace(bench_off_path.QUICK, throughput=None)
+    return first_that_holds(lambda placement: bench_off_path.measure(plan, placement))
 
 
 @pytest.fixture(scope="module")
 def at_work() -> Report:
-    return first_that_holds(lambda placement: bench_off_path.measure(bench_off_path.QUICK_AT_WORK, placement))
+    both, load = bench_off_path.QUICK.throughput, "10 ms, 8 slots"
+    assert both is not None
+    plan = replace(bench_off_path.QUICK, latency=None, throughput=replace(both, least={load: both.least[load]}))
+    return first_that_holds(lambda placement: bench_off_path.measure(plan, placement))
 
 
 @pytest.fixture(scope="module")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from loadtests.bench_throughput import QUICK, QUICK_TRIVIAL, measure, measure_cost
+from loadtests.bench_throughput import QUICK, measure
 from loadtests.harness.reports import Report, first_that_holds
 
 pytestmark = [pytest.mark.slow, pytest.mark.timed]
@@ -12,12 +14,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timed]
 
 @pytest.fixture(scope="module")
 def at_work() -> Report:
-    return first_that_holds(lambda placement: measure(QUICK, placement))
+    return first_that_holds(lambda placement: measure(replace(QUICK, saturated=None), placement))
 
 
 @pytest.fixture(scope="module")
 def trivial() -> Report:
-    return first_that_holds(lambda placement: measure_cost(QUICK_TRIVIAL, placement))
+    return first_that_holds(lambda placement: measure(replace(QUICK, at_work=None), placement))
 
 
 def test_fair_queues_complete_nearly_what_a_shared_fifo_does(at_work: Report) -> None:
