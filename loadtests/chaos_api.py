@@ -29,6 +29,9 @@ allow_hosts = ["nowhere.invalid"]
 CHECKS = """
 [checks.positive_data_acceptance]
 expected-statuses = ["2xx", "401", "403", "404", "422", "429", "502", "503"]
+
+[checks.not_a_server_error]
+expected-statuses = ["2xx", "3xx", "4xx", "502"]  # 502: the call of /proxy has failed
 """
 
 

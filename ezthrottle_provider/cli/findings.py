@@ -321,7 +321,9 @@ class Doctor:
         return "ok", text
 
 
-_OTHERS: Final = "other customers made requests at the same time; try again while the server is idle"
+_OTHERS: Final = (
+    "our share fell and did not come back; other customers may be active. Try again when the server is idle"
+)
 
 
 def _is_ours(answer: ProbeResponse) -> bool:

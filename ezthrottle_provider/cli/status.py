@@ -96,7 +96,7 @@ def print_engines(engines: Engines, *, as_json: bool = False) -> int:
 def server_line(overview: Overview, store: SharedRedis) -> str:
     """Return ``namespace shop, valkey 9.1.2 at redis://localhost:6379/0, 2 MiB in use``."""
     server = overview.server
-    used = f"{server.used_memory_bytes / _MIB:.0f} MiB in use"
+    used = f"{server.used_memory_bytes / _MIB:.0f} MiB in use" if server.used_memory_bytes else "memory not known"
     if server.maxmemory_bytes:
         used += f" of {server.maxmemory_bytes / _MIB:.0f}"
     return f"namespace {overview.namespace}, {server.product} {server.version} at {store.shown}, {used}"
@@ -108,14 +108,18 @@ def percent(share: float) -> str:
 
 
 def _document(overview: Overview, store: SharedRedis) -> dict[str, Any]:
-    told = ("processes", "customers", "limits", "paces", "quotas")
+    told = {
+        name: to_builtins(getattr(overview, name)) for name in ("processes", "customers", "limits", "paces", "quotas")
+    }
+    for customer in told["customers"]:
+        del customer["use"], customer["refused"]  # only the live page measures them
     return {
         "works": overview.works,
         "verdict": overview.verdict,
         "findings": [asdict(finding) for finding in overview.findings],
         "namespace": overview.namespace,
         "server": {"url": store.shown, **asdict(overview.server)},
-        **{name: to_builtins(getattr(overview, name)) for name in told},
+        **told,
         "notes": list(overview.notes),
     }
 

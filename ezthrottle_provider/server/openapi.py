@@ -66,10 +66,18 @@ _HEADERS: Final[Schema] = {
     },
     "additionalProperties": {"type": "string", "pattern": "^[ -~]*$"},
 }
+_NAME: Final[Schema] = {"type": "string", "minLength": 1, "maxLength": 256, "pattern": "^[^\u0000-\u001f\u007f]+$"}
+_STOPS: Final[Schema] = {"type": ["boolean", "null"]}
+_NEEDS_ORDER_KEY: Final[Schema] = {
+    "anyOf": [
+        {"properties": {"order_stops": {"enum": [False, None]}}},
+        {"required": ["order_key"], "properties": {"order_key": {"minLength": 1}}},
+    ]
+}
 _JOB: Final[Schema] = {
     "type": "object",
     "properties": {
-        "user_id": {"type": "string", "minLength": 1, "maxLength": 256, "pattern": "^[^\u0000-\u001f\u007f]+$"},
+        "user_id": _NAME,
         "url": _URL,
         "method": {"type": "string", "pattern": _TOKEN, "not": {"pattern": _any_case(("connect", "trace"))}},
         "webhook_url": _URL,
@@ -84,9 +92,11 @@ _JOB: Final[Schema] = {
         "execute_before": {**_MILLIS, **_OR_NONE, "description": "ms since the epoch; after it the job fails"},
         "max_retries": {**_OR_NONE, "minimum": -1, "maximum": 100, "description": "-1: until it succeeds"},
         "order_key": {"type": "string", "maxLength": 512, "description": "such jobs are called one after another"},
-        "order_stops": {"type": "boolean", "description": "a failure stops the jobs behind it; needs an order_key"},
+        "order_stops": {**_STOPS, "description": "a failure stops the jobs behind it; needs an order_key"},
         "webhook_headers": {**_HEADERS, "description": "for the webhook_url"},
     },
+    **_NEEDS_ORDER_KEY,
+    "dependentRequired": {"webhook_headers": ["webhook_url"]},
     "required": ["user_id", "url", "method", "idempotent_key"],
     "additionalProperties": False,
 }
@@ -110,7 +120,6 @@ _RECEIVER: Final[Schema] = {
     "required": ["url"],
     "additionalProperties": False,
 }
-_NAME: Final[Schema] = {"type": "string", "minLength": 1, "maxLength": 256}
 _EVENT: Final[Schema] = {
     "type": "object",
     "properties": {
@@ -119,13 +128,14 @@ _EVENT: Final[Schema] = {
         "data": {"description": "any JSON value"},
         "idempotent_key": _NAME,
         "order_key": _NAME,
-        "order_stops": {"type": "boolean"},
+        "order_stops": _STOPS,
     },
+    **_NEEDS_ORDER_KEY,
     "required": ["receivers", "type"],
     "additionalProperties": False,
 }
 _OF_RECEIVER: Final[Schema] = {"type": "object", "properties": {"receiver": _URL}, "required": ["receiver"]}
-_RESEND: Final[Schema] = {**_OF_RECEIVER, "properties": {"receiver": _URL, "since": _MILLIS}}
+_RESEND: Final[Schema] = {**_OF_RECEIVER, "properties": {"receiver": _URL, "since": {**_MILLIS, **_OR_NONE}}}
 _ID: Final = {"name": "job_id", "in": "path", "required": True, "schema": _TEXT}
 
 

@@ -6,17 +6,16 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 import pytest
 
 from ezthrottle_provider.config import PROBLEMS, InboundConfig, reference
 from ezthrottle_provider.config.outbound import OutboundConfig
 from ezthrottle_provider.config.tables import Table
+from tests.helpers import ROOT
 
 pytestmark = pytest.mark.unit
 
-ROOT = Path(__file__).resolve().parents[2]
 CONFIG_PAGE = ROOT / "docs" / "config.md"
 
 if not CONFIG_PAGE.exists():  # the wheel is tested without the checkout's documents

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
+
+from tests.helpers import ROOT
 
 __all__ = ["LANGUAGES", "PAGES", "ROOT", "SPECIAL", "Block", "Run", "Skip", "blocks_of", "treatment"]
 
-ROOT: Final = Path(__file__).resolve().parents[2]
 PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
 LANGUAGES: Final = ("python", "toml", "bash")
 

@@ -6,17 +6,16 @@ import ipaddress
 import re
 import shutil
 import subprocess
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 import yaml
 
 from ezthrottle_provider.config import examine
+from tests.helpers import ROOT
 
 pytestmark = pytest.mark.unit
 
-ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "examples" / "compose"
 
 if not FOLDER.exists():  # the wheel is tested without the checkout's examples

@@ -6,7 +6,9 @@ import re
 
 import pytest
 
-from .blocks import PAGES, ROOT
+from tests.helpers import ROOT
+
+from .blocks import PAGES
 
 ALL_PAGES = [*PAGES, "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md"]
 

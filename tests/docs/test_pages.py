@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from .blocks import PAGES, ROOT, SPECIAL, Run, Skip, blocks_of, treatment
+from tests.helpers import ROOT
+
+from .blocks import PAGES, SPECIAL, Run, Skip, blocks_of, treatment
 from .machines import Machine, internet
 
 

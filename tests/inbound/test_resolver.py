@@ -24,6 +24,7 @@ from ezthrottle_provider.inbound.resolver import (
     _Threads,
 )
 from ezthrottle_provider.testing import FakeClock
+from tests.helpers import soon
 
 pytestmark = pytest.mark.unit
 
@@ -546,19 +547,12 @@ async def test_a_lookup_begun_by_a_thread_is_shared_with_a_task():
     assert 1 == len(accounts.calls)
 
 
-async def until(condition):
-    """Give way to other tasks and threads until something has happened."""
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.to_thread(int)
-
-
 async def test_cancelling_those_who_wait_leaks_nothing(colour):
     accounts = Accounts()
     accounts.hanging = True
     resolver = resolver_of(accounts, colour, limit=1)
     tasks = [asyncio.create_task(resolver.resolve(f"key {n % 50}", f"a{n % 7}")) for n in range(100)]
-    await until(lambda: accounts.calls)
+    await soon(lambda: accounts.calls)
     random.Random(1).shuffle(tasks)
     for task in tasks:
         task.cancel()
@@ -571,7 +565,7 @@ async def test_cancelling_those_who_wait_leaks_nothing(colour):
     assert set() == running.wakers
     if running.task is not None:
         running.task.cancel()
-    await until(lambda: not lookups.running)
+    await soon(lambda: not lookups.running)
     assert {} == lookups._open
 
 

@@ -15,16 +15,11 @@ from django.urls import path
 from django.utils.decorators import sync_only_middleware
 
 from django_ezthrottle.conf import provider
+from tests.helpers import soon
 from tests.inbound.attack.exchanges import Exchange, turns
 from tests.integrations.django_project import OURS, PACE, hello, serving
 
 pytestmark = pytest.mark.unit
-
-
-async def until(condition):
-    """Let others run until something is so; threads take their time."""
-    while not condition():
-        await turns(1)
 
 
 PATIENCE_S = 10.0  # of a thread whose test has failed: nobody can stop it
@@ -46,7 +41,7 @@ class Latch:
     async def view_async(self, request):
         self.inside += 1
         try:
-            await until(self._open.is_set)
+            await soon(self._open.is_set)
         finally:
             self.inside -= 1
         return HttpResponse()
@@ -79,7 +74,7 @@ async def test_who_finds_no_slot_waits_for_the_next_one(latch):
         app = ASGIHandler()
         exchanges = [Exchange("/") for _ in range(20)]
         tasks = [exchange.start(app) for exchange in exchanges]
-        await until(lambda: 19 == site.provider.gate.scheduler.waiting.count)
+        await soon(lambda: 19 == site.provider.gate.scheduler.waiting.count)
         assert 1 == latch.inside
         latch.open()
         await asyncio.gather(*tasks)
@@ -91,7 +86,7 @@ async def test_a_refusal_is_sent_as_it_is(latch):
     with serving(latch.view_async, max_wait=0.0) as site:
         app = ASGIHandler()
         first = Exchange("/").start(app)
-        await until(lambda: latch.inside)
+        await soon(lambda: latch.inside)
         refused = await Exchange("/").through(app)
         assert 429 == refused.status
         assert b"application/problem+json" == refused.headers[b"content-type"]
@@ -104,10 +99,10 @@ async def test_who_hangs_up_while_waiting_leaves_its_place(latch):
     with serving(latch.view_async) as site:
         app = ASGIHandler()
         first = Exchange("/").start(app)
-        await until(lambda: latch.inside)
+        await soon(lambda: latch.inside)
         waiting = Exchange("/")
         task = waiting.start(app)
-        await until(lambda: site.provider.gate.scheduler.waiting.count)
+        await soon(lambda: site.provider.gate.scheduler.waiting.count)
         waiting.disconnect()
         await task
         assert (0, None) == (site.provider.gate.scheduler.waiting.count, waiting.status)
@@ -120,7 +115,7 @@ async def test_who_hangs_up_on_an_async_view_gives_its_slot_back(latch):
     with serving(latch.view_async) as site:
         exchange = Exchange("/")
         task = exchange.start(ASGIHandler())
-        await until(lambda: latch.inside)
+        await soon(lambda: latch.inside)
         exchange.disconnect()
         await task
         assert (0, 0) == (latch.inside, site.in_flight)
@@ -131,7 +126,7 @@ async def test_who_hangs_up_on_a_sync_view_keeps_its_slot_until_that_has_ended(l
         app = ASGIHandler()
         exchange = Exchange("/")
         task = exchange.start(app)
-        await until(lambda: latch.inside)
+        await soon(lambda: latch.inside)
         exchange.disconnect()
         await turns(100)
         assert (1, 1) == (latch.inside, site.in_flight)
@@ -163,7 +158,7 @@ async def test_who_hangs_up_before_its_view_begins_leaves_no_slot_taken(latch, m
     with serving(view, middleware=middleware) as site:
         exchange = Exchange("/")
         task = exchange.start(ASGIHandler())
-        await until(lambda: latch.inside)
+        await soon(lambda: latch.inside)
         exchange.disconnect()
         await turns(100)
         latch.open()
@@ -234,7 +229,7 @@ async def test_who_hangs_up_on_a_stream_gives_its_slot_back():
     with serving(chunks(5, 5)) as site:
         exchange = Stuck("/")
         task = exchange.start(ASGIHandler())
-        await until(lambda: exchange.body)
+        await soon(lambda: exchange.body)
         assert 1 == site.in_flight
         exchange.disconnect()
         await task
@@ -253,7 +248,7 @@ async def test_a_client_that_reads_slowly_keeps_no_slot():
     with serving(chunks(100_000, 100_000), max_wait=0.0) as site:
         exchange = Slow("/")
         task = exchange.start(ASGIHandler())
-        await until(lambda: exchange.body)
+        await soon(lambda: exchange.body)
         site.clock.advance(1.0)
         assert 200_000 == len(b"".join([part async for part in await site.ask_async()]))
         reading.set()

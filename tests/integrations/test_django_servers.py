@@ -13,13 +13,12 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from ezthrottle_provider.testing import RedisServer
+from tests.helpers import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 SITE = "tests.integrations.django_site"
 GTHREAD = ["gunicorn", "--worker-class", "gthread", "--threads", "16", "--bind", "127.0.0.1:{port}", f"{SITE}:wsgi()"]
 UVICORN = ["uvicorn", "--port", "{port}", "--factory", f"{SITE}:asgi"]

@@ -17,7 +17,8 @@ from flask import Flask
 
 from ezthrottle_provider.testing import RedisServer
 from flask_ezthrottle import FairQueue
-from tests.integrations.test_django_servers import PATIENCE_S, REST, ROOT, Server, served
+from tests.helpers import ROOT
+from tests.integrations.test_django_servers import PATIENCE_S, REST, Server, served
 
 SITE = "tests.integrations.flask_site"
 GUNICORN = ["gunicorn", "--bind", "127.0.0.1:{port}", f"{SITE}:app"]

@@ -31,6 +31,7 @@ from ezthrottle_provider.outbound.jobs import retries as attempts
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.requests import EZThrottleAdapter
 from ezthrottle_provider.testing import OwnServer, RedisServer
+from tests.helpers import until
 from tests.outbound.apis import API, CHANCES, Gcra, bare_pacer, used
 from tests.outbound.sdk_apis import OpenAIWire, StripeWire
 
@@ -188,13 +189,6 @@ def test_a_post_that_reached_nobody_is_made_again(monkeypatch: pytest.MonkeyPatc
 # -- several processes -----------------------------------------------------------------------------------------------
 
 
-def wait_for(true: Callable[[], bool]) -> None:
-    until = time.monotonic() + 60
-    while not true():
-        assert time.monotonic() < until
-        time.sleep(0.01)
-
-
 @contextmanager
 def two_processes(*arguments: str) -> Iterator[Callable[[], list[int]]]:
     """Two processes that make calls; what is yielded waits for the status of every answer."""
@@ -240,9 +234,9 @@ def test_two_processes_share_one_pace_through_redis(destination: API, store_serv
 def test_no_call_fails_when_redis_is_killed(destination: API, own_server: OwnServer) -> None:
     destination.always = Gcra(RPS, 0.025)
     with two_processes(destination.url, "150", str(RPS), own_server.url) as statuses:
-        wait_for(lambda: len(destination.calls) >= 100)
+        until(lambda: len(destination.calls) >= 100)
         own_server.kill()
-        wait_for(lambda: len(destination.calls) >= 200)
+        until(lambda: len(destination.calls) >= 200)
         own_server.restart()
         assert [200] * 300 == statuses()
 
@@ -351,7 +345,7 @@ def test_a_forked_child_goes_on_with_calls_of_its_own(destination: API) -> None:
             with httpx.HTTPTransport() as transport._inner:
                 codes = {transport.handle_request(httpx.Request("GET", destination.url)).status_code for _ in range(3)}
             os._exit(0 if codes == {200} else 1)
-        wait_for(lambda: os.waitpid(child, os.WNOHANG) == (child, 0))
+        until(lambda: os.waitpid(child, os.WNOHANG) == (child, 0))
         assert {200} == {call.result().status_code for call in calls}
 
 
@@ -366,7 +360,7 @@ def test_clients_that_come_and_go_leave_no_threads(destination: API, store_serve
         with httpx.Client(transport=EZThrottleTransport(rps=500, redis_url=store_server.url)) as client:
             client.get(destination.url)
             client.get(destination.url)
-    wait_for(lambda: not ours())
+    until(lambda: not ours())
 
 
 def test_each_try_of_a_post_carries_the_same_key(destination: API) -> None:

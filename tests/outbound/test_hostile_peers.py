@@ -26,11 +26,11 @@ from ezthrottle_provider.outbound.jobs.work import CANCELLED, SUPERSEDED, TIMED_
 from ezthrottle_provider.outbound.pacing.limits import Limits, PaceTerms, RateLimitInfo
 from ezthrottle_provider.outbound.pacing.rate_headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.webhooks import signatures
+from tests.helpers import ROOT
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
 from tests.outbound.villains import Deed, Villain, answer, says, villain
 
-ROOT = Path(__file__).parents[2]
 SECRET = "K9q~zW"
 KEY = "k3Y~" * 8
 CHUNK = b"10000\r\n" + b"x" * 65_536 + b"\r\n"

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.packaging.environments import ROOT, run
+from tests.helpers import ROOT
+from tests.packaging.environments import run
 
 
 @pytest.fixture(scope="session")

@@ -18,6 +18,8 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.helpers import ROOT
+
 __all__ = ["QUICKLY", "ROOT", "copy_tests", "make_environment", "run"]
 
 # For pytest, where it runs the tests of this project once more: none that takes long, and few generated examples.
@@ -31,7 +33,6 @@ QUICKLY = (
     "--hypothesis-profile=quick",
 )
 
-ROOT = Path(__file__).resolve().parents[2]
 PROJECT = "ezthrottle-provider"
 
 

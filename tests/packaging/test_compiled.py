@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers import unit_tests
-from tests.packaging.environments import QUICKLY, ROOT, copy_tests, run
+from tests.helpers import ROOT, unit_tests
+from tests.packaging.environments import QUICKLY, copy_tests, run
 
 pytestmark = pytest.mark.promise
 

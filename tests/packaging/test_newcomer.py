@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.packaging.environments import ROOT, make_environment
+from tests.helpers import ROOT
+from tests.packaging.environments import make_environment
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 QUICK_START = README.partition("## Quick start")[2].partition("\n## ")[0]

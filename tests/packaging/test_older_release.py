@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.packaging.environments import QUICKLY, ROOT
+from tests.helpers import ROOT
+from tests.packaging.environments import QUICKLY
 
 _VERSION = "import sqlite3, ssl, sys; print(*sys.version_info[:3])"
 

@@ -20,8 +20,8 @@ from typing import Final
 import pytest
 from packaging.requirements import Requirement
 
-from tests.helpers import unit_tests
-from tests.packaging.environments import QUICKLY, ROOT, copy_tests, run
+from tests.helpers import ROOT, unit_tests
+from tests.packaging.environments import QUICKLY, copy_tests, run
 
 PROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 PYTHONS: Final = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))

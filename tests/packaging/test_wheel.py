@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers import unit_tests
-from tests.packaging.environments import QUICKLY, ROOT, copy_tests, make_environment, run
+from tests.helpers import ROOT, unit_tests
+from tests.packaging.environments import QUICKLY, copy_tests, make_environment, run
 
 # The one line that a user adds, driven by hand: no server, no framework, no client.
 BARE_APP = """

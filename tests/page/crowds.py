@@ -19,8 +19,7 @@ from typing import Any
 import aiohttp
 
 from ezthrottle_provider.testing.programs import Program
-
-ROOT = Path(__file__).parents[2]
+from tests.helpers import ROOT
 
 
 class Site:

@@ -19,21 +19,14 @@ import pytest
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.sharing.connection.scripts import LEASE
-from ezthrottle_provider.testing import OwnServer, redis_server
+from ezthrottle_provider.testing import OwnServer
+from tests.helpers import ROOT
 from tests.sharing.sharing_apps import ask_once, options_of
 from tests.sharing.sharing_workers import Sampler, Worker, Workers, held_by_each, patient
 
 CAP = 5
 LEASE_S = 1.5
-ROOT = Path(__file__).resolve().parents[2]
 NAMESPACE = "crashes"
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[OwnServer]:
-    with redis_server(own=True) as own:
-        assert isinstance(own, OwnServer)
-        yield own
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,6 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
@@ -56,13 +55,6 @@ WORK = Script(
     return ARGV[2] or 1
     """,
 )
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[OwnServer]:
-    """A server of this module's own; tests leave it running and its settings as they were."""
-    with OwnServer(find_server()) as server:
-        yield server
 
 
 @pytest.fixture

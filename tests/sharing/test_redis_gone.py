@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from ezthrottle_provider.testing import OwnServer, Proxy, redis_cluster, redis_sentinel, redis_server
+from ezthrottle_provider.testing import OwnServer, Proxy, redis_cluster, redis_sentinel
 from tests.sharing.sharing_workers import Workers, most_above
 
 pytestmark = [pytest.mark.slow, pytest.mark.timed]
@@ -43,13 +43,6 @@ FAULTS: dict[str, tuple[Harm, Harm, bool]] = {
     "60 ms away": (far(0.06), far(0.0), True),
     "emptied": (lambda server, proxy: server.flush(), nothing, False),
 }
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[OwnServer]:
-    with redis_server(own=True) as own:
-        assert isinstance(own, OwnServer)
-        yield own
 
 
 @pytest.fixture(scope="module")

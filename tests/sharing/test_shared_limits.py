@@ -13,7 +13,7 @@ from statistics import median
 
 import pytest
 
-from ezthrottle_provider.testing import OwnServer, redis_server
+from ezthrottle_provider.testing import OwnServer
 from tests.sharing.sharing_workers import Workers, most_above
 
 pytestmark = [pytest.mark.slow, pytest.mark.timed]
@@ -22,13 +22,6 @@ CAP = 5
 RPS = 50
 TOTAL = 8
 SERVICE_US = 20_000  # where use is measured: between two requests a busy machine takes a millisecond or two
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[OwnServer]:
-    with redis_server(own=True) as own:
-        assert isinstance(own, OwnServer)
-        yield own
 
 
 @pytest.fixture(scope="module")

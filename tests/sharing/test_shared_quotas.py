@@ -20,6 +20,7 @@ import pytest
 from ezthrottle_provider import Provider
 from ezthrottle_provider.inbound.usage import read_usage
 from ezthrottle_provider.testing import OwnServer, Proxy, RedisServer
+from tests.helpers import until
 from tests.sharing.sharing_workers import patient
 
 KEY = b"sk-never-to-be-seen"
@@ -95,7 +96,7 @@ class Cluster:
         self.processes.append(process)
         if provider.sync_thread is not None:
             provider.sync_thread.wake()
-            eventually(lambda: not process.is_alone)
+            until(lambda: not process.is_alone)
         return process
 
     def flood(self, requests: int, *, per_s: float) -> int:
@@ -116,13 +117,6 @@ def cluster(
         for _ in range(processes):
             several.start()
         yield several
-
-
-def eventually(holds: Callable[[], bool], within_s: float = 60.0) -> None:
-    deadline = time.monotonic() + within_s
-    while not holds():
-        assert time.monotonic() < deadline, "it did not come to that in time"
-        time.sleep(0.01)
 
 
 def counted(server: RedisServer, namespace: str = "quotas") -> int:
@@ -147,7 +141,7 @@ def at_best(admitted: Callable[[], int], most: int, *, tries: int = 3) -> int:
 def test_a_quota_that_is_used_up_is_used_up_at_every_process(store_server: RedisServer):
     with cluster(patient(store_server.url), store_server.fresh_namespace(), "90/month") as several:
         assert 90 == several.flood(90, per_s=1_000.0)
-        eventually(lambda: all(process.used() == 90 for process in several.processes))
+        until(lambda: all(process.used() == 90 for process in several.processes))
         assert 0 == several.flood(30, per_s=1_000.0)
 
 
@@ -171,9 +165,9 @@ def test_overage_that_is_allowed_is_counted_by_all_and_stops_nobody(own_server: 
     tiers = {"default": {"quota": "30/month", "overage": "allow"}}
     with cluster(patient(own_server.url), tiers=tiers) as several:
         assert 30 == several.flood(30, per_s=1_000.0)
-        eventually(lambda: all(process.is_over for process in several.processes))
+        until(lambda: all(process.is_over for process in several.processes))
         assert 270 == several.flood(270, per_s=1_000.0)
-        eventually(lambda: 300 == counted(own_server))
+        until(lambda: 300 == counted(own_server))
         over = sum(process.provider.quotas.usage()[0].over_quota for process in several.processes)
 
     assert 270 == over
@@ -272,28 +266,28 @@ def test_what_is_sent_again_because_the_answer_came_too_late_counts_once(own_ser
         host, port = proxy.address
         with cluster(f"redis://{host}:{port}/0") as several:
             assert 30 == several.flood(30, per_s=1_000.0)
-            eventually(lambda: 30 == counted(own_server))
+            until(lambda: 30 == counted(own_server))
             proxy.latency_s = 0.2
             assert 30 == several.flood(30, per_s=1_000.0)
             # The server counts what it is told, and nobody hears so.
-            eventually(lambda: all(process.is_alone for process in several.processes))
-            eventually(lambda: counted(own_server) > 30)
+            until(lambda: all(process.is_alone for process in several.processes))
+            until(lambda: counted(own_server) > 30)
             assert 30 == several.flood(30, per_s=1_000.0)
             proxy.latency_s = 0.0
-            eventually(lambda: not any(process.is_alone for process in several.processes))
-            eventually(lambda: counted(own_server) >= 90)
-            eventually(lambda: all(process.serve() and process.used() >= 90 for process in several.processes))
+            until(lambda: not any(process.is_alone for process in several.processes))
+            until(lambda: counted(own_server) >= 90)
+            until(lambda: all(process.serve() and process.used() >= 90 for process in several.processes))
             served = 90 + several.flood(30, per_s=1_000.0)
-            eventually(lambda: counted(own_server) >= served)
+            until(lambda: counted(own_server) >= served)
             used = [process.provider.quotas.usage()[0].requests for process in several.processes]
-            eventually(lambda: counted(own_server) == sum(used))
+            until(lambda: counted(own_server) == sum(used))
 
 
 def test_no_key_and_no_secret_reaches_the_server(own_server: OwnServer):
     with cluster(patient(own_server.url), processes=1) as several:
         [process] = several.processes
         process.serve(3)
-        eventually(lambda: 3 == counted(own_server))
+        until(lambda: 3 == counted(own_server))
         names = own_server.ask("KEYS", "*")
         assert isinstance(names, list)
         account = process.caller.customer
@@ -308,22 +302,22 @@ def test_no_key_and_no_secret_reaches_the_server(own_server: OwnServer):
 def test_while_the_server_is_dead_each_goes_on_and_tells_it_when_it_is_back_and_empty(own_server: OwnServer):
     with cluster(patient(own_server.url)) as several:
         assert 60 == several.flood(60, per_s=1_000.0)
-        eventually(lambda: all(process.used() == 60 for process in several.processes))
+        until(lambda: all(process.used() == 60 for process in several.processes))
         own_server.kill()
         assert 300 == several.flood(300, per_s=600.0)
         assert [160] * 3 == [process.used() for process in several.processes]
 
         own_server.restart()
-        eventually(lambda: not any(process.is_alone for process in several.processes))
-        eventually(lambda: all(process.serve() and process.used() >= 360 for process in several.processes))
+        until(lambda: not any(process.is_alone for process in several.processes))
+        until(lambda: all(process.serve() and process.used() >= 360 for process in several.processes))
         used = sum(process.provider.quotas.usage()[0].requests for process in several.processes)
         # Restored is only what somebody asks about; of what was told meanwhile one exchange may be forgotten.
-        eventually(lambda: all(process.asks() for process in several.processes) and 360 <= counted(own_server) <= used)
+        until(lambda: all(process.asks() for process in several.processes) and 360 <= counted(own_server) <= used)
 
 
 def test_control_a_dead_server_counts_nothing_for_anybody(own_server: OwnServer):
     with cluster(patient(own_server.url), quota="100/day") as several:
-        eventually(lambda: not any(process.is_alone for process in several.processes))
+        until(lambda: not any(process.is_alone for process in several.processes))
         own_server.kill()
         assert 300 == several.flood(600, per_s=1_000.0)
 
@@ -332,15 +326,15 @@ def test_control_a_dead_server_counts_nothing_for_anybody(own_server: OwnServer)
 def test_a_server_that_is_emptied_forgets_at_most_one_exchange(own_server: OwnServer):
     with cluster(patient(own_server.url)) as several:
         assert 90 == several.flood(90, per_s=1_000.0)
-        eventually(lambda: all(process.used() == 90 for process in several.processes))
+        until(lambda: all(process.used() == 90 for process in several.processes))
         own_server.flush()
         begun = time.monotonic()
         sent = several.flood(120, per_s=200.0)
-        eventually(lambda: all(process.serve() and process.used() >= 90 for process in several.processes))
+        until(lambda: all(process.serve() and process.used() >= 90 for process in several.processes))
         took_s = time.monotonic() - begun
-        eventually(lambda: counted(own_server) >= 90 + sent - 100)
+        until(lambda: counted(own_server) >= 90 + sent - 100)
         used = sum(process.provider.quotas.usage()[0].requests for process in several.processes)
-        eventually(lambda: all(process.used() == counted(own_server) for process in several.processes))
+        until(lambda: all(process.used() == counted(own_server) for process in several.processes))
 
         # Others told for half a second at most, 200 requests/s between them, before they were heard.
         assert used - 100 <= counted(own_server) <= used
@@ -356,7 +350,7 @@ def test_after_a_restart_the_server_and_the_file_do_not_add_up(own_server: OwnSe
         with cluster(patient(own_server.url), quota="1000000/month", usage_db=str(path)) as several:
             assert [begun_with] * PROCESSES == [process.used() for process in several.processes]
             assert 60 == several.flood(60, per_s=300.0)
-            eventually(lambda used=begun_with + 60: used == counted(own_server))
+            until(lambda used=begun_with + 60: used == counted(own_server))
 
     assert 180 == sum(row.requests for row in read_usage(path))
 
@@ -365,12 +359,12 @@ def test_when_server_and_processes_begin_anew_the_file_still_knows(own_server: O
     path = tmp_path / "usage.db"
     with cluster(patient(own_server.url), quota="150/month", usage_db=str(path)) as several:
         assert 90 == several.flood(90, per_s=1_000.0)
-        eventually(lambda: 90 == counted(own_server))
+        until(lambda: 90 == counted(own_server))
     own_server.flush()
 
     with cluster(patient(own_server.url), quota="150/month", usage_db=str(path)) as several:
         assert [90] * 3 == [process.used() for process in several.processes]
         assert 60 == several.flood(60, per_s=1_000.0)
-        eventually(lambda: all(process.used() == 150 for process in several.processes))
+        until(lambda: all(process.used() == 150 for process in several.processes))
         assert 0 == several.flood(30, per_s=1_000.0)
         assert 150 == counted(own_server)

@@ -5,23 +5,16 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
 
-from ezthrottle_provider.testing import OwnServer, redis_server
+from ezthrottle_provider.testing import OwnServer
+from tests.helpers import until
 from tests.sharing.sharing_workers import Workers, patient
 
 CAP = 5
 SERVICE_US = 50_000  # long enough for all slots to be in use at once, whatever else the machine does
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[OwnServer]:
-    with redis_server(own=True) as own:
-        assert isinstance(own, OwnServer)
-        yield own
 
 
 @pytest.fixture(scope="module")
@@ -32,10 +25,7 @@ def both(server: OwnServer) -> Iterator[Workers]:
 
 def happens(workers: Workers, condition: Callable[[], bool]) -> None:
     """Let time pass until a condition holds."""
-    give_up_at = time.monotonic() + 60.0
-    while not condition():
-        assert time.monotonic() < give_up_at
-        workers.run(0.01)
+    until(condition, lambda: workers.run(0.01))
 
 
 def held(workers: Workers, customer: int) -> int:

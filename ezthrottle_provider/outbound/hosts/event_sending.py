@@ -54,7 +54,7 @@ class EventSending:
 
     def resend(self, given: object, since: object, tenant: str = "") -> int:
         """Have a receiver get events again, and those that it has missed since a time; return how many these are."""
-        receiver, since_ms = parse_receiver(given, tenant), millis_of(since or 0)
+        receiver, since_ms = parse_receiver(given, tenant), millis_of(0 if since is None else since)
         if not isinstance(since_ms, int) or isinstance(since_ms, bool) or not 0 <= since_ms <= 2**53:
             raise JobError("since", "must be a time in seconds or milliseconds since the epoch")
         self._host.check()

@@ -161,7 +161,7 @@ def fields_of(given: Mapping[str, Any]) -> dict[str, Any]:
 def headers_of_receiver(place: str, given: object) -> Pairs:
     """Return the headers that somebody gives the receiver of a webhook. Raises ``JobError``."""
     try:
-        headers = tuple(_headers(given or ()))
+        headers = tuple(_headers(() if given is None else given))
     except JobError as error:
         raise JobError(place + error.place.removeprefix("headers"), error.message) from None
     for name, _ in headers:

@@ -1,0 +1,14 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from ezthrottle_provider.testing import OwnServer, find_server
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[OwnServer]:
+    """A Redis for the tests of one file, which leave it running."""
+    with OwnServer(find_server()) as server:
+        yield server
