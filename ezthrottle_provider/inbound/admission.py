@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ezthrottle_provider.loops import running_loop
 from ezthrottle_provider.scheduling import State, admit
 
+from . import objections
 from .disconnects import wsgi_disconnect_check, wsgi_hang_up
 from .handlers import CUSTOMER, absorb, named_in
 from .policies import FREE_POOL, PASSES, freed, is_preflight
@@ -101,9 +102,9 @@ class Passage:
                     provider.report_failure("on_wait", error)
             refusal: Refusal | None = None
             if state is _REFUSED:
-                refusal = provider.refuse(ticket)
+                refusal = objections.refuse_waiting(provider, ticket)
             elif provider.quotas.active or policy.quota:
-                refusal = provider.spend(ticket, policy)
+                refusal = objections.spend(provider, ticket, policy)
                 if refusal is not None:
                     provider.gate.release(ticket, 0.0)
             if refusal is not None:
@@ -132,10 +133,10 @@ class Passage:
         self.caller = caller
         if policy.plain and not self._stream:
             return None
-        provider.look_at_switch()
+        provider.operating.look(provider.gate.clock())
         if provider.rollout is not None and not provider.rollout.chooses(caller, policy):
             policy = self.policy = freed(policy)
-        refusal = provider.objection(caller, policy, stream=self._stream)
+        refusal = objections.objection(provider, caller, policy, stream=self._stream)
         if refusal is not None and refusal.reason == "quota":
             provider.directory.ask_again(self.scope)
         if refusal is not None and not refusal.enforced:
@@ -252,7 +253,7 @@ class Admission(Passage):
             if provider.learns:
                 code, named = int(str(status)[:3]), named_in(self.scope)
                 if named != ticket.caller.named or code >= _ERRORS:
-                    provider.learn(ticket, self.scope, code, named)
+                    provider.naming.learn(ticket, self.scope, code, named)
             if provider.priced:
                 encoded = [(name.lower().encode("latin-1"), value.encode("latin-1")) for name, value in headers]
                 provider.begin_response(ticket, self.scope, {"status": int(str(status)[:3]), "headers": encoded})
@@ -342,7 +343,7 @@ class AsgiRequest(Passage):
                     or CUSTOMER in scope
                     or "user" in scope
                 ):
-                    provider.learn(ticket, scope, message["status"], named_in(scope))
+                    provider.naming.learn(ticket, scope, message["status"], named_in(scope))
                 if provider.priced:
                     provider.begin_response(ticket, scope, message)
                 headers = [*message.get("headers", ()), *provider.advisor.headers(ticket)]

@@ -17,7 +17,15 @@ from ezthrottle_provider.scheduling import State
 
 from .admission import MARK, Admission, arrive, pass_on
 from .handlers import absorb, named_in
-from .mistakes import fail_startup, is_called_by_server, log_mistake, mounted_middleware, refuse_misconfigured
+from .mistakes import (
+    check_order,
+    fail_startup,
+    is_called_by_server,
+    log_mistake,
+    mounted_middleware,
+    notice_outer,
+    refuse_misconfigured,
+)
 from .provider import Provider
 from .refusals import TOO_SLOW, refuse
 from .responses import Upload
@@ -53,7 +61,7 @@ class ASGIFairQueue:
         self.app = app
         try:
             self.provider = _make_provider(provider=provider, config=config, **options)
-            self.provider.check_order(app)
+            check_order(self.provider, app)
             prepare(app)
         except Exception as error:  # of any kind: the server would take each of them for "no lifespan", and start
             if not is_called_by_server(sys._getframe(1)):
@@ -132,7 +140,7 @@ class ASGIFairQueue:
         if scope["type"] == "lifespan":
             await self._lifespan(scope, receive, send)
         elif MARK in scope:
-            self.provider.notice_outer(scope[MARK])
+            notice_outer(self.provider, scope[MARK])
             await self.app(scope, receive, send)
         elif scope["type"] == "websocket":
             await self._websocket(scope, receive, send)
@@ -181,7 +189,7 @@ class ASGIFairQueue:
             if ticket is not None and message["type"] == "websocket.accept":
                 if provider.learns:
                     absorb(ticket, scope)
-                    provider.learn(ticket, scope, 101, named_in(scope))
+                    provider.naming.learn(ticket, scope, 101, named_in(scope))
                 message = {**message, "headers": [*message.get("headers", ()), *provider.advisor.headers(ticket)]}
             await send(message)
             if ticket is not None:

@@ -15,6 +15,7 @@ from ezthrottle_provider.customers import name_of_user
 from ezthrottle_provider.errors import QuotaExceededError
 from ezthrottle_provider.loops import create_event, running_loop, timeout
 
+from . import objections
 from .environ import TICKET
 from .pricing import COST, credits_of
 
@@ -93,8 +94,8 @@ def _taking(request: Any, cost: Mapping[str, int]) -> Generator[None, None, None
     credits_of(amounts)
     if provider.learns:  # else each new token could take once
         named = named_in(ticket.told or {}) or named_in(_scope_of(request)) or name_of_user(user_of(request))
-        provider.learn(ticket, _as_asgi(_scope_of(request)), 0, named)
-    is_enforced = provider.enforces(ticket.kind)
+        provider.naming.learn(ticket, _as_asgi(_scope_of(request)), 0, named)
+    is_enforced = objections.enforces(provider, ticket.kind)
     taking = provider.quotas.take(ticket, amounts, is_enforced=is_enforced)
     shares = provider.sharing()
     for _ in range(_MOST_LOOKS if is_enforced and shares is not None and not shares.alone else 0):
@@ -103,7 +104,7 @@ def _taking(request: Any, cost: Mapping[str, int]) -> Generator[None, None, None
         yield
     if (wait_s := provider.quotas.confirm(ticket, taking, is_enforced=is_enforced)) is not None:
         provider.directory.ask_again(_as_asgi(_scope_of(request)))
-        raise QuotaExceededError(provider.refuse_taking(ticket, wait_s))
+        raise QuotaExceededError(objections.refuse_taking(provider, ticket, wait_s))
 
 
 def ticket_of(request: Any) -> Ticket | None:

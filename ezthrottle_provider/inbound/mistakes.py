@@ -23,19 +23,25 @@ import msgspec
 from ezthrottle_provider.config import PROBLEMS
 from ezthrottle_provider.errors import ConfigError, Problem
 from ezthrottle_provider.headers import PROBLEM_JSON
+from ezthrottle_provider.instrumentation import Hinted
 
+from .directory import function_or_word
 from .refusals import Refusal
 
 if TYPE_CHECKING:
     from types import FrameType
 
+    from ezthrottle_provider.scheduling import Ticket
+
+    from .provider import Provider
+
 __all__ = [
-    "SECOND_QUEUE",
+    "check_order",
     "fail_startup",
     "is_called_by_server",
     "log_mistake",
-    "misplaced",
     "mounted_middleware",
+    "notice_outer",
     "refuse_misconfigured",
 ]
 
@@ -44,7 +50,7 @@ _log = logging.getLogger("ezthrottle_provider")
 _ASGI: Final = ("scope", "receive", "send")
 _STATUS: Final = 500
 
-SECOND_QUEUE: Final = (
+_SECOND_QUEUE: Final = (
     "the app has two fair queues, one inside the other, and each has its own config. The outer one decides alone, so "
     "the limits of the inner one do not hold. Remove one; to give some routes slots of their own, set pools and routes."
 )
@@ -127,7 +133,7 @@ def _public(path: tuple[str | int, ...]) -> str:
     return Problem("", path[:2], "", "").key or "the config file"
 
 
-def misplaced(app: Any, identify: str | Callable[..., Any]) -> Iterator[tuple[str, str]]:
+def _misplaced(app: Any, identify: str | Callable[..., Any]) -> Iterator[tuple[str, str]]:
     """Return the id and the text of a warning for middleware inside ``app`` that should run outside the queue.
 
     ``app`` is None for a WSGI app.
@@ -191,3 +197,16 @@ def _mentions(function: Callable[..., Any], word: str) -> bool:
             called = (one.__globals__.get(name) for name in code.co_names)
             waiting.extend(it for it in called if isinstance(it, FunctionType) and it.__module__ == one.__module__)
     return False
+
+
+def check_order(provider: Provider, app: Any | None) -> None:
+    """Warn of middleware inside an ASGI app that should run outside its queue; None for a WSGI app."""
+    for id_, text in _misplaced(app, function_or_word(provider.config.identify)):
+        provider.report(Hinted(at=provider.gate.clock(), id=id_, text=text))
+
+
+def notice_outer(provider: Provider, ticket: Ticket | None) -> None:
+    """Another queue around this one has decided about a request: warn once if that has another provider."""
+    if not provider.has_outer and ticket is not None and ticket.pool.context is not provider.marker:
+        provider.has_outer = True
+        provider.report(Hinted(at=provider.gate.clock(), id="W026", text=_SECOND_QUEUE))

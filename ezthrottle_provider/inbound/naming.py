@@ -12,8 +12,9 @@ from ezthrottle_provider.errors import Problem
 from .answers import REFUSALS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
+    from ezthrottle_provider.config import InboundConfig
     from ezthrottle_provider.scheduling import Caller, Ticket
 
     from .provider import Provider
@@ -34,8 +35,25 @@ class Naming:
         self._keys: set[str] = set()  # the first two that were served without a name
         self._doubted_at = inf
 
+    def weigh(self, warnings: Sequence[Problem], config: InboundConfig) -> None:
+        """Pass on the warnings of a config, but for those about accounts: these may still be named by the app."""
+        may_name = config.resolve is None and not config.trust_keys and config.identify not in ("ip", "user")
+        of_accounts = ("identify", "tiers", "customers")
+        self.doubts = [
+            one for one in warnings if may_name and one.id in ("W016", "W027") and one.path[1] in of_accounts
+        ]
+        for warning in warnings:
+            if warning not in self.doubts:
+                self._warn(warning)
+
     def learn(self, ticket: Ticket, scope: Mapping[str, Any], status: int, named: Any) -> None:
-        """Learn from an answer; ``status`` 0: there is none yet. Raises for a name that no ``Customer`` may have."""
+        """Learn from the status of an answer (0: none yet), and from whom the app has ``named``, who its caller is."""
+        try:
+            self._learn(ticket, scope, status, named)
+        except Exception as error:  # the app may name anything
+            self._provider.report_failure("customer", error)
+
+    def _learn(self, ticket: Ticket, scope: Mapping[str, Any], status: int, named: Any) -> None:
         provider, before = self._provider, ticket.caller
         if named is None and status not in REFUSALS and not (before.named is ... and 0 < status < _ERRORS):
             return

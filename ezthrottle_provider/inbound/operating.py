@@ -16,6 +16,7 @@ from ezthrottle_provider.sharing.notices import FORGET, PLAN, SWITCH, NoticeFile
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from .changes import Changes
     from .provider import Provider
 
 __all__ = ["Operating"]
@@ -28,16 +29,13 @@ _log = logging.getLogger("ezthrottle_provider")
 
 
 class Operating:
-    """Of one provider; ``on_switch`` is called when the queue has to be off, or on again.
+    """Of one provider. ``announce`` sends the notices to Redis at once, where there is one."""
 
-    ``announce`` sends the notices to Redis at once, where there is one.
-    """
-
-    def __init__(self, provider: Provider, on_switch: Callable[[bool], None], *, own_redis: bool) -> None:
+    def __init__(self, provider: Provider, changes: Changes, *, own_redis: bool) -> None:
         self.notices = Notices(self._on_news)
         self.announce: Callable[[], None] = lambda: None
         self._provider = provider
-        self._on_switch = on_switch
+        self._changes = changes
         self._file = NoticeFile(provider.config, own_redis=own_redis)
         self._look_at = self._remind_at = -inf
 
@@ -75,7 +73,7 @@ class Operating:
     def _on_news(self, name: str, value: str) -> None:
         provider = self._provider
         if name == SWITCH and (value == "off") != provider.is_off:
-            self._on_switch(value == "off")
+            self._changes.switch(is_off=value == "off")
             self._remind_at = -inf
             self._remind(provider.gate.clock())
             if not provider.is_off:
@@ -84,7 +82,7 @@ class Operating:
             with suppress(TypeError, ValueError):  # of a newer version
                 provider.directory.change(Customer(**json.loads(value)))
         elif name.startswith(FORGET):
-            provider.forget_here(lambda account: FORGET + tag_of(account, provider.config) == name)
+            self._changes.forget(lambda account: FORGET + tag_of(account, provider.config) == name)
 
     def _remind(self, now: float) -> None:
         if self._provider.is_off and now >= self._remind_at:

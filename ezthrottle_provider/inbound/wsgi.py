@@ -14,6 +14,7 @@ from ezthrottle_provider.errors import QuotaExceededError
 from .admission import Admission
 from .bodies import body_of
 from .environ import TICKET, EnvironValue
+from .mistakes import check_order
 from .provider import Provider
 from .responses import SMALL_BODY
 
@@ -46,7 +47,7 @@ class WSGIFairQueue:
         self.app = app
         self.provider = provider if provider is not None else Provider(config, **options)
         self.provider.hosting.look(sys._getframe())
-        self.provider.check_order(None)
+        check_order(self.provider, None)
         self.provider.listen()
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:

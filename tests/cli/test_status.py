@@ -26,6 +26,7 @@ from click.testing import CliRunner, Result
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.cli.top import Rates
+from ezthrottle_provider.inbound import objections
 from ezthrottle_provider.metrics import PrometheusHook
 from ezthrottle_provider.monitor.moments import CustomerState
 from ezthrottle_provider.scheduling import Caller, Scheduler, Terms
@@ -108,9 +109,9 @@ class Process:
         scope = {"type": "http", "headers": [(b"x-api-key", key.encode())], "client": ("10.1.1.1", 1)}
         caller = asyncio.run(provider.find(scope))
         policy = provider.policies["GET", "/"]
-        assert provider.objection(caller, policy) is None
+        assert objections.objection(provider, caller, policy) is None
         ticket = gate.acquire(gate.clock(), caller, policy)
-        provider.spend(ticket, policy)
+        objections.spend(provider, ticket, policy)
         if not stay:
             gate.release(ticket)
 

@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 from ezthrottle_provider import Provider
+from ezthrottle_provider.inbound import objections
 from ezthrottle_provider.monitor.moments import Finding
 from ezthrottle_provider.scheduling import Caller, State, Terms, Ticket
 from ezthrottle_provider.testing import FakeClock
@@ -83,7 +84,7 @@ class World:
         def again() -> None:
             self._call(caller, route, pause_s)
 
-        refusal = provider.objection(caller, policy := provider.policies["GET", route, ""])
+        refusal = objections.objection(provider, caller, policy := provider.policies["GET", route, ""])
         if refusal is not None:
             self._later(max(0.2, again_s), again)
             return
@@ -91,10 +92,10 @@ class World:
 
         def settled() -> bool:
             if ticket.state is State.GRANTED:
-                provider.spend(ticket, policy)
+                objections.spend(provider, ticket, policy)
                 self._serve(ticket, route, lambda: self._later(again_s, again))
             else:
-                provider.refuse(ticket)
+                objections.refuse_waiting(provider, ticket)
                 self._later(max(0.2, again_s), again)
             return True
 

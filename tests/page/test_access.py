@@ -16,6 +16,7 @@ from click.testing import CliRunner
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.cli import main
+from ezthrottle_provider.inbound import objections
 from ezthrottle_provider.page.access import PageRequest
 from ezthrottle_provider.page.app import Page, PageResponse
 from ezthrottle_provider.page.html import element
@@ -196,15 +197,17 @@ def test_a_paused_customer_is_refused_until_somebody_resumes_it(world: World, ac
     plain = provider.policies["GET", "/", ""].plain
     form = {name: value for name, value in hidden(customer_page(acting)).items() if name != "ask"}
     assert 303 == ask(acting, "/actions/pause", method="POST", form=form).status
-    refusal = provider.objection(caller, provider.policies["GET", "/", ""])
+    refusal = objections.objection(provider, caller, provider.policies["GET", "/", ""])
     assert refusal is not None
     assert (429, "paused") == (refusal.status, refusal.reason)
     assert refusal.retry_after_s >= 60.0
-    assert provider.objection(Caller("id:ben", "b", True, Terms()), provider.policies["GET", "/", ""]) is None
+    assert (
+        objections.objection(provider, Caller("id:ben", "b", True, Terms()), provider.policies["GET", "/", ""]) is None
+    )
     assert not provider.policies["GET", "/", ""].plain, "no request may take a way that does not ask"
     assert "anna</a> is paused" in ask(acting).body.decode()
     assert 303 == ask(acting, "/actions/resume", method="POST", form=form).status
-    assert provider.objection(caller, provider.policies["GET", "/", ""]) is None
+    assert objections.objection(provider, caller, provider.policies["GET", "/", ""]) is None
     assert plain == provider.policies["GET", "/", ""].plain
 
 
@@ -251,7 +254,7 @@ def test_a_pause_refuses_requests_that_wait_and_lets_others_have_the_slots() -> 
         running, waiting, other = (gate.acquire(gate.clock(), caller, policy) for caller in (anna, anna, ben))
         provider.pause("anna")
         assert [State.GRANTED, State.REFUSED, State.WAITING] == [one.state for one in (running, waiting, other)]
-        assert "paused" == provider.refuse(waiting).reason
+        assert "paused" == objections.refuse_waiting(provider, waiting).reason
 
 
 def test_a_wrong_number_changes_nothing_and_says_why(acting: Page) -> None:

@@ -16,6 +16,7 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.cli.cluster import ClusterReader
 from ezthrottle_provider.cli.configs import shared_store
 from ezthrottle_provider.errors import ConfigError
+from ezthrottle_provider.inbound import objections
 from ezthrottle_provider.page.access import PageRequest
 from ezthrottle_provider.page.cluster import ClusterOperator, ClusterSource
 from ezthrottle_provider.scheduling import Caller, State, Terms
@@ -125,7 +126,7 @@ def test_each_pool_and_the_refusals_of_each_customer_are_on_the_page_of_all_proc
         batch = Caller("id:batch", "b", True, Terms(), tier="default")
         tickets = [gate.acquire(gate.clock(), batch, policy) for _ in range(6)]
         for ticket in tickets[3:]:
-            assert "max_queue" == provider.refuse(ticket).reason
+            assert "max_queue" == objections.refuse_waiting(provider, ticket).reason
         until(lambda: provider.monitor.summary()[0].total() == 3, gate.tick)
         overview = provider.overview
         assert overview is not None

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider import Provider
+from ezthrottle_provider.inbound import objections
 from ezthrottle_provider.inbound.usage import read_usage
 from ezthrottle_provider.testing import OwnServer, Proxy, RedisServer
 from tests.helpers import until
@@ -48,7 +49,7 @@ class Process:
 
     def asks(self) -> bool:
         """Ask whether a request would be admitted, and send none."""
-        return self.provider.objection(self.caller, self.provider.policies["GET", "/"]) is None
+        return objections.objection(self.provider, self.caller, self.provider.policies["GET", "/"]) is None
 
     def used(self) -> int:
         """What all processes used, as far as this one knows."""
@@ -65,11 +66,11 @@ class Process:
     def _serve(self) -> bool:
         provider, gate = self.provider, self.provider.gate
         policy = provider.policies["GET", "/"]
-        if provider.objection(self.caller, policy) is not None:
+        if objections.objection(provider, self.caller, policy) is not None:
             return False
         ticket = gate.acquire(gate.clock(), self.caller, policy)
         try:
-            return provider.spend(ticket, policy) is None
+            return objections.spend(provider, ticket, policy) is None
         finally:
             gate.release(ticket)
 
