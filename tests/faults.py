@@ -43,7 +43,7 @@ FAULTS = (
     Fault("an exception under WSGI keeps its slot", "inbound/wsgi.py",
           "admission.note_failure()\n        admission.release()", "pass", "inbound/test_wsgi.py"),
     Fault("a paused customer is served", "inbound/objections.py",
-          "if provider.paused and not provider.is_off and", "if False and", "page/test_access.py"),
+          "caller.account in provider.paused or caller.customer in provider.paused", "False", "page/test_access.py"),
     Fault("a quota never ends", "inbound/counts.py",
           "return now < self.ends - _EXACT_S", "return True", "inbound/test_quotas.py"),
     Fault("a message that is sent again counts twice", "sharing/lua/count.lua",

@@ -14,7 +14,7 @@ from .moments import CustomerState, Overdue, PoolMoment, RouteTimes, seconds
 from .pauses import give_way
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping
     from threading import RLock
 
     from ezthrottle_provider.scheduling import Flow, Pool, Scheduler, Ticket
@@ -115,7 +115,7 @@ def _pool(
         give_way()
         times.add(customer, customers[customer].requests, costs)
     routes = _routes(costs for customer, costs in averages.items() if customers[customer].requests >= _KNOWN)
-    overdue, unjudged = times.judge([ticket for ticket in running if (pool.name, ticket.customer) not in slow], now)
+    overdue, unjudged = times.judge(running, now, {customer for name, customer in slow if name == pool.name})
     return PoolMoment(
         slots=pool.slots,
         automatic=pool.room is not None,
@@ -218,7 +218,7 @@ class RouteReader:
     def __init__(self) -> None:
         self._known: OrderedDict[str, tuple[int, Mapping[str, float]]] = OrderedDict()
         self._times: dict[str, RouteTimes] = {}
-        self._running: dict[Ticket, float] = {}  # at the last reading, with their ages
+        self._running: dict[tuple[int, float], tuple[str, float]] = {}  # at the last reading, with their ages
         self._ended: dict[str, tuple[int, float]] = {}  # how many were seen to end, and the greatest age of those
         self._hangs: set[str] = set()
 
@@ -249,25 +249,26 @@ class RouteReader:
             else:
                 self._note(route, max(before_s + (now_s - before_s) / (1.0 - kept), _LEAST * now_s))
 
-    def judge(self, running: Iterable[Ticket], now: float) -> tuple[dict[str, Overdue], int]:
-        """Return the overdue requests by route, and how many long ones cannot be judged.
+    def judge(self, running: Iterable[Ticket], now: float, slow: Collection[str]) -> tuple[dict[str, Overdue], int]:
+        """Return the overdue requests by route, and how many long ones cannot be judged; ``slow`` customers aside.
 
         What is usual is learnt from requests that end, but not while several of their route are overdue.
         """
-        for ticket, age_s in self._running.items():
-            route = ticket.kind.label
+        tickets = {(id(ticket), ticket.granted_at): ticket for ticket in running}  # none is kept beyond its end
+        for name, (route, age_s) in self._running.items():
             number, longest_s = self._ended.get(route, (0, 0.0))
             is_known = number or len(self._ended) < _MOST_ROUTED * _MOST_ROUTES
-            if ticket.state is not State.GRANTED and is_known and route not in self._hangs:
+            if name not in tickets and is_known and route not in self._hangs:
                 self._ended[route] = number + 1, max(longest_s, age_s)
         give_way()
-        self._running = {ticket: now - ticket.granted_at for ticket in running}
+        self._running = {
+            name: (one.kind.label, now - one.granted_at) for name, one in tickets.items() if one.customer not in slow
+        }
         overdue: dict[str, Overdue] = {}
         unjudged = 0
-        for ticket, age_s in self._running.items():
+        for route, age_s in self._running.values():
             if age_s < _OVERDUE_S:
                 continue
-            route = ticket.kind.label
             number, longest_s = self._ended.get(route, (0, 0.0))
             if number < _SEEN_TO_END:
                 unjudged += age_s >= _UNJUDGED_S
@@ -281,9 +282,9 @@ class RouteReader:
     def due(self) -> int:
         """How many of the requests that ``judge`` has seen last would have ended, by what is known of their routes."""
         return sum(
-            age_s >= _OVERDUE * self._ended.get(ticket.kind.label, (0, 0.0))[1]
-            for ticket, age_s in self._running.items()
-            if ticket.kind.label in self._ended or ticket.kind.label in self._times
+            age_s >= _OVERDUE * self._ended.get(route, (0, 0.0))[1]
+            for route, age_s in self._running.values()
+            if route in self._ended or route in self._times
         )
 
     def add_running(self, customer: str, route: str, age_s: float) -> None:

@@ -104,7 +104,7 @@ async def test_a_request_is_followed_from_its_caller_through_the_wait_to_the_api
         transport = httpx.ASGITransport(ASGIFairQueue(app, provider=provider))
         async with httpx.AsyncClient(transport=transport, base_url="http://shop") as shop:
             first = asyncio.create_task(shop.get("/slow", headers={"x-api-key": "a"}))
-            await soon(lambda: provider.snapshot().pools["default"].in_flight)
+            await soon(lambda: provider.snapshot().pools[0].in_flight)
             carrier = {"x-api-key": "b"}
             with tracer.start_as_current_span("caller") as caller:
                 propagate.inject(carrier)

@@ -20,6 +20,7 @@ from ezthrottle_provider.inbound.policies import RoutePolicy
 from ezthrottle_provider.instrumentation import Abandoned, Finished, Granted, Queued
 from ezthrottle_provider.scheduling import Caller, State, Terms, Ticket, admit
 from ezthrottle_provider.testing import RecordingHook
+from tests.helpers import until
 
 from .exchanges import Exchange, hello
 
@@ -266,9 +267,9 @@ def test_nothing_keeps_the_tickets_of_those_who_have_left():
         pass
     assert [] == crowd.errors
     crowd.ended.clear()
-    gc.collect()
     pools = list(provider.gate.scheduler.pools.values())
-    assert [] == [found for found in gc.get_objects() if type(found) is Ticket and found.pool in pools]
+    # The monitor's thread may be in the middle of a reading.
+    until(lambda: not any(type(one) is Ticket and one.pool in pools for one in gc.get_objects()), gc.collect)
 
 
 def test_a_request_that_is_granted_before_it_begins_to_wait_is_woken_by_nobody():
