@@ -1,4 +1,4 @@
-"""Renders and parses all headers of this library, which tell a customer its pace.
+"""The format of all headers of this library: renders and parses them.
 
 No I/O and no clock. Rendering never raises for numbers of the scheduler: those out of range are clamped, so that a
 header never fails a response. Parsing never raises: invalid values are ignored and counted.

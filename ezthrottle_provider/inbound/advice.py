@@ -1,4 +1,4 @@
-"""The headers that tell a customer its pace in every response: its share of the slots, as requests per second.
+"""Computes the pace that every response tells a customer: its share of the slots, as requests per second.
 
 ``X-EZTHROTTLE-RPS`` = min(own rps, slots x weight / weights with demand / own mean cost). It falls at once and at most
 doubles per second, so that customers do not all return at full speed after a crowd. ``X-EZTHROTTLE-MAX-CONCURRENT`` is

@@ -1,4 +1,4 @@
-"""How many requests run at once, and how many may wait: as the config says, or as is found to be best.
+"""Sets each pool's slots and the bound of its waiting requests, from the config and the server.
 
 ``CatchingUp`` lets none begin for a moment, which gives a busy event loop time to accept the connections that wait for
 it. The kernel completes connections by itself, and keeps them until the server accepts them. Where handlers fill the

@@ -9,8 +9,8 @@ use up a quota in one burst, if more than 50 quotas a second come near their end
 connection to Redis; and a multiple of that with more than 200 customers active in one process within 2 seconds.
 
 While Redis is away, each process continues from the last known count, and sends its own use afterwards. If Redis lost
-counts, the processes restore them (``sharing/quotas``). A killed process loses the use that it had not sent, up to half
-a second of it. Redis decides when windows shorter than a day end.
+counts, the processes restore them (``sharing/quota_sync``). A killed process loses the use that it had not sent, up to
+half a second of it. Redis decides when windows shorter than a day end.
 
 With ``usage_db``, the counts for a day and longer survive a restart, except for the last 5 seconds of a killed process.
 Without ``usage_db`` and Redis they start at 0. With both, the count in Redis wins, and the file is used where Redis has

@@ -1,4 +1,4 @@
-"""The usage ledger: the number of requests of each customer in each calendar month (UTC), in memory and in a file.
+"""The usage ledger: each customer's requests per calendar month (UTC), and quota counts that outlive a restart.
 
 The file is an SQLite database that only its owner can read (0600). Any number of processes may share it: each adds its
 counts every 5 seconds and when it closes, in one transaction, from its own thread. A killed process loses its counts

@@ -2,7 +2,8 @@
 
 Read the modules in this order: ``moments`` (the values), ``reading`` (what a scheduler tells), ``analysis`` (what
 follows from the readings: pure) with ``pool_analysis`` and ``route_changes``, ``story`` (keeps the sentence steady, and
-records what happened), ``history`` (one reading a second, for an hour) and ``pauses`` (why no request waits for it).
+records what happened), ``history`` (one reading a second, for an hour) and ``background`` (why no request waits for
+it).
 """
 
 from __future__ import annotations

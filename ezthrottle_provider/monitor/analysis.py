@@ -13,8 +13,8 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
+from .background import give_way
 from .moments import Finding, Level, Moment, display_name
-from .pauses import give_way
 from .pool_analysis import PoolAnalysis
 
 __all__ = ["NO_REQUESTS", "SWITCHED_OFF", "diagnose", "in_order", "refusals", "restore", "worst"]

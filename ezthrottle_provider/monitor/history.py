@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from ezthrottle_provider.instrumentation import Refused
 
 from .analysis import NO_REQUESTS, diagnose, refusals
+from .background import Background, give_way
 from .moments import CustomerState, Entry, Finding, Moment, printable
-from .pauses import Background, give_way
 from .reading import RouteReader, read_pools, slow_readers
 from .story import Story
 

@@ -15,8 +15,8 @@ from operator import itemgetter
 from statistics import fmean, median
 from typing import Final
 
+from .background import give_way
 from .moments import CustomerState, Finding, Level, Moment, PoolMoment, display_name
-from .pauses import give_way
 from .route_changes import RouteChanges, compare_routes
 
 __all__ = ["PoolAnalysis"]

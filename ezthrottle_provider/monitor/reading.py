@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from ezthrottle_provider.scheduling import State, candidates, pools_in_use, share_of
 
+from .background import give_way
 from .moments import CustomerState, Overdue, PoolMoment, RouteTimes, seconds
-from .pauses import give_way
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping

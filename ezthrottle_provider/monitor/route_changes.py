@@ -14,8 +14,8 @@ from itertools import pairwise
 from math import inf, sqrt
 from typing import Final
 
+from .background import give_way
 from .moments import RouteTimes
-from .pauses import give_way
 
 __all__ = ["RouteChanges", "compare_routes"]
 

@@ -20,8 +20,8 @@ from urllib.parse import parse_qsl
 
 from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.loops import run_in_thread
+from ezthrottle_provider.monitor.background import in_steps
 from ezthrottle_provider.monitor.moments import display_name, printable
-from ezthrottle_provider.monitor.pauses import in_steps
 
 from .access import COOKIE, Access, PageRequest
 from .actions import act, question_about

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from ezthrottle_provider.monitor.pauses import give_way
+from ezthrottle_provider.monitor.background import give_way
 
 from .html import Element, element
 

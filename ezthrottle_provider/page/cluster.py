@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from ezthrottle_provider.monitor.background import give_way, in_steps
 from ezthrottle_provider.monitor.history import CHART_S, EVERY_S, ChartPoint
 from ezthrottle_provider.monitor.moments import CustomerState, Entry, Finding
-from ezthrottle_provider.monitor.pauses import give_way, in_steps
 from ezthrottle_provider.sharing.notices import SWITCH
 
 from .sources import CustomerDetails, FoundLimit, Source, View, with_refusals

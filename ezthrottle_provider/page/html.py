@@ -1,7 +1,7 @@
 """Elements of a page, and the tables, lists and forms that are made of them.
 
 Text is always escaped; only what ``element`` made is taken as it is. To make one may end in a pause, in which requests
-go on (``monitor/pauses.py``).
+go on (``monitor/background.py``).
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from html import escape
 from typing import Final, TypeAlias
 from urllib.parse import quote
 
+from ezthrottle_provider.monitor.background import give_way
 from ezthrottle_provider.monitor.moments import printable
-from ezthrottle_provider.monitor.pauses import give_way
 
 __all__ = [
     "HOLE",

@@ -1,4 +1,4 @@
-"""Room: how many requests run at once where no number is set. Beyond it, only customers below their share may start.
+"""Room: the limit that is found without ``max_concurrent``. Beyond it, only customers below their share may start.
 
 The room is small at first, so that a flood is not inside before anything is known, and *grows* with each request that
 ends as quickly as usual. On a sign of a crowd (``signs``) there is a *trial*: fewer requests run for a moment. If they

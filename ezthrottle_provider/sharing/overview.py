@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from msgspec import structs
 
 from ezthrottle_provider.monitor.analysis import SWITCHED_OFF, restore, worst
-from ezthrottle_provider.monitor.pauses import give_way
+from ezthrottle_provider.monitor.background import give_way
 
 from .connection.errors import BadReplyError, RedisUnavailableError
 from .connection.key_names import CREDIT

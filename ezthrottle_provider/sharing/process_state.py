@@ -1,4 +1,4 @@
-"""The shared state of one process: which messages it sends, and what the replies change. Pure.
+"""One process that shares: its messages, what the replies change, and how it goes on while Redis is away. Pure.
 
 Time is an argument and messages are values, so tests run many processes in one seeded simulation. The caller holds the
 scheduler's lock, and calls ``compose``, sends the exchange, and passes the reply to ``adopt``, or calls ``failed``;

@@ -1,3 +1,5 @@
+"""Each mistake and each warning of a config, with its id and its place."""
+
 from __future__ import annotations
 
 import re

@@ -1,3 +1,5 @@
+"""Where a key of the config stands: its file and its line."""
+
 from __future__ import annotations
 
 import functools

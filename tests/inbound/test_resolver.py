@@ -1,3 +1,5 @@
+"""When the user's `resolve` is called, and for how long its answer holds."""
+
 from __future__ import annotations
 
 import asyncio

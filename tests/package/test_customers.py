@@ -1,3 +1,5 @@
+"""Customers, and how their keys are read and hashed."""
+
 from __future__ import annotations
 
 import uuid

@@ -1,3 +1,5 @@
+"""The format of our headers, written and read."""
+
 from __future__ import annotations
 
 import email.utils

@@ -1,3 +1,5 @@
+"""Events and hooks."""
+
 from __future__ import annotations
 
 import dataclasses

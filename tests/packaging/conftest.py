@@ -1,3 +1,5 @@
+"""The wheel, built once."""
+
 from __future__ import annotations
 
 import sys

@@ -14,7 +14,7 @@ import pytest
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.monitor import pauses
-from ezthrottle_provider.monitor.pauses import Background
+from ezthrottle_provider.monitor.background import Background
 from ezthrottle_provider.page.access import PageRequest
 from tests.monitor.worlds import World
 
