@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.monitor import pauses
+from ezthrottle_provider.monitor import background
 from ezthrottle_provider.monitor.background import Background
 from ezthrottle_provider.page.access import PageRequest
 from tests.monitor.worlds import World
@@ -22,7 +22,7 @@ LOOK = PageRequest(method="GET", path="/", client="127.0.0.1", headers={"host": 
 MOST_LINES = 1_500  # of Python between two pauses: about a fifth of a millisecond
 
 
-def longest_step(work: Callable[[], object], pause: CodeType = pauses.give_way.__code__) -> int:
+def longest_step(work: Callable[[], object], pause: CodeType = background.give_way.__code__) -> int:
     """Return the most lines that ``work`` runs without an occasion to pause."""
     steps = [0]
 
