@@ -1,9 +1,9 @@
 """Off the path: what sharing through Redis costs requests that need nothing from it, and what it asks of the Redis.
 
-*Latency*: each answer of Redis is held back by 40 or 50 ms (our own timeout is 50 ms, so a process with the second may
-count as alone), requests take 5 ms and need not wait; the figure is their p99 less that of the same server without
-Redis, in legs that take turns. The control asks Redis first, as most limiters do. *Throughput*: with sharing, divided
-by without, where the slots are the limit and where the core is; the controls have fewer slots, and ask Redis first.
+*Latency*: each answer of Redis is held back by 40 or 50 ms, requests take 5 ms and need not wait; the figure is their
+p99 less that of the same server without Redis, in legs that take turns. The control asks Redis first, as most limiters
+do. *Throughput*: with sharing, divided by without, where the slots are the limit and where the core is; the controls
+have fewer slots, and ask Redis first.
 *Calls*: script calls per second at saturation where no limit is shared, with commands and bytes beside them; the same
 control. The servers have one core; Redis, the proxy in front of it and the generator have the other.
 """

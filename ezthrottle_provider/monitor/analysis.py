@@ -136,7 +136,8 @@ def _ended(moments: Sequence[Moment], span_s: float) -> int:
 def _calm(moments: Sequence[Moment]) -> Finding:
     now = moments[-1]
     in_a_minute = _ended(moments, _MINUTE_S)
-    has_stopped = not _ended(moments, _RECENT_S - 1.0) and in_a_minute * _RECENT_S / _MINUTE_S >= _MISSED / 4
+    usual = max(in_a_minute, _ended(moments, 2 * _MINUTE_S) / 2)  # the last minute may be mostly silence
+    has_stopped = not _ended(moments, _RECENT_S - 1.0) and usual * _RECENT_S / _MINUTE_S >= _MISSED / 4
     if not now.running and (not in_a_minute or has_stopped):
         return NO_REQUESTS
     first = next((moment for moment in moments if moment.pools), now)

@@ -335,10 +335,9 @@ class PoolAnalysis:
 
     def _long_waits(self) -> Iterator[Finding]:
         """Say that requests wait for their turn for long, and what is known about the reason."""
-        own = ("rps", "max_concurrent", "slow reader")
+        own, lately = ("rps", "max_concurrent", "slow reader"), self.recent[-3:]
         waiting = min(
-            pool.waiting - sum(one.waiting for one in pool.customers.values() if one.cause in own)
-            for pool in self.recent
+            pool.waiting - sum(one.waiting for one in pool.customers.values() if one.cause in own) for pool in lately
         )
         # By Little's law, as most of a crowd is not among the customers that are read.
         wait_s = max([waiting / self.rate if self.rate else 0.0, *self._others().values()])
@@ -362,7 +361,7 @@ class PoolAnalysis:
                 "If max_concurrent has an upper end, or max_concurrent_total is set, raise it while the database has "
                 "room. Else the queue is still finding out whether fewer at once are better for all.",
             )
-        elif all(pool.running >= pool.slots for pool in self.recent):
+        elif all(pool.running >= pool.slots for pool in lately):
             yield Finding(
                 "too-few-slots",
                 "alarm",

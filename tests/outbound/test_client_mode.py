@@ -136,7 +136,8 @@ def test_the_sdk_of_stripe_works_as_it_is_and_a_refusal_is_waited_out(destinatio
 def test_the_sdk_of_stripe_keeps_the_pace_and_makes_everything_once(destination: API) -> None:
     destination.always = wire = StripeWire(rps=25, burst=3, busy={5, 20})
     with requests.Session() as session:
-        session.mount("http://", EZThrottleAdapter(rps=25))
+        as_stripe = {"mock": {"hosts": ["127.0.0.1"], "about": "key"}}  # of an unknown API, another call would try
+        session.mount("http://", EZThrottleAdapter(rps=25, apis=as_stripe))
         emails = make_customers(destination.url, session, 50)
     assert [f"{n}@example.com" for n in range(50)] == emails
     assert (50, 0, 2) == (wire.served, wire.refused, len(wire.turned_away))

@@ -74,6 +74,10 @@ def test_by_keyboard_only_a_limit_is_changed(browser: Any, url: str, world: Worl
         page.keyboard.press("Tab")
     page.keyboard.type("5")
     page.keyboard.press("Enter")
+    page.wait_for_selector("text=Yes, do it")
+    for _ in range(2):
+        page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
     page.wait_for_selector("text=Customers")
     assert 5 == world.provider.config.customers["scraper-7"].rps
     page.close()

@@ -54,7 +54,7 @@ def proxy(server: OwnServer) -> Iterator[Proxy]:
 @pytest.fixture(scope="module")
 def sharing(proxy: Proxy) -> Iterator[Workers]:
     host, port = proxy.address
-    with Workers(4, url=f"redis://{host}:{port}/0") as workers:
+    with Workers(4, url=f"redis://{host}:{port}/0?socket_timeout={TIMEOUT_S}") as workers:
         yield workers
 
 
@@ -153,6 +153,11 @@ def test_no_request_fails_and_sharing_comes_back(sharing: Workers, server: OwnSe
         tries.append(see(sharing, fault, lambda: harm(server, proxy), lambda: mend(server, proxy), is_away))
     # A machine that stands still only adds to a try; what is wrong here shows in all of them.
     assert min(seen.times for seen in tries) <= 2.0, tries
+
+
+def test_without_a_timeout_in_the_url_a_request_waits_for_at_most_the_longest(server: OwnServer) -> None:
+    with Workers(4, url=server.url, namespace=server.fresh_namespace()) as workers:
+        assert see(workers, "stopped", server.pause, server.resume, is_away=True).waited <= 0.4 + TIMEOUT_S
 
 
 def test_control_a_process_that_does_not_go_on_alone_refuses(server: OwnServer) -> None:
