@@ -24,6 +24,7 @@ __all__ = ["FULL", "Plan", "measure"]
 CONFIG = """
 [outbound]
 allow_hosts = ["nowhere.invalid"]
+webhook_secret = "only for this run, and sent nowhere"
 """
 # That a key was used for another request is no matter of its shape: the tool cannot know that 422 is right.
 CHECKS = """

@@ -123,7 +123,7 @@ _RECEIVER: Final[Schema] = {
 _EVENT: Final[Schema] = {
     "type": "object",
     "properties": {
-        "receivers": {"type": "array", "items": {"anyOf": [_URL, _RECEIVER]}, "maxItems": 10_000},
+        "receivers": {"type": "array", "items": {"anyOf": [_URL, _RECEIVER]}, "maxItems": 10_000, "uniqueItems": True},
         "type": _NAME,
         "data": {"description": "any JSON value"},
         "idempotent_key": _NAME,
@@ -135,7 +135,10 @@ _EVENT: Final[Schema] = {
     "additionalProperties": False,
 }
 _OF_RECEIVER: Final[Schema] = {"type": "object", "properties": {"receiver": _URL}, "required": ["receiver"]}
-_RESEND: Final[Schema] = {**_OF_RECEIVER, "properties": {"receiver": _URL, "since": {**_MILLIS, **_OR_NONE}}}
+_RESEND: Final[Schema] = {
+    **_OF_RECEIVER,
+    "properties": {"receiver": _URL, "since": {**_MILLIS, "type": ["number", "null"]}},
+}
 _ID: Final = {"name": "job_id", "in": "path", "required": True, "schema": _TEXT}
 
 
