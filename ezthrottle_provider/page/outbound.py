@@ -20,6 +20,7 @@ __all__ = ["SEARCHED", "JobView", "Outbound"]
 _FRESH_S: Final = 1.0
 _COST: Final = 300  # the list is kept for so many times as long as it took
 _LISTED: Final = {"queued": 10, "failed": 20}
+_MOST_WAITING: Final = 10_000  # jobs; to find the newest of more takes longer than a page may
 _FOUND: Final = 50
 SEARCHED: Final = 500
 _PATIENCE_S: Final = 0.1
@@ -86,7 +87,9 @@ class Outbound:
             self._destinations = {one.destination: one for one in self._host.destinations()}
             if lists:
                 began = time.monotonic()
-                self._jobs = {status: tuple(self._host.list(status, most)) for status, most in _LISTED.items()}
+                is_long = sum(one.waiting for one in self._destinations.values()) > _MOST_WAITING
+                listed = {status: most for status, most in _LISTED.items() if status != "queued" or not is_long}
+                self._jobs = {status: tuple(self._host.list(status, most)) for status, most in listed.items()}
                 # In a large store this may read many jobs.
                 self._list_at = now + max(_FRESH_S, _COST * (time.monotonic() - began))
             answers = True

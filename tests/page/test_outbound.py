@@ -14,9 +14,11 @@ import pytest
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.page.access import PageRequest
+from ezthrottle_provider.page.outbound import Outbound
 from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
 from ezthrottle_provider.server.page_api import make_page
+from tests.helpers import until
 from tests.monitor.worlds import World
 from tests.outbound.apis import api
 
@@ -131,3 +133,17 @@ def test_a_job_that_waits_is_found_and_dropped_after_a_question(tmp_path: Path, 
         assert "queued" == client.status(one).status
         press(question)
         assert ["failed", "queued"] == [client.status(job).status for job in (one, other)]
+
+
+@pytest.mark.parametrize(("most", "listed"), [(2, 2), (1, 0)])
+def test_a_long_backlog_is_listed_only_by_the_search(
+    tmp_path: Path, closed_url: str, monkeypatch: pytest.MonkeyPatch, most: int, listed: int
+) -> None:
+    monkeypatch.setattr("ezthrottle_provider.page.outbound._MOST_WAITING", most)
+    with EZThrottle(store=f"sqlite:///{tmp_path}/jobs.db", allow_private=True) as client:
+        client._host.pause(frozenset({closed_url}))
+        client.submit_many([{"url": closed_url}] * 2)
+        until(lambda: [2] == [one.waiting for one in client._host.destinations()])
+        shown = Outbound(client)
+        until(lambda: shown.look()[1])
+        assert (listed, 2) == (len(shown.look()[1].get("queued", ())), len(shown.find("queued")))
