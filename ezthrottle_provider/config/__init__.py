@@ -105,7 +105,7 @@ Header = Annotated[str, kinds.token("the name of exactly one header", lower=True
 Enforce = Annotated[bool | tuple[str, ...], kinds.enforcement()]
 Zone = Annotated[str, kinds.timezone()]
 DayOrNone = Annotated[int | None, kinds.optional(kinds.number(least=1, most=31, whole=True))]
-FilePath = Annotated[str, kinds.text("the path of a file", r"[^\x00-\x1f\x7f]{0,1024}", path_like=True)]
+FilePath = Annotated[str, kinds.text("a path", r"[^\x00-\x1f\x7f]{0,1024}", path_like=True)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

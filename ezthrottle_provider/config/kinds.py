@@ -127,7 +127,7 @@ def optional(kind: ValueKind) -> ValueKind:
 
 def number(*, most: float, above: float | None = None, least: float = 0, whole: bool = False) -> ValueKind:
     """A finite number, as ``float`` or, when ``whole``, as ``int``; never a bool."""
-    expects = f"a {'whole ' if whole else ''}number {f'> {above:g}' if above is not None else f'>= {least:g}'}"
+    expects = f"a {'whole ' if whole else ''}number {f'> {above:g}' if above is not None else f'>= {least:.12g}'}"
 
     def check(value: object, report: Report) -> float:
         found = _finite(value, whole=whole)

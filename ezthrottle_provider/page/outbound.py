@@ -127,11 +127,11 @@ class Outbound:
         """Return the job with this ID, or the newest ones that have all words in their URL, user, status or ID."""
         if words and (view := self.job(words)) is not None:
             return [view.job]
-        jobs: list[JobStatus] = []
+        listed: dict[str, JobStatus] = {}  # a file does not tell ``in_flight`` from ``queued``
         with suppress(*_NO_ANSWER):
             for status in ("in_flight", "queued", "failed", "completed"):
-                jobs += self._host.list(status, SEARCHED)
-        wanted = words.lower().split()
+                listed |= {job.job_id: job for job in self._host.list(status, SEARCHED)}
+        jobs, wanted = listed.values(), words.lower().split()
         texts = (f"{job.job_id} {job.method} {shown_url(job.url)} {job.user_id} {job.status}".lower() for job in jobs)
         return [job for job, text in zip(jobs, texts, strict=True) if all(word in text for word in wanted)][:_FOUND]
 
