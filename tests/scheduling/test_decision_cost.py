@@ -6,6 +6,7 @@ bench_decision_cost.py`` takes the times, with a million customers.
 
 from __future__ import annotations
 
+import gc
 import sys
 import tracemalloc
 
@@ -18,6 +19,14 @@ pytestmark = pytest.mark.unit
 
 FEW, MANY = 10, 20_000
 STEPS = 300
+
+
+@pytest.fixture
+def own_objects():
+    """Keep what earlier tests have left out of the census: it may go at any moment, and would hide as much."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
 
 
 def lines_per_step(loop):
@@ -93,7 +102,7 @@ def test_a_waiting_customer_takes_at_most_a_kilobyte():
 
 @pytest.mark.parametrize("verified", [True, False])
 @pytest.mark.parametrize("size", [1, pytest.param(2_000, marks=pytest.mark.promise)])
-def test_one_off_customers_leave_no_object_behind(verified, size):
+def test_one_off_customers_leave_no_object_behind(own_objects, verified, size):
     scheduler = Scheduler(slots=8)
     crowd = callers(MANY, verified=verified)
     now = in_crowds(scheduler, crowd[:100], 100.0, size=10)  # what is made once has been made
@@ -106,7 +115,7 @@ def test_one_off_customers_leave_no_object_behind(verified, size):
     assert {} == {kind: more for kind, number in after.items() if (more := number - before[kind]) > 20}
 
 
-def test_who_stays_is_found_by_the_same_census():
+def test_who_stays_is_found_by_the_same_census(own_objects):
     scheduler = Scheduler(slots=8)
     before = census()
     kept = [scheduler.submit(100.0, caller) for caller in callers(100)]
