@@ -307,6 +307,19 @@ def test_health_and_readiness_need_no_key(servers: Servers) -> None:
     assert 200 == server.get("/ready").status_code
 
 
+def test_a_call_behind_another_of_its_order_gets_its_events_at_once(
+    servers: Servers, destination: API, receiver: API
+) -> None:
+    destination.answers.append(web.Response(status=400))
+    server = servers()
+    ended(
+        server, server.post("/jobs", json=job(destination, receiver, order_key="k", order_stops=True)).json()["job_id"]
+    )
+    with server.stream("POST", "/proxy", json=job(destination, receiver, "two", order_key="k"), timeout=5) as response:
+        assert "queued" == next(events(response))[0]
+    assert 1 == len(destination.calls)
+
+
 def test_the_proxy_relays_problems_of_a_destination_as_they_are(
     servers: Servers, destination: API, receiver: API
 ) -> None:
