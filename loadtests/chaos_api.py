@@ -28,11 +28,25 @@ webhook_secret = "only for this run, and sent nowhere"
 """
 # That a key was used for another request is no matter of its shape: the tool cannot know that 422 is right.
 CHECKS = """
+hooks = "hooks.py"
+
 [checks.positive_data_acceptance]
 expected-statuses = ["2xx", "401", "403", "404", "422", "429", "502", "503"]
 
 [checks.not_a_server_error]
 expected-statuses = ["2xx", "3xx", "4xx", "502"]  # 502: the call of /proxy has failed
+"""
+HOOKS = """
+import schemathesis
+
+@schemathesis.hook
+def filter_case(context, case):
+    body = case.body if isinstance(case.body, dict) else {}
+    if case.path == "/proxy" and body.get("order_key"):
+        return False  # behind a job that has stopped its order, the events never end
+    receivers = body["receivers"] if isinstance(body.get("receivers"), list) else []
+    urls = [str(one.get("url") if isinstance(one, dict) else one) for one in receivers]
+    return len(urls) == len(set(urls))  # JSON Schema cannot say that a receiver is named once
 """
 
 
@@ -53,6 +67,7 @@ def measure(plan: Plan) -> Report:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "ezthrottle.toml").write_text(CONFIG, encoding="utf-8")
         Path(folder, "schemathesis.toml").write_text(CHECKS, encoding="utf-8")
+        Path(folder, "hooks.py").write_text(HOOKS, encoding="utf-8")
         serve = [sys.executable, "-c", "from ezthrottle_provider.cli import main; main()", "serve", "--port", "0"]
         server = subprocess.Popen(
             serve,
@@ -76,7 +91,7 @@ def measure(plan: Plan) -> Report:
         finally:
             server.terminate()
             server.communicate()
-    print(done.stdout[-6_000:])
+    print(*(line[:500] for line in done.stdout.splitlines()), sep="\n")
     made = re.search(r"(\d+) generated", done.stdout)
     report.figure("requests_made_up", int(made[1]) if made else 0)
     report.exactly("exit code of schemathesis", done.returncode, 0)

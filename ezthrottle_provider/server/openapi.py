@@ -25,6 +25,7 @@ _TOKEN: Final = "^[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}$"  # RFC 9110, 5.6.2
 _TEXT: Final[Schema] = {"type": "string"}
 _URL: Final[Schema] = {"type": "string", "format": "uri", "pattern": "^https?://", "maxLength": 8192}
 _MILLIS: Final[Schema] = {"type": "integer", "minimum": 0, "maximum": 2**53}
+_TIME: Final[Schema] = {**_MILLIS, "type": ["number", "null"]}
 _ERROR: Final[Schema] = {"type": "object", "properties": {"error": _TEXT}, "required": ["error"]}
 _REFUSALS: Final = {
     "400": "the request is invalid; the error names the field",
@@ -57,7 +58,6 @@ _STATUS: Final[Schema] = {
     },
     "required": ["job_id", "status"],
 }
-_OR_NONE: Final[Schema] = {"type": ["integer", "null"]}
 _HEADERS: Final[Schema] = {
     "type": ["object", "null"],
     "propertyNames": {
@@ -67,11 +67,12 @@ _HEADERS: Final[Schema] = {
     "additionalProperties": {"type": "string", "pattern": "^[ -~]*$"},
 }
 _NAME: Final[Schema] = {"type": "string", "minLength": 1, "maxLength": 256, "pattern": "^[^\u0000-\u001f\u007f]+$"}
+_KEY: Final[Schema] = {"anyOf": [_NAME, {"enum": ["", None]}]}  # empty: there is none
 _STOPS: Final[Schema] = {"type": ["boolean", "null"]}
 _NEEDS_ORDER_KEY: Final[Schema] = {
     "anyOf": [
         {"properties": {"order_stops": {"enum": [False, None]}}},
-        {"required": ["order_key"], "properties": {"order_key": {"minLength": 1}}},
+        {"required": ["order_key"], "properties": {"order_key": {"type": "string", "minLength": 1}}},
     ]
 }
 _JOB: Final[Schema] = {
@@ -89,9 +90,18 @@ _JOB: Final[Schema] = {
         },
         "headers": _HEADERS,
         "body": {"description": "a string, or another JSON value"},
-        "execute_before": {**_MILLIS, **_OR_NONE, "description": "ms since the epoch; after it the job fails"},
-        "max_retries": {**_OR_NONE, "minimum": -1, "maximum": 100, "description": "-1: until it succeeds"},
-        "order_key": {"type": "string", "maxLength": 512, "description": "such jobs are called one after another"},
+        "execute_before": {**_TIME, "description": "ms since the epoch; after it the job fails"},
+        "max_retries": {
+            "type": ["integer", "null"],
+            "minimum": -1,
+            "maximum": 100,
+            "description": "-1: until it succeeds",
+        },
+        "order_key": {
+            "type": ["string", "null"],
+            "maxLength": 512,
+            "description": "such jobs are called one after another",
+        },
         "order_stops": {**_STOPS, "description": "a failure stops the jobs behind it; needs an order_key"},
         "webhook_headers": {**_HEADERS, "description": "for the webhook_url"},
     },
@@ -110,11 +120,12 @@ _ENVELOPE: Final[Schema] = {
     },
     "required": ["target_url", "method"],
 }
+_SECRET: Final[Schema] = {"type": ["string", "null"], "minLength": 16, "maxLength": 1024}
 _RECEIVER: Final[Schema] = {
     "type": "object",
     "properties": {
         "url": _URL,
-        "secret": {"type": ["string", "array"], "minLength": 16, "items": {**_TEXT, "minLength": 16}, "maxItems": 2},
+        "secret": {"anyOf": [_SECRET, {"type": "array", "items": _SECRET, "maxItems": 2}]},
         "headers": _HEADERS,
     },
     "required": ["url"],
@@ -123,11 +134,17 @@ _RECEIVER: Final[Schema] = {
 _EVENT: Final[Schema] = {
     "type": "object",
     "properties": {
-        "receivers": {"type": "array", "items": {"anyOf": [_URL, _RECEIVER]}, "maxItems": 10_000, "uniqueItems": True},
+        "receivers": {
+            "type": "array",
+            "items": {"anyOf": [_URL, _RECEIVER]},
+            "maxItems": 10_000,
+            "uniqueItems": True,
+            "description": "each URL once",
+        },
         "type": _NAME,
         "data": {"description": "any JSON value"},
-        "idempotent_key": _NAME,
-        "order_key": _NAME,
+        "idempotent_key": _KEY,
+        "order_key": _KEY,
         "order_stops": _STOPS,
     },
     **_NEEDS_ORDER_KEY,
@@ -137,7 +154,7 @@ _EVENT: Final[Schema] = {
 _OF_RECEIVER: Final[Schema] = {"type": "object", "properties": {"receiver": _URL}, "required": ["receiver"]}
 _RESEND: Final[Schema] = {
     **_OF_RECEIVER,
-    "properties": {"receiver": _URL, "since": {**_MILLIS, "type": ["number", "null"]}},
+    "properties": {"receiver": _URL, "since": _TIME},
 }
 _ID: Final = {"name": "job_id", "in": "path", "required": True, "schema": _TEXT}
 

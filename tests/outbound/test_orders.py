@@ -166,6 +166,7 @@ def test_a_job_of_a_backup_stays_held_when_the_one_before_it_is_released(tmp_pat
     ("fields", "place"),
     [
         ({"order_stops": True}, "order_stops"),
+        ({"order_key": "k", "order_stops": 1}, "order_stops"),
         ({"on_success": {"url": "https://a.example", "order_key": "k"}}, "on_success.order_key"),
         ({"order_key": "k", "execution_mode": "race"}, "order_key"),
         ({"order_key": ["k"]}, "order_key"),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime
-from math import isfinite
+from math import floor, isfinite
 from types import MappingProxyType
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -120,6 +120,8 @@ def _parse(given: Mapping[str, Any], nesting: _Nesting, *, depth: int, inherited
         fields["idempotent_strategy"] = strategy = getattr(strategy, "value", strategy)
         if strategy not in ("unique", "hash"):
             raise JobError("idempotent_strategy", 'must be "unique" or "hash"')
+    if not isinstance(fields.get("order_stops", False), bool):
+        raise JobError("order_stops", "must be true or false")
     fields["method"] = _method(fields.get("method", "GET"))
     try:
         job = msgspec.convert(fields, Job, strict=False)
@@ -300,7 +302,7 @@ def millis_of(given: object) -> object:
         return given
     if isinstance(number, bool) or not (isinstance(number, int) or (isinstance(number, float) and isfinite(number))):
         return given
-    return int(number * 1000 if _SECONDS[0] <= number < _SECONDS[1] else number)
+    return floor(number * 1000 if _SECONDS[0] <= number < _SECONDS[1] else number)
 
 
 def _metadata(given: object) -> Any:
