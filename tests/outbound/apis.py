@@ -142,11 +142,15 @@ def api() -> Iterator[API]:
         app.router.add_route("*", "/{path:.*}", made.serve)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1, handler_cancellation=True)
         await runner.setup()
-        site = web.TCPSite(runner, "127.0.0.1", 0)
-        await site.start()
+        listener = socket.create_server(("127.0.0.1", 0))
+        await web.SockSite(runner, listener).start()
         made.url = f"http://127.0.0.1:{runner.addresses[0][1]}"
         ready.set()
         await stopping.wait()
+        # asyncio leaks a connection that it has accepted but not set up when its server is closed.
+        loop.remove_reader(listener)
+        for _ in range(3):
+            await asyncio.sleep(0)
         await runner.cleanup()
         await asyncio.sleep(0.01)  # closed connections have their last turn in the loop
 

@@ -434,7 +434,7 @@ def test_jobs_are_kept_on_a_node_of_a_redis_cluster(clients: Clients, destinatio
         client.close()
 
 
-@pytest.mark.promise  # on a busy machine calls leave too late and go back, and whose they are is chance
+@pytest.mark.timed  # on a busy machine calls leave too late and go back, and whose they are is chance
 def test_users_without_a_queue_of_their_own_share_one_turn(clients: Clients, destination: API) -> None:
     async def answer(request: web.Request) -> web.Response:
         apart = "disabled" if "/shared" in request.path else "enabled"
