@@ -49,7 +49,7 @@ def command(
     strict: bool,
     as_json: bool,
 ) -> None:
-    """Examine a running deployment from outside, with at most 25 GET and OPTIONS requests.
+    """Examine a running deployment from outside, with at most 40 GET and OPTIONS requests.
 
     Checks that the middleware is installed, that its headers are valid, that health checks and CORS preflights do not
     queue, that forged addresses and invented keys are not believed, and that a small burst is answered. Use the URL of

@@ -27,8 +27,9 @@ __all__ = ["BUDGET", "CheckResult", "Doctor", "Verdict", "key_header"]
 Verdict = Literal["ok", "problem", "doubt", "unknown"]
 Seen = tuple[Verdict, str]
 Check = Callable[[], Seen]
+_Outcome = Literal["seen", "unseen", "unclear"]
 
-BUDGET: Final = 25
+BUDGET: Final = 40
 """The most requests that one examination sends."""
 
 _BURST: Final = 8
@@ -216,7 +217,7 @@ class Doctor:
             return "unknown", "the API requires a key, and then the address does not matter"
         header = self._config.client_header if self._config is not None else "x-forwarded-for"
         hidden = self._hidden()
-        outcome = self._newcomers([_forged(header) for _ in range(_DISGUISES)])
+        outcome = self._twice([_forged(header) for _ in range(_DISGUISES)])
         if outcome == "seen":
             return self._who_believes(header)
         if outcome == "unclear" or hidden:
@@ -250,7 +251,7 @@ class Doctor:
             return "unknown", f"identify is {self._identify}, so it is not known how a key is sent"
         hidden = self._hidden()
         made_up = [[(header[0], header[1] + secrets.token_urlsafe(32).encode())] for _ in range(_DISGUISES)]
-        outcome = self._newcomers(made_up)
+        outcome = self._twice(made_up)
         if outcome == "seen":
             text = "every invented key counts as a customer with a share of its own"
             if self._config is not None and self._config.trust_keys:
@@ -275,7 +276,12 @@ class Doctor:
         text = "your key is not known: check key_hashes or resolve, and the header that identify reads"
         return "doubt", text
 
-    def _newcomers(self, disguises: Sequence[Headers]) -> Literal["seen", "unseen", "unclear"]:
+    def _twice(self, disguises: Sequence[Headers]) -> _Outcome:
+        """Believe a fall only if it comes again: one answer may be that of a worker that has just started."""
+        outcome = self._newcomers(disguises)
+        return "unclear" if outcome == "seen" and self._newcomers(disguises) != "seen" else outcome
+
+    def _newcomers(self, disguises: Sequence[Headers]) -> _Outcome:
         """Whether requests in disguise count as new customers."""
         before = self._answers[-1].pace.max_concurrent or 1
         for disguise in disguises:
@@ -322,7 +328,7 @@ class Doctor:
 
 
 _OTHERS: Final = (
-    "our share fell and did not come back; other customers may be active. Try again when the server is idle"
+    "our share varies; other customers may be active, or workers starting. Try again when the server is idle"
 )
 
 

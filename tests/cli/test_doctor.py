@@ -275,6 +275,26 @@ def test_a_server_that_gives_every_made_up_key_a_share_is_found() -> None:
     assert 1 == code
 
 
+@pytest.mark.slow
+def test_one_worker_that_names_fewer_slots_is_no_reason_to_blame_the_keys() -> None:
+    """A worker that has just started does not know of the others yet, and may get any request."""
+    usual, started = imitation({b"x-ezthrottle-max-concurrent": b"128"}), imitation()
+    made_up, is_first = 0, True
+
+    async def workers(scope: Scope, receive: Any, send: Any) -> None:
+        nonlocal made_up, is_first
+        has_key = b"x-api-key" in dict(scope.get("headers", ()))
+        made_up += has_key
+        if made_up and is_first and not has_key:
+            is_first = False
+            return await started(scope, receive, send)
+        return await usual(scope, receive, send)
+
+    with served(workers) as url:
+        code, findings = doctor(url)
+    assert (0, "unknown", False) == (code, findings["made-up keys"][0], is_first)
+
+
 def test_a_key_that_nobody_knows_is_doubted_only_when_strict() -> None:
     with served(ASGIFairQueue(api(), max_concurrent=32)) as url:
         code, findings = doctor(url, "--key-from-stdin", input=KEY)
