@@ -213,7 +213,7 @@ def test_an_engine_that_stops_ends_its_calls_and_nobody_repeats_them(clients: Cl
         await asyncio.sleep(2.0)  # longer than an engine may say nothing
         return web.Response()
 
-    first, second = clients(), clients()
+    first, second = clients(grace=30), clients(grace=30)
     destination.always = late
     jobs = [first.submit_job(url=destination.url, headers=KEY, user_id=f"u{number}") for number in range(2)]
     until(lambda: len(destination.calls) == 2)
