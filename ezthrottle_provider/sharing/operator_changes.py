@@ -7,6 +7,7 @@ reads its config again: a process that starts has just done that. Older versions
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from math import isfinite
@@ -54,6 +55,7 @@ class OperatorChanges:
         self._on_limits = on_limits
         self._unsent: dict[str, str] = {}
         self._seen: int | None = None  # the last revision; None: before the first exchange
+        self._started_ms = time.time_ns() // 1_000_000  # earlier limits do not hold: the config has just been read
 
     def pause(self, customer: str, paused: bool) -> None:
         """Pause a customer in all processes, or take that back."""
@@ -107,8 +109,9 @@ class OperatorChanges:
             if name.startswith(_PAUSE):
                 (paused.add if value else paused.discard)(name.removeprefix(_PAUSE))
         self._on_paused(frozenset(paused))
+        first_new = self._started_ms if self._seen is None else self._seen + 1
         for name, (revision, value) in changes.items():
-            if name.startswith(_LIMITS) and self._seen is not None and revision > self._seen:
+            if name.startswith(_LIMITS) and revision >= first_new:
                 self._adopt_limits(name.removeprefix(_LIMITS), value)
         self._seen = last
         return changes

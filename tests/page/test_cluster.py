@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from redis import Redis
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.cli import main
@@ -92,6 +93,22 @@ def test_what_an_operator_changes_holds_in_all_processes_that_share() -> None:
         later.resume("scraper-7")
         until(lambda: not here.paused and not there.paused, here.gate.tick)
         for provider in (here, there, later):
+            provider.close()
+
+
+@pytest.mark.slow
+def test_a_limit_that_is_changed_before_a_process_first_looks_holds_there_too() -> None:
+    with redis_server() as server:
+        shared = {"redis_url": server.url, "secret": SECRET, "namespace": server.fresh_namespace()}
+        here, idle = Provider(**shared), Provider(**shared)  # a WSGI worker looks only after its first request
+        here.limit("batch", rps=5)
+        here.start_blocking()
+        with Redis.from_url(server.url) as redis:
+            until(lambda: redis.keys("*changes"), here.gate.tick)
+        idle.start_blocking()
+        until(lambda: "batch" in idle.config.customers, idle.gate.tick, within_s=20)
+        assert 5 == idle.config.customers["batch"].rps
+        for provider in (here, idle):
             provider.close()
 
 

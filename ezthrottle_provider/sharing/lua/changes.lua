@@ -3,6 +3,9 @@
 KEYS    changes  hash  the name of a change -> its revision, a space, and its value; revision -> that of the last one
 ARGV    ttl_ms, then for each change its name and its value; an empty value forgets it
 Returns the names and values, or 0 if there would be more than 1000
+
+A revision is higher than the one before, and at least the time in ms: so a process can tell what was changed after its
+start. Older versions only count on.
 --]]
 local key, ttl = KEYS[1], tonumber(ARGV[1])
 for i = 2, #ARGV, 2 do
@@ -11,7 +14,10 @@ for i = 2, #ARGV, 2 do
     redis.call('HDEL', key, name)
   else
     if redis.call('HLEN', key) > 1000 and redis.call('HEXISTS', key, name) == 0 then return 0 end
-    redis.call('HSET', key, name, redis.call('HINCRBY', key, 'revision', 1) .. ' ' .. value)
+    local time = redis.call('TIME')
+    local now = time[1] * 1000 + math.floor(time[2] / 1000)
+    local revision = string.format('%.0f', math.max(now, (redis.call('HGET', key, 'revision') or 0) + 1))
+    redis.call('HSET', key, name, revision .. ' ' .. value, 'revision', revision)
   end
 end
 if redis.call('PTTL', key) < ttl / 2 then redis.call('PEXPIRE', key, ttl) end
