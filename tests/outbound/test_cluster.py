@@ -208,6 +208,24 @@ def test_what_a_dead_engine_had_goes_on_and_its_own_end_of_it_does_not_count(
     assert len(destination.calls) == 2
 
 
+@pytest.mark.parametrize("kind", ["store_server", "store_cluster"])
+def test_a_call_that_is_broken_off_late_does_not_end_the_retried_job(
+    clients: Clients, destination: API, request: pytest.FixtureRequest, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    destination.always = answering()
+    store = request.getfixturevalue(kind).url
+    worker, app = clients(store=store), clients(store=store, idle=True)
+    job_id = app.submit_job(url=f"{destination.url}/slow")["job_id"]
+    until(lambda: destination.calls)
+    worker._host.engine._post(time.sleep, 0.2)  # it hears of both at once
+    app.cancel(job_id)
+    assert app.retry(job_id)
+    assert [200, 200] == [one.wait(job_id, timeout=30).status_code for one in (worker, app)]
+    assert 2 == len(destination.calls)
+    until(lambda: not worker._host.engine._running and not app.waiting)
+    assert [] == [record for record in caplog.records if record.levelname == "ERROR"]
+
+
 def test_an_engine_that_stops_ends_its_calls_and_nobody_repeats_them(clients: Clients, destination: API) -> None:
     async def late(request: web.Request) -> web.Response:
         await asyncio.sleep(2.0)  # longer than an engine may say nothing

@@ -246,7 +246,7 @@ class Engine:
             if held_until is None and self._purses.needed(scheduler):
                 self._paying.add(work.id)
                 grant = await self._purses.pay(self._dispatcher, place, work.job)
-                self._paying.remove(work.id)
+                self._paying.discard(work.id)
                 held_until = self._holdups.held_until(place, work.job)
             if held_until is None:
                 made = await self._call(place, work, before_send, at)
@@ -266,8 +266,9 @@ class Engine:
             _log.exception("an internal error ended a job; please report it")
             made = Attempt(Failure("engine_error", final=True), 0.0)
         finally:
-            del self._running[work.id]
-            self._paying.discard(work.id)
+            if self._running.get(work.id) is asyncio.current_task():  # else it was cancelled, and has begun anew
+                del self._running[work.id]
+                self._paying.discard(work.id)
             scheduler.finish()
             self._holdups.end_call(place, work, is_answered=isinstance(made.outcome, Answer))
         if made.outcome != TOO_LATE:
@@ -443,8 +444,9 @@ class Engine:
 
     # --- jobs that somebody else has ended
 
-    def _withdraw(self, job_id: str, ending: Ending) -> None:
-        self.events.end(job_id, ending)
+    def _withdraw(self, job_id: str, ending: Ending | None = None) -> None:
+        if ending is not None:
+            self.events.end(job_id, ending)
         task = self._running.get(job_id)
         if task is not None:
             self._loop.call_soon(task.cancel)  # after its first step: a task that never began would clean up nothing

@@ -19,7 +19,7 @@ import msgspec
 from ezthrottle_provider.outbound.http.transport import TooLateError
 from ezthrottle_provider.outbound.jobs.job import LOCKED, UNREADABLE
 from ezthrottle_provider.outbound.jobs.records import EndedJob, Ending, RetryLater
-from ezthrottle_provider.outbound.jobs.work import CANCELLED, FAILED, YIELDS
+from ezthrottle_provider.outbound.jobs.work import FAILED, YIELDS
 from ezthrottle_provider.outbound.pacing.pauses import KEY, Pauses
 from ezthrottle_provider.outbound.stores.drafts import DELIVERIES
 from ezthrottle_provider.outbound.stores.redis.encoding import (
@@ -81,7 +81,7 @@ class RedisDispatcher(Dispatching):
         *,
         post: Callable[..., None],
         begin: Begin,
-        withdraw: Callable[[str, Ending], None],
+        withdraw: Callable[[str], None],
         hear: Hear,
     ) -> None:
         self._events = events
@@ -147,8 +147,8 @@ class RedisDispatcher(Dispatching):
             self._accept(shard, AssignedJob.read(message), resent=kind == b"r")
         elif kind == b"f":
             self._first_calls[message[1:17]] = int(message[17:]), time.monotonic()
-        elif kind == b"c":
-            self._withdraw(text_id(message[1:]), Ending(reason=CANCELLED))
+        elif kind == b"c":  # who waits hears the end from the store: by now the job may have been begun anew
+            self._withdraw(text_id(message[1:]))
         elif kind == b"s":
             if message[1:] in self._remotes:
                 self._remotes[message[1:]].slowed += 1
@@ -294,9 +294,12 @@ class RedisDispatcher(Dispatching):
         return False
 
     def withdraw(self, job_id: str) -> None:
-        """Forget a job that ended elsewhere, if it waits for the end of another call."""
+        """Save nothing more of a job that ended elsewhere; forget it if it waits for the end of another call."""
         place = self._assigned.get(raw_id(job_id))
-        if place is not None and place.leader is not None:
+        if place is None:
+            return
+        place.withdrawn = True
+        if place.leader is not None:
             place.leader.take_follower()
             del self._assigned[raw_id(job_id)]
 
@@ -428,10 +431,13 @@ class RedisDispatcher(Dispatching):
                 if self._draining:  # else who waits hears it from the store, as any worker may run a job
                     self._events.end(job_id, ending)
                 if job_id != end.work.id:
-                    self._post(self._withdraw, job_id, ending)
+                    self._post(self._withdraw, job_id)
 
         self._finish(place)
-        self._loop.call_soon(place.shard.end, place.queue, end, on_done)  # after the follower has started
+        if place.withdrawn:
+            self._forget(place, end.work)
+        else:
+            self._loop.call_soon(place.shard.end, place.queue, end, on_done)  # after the follower has started
 
     def postpone(self, place: AssignedPlace, work: PendingJob, again: RetryLater) -> None:
         """Have a job wait for its next try."""
@@ -465,10 +471,13 @@ class RedisDispatcher(Dispatching):
     ) -> None:
         if error is None:
             self.outage.worked()
-            if self._assigned.get(raw_id(work.id)) is place:
-                del self._assigned[raw_id(work.id)]
-            return
-        self._failed.save_later(error, write, *what)
+            self._forget(place, work)
+        else:
+            self._failed.save_later(error, write, *what)
+
+    def _forget(self, place: AssignedPlace, work: PendingJob) -> None:
+        if self._assigned.get(raw_id(work.id)) is place:  # else the job is here again
+            del self._assigned[raw_id(work.id)]
 
 
 def _nothing(*_: Any) -> Any:

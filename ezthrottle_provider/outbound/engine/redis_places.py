@@ -73,6 +73,7 @@ class AssignedPlace:
         "shard",
         "slowed",
         "starts_at",
+        "withdrawn",
     )
 
     def __init__(
@@ -87,6 +88,7 @@ class AssignedPlace:
         self.starts_at = starts_at
         self.arrives_s = arrives_s
         self.over = False
+        self.withdrawn = False  # the job has ended elsewhere, and may have been begun anew
         self.follower: Follower | None = None
         self.leader: AssignedPlace | None = None
 
