@@ -24,9 +24,8 @@ STEPS = 300
 @pytest.fixture
 def own_objects():
     """Keep what earlier tests have left out of the census: it may go at any moment, and would hide as much."""
+    gc.collect()
     gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 def lines_per_step(loop):

@@ -43,6 +43,8 @@ def _addresses(host: Any, port: Any, family: int = 0, *rest: Any, **named: Any) 
 
 def _tell(self: socket.socket, *arguments: Any) -> None:
     _listen(self, *arguments)
+    if self.family == socket.AF_UNIX:  # an engine listens beside its file before its server does
+        return
     for process in (os.getpid(), os.getppid()):  # with --workers, only uvicorn's children listen
         Path(os.environ["DOCS_MACHINE"], f"listening-{process}").touch()
 
