@@ -114,6 +114,7 @@ shutil.copy(made.certificate, "client.pem"), shutil.copy(made.key, "client.key")
 """
 TASK_WORKERS: Final = """
 from rq import SimpleWorker
+SimpleWorker.subscribe = lambda self: None  # to stop its thread for commands may take RQ a minute
 SimpleWorker(["default"], connection=Redis()).work(burst=True)
 with EZThrottle(config="ezthrottle.toml") as client:
     [job] = client.list()
