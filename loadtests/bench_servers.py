@@ -120,7 +120,7 @@ QUICK = Plan(
     rounds=1,
     samples=12,
     control_samples=6,
-    warm_up_s=0.2,
+    warm_up_s=0.8,  # for half a second a flood counts as a page that loads, and may take all threads
     patience_s=0.3,
     calm=ANYHOW,
 )
