@@ -197,7 +197,6 @@ class Monitor:
             self._read_at = now
             late_s, gate.late_s = gate.late_s, 0.0
             refused = dict(self._refused)
-            answers, self._answers = self._answers, Counter()
         slow = slow_readers(self._sending, now) if self._sending else {}
         with gate.lock:
             oldest_s = gate.scheduler.waiting.oldest_s(now)
@@ -208,6 +207,7 @@ class Monitor:
             last = self._history.last
             if last is not None and now <= last.at:  # another thread has read meanwhile
                 return
+            answers, self._answers = self._answers, Counter()  # only now: a reading that is dropped would lose them
             moment = Moment(
                 at=now,
                 pools=pools,

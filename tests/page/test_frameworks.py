@@ -69,6 +69,20 @@ def errors_seen(provider: Provider) -> int:
     return sum(sum(moment.answers.values()) for moment in provider.monitor.moments())
 
 
+def test_a_reading_that_another_overtakes_loses_no_errors() -> None:
+    provider = Provider(trust_keys=True)
+    monitor, destinations = provider.monitor, provider.monitor.destinations
+
+    def overtake() -> Any:
+        monitor.destinations = destinations
+        errors_seen(provider)
+        return destinations()
+
+    monitor._answers[500, "/", ""] = 2
+    monitor.destinations = overtake
+    assert 2 == errors_seen(provider)
+
+
 @pytest.mark.parametrize("fails", ["by its status", "by an exception", "not"])
 @pytest.mark.parametrize("kind", ["inside Starlette", "around Starlette", "Flask", "WSGI"])
 def test_each_error_of_the_app_is_counted_once(kind: str, fails: str) -> None:
