@@ -24,7 +24,7 @@ demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal 
 test: $(VENV)/.dev ## all tests, with real servers, on all cores (5 to 6 minutes on two)
 	@$(BIN)/python -m pytest -m "not promise and not timed" --numprocesses auto --dist loadfile --no-loadscope-reorder $(ARGS)
 
-promises: $(VENV)/.dev ## what runs long or measures time; other Pythons, lowest versions, the wheel (20 minutes)
+promises: $(VENV)/.dev ## what runs long or measures time; other Pythons, lowest versions, the wheel (20 to 25 minutes)
 	@echo "==> Running what runs long, on all cores"
 	@$(BIN)/python -m pytest -m "promise and not timed" --timeout 1200 --override-ini faulthandler_timeout=1300 \
 	     --numprocesses auto --dist load --maxschedchunk 1 $(ARGS); all=$$?; \
