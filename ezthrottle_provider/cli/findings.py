@@ -2,8 +2,8 @@
 
 How a check sees whether a forged address or an invented key is believed: X-EZTHROTTLE-MAX-CONCURRENT is our part of the
 slots among all customers with demand in the last two seconds. If it falls after a few requests in disguise, and rises
-again two seconds later, the disguises counted as new customers; if it stays, they counted as ourselves. Where other
-limits or other customers could hide this, the verdict is ``unknown``.
+again two seconds later, twice in a row, the disguises counted as new customers; if it stays, they counted as ourselves.
+Where other limits or other customers could hide this, the verdict is ``unknown``.
 """
 
 from __future__ import annotations

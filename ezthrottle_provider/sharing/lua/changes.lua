@@ -5,7 +5,7 @@ ARGV    ttl_ms, then for each change its name and its value; an empty value forg
 Returns the names and values, or 0 if there would be more than 1000
 
 A revision is higher than the one before, and at least the time in ms: so a process can tell what was changed after its
-start. Older versions only count on.
+start. Older versions add 1 to the last revision.
 --]]
 local key, ttl = KEYS[1], tonumber(ARGV[1])
 for i = 2, #ARGV, 2 do
