@@ -139,14 +139,13 @@ def test_a_refusal_says_when_another_try_would_succeed():
     assert 2 == len(running)
 
 
-@pytest.mark.parametrize(("sees_disconnects", "order"), [(False, "fcb"), (True, "abc")])
-def test_where_disconnects_are_not_seen_a_queue_that_stays_full_is_taken_for_overload(sees_disconnects, order):
+@pytest.mark.parametrize(("sees_disconnects", "order"), [(False, "fed"), (True, "abc")])
+def test_where_disconnects_are_not_seen_a_full_queue_that_more_come_to_is_an_overload(sees_disconnects, order):
     desk = Desk(max_wait=100.0, max_queue_total=3)
     desk.scheduler.sees_disconnects = sees_disconnects
     running = desk.submit()
     names = {desk.submit(): name for name in "abc"}
-    desk.now += 51.0
-    for name in "def":
-        desk.now += 0.5
-        names[desk.submit()] = name
+    for _ in range(4):
+        desk.now += 1.5
+        names |= {desk.submit(): name for name in "def"}
     assert list(order) == served(desk, running, names)

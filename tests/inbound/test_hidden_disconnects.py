@@ -1,0 +1,216 @@
+"""Overload where the server does not show that a client has left, in virtual time and on traffic drawn at random.
+
+``python -m tests.inbound.test_hidden_disconnects FIRST LAST`` prints the useful work of more seeds.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from dataclasses import dataclass, replace
+from functools import partial
+from math import exp, log
+from random import Random
+
+import pytest
+
+from ezthrottle_provider.inbound.concurrency.gate import Gate
+from ezthrottle_provider.replay.simulation.model import Process
+from tests.scenarios import Arrivals, ClosedLoop, End, SentRequest, Service, Simulation, Visit, constant, lognormal
+
+pytestmark = pytest.mark.unit
+
+USEFUL = 0.8
+SETTLED_S, END_S = 20.0, 90.0
+MOST_PER_S = 100.0  # of capacity, where one slot for each process allows it: a run takes about a second
+PROBE_EVERY_S, PROBE_S = 15, 1.5
+
+
+class HidingProcess(Process):
+    """A server that cannot be asked whether a client is still there."""
+
+    def _enter(self, visit):
+        super()._enter(visit)
+        if visit.admission is not None:
+            visit.admission.has_left = None
+
+
+class Hiding(Simulation):
+    """``is_told`` false is the control: the scheduler believes that it would hear of clients that leave."""
+
+    def __init__(self, *arguments, is_told=True, **options):
+        super().__init__(*arguments, **options)
+        for process in self._processes:
+            process.__class__ = HidingProcess
+            gate = process.provider.gate
+            gate.expect = partial(self._expect, gate, None if is_told else lambda: False)
+
+    @staticmethod
+    def _expect(gate, hidden, ticket, has_left):
+        return Gate.expect(gate, ticket, hidden)
+
+    def set_limit(self, at_s, limit):
+        """Change the limit of each process, as a probe of the adaptive limit does."""
+        for provider in self.providers:
+            self._loop.at(at_s, provider.gate.scheduler.resize, {"default": limit})
+            self._loop.at(at_s, provider.gate.poll)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Api:
+    """An API with a ``limit`` in each process, which is halved now and then if it ``probes``, and its overload."""
+
+    service_s: float = 0.2
+    limit: int = 8
+    processes: int = 1
+    probes: bool = False
+    load: float = 1.25
+    customers: int = 10
+    timeout_s: float = 2.0
+    seed: int = 0
+
+    @classmethod
+    def drawn(cls, seed):
+        """Draw one; clients wait for at least three times as long as a request takes."""
+        random = Random(seed)
+
+        def between(low, high):
+            return exp(random.uniform(log(low), log(high)))
+
+        service_s, processes = between(0.01, 2.0), random.choice([1, 4])
+        return cls(
+            service_s=service_s,
+            limit=max(1, min(random.choice([2, 4, 8, 16, 32]), int(MOST_PER_S * service_s / processes))),
+            processes=processes,
+            probes=random.random() < 0.3,
+            load=between(1.1, 3.0),
+            customers=round(between(1, 200)),
+            timeout_s=between(max(1.0, 3.0 * service_s), 30.0),
+            seed=seed,
+        )
+
+    @property
+    def per_s(self):
+        return self.limit * self.processes / self.service_s
+
+    @property
+    def work_s(self):
+        return lognormal(self.service_s, 0.3)
+
+    @property
+    def names(self):
+        return [f"customer {number}" for number in range(self.customers)]
+
+    def overload(self):
+        per_s, patience_s = self.load * self.per_s, constant(self.timeout_s)
+        return Arrivals(customers=self.names, per_s=per_s, work_s=self.work_s, patience_s=patience_s)
+
+    def batch(self, names, *, at_s, within_s, takes_s):
+        number, random = round(takes_s * self.per_s), Random(self.seed)
+        return [
+            SentRequest(at_s + within_s * place / number, random.choice(names), self.work_s(random))
+            for place in range(number)
+        ]
+
+    def run(self, *traffic, until_s=END_S, is_told=True, **options):
+        queue = {"max_concurrent": self.limit, "trust_keys": True, **options}
+        world = Hiding(Service(), traffic, queue=queue, processes=self.processes, seed=self.seed, is_told=is_told)
+        for at_s in range(PROBE_EVERY_S // 2, int(until_s) if self.probes else 0, PROBE_EVERY_S):
+            world.set_limit(at_s, max(1, self.limit // 2))
+            world.set_limit(at_s + PROBE_S, self.limit)
+        world.run(until_s)
+        return world
+
+    def useful(self, **options):
+        """Return the work for clients that were still there, of what the full limit can do."""
+        world = self.run(self.overload(), **options)
+        return world.useful_s(SETTLED_S) / ((END_S - SETTLED_S) * self.limit * self.processes)
+
+
+def harmed(visits: list[Visit]) -> int:
+    """Return how many requests were refused, or overtaken by a later one of their customer."""
+    assert visits
+    count, began_s = sum(visit.end is End.REFUSED for visit in visits), {}
+    for visit in visits:
+        if visit.began_s is not None:
+            queue = visit.process, visit.request.customer
+            count += visit.began_s < began_s.get(queue, 0.0)
+            began_s[queue] = max(visit.began_s, began_s.get(queue, 0.0))
+    return count
+
+
+OVERLOADS = {
+    "a little too much": Api(),
+    "one customer": Api(customers=1, load=1.1),
+    "customers with one request each": Api(customers=200),
+    "four processes that probe": Api(processes=4, limit=4, probes=True, load=2.0),
+}
+
+
+@pytest.mark.parametrize("api", [*OVERLOADS.values(), *map(Api.drawn, range(6))], ids=[*OVERLOADS, *"012345"])
+def test_most_of_the_work_in_an_overload_is_useful(api):
+    assert api.useful() >= USEFUL
+
+
+@pytest.mark.parametrize("api", OVERLOADS.values(), ids=OVERLOADS)
+def test_control_a_scheduler_that_waits_for_disconnects_works_for_clients_that_have_left(api):
+    assert api.useful(is_told=False) < USEFUL
+
+
+@pytest.mark.parametrize("bound", ["max_queue", "max_queue_total"])
+def test_a_queue_that_is_full_at_once_counts_as_growing_while_more_are_refused(bound):
+    assert Api(customers=1, load=3.0).useful(**{bound: 100}) >= USEFUL
+
+
+@pytest.mark.parametrize("within_s", [0.0, 1.0, 2.0])
+@pytest.mark.parametrize("seed", range(6))
+def test_a_batch_stays_in_order_and_loses_nothing(seed, within_s):
+    api = Api.drawn(seed)
+    assert 0 == harmed(api.run(api.batch(api.names, at_s=5.0, within_s=within_s, takes_s=5.0), until_s=20.0).visits)
+
+
+def test_control_a_batch_that_keeps_coming_is_served_newest_first():
+    api = Api(customers=1)
+    assert harmed(api.run(api.batch(api.names, at_s=5.0, within_s=8.0, takes_s=12.0)).visits)
+
+
+@pytest.mark.parametrize("again_s", [0.0002, 0.5])
+@pytest.mark.parametrize("customers", [1, 10, 100])
+def test_closed_loops_stay_in_order_and_lose_nothing(customers, again_s):
+    api = Api(customers=customers, probes=True)
+    loops = [
+        ClosedLoop(customer=name, number=100 // customers, work_s=api.work_s, again_s=again_s) for name in api.names
+    ]
+    assert 0 == harmed(api.run(*loops).visits)
+
+
+def test_a_closed_loop_that_was_taken_for_an_overload_gets_its_order_back():
+    api = Api()
+    ramp = [ClosedLoop(customer="acme", number=1, work_s=api.work_s, since_s=step / 20) for step in range(200)]
+    world = api.run(*ramp)
+    assert harmed(world.select(until_s=SETTLED_S))
+    assert 0 == harmed(world.select(since_s=60.0))
+
+
+def test_a_short_burst_on_top_of_calm_traffic_stays_in_order_and_loses_nothing():
+    api = Api()
+    calm = Arrivals(customers=api.names, per_s=0.6 * api.per_s, work_s=api.work_s)
+    assert 0 == harmed(api.run(calm, replace(calm, per_s=2.0 * api.per_s, since_s=20.0, until_s=21.5)).visits)
+
+
+@pytest.mark.parametrize("load", [1.25, 3.0])
+def test_patient_customers_beside_an_overload_stay_in_order_and_lose_nothing(load):
+    api = Api(load=load)
+    world = api.run(
+        api.overload(),
+        Arrivals(customers=["quiet"], per_s=0.5, work_s=api.work_s),
+        api.batch(["batch"], at_s=40.0, within_s=1.0, takes_s=0.5),
+        ClosedLoop(customer="loop", number=12, work_s=api.work_s),
+    )
+    assert [0, 0, 0] == [harmed(world.select(customer=name)) for name in ("quiet", "batch", "loop")]
+
+
+if __name__ == "__main__":
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)
+    for drawn in map(Api.drawn, range(int(sys.argv[1]), int(sys.argv[2]) + 1)):
+        print(f"{drawn.useful():.2f}", drawn)
