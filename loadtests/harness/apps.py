@@ -224,7 +224,7 @@ def routed(api: App, framework: Framework) -> App:
 def build(limiter: str, *, slots: int, workers: int, options: Mapping[str, Any], framework: Framework) -> App:
     """Return the API behind a limiter: ``fair`` (with these options of ours), ``fifo``, ``asking`` or ``none``.
 
-    ``behind`` is ``fair`` with Starlette's usual kind of middleware around it, which hides the server's ``receive``.
+    ``behind`` is ``fair`` in FastAPI, behind an ``@app.middleware("http")``, which hides the server's ``receive``.
     ``telling`` is ``fifo`` with headers as ours, always the same. ``burdened`` is ``fifo`` with one more middleware,
     which does nothing in the way that Starlette makes easy.
     """
@@ -243,13 +243,19 @@ def build(limiter: str, *, slots: int, workers: int, options: Mapping[str, Any],
         from .asking import AskFirst  # likewise: a Redis client that no other server needs
 
         return AskFirst(api, redis_url=options["redis_url"], namespace=options["namespace"], exempt=FIGURES)
-    if limiter in {"fair", "behind"}:
-        queue = ASGIFairQueue(api, **{**OPTIONS, "max_concurrent": slots, **options})
-        if limiter == "fair":
-            return queue
-        from starlette.middleware.base import BaseHTTPMiddleware  # likewise
+    options = {**OPTIONS, "max_concurrent": slots, **options}
+    if limiter == "fair":
+        return ASGIFairQueue(api, **options)
+    if limiter == "behind":
+        from fastapi import FastAPI  # likewise
 
-        return BaseHTTPMiddleware(queue, _pass_on)
+        from starlette_ezthrottle import FairQueueMiddleware
+
+        app = FastAPI()
+        app.mount("/", api)
+        app.add_middleware(FairQueueMiddleware, **options)
+        app.middleware("http")(_pass_on)
+        return app
     raise ValueError(f"no limiter is called {limiter!r}")
 
 
