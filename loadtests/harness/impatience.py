@@ -24,6 +24,7 @@ class Crowd:
         self._patience_s = patience_s
         self._random = Random(seed)
         self.useful = self.refused = self.gave_up = 0
+        self._due = generator.clock()
         self._arrive()
 
     def reset(self) -> None:
@@ -42,7 +43,8 @@ class Crowd:
 
     def _arrive(self) -> None:
         generator = self._generator
-        generator.at(generator.clock() + self._random.expovariate(self._per_s), self._arrive)
+        self._due += self._random.expovariate(self._per_s)  # not from now: a late generator would send less
+        generator.at(self._due, self._arrive)
         connection = Connection(generator, self, port=self._port)
         connection.send(next(self._requests))
         generator.at(generator.clock() + self._patience_s, lambda: self._give_up(connection))
