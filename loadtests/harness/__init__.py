@@ -9,7 +9,8 @@ never what is measured. ``legs`` runs one of them for a while and says what beca
 ``fleets`` runs several servers under one load, ``stores`` says what the Redis was asked that they share
 through, and ``asking`` is the limiter that asks it on the path of each request. ``calls`` and ``wsgi_calls`` need no
 socket: they time ASGI and WSGI apps in one process. ``limited_api`` is somebody else's API with a limit of its own, and
-``bottlenecks`` are apps with one of their own, ``peers`` holds other job queues, each at its best.
+``bottlenecks`` are apps with one of their own, ``rest_api`` is one in Django REST framework, and ``peers`` holds other
+job queues, each at its best.
 """
 
 from __future__ import annotations

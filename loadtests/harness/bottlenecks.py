@@ -3,20 +3,25 @@
 ``/page`` and ``/report`` take one of 8 connections, wait in one line for it, and are slower the more requests are
 inside. ``/burn`` needs the CPU, in a thread as sync endpoints do. ``/upstream`` calls something that refuses more than
 8 calls at once, and repeats a refused call. ``/query`` asks the PostgreSQL of the option ``database`` through a pool of
-8 connections. All of them take the microseconds of their query. On threads there are ``/page``, without getting slower,
-and ``/write``, which writes to the SQLite file of the option ``file``, as one connection at a time may.
+8 connections. All of them take the microseconds of their query. On threads there is ``/write``, which writes to
+the SQLite file of the option ``file``, as one connection at a time may.
+
+Both apps have ``/pool``, which takes one of 8 connections, first come, first served. On uvicorn all processes with the
+same option ``pool``, a file, share these 8.
 """
 
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import logging
 import os
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Iterable
+from array import array
+from collections.abc import Callable, Iterable, MutableSequence
 from typing import Any, Final
 
 import asyncpg
@@ -35,9 +40,27 @@ _IN_TRANSACTION_S: Final = 0.004
 _KEY: Final = b"x-api-key"
 
 
+def _reserve(free_at: MutableSequence[float], work_s: float) -> float:
+    """Take the connection that is free first, behind all that wait for one; return the seconds until it is done."""
+    now, first = time.monotonic(), free_at.index(min(free_at))
+    free_at[first] = max(now, free_at[first]) + work_s
+    return free_at[first] - now
+
+
+def _reserve_in(fd: int, work_s: float) -> float:
+    """Do the same where a file has the times. The monotonic clock is the same in all processes."""
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    free_at = array("d", os.pread(fd, os.fstat(fd).st_size, 0) or [0.0] * CONNECTIONS)
+    seconds = _reserve(free_at, work_s)
+    os.pwrite(fd, free_at, 0)
+    fcntl.flock(fd, fcntl.LOCK_UN)
+    return seconds
+
+
 class _Api:
-    def __init__(self, database: str | None) -> None:
+    def __init__(self, database: str | None, pool: str | None) -> None:
         self._database = database
+        self._shared = -1 if pool is None else os.open(pool, os.O_RDWR | os.O_CREAT)
         self._pool: asyncio.Future[Any] | None = None
         self._accounts = Accounts()
         self._connections = asyncio.Semaphore(CONNECTIONS)
@@ -59,6 +82,8 @@ class _Api:
     async def _work(self, path: str, work_s: float) -> None:
         if path == "/burn":
             await asyncio.to_thread(_burn, work_s)
+        elif path == "/pool":
+            await asyncio.sleep(_reserve_in(self._shared, work_s))
         elif path == "/query":
             if self._pool is None:
                 self._pool = asyncio.ensure_future(
@@ -86,14 +111,15 @@ def _burn(work_s: float) -> None:
 
 def asgi() -> Any:
     """Return the app for uvicorn."""
-    options = _options()
-    return ASGIFairQueue(_Api(options.pop("database", None)), **options)
+    limiter, options = _order()
+    api = _Api(options.pop("database", None), options.pop("pool", None))
+    return api if limiter == "none" else ASGIFairQueue(api, **options)
 
 
 def wsgi() -> Any:
     """Return the app for servers with threads; each thread has a connection to the same file."""
-    accounts, own, options = Accounts(), threading.local(), _options()
-    connections = threading.Semaphore(CONNECTIONS)
+    accounts, own, (limiter, options) = Accounts(), threading.local(), _order()
+    free_at, lock = [0.0] * CONNECTIONS, threading.Lock()
     path = options.pop("file")
     with sqlite3.connect(path) as first:
         first.execute("PRAGMA journal_mode = WAL")
@@ -117,15 +143,16 @@ def wsgi() -> Any:
                 if environ["PATH_INFO"] == "/write":
                     write()
                 else:
-                    with connections:
-                        time.sleep(int(environ["QUERY_STRING"]) / 1e6)
+                    with lock:
+                        seconds = _reserve(free_at, int(environ["QUERY_STRING"]) / 1e6)
+                    time.sleep(seconds)
         start_response("200 OK", [("Content-Type", "text/plain"), ("Content-Length", str(len(body)))])
         return [body]
 
-    return WSGIFairQueue(serve, **options)
+    return serve if limiter == "none" else WSGIFairQueue(serve, **options)
 
 
-def _options() -> dict[str, Any]:
+def _order() -> tuple[str, dict[str, Any]]:
     logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # the hints are right, and not what is measured
-    _, slots, options = json.loads(os.environ[VARIABLE])
-    return {**OPTIONS, "max_concurrent": slots, **options}
+    limiter, slots, options = json.loads(os.environ[VARIABLE])
+    return limiter, {**OPTIONS, "max_concurrent": slots, **options}

@@ -51,12 +51,13 @@ _BOTTLENECKS: Final[Mapping[str, str]] = {
     "gthread-bottlenecks": (
         f"{_GUNICORN} --worker-class gthread --threads {{threads}} loadtests.harness.bottlenecks:wsgi()"
     ),
+    "gthread-rest": f"{_GUNICORN} --worker-class gthread --threads {{threads}} loadtests.harness.rest_api:wsgi()",
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Deployment:
-    """A server of ``COMMANDS``, or one for the apps of ``bottlenecks``, and what is in front of its app.
+    """A server of ``COMMANDS``, or one for ``bottlenecks`` or ``rest_api``, and what is in front of its app.
 
     ``options`` are those of ours.
 

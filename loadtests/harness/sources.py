@@ -15,7 +15,7 @@ from typing import Final
 
 from .clients import Answer, Connection, Generator, header
 
-__all__ = ["Flood", "Readers", "Senders", "Shown", "Steady", "request", "trivial", "work"]
+__all__ = ["Flood", "Readers", "Retrying", "Senders", "Shown", "Steady", "request", "trivial", "work"]
 
 _DRAWN: Final = 4096  # requests, sent in turn
 _MOST_OPEN: Final = 2000
@@ -24,11 +24,11 @@ _TINY_BUFFER: Final = 1024
 _LARGE: Final = 5_000_000  # bytes
 
 
-def work(key: str, *, seed: int, mean_s: float = 0.01, sigma: float = 0.5) -> list[bytes]:
+def work(key: str, *, seed: int, mean_s: float = 0.01, sigma: float = 0.5, path: str = "/work") -> list[bytes]:
     """Return requests of a customer whose service times are lognormal with that mean."""
     draw = random.Random(f"{key} {seed}")
     mu = math.log(mean_s) - sigma * sigma / 2.0
-    return [request(f"/work?{draw.lognormvariate(mu, sigma) * 1e6:.0f}", key) for _ in range(_DRAWN)]
+    return [request(f"{path}?{draw.lognormvariate(mu, sigma) * 1e6:.0f}", key) for _ in range(_DRAWN)]
 
 
 def trivial(key: str) -> list[bytes]:
@@ -68,8 +68,11 @@ class Flood:
             connection.send(next(self._requests))
         else:
             self.refused += 1
-            wait_s = float(header(answer.head, b"retry-after") or b"0")
-            self._generator.at(answer.at + wait_s, lambda: self._again(connection))
+            self._generator.at(answer.at + self.pause_s(answer), lambda: self._again(connection))
+
+    def pause_s(self, refusal: Answer) -> float:
+        """Return how long a connection waits after a refusal."""
+        return float(header(refusal.head, b"retry-after") or b"0")
 
     def lost(self, connection: Connection) -> None:
         """Count it: no flood should lose its connections."""
@@ -81,6 +84,14 @@ class Flood:
     def _again(self, connection: Connection) -> None:
         if connection.socket.fileno() >= 0:
             connection.send(next(self._requests))
+
+
+class Retrying(Flood):
+    """A flood that ignores Retry-After, as load generators and simple scripts do."""
+
+    def pause_s(self, refusal: Answer) -> float:
+        """Return 0: it asks again at once."""
+        return 0.0
 
 
 class Shown(Flood):
@@ -105,11 +116,17 @@ class Steady:
     """Sends on a fixed schedule, whatever becomes of earlier requests (open loop).
 
     Latencies count from when a request *should* have been sent, so a stall is felt by all that fall into it. They are
-    recorded for requests of the window that ``begin`` and ``end`` mark.
+    recorded for requests of the window that ``begin`` and ``end`` mark. The schedule starts ``after_s`` from now.
     """
 
     def __init__(
-        self, generator: Generator, requests: Sequence[bytes], *, per_second: float, port: int | None = None
+        self,
+        generator: Generator,
+        requests: Sequence[bytes],
+        *,
+        per_second: float,
+        port: int | None = None,
+        after_s: float = 0.0,
     ) -> None:
         self._generator = generator
         self._port = port
@@ -123,7 +140,7 @@ class Steady:
         self.latencies: list[float] = []
         self.refused = 0
         self.failed = 0
-        self._start = generator.clock() + self._interval_s
+        self._start = generator.clock() + after_s + self._interval_s
         self._sent = 0
         generator.at(self._start, self._fire)
 
@@ -131,9 +148,13 @@ class Steady:
         """Record what is sent from now on."""
         self._from = self._generator.clock()
 
+    def stop(self) -> None:
+        """Send no more."""
+        self._to = min(self._to, self._generator.clock())
+
     def end(self, *, patience_s: float) -> None:
         """Send no more, and wait a while for what is on its way; what is still out then took at least that long."""
-        self._to = self._generator.clock()
+        self.stop()
         self._generator.run(patience_s, until=lambda: len(self.latencies) + self.refused + self.failed >= self._due)
         now = self._generator.clock()
         self.latencies += [now - each.intended for each in self._open if each.busy and self._counts(each.intended)]
