@@ -1,0 +1,354 @@
+"""Services and traffic drawn at random: the judge of the adaptive limit.
+
+A world follows from its kind and its seed. Each runs with nothing set, and is compared with its twin (the same app
+without the queue) or with the right ``max_concurrent``. Tune on seeds below ``FIRST_UNSEEN`` only: the tests and
+``loadtests/bench_worlds.py`` use the others.
+
+    python -m tests.scheduling.slots.worlds flood 0 60    lists the wrong ones among these seeds
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import ceil, exp, log
+from random import Random
+from typing import NamedTuple
+
+from tests.scenarios import Arrivals, ClosedLoop, Draw, End, Service, Simulation, Summary, constant, either, lognormal
+
+FIRST_UNSEEN = 100_000
+SLOWDOWNS = ("swings", "stall", "slower", "cold", "upstream")
+CONDITIONS = ("steady", *SLOWDOWNS, "ramp", "cron", "batch", "calls", "polls")
+NOTHING_SET = {"trust_keys": True}
+_DRAIN_S = 40.0  # after the last request has been sent
+
+
+@dataclass(kw_only=True)
+class World:
+    """A service, the processes in front of it, and its traffic."""
+
+    seed: int
+    condition: str
+    service: Service
+    work_s: float  # the mean work of a request
+    routes: dict[str, tuple[float, Draw]]  # the share of the requests and their work, by path
+    slowest_s: float  # the mean work on "/a", which is the slowest route
+    away_s: Draw  # how long a request waits for something that has no limit, before its work
+    load: float  # the part of the capacity that the usual traffic needs
+    timeout_s: float  # of the clients
+    customers: list[str]  # each as often as its share of the traffic says
+    processes: int
+    threads: int | None  # of each process; None: an event loop
+    seconds: float
+    notes: list[str]
+    traffic: list = field(default_factory=list)
+    changes: dict[float, Service] = field(default_factory=dict)
+    judged_from_s: float = 0.0
+    event_at_s: float = 0.0  # when the condition begins
+
+    def __str__(self) -> str:
+        server = f"{self.processes} x {self.threads} threads" if self.threads else f"{self.processes} processes"
+        service = f"{self.service.capacity} {'in line' if self.service.in_line else 'shared'}"
+        return ", ".join([self.condition, service, f"{self.work_s * 1000:.0f} ms", server, *self.notes])
+
+    @property
+    def right_number(self) -> dict:
+        return {**NOTHING_SET, "max_concurrent": max(1, self.service.capacity // self.processes)}
+
+    def add_load(self, load, since_s=0.0, until_s=None, away_s=None) -> None:
+        """Let the usual customers ask for the part ``load`` of the capacity."""
+        self.traffic += [
+            Arrivals(
+                customers=self.customers,
+                per_s=load * share * self.service.capacity / self.work_s,
+                work_s=work_s,
+                away_s=away_s or self.away_s,
+                path=path,
+                patience_s=constant(self.timeout_s),
+                since_s=since_s,
+                until_s=self.seconds if until_s is None else until_s,
+            )
+            for path, (share, work_s) in self.routes.items()
+        ]
+
+    def add_threads(self, calls) -> None:
+        """Give a server with threads enough of them for ``calls`` more: else it would be overloaded when calm."""
+        if self.threads:
+            self.threads += ceil(1.5 * calls / self.processes)
+
+    def run(self, queue) -> Simulation:
+        options = {"processes": self.processes, "threads": self.threads, "changes": self.changes, "seed": self.seed}
+        simulation = Simulation(self.service, self.traffic, queue=queue, **options)
+        simulation.run(self.seconds + _DRAIN_S)
+        return simulation
+
+
+# -- drawing -----------------------------------------------------------------------------------------------------------
+
+
+def _log_uniform(random, low, high):
+    return exp(random.uniform(log(low), log(high)))
+
+
+def _draw_service(seed) -> World:
+    """Draw a world without traffic. It can answer up to 120 requests a second."""
+    random = Random(f"service {seed}")
+    capacity = random.choice([2, 4, 8, 16, 32, 64])
+    work_s = min(2.0, capacity / _log_uniform(random, 8.0, 120.0))
+    sigma, shape = random.choice([0.2, 0.5, 0.9]), random.choice(["one route", "one route", "two routes", "cached"])
+    routes = {
+        "one route": {"/a": (1.0, lognormal(work_s, sigma))},
+        "two routes": {"/a": (1 / 3, lognormal(2.5 * work_s, sigma)), "/b": (2 / 3, lognormal(work_s / 4, sigma))},
+        "cached": {"/a": (1.0, either(lognormal(work_s / 10, sigma), lognormal(3.1 * work_s, sigma), chance=0.3))},
+    }[shape]
+    number, skew = random.choice([3, 8, 20, 60]), random.choice([0.0, 0.7, 1.3])
+    away = 0.0 if random.random() < 0.6 else _log_uniform(random, 0.2, 3.0)
+    processes = random.choice([1, 1, 2, 4]) if capacity >= 8 else 1
+    threads = max(8, random.choice([2, 4, 8]) * ceil(capacity * (1 + away) / processes))
+    load = random.uniform(0.15, 0.7)
+    return World(
+        seed=seed,
+        condition=CONDITIONS[seed % len(CONDITIONS)],
+        service=Service(capacity=capacity, in_line=random.random() < 0.5, hindrance=random.choice([0, 0, 0, 0.005])),
+        work_s=work_s,
+        routes=routes,
+        slowest_s=work_s * (2.5 if shape == "two routes" else 1.0),
+        away_s=lognormal(away * work_s) if away else constant(0.0),
+        load=load,
+        timeout_s=max(random.choice([5.0, 10.0, 30.0]), 8 * work_s),
+        customers=[f"customer {n}" for n in range(number) for _ in range(max(1, round(30 / (n + 1) ** skew)))],
+        processes=processes,
+        threads=threads if random.random() < 0.2 else None,
+        seconds=90.0,
+        notes=[shape, f"sigma {sigma}", f"away {away:.1f}", f"load {load:.2f}", f"{number} customers"],
+        event_at_s=random.uniform(15.0, 50.0),
+    )
+
+
+def _add_condition(world) -> None:
+    """Add the usual traffic, and something that happens to services without anybody's fault."""
+    random = Random(f"condition {world.seed}")
+    service, load, at_s, seconds = world.service, world.load, world.event_at_s, world.seconds
+    if world.condition not in ("upstream", "ramp"):
+        world.add_load(load)
+    match world.condition:
+        case "swings":  # a neighbour on the machine, or in the database
+            time_s = 0.0
+            while (time_s := time_s + random.uniform(3.0, 12.0)) < seconds:
+                world.changes[time_s] = replace(service, speed=random.choice([1.0, 1.0, 0.8, 0.6, 0.45, 0.35]))
+            world.changes[seconds] = service
+        case "stall":  # a failover, a lock, a pause of the garbage collector
+            for time_s in (at_s, at_s + random.uniform(10.0, 30.0)):
+                world.changes |= {time_s: replace(service, speed=0.02), time_s + random.uniform(0.5, 3.0): service}
+        case "slower":  # a deploy has made it slower, and it still keeps up
+            world.changes[at_s] = replace(service, speed=max(load / 0.85, 0.3))
+        case "cold":  # empty caches
+            world.changes = {0.0: replace(service, speed=0.3), random.uniform(3.0, 8.0): service}
+        case "upstream":  # another API becomes slow, however many call it
+            slow_s = min(world.timeout_s / 4, world.work_s * _log_uniform(random, 3.0, 40.0))
+            world.add_load(load, 0.0, at_s)
+            world.add_load(load, at_s, min(seconds, at_s + 30.0), lognormal(slow_s))
+            world.add_load(load, at_s + 30.0)
+        case "ramp":
+            for step in range(6):
+                world.add_load(0.1 + 0.15 * step, seconds * step / 6, seconds * (step + 1) / 6)
+        case "cron":  # many customers at the same moment
+            for time_s in (at_s, at_s + 30.0):
+                world.add_load(random.uniform(2.0, 4.0), time_s, time_s + 1.0)
+        case "batch":  # one customer uses the idle capacity, and no more
+            _add_batch(world, "batch", 0.9 - load, random.choice([0.0, at_s]))
+        case "calls":  # one customer makes many calls that only wait, for a language model perhaps
+            call_s, since_s = _log_uniform(random, 0.1, 12.0), 0.0 if random.random() < 0.25 else at_s
+            number = min(_log_uniform(random, 10, 200), 10 + 100 * call_s)
+            manner = random.choice(["open", "closed", "once"])
+            _add_calls(world, "caller", random.choice(["/a", "/call"]), call_s, number, manner, since_s)
+        case "polls":  # long polls, of everybody or of one customer
+            poll_s, number = _log_uniform(random, 5.0, 30.0), _log_uniform(random, 10, 300)
+            world.add_threads(number)
+            world.traffic.append(
+                Arrivals(
+                    customers=random.choice([world.customers, ["poller"]]),
+                    per_s=number / poll_s,
+                    away_s=lognormal(poll_s, random.choice([0.05, 0.5])),
+                    path="/poll",
+                    until_s=seconds,
+                )
+            )
+
+
+def _add_batch(world, customer, load, since_s) -> None:
+    number, work_s = max(1, int(load * world.service.capacity)), world.routes["/a"][1]
+    world.traffic.append(
+        ClosedLoop(customer=customer, number=number, work_s=work_s, path="/a", since_s=since_s, until_s=world.seconds)
+    )
+
+
+def _add_calls(world, customer, path, call_s, number, manner, since_s) -> None:
+    """Add ``number`` concurrent calls that need no capacity: in an open or a closed loop, or once."""
+    same = {"away_s": lognormal(call_s), "path": path, "patience_s": constant(max(30.0, 10 * call_s))}
+    same |= {"since_s": since_s, "until_s": world.seconds}
+    world.notes.append(f"{number:.0f} calls of {call_s:.1f} s to {path}, {manner}")
+    world.add_threads(number)
+    if manner == "open":
+        world.traffic.append(Arrivals(customers=[customer], per_s=number / call_s, **same))
+    else:
+        most = int(number) if manner == "once" else None
+        world.traffic.append(ClosedLoop(customer=customer, number=int(number), most=most, **same))
+
+
+def draw_calm(seed) -> World:
+    """Nobody floods."""
+    world = _draw_service(seed)
+    _add_condition(world)
+    return world
+
+
+def draw_surge(seed) -> World:
+    """A calm world in which a customer starts something harmless, within 15 s of the condition."""
+    world, random = _draw_service(seed), Random(f"surge {seed}")
+    world.seconds, world.event_at_s = 150.0, random.uniform(30.0, 90.0)
+    _add_condition(world)
+    since_s = max(25.0, world.event_at_s + random.uniform(-15.0, 15.0))
+    path, manner = random.choice([("/a", "batch"), ("/a", "closed"), ("/other", "closed"), ("/other", "open")])
+    call_s = _log_uniform(random, 0.1, 5.0)
+    if path == "/a":
+        call_s = min(8.0, world.slowest_s * _log_uniform(random, 2.0, 20.0))
+    if manner == "batch":
+        _add_batch(world, "newcomer", 0.15, since_s)
+    else:
+        number = min(_log_uniform(random, 10, 100), 10 + 100 * call_s) / (2 if manner == "open" else 1)
+        _add_calls(world, "newcomer", path, call_s, number, manner, since_s)
+    return world
+
+
+def draw_flood(seed, since_s=30.0) -> World:
+    """One or two customers flood the service; five small ones are judged once the first wave could have ended twice."""
+    world, random = _draw_service(seed), Random(f"flood {seed}")
+    is_open, count, was_large = random.random() < 0.4, random.choice([1, 1, 1, 2]), random.random() < 0.25
+    size = _log_uniform(random, 1.5, 4.0) if is_open else _log_uniform(random, 4.0, 20.0)  # times the capacity
+    world.judged_from_s = since_s + max(15.0, (10.0 + 2.0 * size * (1 + 2 * is_open)) * world.slowest_s)
+    world.seconds = world.judged_from_s + max(30.0, 20.0 * world.slowest_s)
+    if was_large:  # half of the usual traffic is its own
+        world.customers += ["flood 0"] * len(world.customers)
+    world.notes.append(f"{count} {'open' if is_open else 'closed'} x{size:.1f}" + ", large before" * was_large)
+    _add_condition(world)
+    capacity = world.service.capacity
+    same = {"work_s": world.routes["/a"][1], "path": "/flood" if random.random() < 0.25 else "/a"}
+    same |= {"since_s": since_s, "until_s": world.seconds, "patience_s": constant(max(30.0, world.timeout_s))}
+    world.traffic += [
+        Arrivals(customers=[f"flood {n}"], per_s=size * capacity / world.slowest_s / count, **same)
+        if is_open
+        else ClosedLoop(customer=f"flood {n}", number=round(size * capacity / count), refused_s=1.0, **same)
+        for n in range(count)
+    ]
+    world.traffic.append(
+        Arrivals(
+            customers=[f"small {n}" for n in range(5)],
+            per_s=min(capacity, 30) / 12 / world.work_s,
+            work_s=lognormal(world.work_s, 0.2),
+            path="/small",
+            patience_s=constant(world.timeout_s),
+            until_s=world.seconds,
+        )
+    )
+    return world
+
+
+def draw_crowd(seed) -> World:
+    """After a calm minute, equal customers ask for more than the service can do: suddenly, or more and more."""
+    world, random = _draw_service(seed), Random(f"crowd {seed}")
+    load, ramp_s = _log_uniform(random, 1.2, 3.0), 0.0 if seed % 2 else random.uniform(30.0, 120.0)
+    world.condition = "gradual" if ramp_s else "sudden"
+    world.notes = [f"x{load:.1f} within {ramp_s:.0f} s"]
+    world.customers = [f"customer {n}" for n in range(random.choice([10, 40]))]
+    world.routes, world.away_s = {"/a": (1.0, lognormal(world.work_s))}, constant(0.0)
+    world.timeout_s = max(2.0, 10 * world.work_s)
+    world.judged_from_s = 60.0 + ramp_s + max(15.0, 20 * world.work_s)
+    world.seconds = world.judged_from_s + 40.0
+    world.add_load(0.5, 0.0, 60.0)
+    for step in range(20 if ramp_s else 0):
+        world.add_load(0.5 + (load - 0.5) * step / 20, 60.0 + ramp_s * step / 20, 60.0 + ramp_s * (step + 1) / 20)
+    world.add_load(load, 60.0 + ramp_s)
+    return world
+
+
+# -- judging -----------------------------------------------------------------------------------------------------------
+
+
+class Verdict(NamedTuple):
+    is_right: bool
+    extra_loss: float  # per cent of the judged requests that were lost, beyond those of the reference
+    text: str
+
+
+def _lost(visits) -> float:
+    return 100 * sum(visit.end is not End.SERVED for visit in visits) / max(1, len(visits))
+
+
+def measure_everybody(world, queue) -> tuple[float, float]:
+    visits = [visit for visit in world.run(queue).visits if visit.request.path != "/poll"]
+    return _lost(visits), Summary.of(visits).p95_s
+
+
+def judge_harm(world, queue) -> Verdict:
+    """At most 1 % more requests are lost than by the twin, and the p95 is at most 1.5 times its own plus 0.1 s."""
+    (lost, p95_s), (twin_lost, twin_p95_s) = measure_everybody(world, queue), measure_everybody(world, None)
+    is_right = lost <= twin_lost + 1.0 and (p95_s <= 1.5 * twin_p95_s + 0.1 or twin_lost > 4.0)
+    text = f"lost {lost:.1f} % (twin {twin_lost:.1f}), p95 {p95_s:.2f} s ({twin_p95_s:.2f})"
+    return Verdict(is_right, lost - twin_lost, text)
+
+
+def measure_small(world, queue) -> tuple[float, float, float]:
+    simulation = world.run(queue)
+    small = simulation.select(path="/small", since_s=world.judged_from_s)
+    return _lost(small), Summary.of(small).median_s, simulation.useful_s(world.judged_from_s, world.seconds)
+
+
+def judge_protection(world, queue) -> Verdict:
+    """Against the right number, small customers lose at most 2 % more and take at most twice as long; work is 0.8."""
+    lost, median_s, work_s = measure_small(world, queue)
+    best_lost, best_median_s, best_work_s = measure_small(world, world.right_number)
+    is_right = lost <= best_lost + 2.0 and median_s <= 2.0 * best_median_s and work_s >= 0.8 * best_work_s
+    text = f"lost {lost:.0f} % (right number {best_lost:.0f}), median {median_s:.2f} s ({best_median_s:.2f})"
+    return Verdict(is_right, lost - best_lost, f"{text}, work {work_s / max(best_work_s, 1e-9):.2f}")
+
+
+def judge_goodput(world, queue) -> Verdict:
+    """At least 0.7 of the capacity goes into answers that come in time."""
+    simulation, period = world.run(queue), (world.judged_from_s, world.seconds)
+    useful = simulation.useful_s(*period) / simulation.possible_s(*period)
+    return Verdict(useful >= 0.7, 0.0, f"useful work {useful:.2f}")
+
+
+KINDS = {
+    "calm": (draw_calm, judge_harm),
+    "surge": (draw_surge, judge_harm),
+    "flood": (draw_flood, judge_protection),
+    "start": (partial(draw_flood, since_s=0.0), judge_protection),
+    "crowd": (draw_crowd, judge_goodput),
+}
+
+
+def judge(kind, seed, queue=NOTHING_SET) -> tuple[World, Verdict]:
+    """Draw a world and run it behind a queue with these options; None: without one."""
+    draw, judge_world = KINDS[kind]
+    world = draw(seed)
+    return world, judge_world(world, queue)
+
+
+def _main(kind, first, last) -> None:
+    logging.disable(logging.CRITICAL)
+    seeds, wrong = range(int(first), int(last)), 0
+    for seed in seeds:
+        world, verdict = judge(kind, seed)
+        if not verdict.is_right:
+            wrong += 1
+            print(f"{seed}: {world}: {verdict.text}", flush=True)
+    print(f"{len(seeds) - wrong} of {len(seeds)} are right")
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])
