@@ -1,0 +1,175 @@
+"""Every module imports only from the layers below its own, and no modules import each other in a cycle.
+
+Imports for types and inside of functions count too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+
+import pytest
+
+import ezthrottle_provider
+from tests.package.test_boundaries import imports_of, modules_of
+
+pytestmark = pytest.mark.unit
+
+PACKAGE = "ezthrottle_provider"
+
+# From top to bottom. Layers on one line may not import each other. A module is in the longest name that fits it.
+LAYERS = """
+    cli
+    demo replay server
+    testing otel httpx requests metrics
+    inbound.middleware
+    inbound.provider
+    inbound.controls inbound.auto_identify
+    inbound.limiter
+    inbound.snapshot
+    inbound.rate_limit_headers
+    inbound.quotas
+    inbound.concurrency inbound.identity
+    inbound.servers inbound.refusals inbound.cost inbound.rollout
+    inbound.routes inbound.scope
+    inbound
+    page
+    outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures
+    outbound.steps
+    outbound.client
+    outbound.metrics outbound.workflow_tree
+    outbound.backends
+    outbound.engine
+    outbound.adapters
+    outbound.pacer
+    outbound.webhooks
+    outbound.stores
+    outbound.settings
+    outbound.retry
+    outbound.ratelimit
+    outbound.jobs
+    outbound.http
+    outbound
+    sharing
+    sharing.exchange
+    sharing.connection
+    monitor config logs
+    api_keys
+    customers
+    instrumentation
+    loops scheduling headers
+    errors
+"""
+LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}
+
+# These two layers are only the ``__init__.py``: each module or folder in them needs a line of its own.
+SUBDIVIDED = ("inbound", "outbound")
+
+# Imports that close a cycle. This set may only become smaller.
+KNOWN_CYCLES = frozenset(
+    {
+        ("outbound.stores.redis.workflows", "outbound.stores.redis.shard"),  # for a type
+        ("server.key_storage", "server.keys"),  # inside a function
+    }
+)
+
+Graph = Mapping[str, set[str]]
+
+
+def module_of(path: str) -> str:
+    return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+
+def graph_of(sources: Mapping[str, str]) -> Graph:
+    """Return the modules of the package that each one imports; ``sources`` are by their paths in the package."""
+    graph: dict[str, set[str]] = {module_of(path): set() for path in sources}
+    for path, source in sources.items():
+        for name in imports_of(source, ".".join([PACKAGE, *path.split("/")[:-1]])):
+            top, _, inner = name.partition(".")
+            target = inner if inner in graph else inner.rpartition(".")[0]  # a module, or a name in one
+            if top == PACKAGE and target in graph and target != module_of(path):
+                graph[module_of(path)].add(target)
+    return graph
+
+
+def layer_of(module: str) -> str | None:
+    layer = max((layer for layer in LEVELS if f"{module}.".startswith(f"{layer}.")), key=len, default=None)
+    return None if layer in SUBDIVIDED and layer != module else layer
+
+
+def violations(graph: Graph) -> list[str]:
+    """Return the modules without a layer, and the imports of another layer that is not a lower one."""
+    found = [f"{module} is in no layer" for module in graph if layer_of(module) is None]
+    for module, targets in graph.items():
+        for target in targets:
+            own, other = layer_of(module), layer_of(target)
+            if own and other and own != other and LEVELS[other] <= LEVELS[own]:
+                found.append(f"{module} imports {target}")
+    return sorted(found)
+
+
+def cycle_in(graph: Graph, ignored: frozenset[tuple[str, str]] = KNOWN_CYCLES) -> set[str]:
+    """Return the modules of one cycle; none if there is no cycle."""
+    edges = {module: [one for one in targets if (module, one) not in ignored] for module, targets in graph.items()}
+    try:
+        TopologicalSorter(edges).prepare()
+    except CycleError as error:
+        return set(error.args[1])
+    return set()
+
+
+@pytest.fixture(scope="module")
+def sources() -> dict[str, str]:
+    """All modules but the package's own ``__init__.py``, which loads the public names when they are asked for."""
+    root = Path(ezthrottle_provider.__file__).parent
+    paths = [path for path in modules_of(PACKAGE) if path != root / "__init__.py"]
+    return {path.relative_to(root).as_posix(): path.read_text(encoding="utf-8") for path in paths}
+
+
+@pytest.fixture(scope="module")
+def graph(sources: dict[str, str]) -> Graph:
+    return graph_of(sources)
+
+
+def test_every_module_is_in_a_layer_and_imports_only_from_lower_ones(graph: Graph) -> None:
+    assert [] == violations(graph)
+
+
+def test_no_modules_import_each_other_in_a_cycle(graph: Graph) -> None:
+    assert set() == cycle_in(graph)
+
+
+def test_every_layer_and_every_known_cycle_still_exists(graph: Graph) -> None:
+    assert set(LEVELS) == set(map(layer_of, graph))
+    assert [] == [edge for edge in KNOWN_CYCLES if not cycle_in(graph, KNOWN_CYCLES - {edge})]
+
+
+@pytest.mark.parametrize(
+    ("path", "source", "found"),
+    [
+        ("errors.py", f"import {PACKAGE}.headers", "errors imports headers"),
+        ("errors.py", f"from {PACKAGE} import config", "errors imports config"),
+        (
+            "sharing/connect.py",
+            "if TYPE_CHECKING:\n    from ..inbound.scope import Scope",
+            "sharing.connect imports inbound.scope",
+        ),
+        (
+            "outbound/stores/rows.py",
+            "def f():\n    from ..engine import events",
+            "outbound.stores.rows imports outbound.engine.events",
+        ),
+        ("outbound/jobs/__init__.py", f"from {PACKAGE}.server.app import make_app", "outbound.jobs imports server.app"),
+        ("config/inbound.py", "from ..monitor import history", "config.inbound imports monitor.history"),  # on one line
+        ("inbound/new.py", "", "inbound.new is in no layer"),
+        ("new.py", "", "new is in no layer"),
+    ],
+)
+def test_control_a_planted_violation_is_found(sources: dict[str, str], path: str, source: str, found: str) -> None:
+    assert [found] == violations(graph_of({**dict.fromkeys(sources, ""), path: source}))
+
+
+def test_control_a_planted_cycle_within_a_layer_is_found() -> None:
+    planted = graph_of({"page/a.py": "from .b import B", "page/b.py": "def f():\n    from . import a"})
+    assert ([], {"page.a", "page.b"}) == (violations(planted), cycle_in(planted))
