@@ -245,6 +245,15 @@ async def test_steps_and_forwarded_calls_work_in_an_event_loop(kept_in: dict, de
     assert 3 == len(destination.calls)
 
 
+@pytest.mark.parametrize("key", ["", "report-7"], ids=["without a key", "with a key"])
+def test_a_frugal_step_of_an_idle_client_becomes_a_job(clients: Clients, destination: API, key: str) -> None:
+    with clients(idle=True) as idle:
+        receipt = Step(idle).url(destination.url).type(StepType.FRUGAL).idempotent_key(key).execute()
+    assert ("queued", []) == (receipt["status"], destination.calls)
+    assert clients().wait(receipt["job_id"], 30).ok
+    assert 1 == len(destination.calls)
+
+
 def test_a_step_has_a_method_for_each_field_of_a_job() -> None:
     by_arguments = {"fallback_job", "trigger", "receiver_headers"}
     assert set() == {name for name in parsing._KNOWN - by_arguments if not hasattr(Step, name)}

@@ -168,6 +168,12 @@ def test_slots_are_measured_only_where_a_number_is_set_or_was_found(slots: int |
     assert told == points.get("ezthrottle.queue.slots", set())
 
 
+def test_an_idle_client_can_be_instrumented(tmp_path: Path) -> None:
+    with EZThrottle(store=f"sqlite:///{tmp_path}/jobs.db", idle=True) as client:
+        instrument(client, tracer_provider=TracerProvider(), meter_provider=MeterProvider())
+        assert "queued" == client.submit_job(url="https://api.example.com/")["status"]
+
+
 class Recorder(SpanProcessor):
     def __init__(self, ended: list[Any]) -> None:
         self._ended = ended
