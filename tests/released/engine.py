@@ -50,9 +50,15 @@ JOB_FIELDS: Final[Mapping[str, Any]] = MappingProxyType(
         "on_failure": {"url": NOT_CALLED},
         "on_failure_timeout_ms": 60_000,
         "cost": {"tokens": 1_200},
+        "order_key": "order-17",
+        "order_stops": True,
+        "webhook_headers": {"X-Token": "1"},
     }
 )
 """Every field of a job but ``url``, with a valid value."""
+
+NEEDS: Final = MappingProxyType({"order_stops": "order_key", "webhook_headers": "webhook_url"})
+"""Fields that are only valid together with another one."""
 
 FAILURES: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
     {
@@ -71,7 +77,8 @@ FAILURES: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
 
 RARE_REASONS: Final = (
     *("route_withdrawn", "address_refused", "superseded", "timed_out", "receiver_gone", "unreadable"),
-    *("store_unavailable", "engine_error", "invalid_url", "over_budget", "judged_failed"),
+    *("store_unavailable", "engine_error", "invalid_url", "over_budget", "judged_failed", "receiver_paused"),
+    "credentials_failed",
 )
 """Reasons that are too slow to provoke here. They are looked up in the source of the package."""
 
@@ -128,6 +135,8 @@ def describe_engine(folder: Path) -> dict[str, dict[str, Any]]:
             "EZThrottle.destinations, an item": client.destinations()[0],
             "receive_webhook": _delivery(webhook),
         }
+        if hasattr(client, "receiver"):  # the first two releases have no events
+            objects["EZThrottle.receiver"] = client.receiver(receiver.url)
         return {
             "jobs": {
                 "submit_job": {"fields": _accepted_fields(folder)},
@@ -252,9 +261,9 @@ def _accepted_fields(folder: Path) -> list[str]:
 
     accepted = ["url"]
     with EZThrottle(store=f"sqlite:///{folder}/idle.db", idle=True) as client:
-        for name, value in JOB_FIELDS.items():
+        for name in JOB_FIELDS:
             try:
-                client.submit_job(url=NOT_CALLED, **{name: value})
+                client.submit_job(url=NOT_CALLED, **{one: JOB_FIELDS[one] for one in (name, NEEDS.get(name, name))})
             except ValueError:  # a JobError is one
                 continue
             accepted.append(name)

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-__all__ = ["FIRST", "RELEASES", "environment_of", "run", "source_of"]
+__all__ = ["EARLY", "FIRST", "RELEASES", "environment_of", "run", "source_of"]
 
 ROOT = Path(__file__).resolve().parents[2]
 FIRST = "c4fe2bd"  # the first commit that counts as released
+EARLY = (FIRST, "d84a26c")  # they know no order keys, do not compare their configs, and send shorter lease messages
 RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/surface.json"))
 
 

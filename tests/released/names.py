@@ -58,7 +58,7 @@ DOCUMENTED_MEMBERS: Final = MappingProxyType(
         "Provider": frozenset(
             {
                 *("close", "config", "credit", "hooks", "limit", "page", "pause", "reload", "resume", "sharing"),
-                *("snapshot", "update"),
+                *("change", "off", "on", "snapshot", "update", "usage"),
             }
         ),
     }

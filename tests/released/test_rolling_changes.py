@@ -8,6 +8,7 @@ import pytest
 
 from tests.helpers import until
 
+from .history import FIRST, RELEASES
 from .programs import TODAY, Program
 
 # Both change a limit in turn, each after it has heard of the other's.
@@ -41,7 +42,7 @@ until(lambda: False)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("released", ["d84a26c"], indirect=True)  # the first that shares changes
+@pytest.mark.parametrize("released", [one for one in RELEASES if one != FIRST], indirect=True)  # it shares none
 def test_changed_limits_go_both_ways(released, store_server, tmp_path):
     def start(source, me, other):
         return closing(

@@ -1,4 +1,4 @@
-"""What older workers do not know, while they are there: order, and the headers of receivers."""
+"""Order and the headers of receivers beside older workers: those that do not know them, and those that do."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from ezthrottle_provider.testing import RedisServer
 from tests.helpers import until
 from tests.outbound.apis import api
 
+from .history import EARLY, RELEASES
 from .programs import LISTENS, Programs
 from .traffic import CONFIG
 
@@ -23,6 +24,7 @@ async def answer(request: web.Request) -> web.Response:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("released", EARLY, indirect=True)
 @pytest.mark.parametrize("store", ["file", "redis"])
 def test_jobs_behind_one_that_an_older_worker_has_ended_go_on_with_a_newer_one(
     programs: Programs, released: Path, tmp_path: Path, store_server: RedisServer, store: str
@@ -54,6 +56,7 @@ def test_jobs_behind_one_that_an_older_worker_has_ended_go_on_with_a_newer_one(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("released", EARLY, indirect=True)
 def test_an_older_server_does_not_take_a_job_whose_order_it_would_lose(programs: Programs, released: Path) -> None:
     server = programs.command(released, "serve", "--port", "0")
     until(lambda: server.finds(LISTENS))
@@ -61,3 +64,30 @@ def test_an_older_server_does_not_take_a_job_whose_order_it_would_lose(programs:
         with pytest.raises(StoreError, match="older version"):
             client.submit_job(url="http://127.0.0.1:1", order_key="k")
         assert 0 == client.waiting
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released", [one for one in RELEASES if one not in EARLY], indirect=True)
+@pytest.mark.parametrize("store", ["file", "redis"])
+def test_an_order_key_that_a_released_worker_has_stopped_goes_on_in_order_with_a_newer_one(
+    programs: Programs, released: Path, tmp_path: Path, store_server: RedisServer, store: str
+) -> None:
+    url = store_server.url if store == "redis" else f"sqlite:///{tmp_path}/jobs.db"
+    config = tmp_path / "ezthrottle.toml"
+    config.write_text(CONFIG.format(url=url, namespace=store_server.fresh_namespace()))
+    with api() as destination:
+        destination.always = answer
+        paths = ["/a1", "/a2", "/bad", "/a3", "/a4"]
+        jobs = [{"url": destination.url + path, "order_key": "k", "order_stops": True} for path in paths]
+        with EZThrottle(config=config, idle=True) as client:
+            ids = [receipt["job_id"] for receipt in client.submit_many(jobs)]
+        old = programs.command(released, "worker")
+        until(lambda: "/bad" in destination.paths)
+        old.terminate()
+        until(lambda: not old.runs)
+        with EZThrottle(config=config) as client:
+            assert (401, ids[2]) == (client.wait(ids[2], 30).status_code, client.status(ids[3]).waits_for)
+            assert paths[:3] == destination.paths
+            assert 1 == client.release([ids[2]])
+            assert client.wait(ids[4], 30).ok
+    assert paths == destination.paths

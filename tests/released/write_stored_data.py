@@ -8,11 +8,12 @@ runs the source of that commit and makes ``tests/released/COMMIT``. Add this fol
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ import httpx
 import ezthrottle_provider
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.testing import OwnServer, find_server
+from tests.helpers import until
 from tests.outbound.apis import API, api
 from tests.released.history import run, source_of
 from tests.released.stored_data import (
@@ -43,6 +45,7 @@ __all__ = ["write"]
 TENANTS = {"acme": "pro", "globex": "", "initech": "trial", "former": ""}
 SECRETS = ["the-first-secret-of-webhooks", "the-second-secret-of-webhooks"]
 SECRET_OF_ACME = "the-only-secret-of-acme"
+SECRET_OF_RECEIVER = "the-own-secret-of-a-receiver"
 CENTURY_MS = 100 * 365 * 86_400_000  # no clock of a test comes so far
 
 
@@ -64,7 +67,12 @@ def write(kind: str, target: Path) -> None:
             jobs = jobs_in(client)
         recorded = {
             "written_at": time.time(),
-            "secrets": {"/hook": SECRETS, "/deaf": SECRETS, "/acme-hook": [SECRET_OF_ACME]},
+            "secrets": {
+                "/hook": SECRETS,
+                "/deaf": SECRETS,
+                "/acme-hook": [SECRET_OF_ACME],
+                "/event": [SECRET_OF_RECEIVER],
+            },
             "keys": {tenant: key["key"] for tenant, key in keys.items()},
             "own": own,
             "known": known,
@@ -156,6 +164,12 @@ def submit_waiting_jobs(client: EZThrottle) -> dict[str, Any]:
     client.submit_many(batch)
     client.submit_job(url=f"{DESTINATION}/too-late", execute_before=now_ms + 1)
     client.submit_job(url=f"{DESTINATION}/priced", cost={"tokens": 1_200})
+    client.submit_many(
+        {"url": f"{DESTINATION}/ordered/{number}", "order_key": "order-19", "order_stops": True} for number in range(3)
+    )
+    client.submit_job(url=f"{DESTINATION}/told", webhook_url=f"{DESTINATION}/hook", webhook_headers={"X-Token": "1"})
+    receiver = {"url": f"{DESTINATION}/event", "secret": SECRET_OF_RECEIVER, "headers": {"X-Token": "2"}}
+    client.send_event(receiver, "invoice.paid", {"invoice": 17}, idempotent_key="invoice-17")
     client.submit_job(url=f"{DESTINATION}/later", retry_at=now_ms + 2000, execute_before=now_ms + 3_600_000)
     client.submit_job(
         url=f"{DESTINATION}/main",
@@ -171,18 +185,11 @@ def submit_waiting_jobs(client: EZThrottle) -> dict[str, Any]:
     return {"job": known, "job_id": client.submit_job(**known)["job_id"]}
 
 
-def until(reached: Callable[[], bool]) -> None:
-    """Wait for a condition, ten seconds at most."""
-    ends = time.monotonic() + 10.0
-    while not reached():
-        assert time.monotonic() < ends, "it takes too long"
-        time.sleep(0.01)
-
-
 def main(commit: str, *, inside: bool) -> None:
     """Run this program once more on the source of a commit, and write all stores there."""
     target = Path(__file__).parent / commit
     if inside:
+        os.environ["EZTHROTTLE_OUTBOUND_GRACE"] = "1"  # the server is stopped during a call that has no end
         for kind in STORES:
             write(kind, target / kind)
         print(f"written by {ezthrottle_provider.__file__}")
