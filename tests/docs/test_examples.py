@@ -167,7 +167,7 @@ def test_the_flask_example_streams_and_refuses_in_its_own_words(free_port: int) 
     with served("flask_app", free_port, by=GUNICORN) as connection:
         status, headers, body = ask(connection, "/report", ACME)
         assert (200, b'{"rows":42}\n') == (status, body)
-        assert 32 == int(headers["x-ezthrottle-max-concurrent"])  # all threads, as nothing else is known
+        assert 4 == int(headers["x-ezthrottle-max-concurrent"])  # the initial window: nothing was measured yet
         assert "x-ezthrottle-rps" not in ask(connection, "/health")[1]
         status, _, body = ask(connection, "/stream", ZOE)
         assert (200, 5) == (status, body.count(b"\n"))

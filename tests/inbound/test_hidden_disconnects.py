@@ -171,7 +171,7 @@ def test_a_batch_stays_in_order_and_loses_nothing(seed, within_s):
 
 def test_control_a_batch_that_keeps_coming_is_served_newest_first():
     api = Api(customers=1)
-    assert harmed(api.run(api.batch(api.names, at_s=5.0, within_s=8.0, takes_s=12.0)).visits)
+    assert harmed(api.run(api.batch(api.names, at_s=5.0, within_s=12.0, takes_s=18.0)).visits)
 
 
 @pytest.mark.parametrize("again_s", [0.0002, 0.5])
@@ -186,7 +186,7 @@ def test_closed_loops_stay_in_order_and_lose_nothing(customers, again_s):
 
 def test_a_closed_loop_that_was_taken_for_an_overload_gets_its_order_back():
     api = Api()
-    ramp = [ClosedLoop(customer="acme", number=1, work_s=api.work_s, since_s=step / 20) for step in range(200)]
+    ramp = [ClosedLoop(customer="acme", number=1, work_s=api.work_s, since_s=step / 14) for step in range(200)]
     world = api.run(*ramp)
     assert harmed(world.select(until_s=SETTLED_S))
     assert 0 == harmed(world.select(since_s=60.0))

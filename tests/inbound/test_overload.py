@@ -145,7 +145,7 @@ def test_where_disconnects_are_not_seen_a_full_queue_that_more_come_to_is_an_ove
     desk.scheduler.sees_disconnects = sees_disconnects
     running = desk.submit()
     names = {desk.submit(): name for name in "abc"}
-    for _ in range(4):
+    for _ in range(7):
         desk.now += 1.5
         names |= {desk.submit(): name for name in "def"}
     assert list(order) == served(desk, running, names)

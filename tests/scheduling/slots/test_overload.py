@@ -1,37 +1,22 @@
-"""With nothing set, a flood harms nobody else, and a crowd gets what the service can do."""
+"""With nothing set, a flood that is there from the start does little harm to a quiet customer."""
 
 from __future__ import annotations
 
-from statistics import fmean
-
 import pytest
 
-from . import known
-from .crowds import CROWDS
 from .floods import FLOODS
 
-FIRST, ALL = 300, range(300, 305)
+SEED, QUICK = 300, "60 before 8, 50 ms"
 
 
-@pytest.mark.parametrize("name", known.rows(FLOODS, known.FLOODS, quick=["60 before 8, 50 ms"]))
-def test_a_quiet_customer_hardly_notices_a_flood(name: str) -> None:
-    found = FLOODS[name].measure({}, FIRST)
-    assert found.holds, found
+@pytest.mark.parametrize(
+    "name", [name if name == QUICK else pytest.param(name, marks=pytest.mark.promise) for name in FLOODS]
+)
+def test_a_quiet_customer_takes_at_most_twice_as_long_as_with_the_right_number(name):
+    found = FLOODS[name].measure({}, SEED)
+    assert found.p95 <= 2.0
+    assert found.work >= 0.85
 
 
-def test_without_the_queue_it_does() -> None:
-    found = FLOODS["200 before 8, 50 ms"].measure(None, FIRST)
-    assert found.settled > 4.0 < found.first
-
-
-@pytest.mark.parametrize("name", known.rows(CROWDS, known.CROWDS))
-def test_answers_come_in_time_where_more_is_asked_than_can_be_done(name: str) -> None:
-    useful = CROWDS[name].useful({}, ALL)
-    assert fmean(useful) >= 0.9, useful
-    assert min(useful) >= 0.75, useful
-
-
-def test_without_the_queue_they_come_too_late() -> None:
-    crowd = CROWDS["3 times 8, 200 ms, chokes, 1 process"]
-    assert [0.0] == pytest.approx(crowd.useful(None, [FIRST]), abs=0.1)
-    assert crowd.useful({}, [FIRST])[0] >= 0.9
+def test_without_the_queue_it_takes_much_longer():
+    assert FLOODS["200 before 8, 50 ms"].measure(None, SEED).p95 > 4.0

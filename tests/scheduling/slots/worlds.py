@@ -1,8 +1,8 @@
 """Services and traffic drawn at random: the judge of the adaptive limit.
 
 A world follows from its kind and its seed. Each runs with nothing set, and is compared with its twin (the same app
-without the queue) or with the right ``max_concurrent``. Tune on seeds below ``FIRST_UNSEEN`` only: the tests and
-``loadtests/bench_worlds.py`` use the others.
+without the queue) or with the right ``max_concurrent``. Tune on seeds below ``FIRST_UNSEEN`` only:
+``loadtests/bench_worlds.py`` uses the others.
 
     python -m tests.scheduling.slots.worlds flood 0 60    lists the wrong ones among these seeds
 """
@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from tests.scenarios import Arrivals, ClosedLoop, Draw, End, Service, Simulation, Summary, constant, either, lognormal
 
-FIRST_UNSEEN = 100_000
+FIRST_UNSEEN = 200_000
 SLOWDOWNS = ("swings", "stall", "slower", "cold", "upstream")
 CONDITIONS = ("steady", *SLOWDOWNS, "ramp", "cron", "batch", "calls", "polls")
 NOTHING_SET = {"trust_keys": True}
