@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from math import exp, inf, log
 from typing import Final
 
-from .latency_baseline import Route
+from .latency_baseline import RouteLatency
 from .surges import MEMORY_S
 
 INITIAL_WINDOW: Final = 4  # requests of all customers, as in RFC 3390: few services are slowed by so few
@@ -37,7 +37,7 @@ class AnnouncedWindow:
         self._used = max(self._used, running / weight)
         self._wanted = max(self._wanted, (running + 1) / weight)
 
-    def update(self, now: float, step_s: float, routes: Iterable[Route]) -> None:
+    def update(self, now: float, step_s: float, routes: Iterable[RouteLatency]) -> None:
         """Follow what was served in a step, if it is over."""
         elapsed_s = now - self._step_began_at
         if elapsed_s < step_s:
