@@ -20,7 +20,7 @@ class Crowd:
         self._generator = generator
         self._requests = cycle(requests)
         self._port = port
-        self._per_s = per_s
+        self.per_s = per_s
         self._patience_s = patience_s
         self._random = Random(seed)
         self.useful = self.refused = self.gave_up = 0
@@ -43,7 +43,7 @@ class Crowd:
 
     def _arrive(self) -> None:
         generator = self._generator
-        self._due += self._random.expovariate(self._per_s)  # not from now: a late generator would send less
+        self._due += self._random.expovariate(self.per_s)  # not from now: a late generator would send less
         generator.at(self._due, self._arrive)
         connection = Connection(generator, self, port=self._port)
         connection.send(next(self._requests))
