@@ -82,7 +82,7 @@ def _bytes_per_customer(number: int) -> float:
         after, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert loop.scheduler.waiting.count == number
+    assert loop.scheduler.backlog.count == number
     return (after - before) / number
 
 

@@ -33,8 +33,8 @@ __all__ = [
     "wait",
 ]
 
-_Given = TypeVar("_Given")
-_Made = TypeVar("_Made")
+_T = TypeVar("_Given")
+_R = TypeVar("_Made")
 
 
 def running_loop() -> Loop:
@@ -97,7 +97,7 @@ async def run_in_thread(function: Callable[[], object]) -> None:
         await loop.run_in_thread(function)
 
 
-async def then(awaitable: Awaitable[_Given], function: Callable[[_Given], _Made]) -> _Made:
+async def then(awaitable: Awaitable[_T], function: Callable[[_T], _R]) -> _R:
     """Await something, and return what the function makes of its result."""
     return function(await awaitable)
 

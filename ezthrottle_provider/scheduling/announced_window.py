@@ -15,12 +15,12 @@ from .latency_baseline import RouteLatency
 from .surges import MEMORY_S
 
 INITIAL_WINDOW: Final = 4  # requests of all customers, as in RFC 3390: few services are slowed by so few
-_SLOW_START: Final = 1.5  # growth in a step: from the initial window to 100 in eight
-_AVOIDANCE: Final = 1.05  # growth in a step above the threshold, so that a slowdown shows before it is large
+_SLOW_START_GROWTH: Final = 1.5  # growth in a step: from the initial window to 100 in eight
+_AVOIDANCE_GROWTH: Final = 1.05  # growth in a step above the threshold, so that a slowdown shows before it is large
 _DECREASE: Final = 0.4  # a slowdown shows at 1.5 times the capacity, and on average the window must stay below it
-_USED: Final = 0.5  # of the window, at least, or it is not the cause of a slowdown
+_MIN_UTILIZATION: Final = 0.5  # of the window, at least, or it is not the cause of a slowdown
 _RECOVERY_STEPS: Final = 2  # after a decrease, until the latencies show it
-_SLOWER: Final = log(1.2)  # times the baseline; less than the adaptive limit tolerates, so that it is not needed
+_MIN_SLOWDOWN: Final = log(1.2)  # times the baseline; less than the adaptive limit tolerates, so that it is not needed
 
 
 class AnnouncedWindow:
@@ -32,7 +32,7 @@ class AnnouncedWindow:
         self._step_began_at = now
         self._used = self._wanted = 0.0  # the highest of this step: what a customer ran, and that with one request more
 
-    def note(self, running: int, weight: float) -> None:
+    def observe(self, running: int, weight: float) -> None:
         """Note how many requests a customer has running."""
         self._used = max(self._used, running / weight)
         self._wanted = max(self._wanted, (running + 1) / weight)
@@ -43,11 +43,13 @@ class AnnouncedWindow:
         if elapsed_s < step_s:
             return
         self._step_began_at, expired = now, exp(-elapsed_s / MEMORY_S)
-        if not any(route.is_slower(_SLOWER) for route in routes):
+        if not any(route.is_slower(_MIN_SLOWDOWN) for route in routes):
             self._threshold /= expired  # the capacity may have grown
-            grown = max(min(self._used * _SLOW_START, self._threshold), self._used * _AVOIDANCE, self._wanted)
+            grown = max(
+                min(self._used * _SLOW_START_GROWTH, self._threshold), self._used * _AVOIDANCE_GROWTH, self._wanted
+            )
             self.size = max(self.size * expired, grown)
-        elif self._used >= _USED * self.size:
+        elif self._used >= _MIN_UTILIZATION * self.size:
             self.size = self._threshold = _DECREASE * self.size
             self._step_began_at += _RECOVERY_STEPS * step_s
         self._used = self._wanted = 0.0

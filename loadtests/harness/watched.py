@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
 from ezthrottle_provider import ASGIFairQueue, EZThrottle, Provider
-from ezthrottle_provider.scheduling import Caller, Terms
+from ezthrottle_provider.scheduling import Caller, Limits
 
 from .apps import OPTIONS, Api, App, Message, Receive, Scope, Send
 from .servers import run
@@ -66,7 +66,7 @@ def _open_streams(provider: Provider, customers: int) -> None:
     gate = provider.gate
     policy = provider.policies["GET", "/streams", ""]
     for number in range(customers):
-        caller = Caller(f"id:customer-{number}", f"{number}", True, Terms(), tier="free")
+        caller = Caller(f"id:customer-{number}", f"{number}", True, Limits(), tier="free")
         for _ in range(_REQUESTS):
             gate.release(gate.acquire(gate.clock(), caller, policy), 0.01)
         gate.detach(gate.acquire(gate.clock(), caller, policy))

@@ -32,7 +32,7 @@ class HidingProcess(Process):
     def _enter(self, visit):
         super()._enter(visit)
         if visit.admission is not None:
-            visit.admission.has_left = None
+            visit.admission.is_disconnected = None
 
 
 class Hiding(Simulation):
@@ -43,11 +43,11 @@ class Hiding(Simulation):
         for process in self._processes:
             process.__class__ = HidingProcess
             gate = process.provider.gate
-            gate.expect = partial(self._expect, gate, None if is_told else lambda: False)
+            gate.future_for = partial(self._expect, gate, None if is_told else lambda: False)
 
     @staticmethod
     def _expect(gate, hidden, ticket, has_left):
-        return Gate.expect(gate, ticket, hidden)
+        return Gate.future_for(gate, ticket, hidden)
 
     def set_limit(self, at_s, limit):
         """Change the limit of each process, as a probe of the adaptive limit does."""

@@ -74,7 +74,7 @@ async def test_who_finds_no_slot_waits_for_the_next_one(latch):
         app = ASGIHandler()
         exchanges = [Exchange("/") for _ in range(20)]
         tasks = [exchange.start(app) for exchange in exchanges]
-        await soon(lambda: 19 == site.provider.gate.scheduler.waiting.count)
+        await soon(lambda: 19 == site.provider.gate.scheduler.backlog.count)
         assert 1 == latch.inside
         latch.open()
         await asyncio.gather(*tasks)
@@ -102,10 +102,10 @@ async def test_who_hangs_up_while_waiting_leaves_its_place(latch):
         await soon(lambda: latch.inside)
         waiting = Exchange("/")
         task = waiting.start(app)
-        await soon(lambda: site.provider.gate.scheduler.waiting.count)
+        await soon(lambda: site.provider.gate.scheduler.backlog.count)
         waiting.disconnect()
         await task
-        assert (0, None) == (site.provider.gate.scheduler.waiting.count, waiting.status)
+        assert (0, None) == (site.provider.gate.scheduler.backlog.count, waiting.status)
         latch.open()
         await first
         assert 0 == site.in_flight
@@ -284,7 +284,7 @@ def test_a_middleware_that_is_only_async_does_no_harm_under_wsgi(monkeypatch):
         response = site.ask()
         assert (200, 0) == (response.status_code, site.in_flight)
         assert set(response.headers) >= PACE
-        assert site.provider.gate.dormant  # threads keep the time, no event loop that is gone
+        assert site.provider.gate.ticker_stopped  # threads keep the time, no event loop that is gone
 
 
 async def test_a_sync_view_under_asgi_is_served_like_any_other():

@@ -92,7 +92,7 @@ async def test_a_request_is_followed_from_its_caller_through_the_wait_to_the_api
 
         async def app(scope: Any, receive: Any, send: Any) -> None:
             if scope["path"] == "/slow":
-                await soon(lambda: provider.gate.scheduler.waiting.count)
+                await soon(lambda: provider.gate.scheduler.backlog.count)
                 await asyncio.sleep(0.1)
             else:
                 parent = propagate.extract({header: dict(scope["headers"])[header.lower().encode()].decode()})

@@ -95,7 +95,7 @@ def test_a_waiting_customer_takes_at_most_a_kilobyte():
         after, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert MANY == loop.scheduler.waiting.count
+    assert MANY == loop.scheduler.backlog.count
     assert (after - before) / MANY <= 1_000
 
 

@@ -318,10 +318,10 @@ def test_close_gives_back_leases_tells_the_last_charges_and_leaves_nothing(serve
         time.sleep(0.005)
     asyncio.run(ask_once(provider))
     [(_, flow)] = provider.gate.scheduler.customers()
-    assert flow.tag > 0.0
+    assert flow.virtual_service > 0.0
     provider.close()
     assert {} == held_by_each(server, NAMESPACE, 0), "others need not wait until they end"
-    assert float(str(server.ask("HGET", f"ez:{{{NAMESPACE}/default}}:tags", "c/id:capped-0"))) == flow.tag
+    assert float(str(server.ask("HGET", f"ez:{{{NAMESPACE}/default}}:tags", "c/id:capped-0"))) == flow.virtual_service
     asyncio.run(ask_once(provider))  # refused, as it would have to wait for a lease
     new = {thread.name for thread in threading.enumerate() if thread not in threads}
     assert "ezthrottle-sharing" not in new, "nothing that comes afterwards begins to share again"
@@ -373,4 +373,4 @@ def test_a_child_shares_the_limits_of_now_and_not_those_of_the_start(server: Own
     assert courier is not None
     courier.before_fork()
     courier.after_fork(in_child=True)
-    assert 3 == courier.state.shares.totals["default"].amount
+    assert 3 == courier.state.shares.pool_leases["default"].limit

@@ -6,11 +6,11 @@ import gc
 import random
 from collections import Counter
 
-from ezthrottle_provider.scheduling import Caller, Scheduler, State, Terms
+from ezthrottle_provider.scheduling import Caller, Limits, Scheduler, State
 
 __all__ = ["ClosedLoop", "callers", "census", "in_crowds", "one_after_another"]
 
-_TERMS = Terms()
+_TERMS = Limits()
 _SECONDS_PER_REQUEST = 0.001
 
 
@@ -46,7 +46,7 @@ class ClosedLoop:
         self._served += 1
         self.now += _SECONDS_PER_REQUEST
         scheduler.finish(self.now, ended, self._costs[self._served & 1023])
-        (self._running,) = scheduler.pull(self.now)
+        (self._running,) = scheduler.dispatch(self.now)
         scheduler.submit(self.now, ended.caller)
 
     def run(self, steps):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ezthrottle_provider.scheduling import Caller, Kind, Scheduler, State, Terms
+from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
 
 __all__ = ["EQUAL", "Desk", "caller", "stranger"]
 
-EQUAL = Terms()
+EQUAL = Limits()
 
 
 def caller(name="acme", key="key", *, verified=True, terms=EQUAL, priority=5):
@@ -26,7 +26,7 @@ class Desk:
         self.now = 100.0
 
     def submit(self, who="acme", **options):
-        ticket = self.scheduler.submit(self.now, caller(who) if isinstance(who, str) else who, Kind(**options))
+        ticket = self.scheduler.submit(self.now, caller(who) if isinstance(who, str) else who, RequestClass(**options))
         self.pull()
         return ticket
 
@@ -36,7 +36,7 @@ class Desk:
 
     def pull(self, after_s=0.0):
         self.now += after_s
-        return self.scheduler.pull(self.now)
+        return self.scheduler.dispatch(self.now)
 
     def serve(self, cost=1.0, *, of=None):
         """Finish what runs, request by request, until nothing does; return who was served in which order."""

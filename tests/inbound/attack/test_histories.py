@@ -20,7 +20,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from ezthrottle_provider.scheduling import Caller, Kind, Scheduler, State, Terms, dismiss
+from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, finish_fast
 
 CUSTOMERS = ("verified1", "verified2", "stranger1", "stranger2")
 MAX_QUEUE, MAX_QUEUE_TOTAL, MAX_WAIT_S = 4, 9, 5.0
@@ -74,7 +74,7 @@ class Histories(RuleBasedStateMachine):
             unverified_share=share,
             unit=unit,
         )
-        self.terms = [Terms(), Terms(weight=4.0), Terms(max_concurrent=1), Terms(rps=2.0, weight=0.5)]
+        self.terms = [Limits(), Limits(weight=4.0), Limits(max_concurrent=1), Limits(rps=2.0, weight=0.5)]
         self.assigned = dict(zip(CUSTOMERS, self.terms, strict=True))
         self.tickets = []
         self.handed_out = []
@@ -85,8 +85,8 @@ class Histories(RuleBasedStateMachine):
 
     def pull(self):
         """What the gate does after each step; each ticket is handed out once, and only when it has been settled."""
-        for ticket in self.scheduler.pull(self.now):
-            assert ticket.state in (State.GRANTED, State.REFUSED)
+        for ticket in self.scheduler.dispatch(self.now):
+            assert ticket.state in (State.GRANTED, State.REJECTED)
             assert all(ticket is not other for other in self.handed_out)
             self.handed_out.append(ticket)
 
@@ -107,10 +107,10 @@ class Histories(RuleBasedStateMachine):
             self.assigned[name] = self.terms[tier]
         caller = Caller(name, key, name.startswith("verified"), self.assigned[name], priority=priority)
         for _ in range(times):
-            ticket = self.scheduler.submit(self.now, caller, Kind(key, factor, pool))
+            ticket = self.scheduler.submit(self.now, caller, RequestClass(key, factor, pool))
             self.tickets.append(ticket)
             if then != "wait" and ticket.state is not State.GRANTED:
-                self.scheduler.overrule(self.now, ticket)
+                self.scheduler.force_grant(self.now, ticket)
             self.pull()
 
     @precondition(lambda self: self.of(State.GRANTED))
@@ -123,7 +123,7 @@ class Histories(RuleBasedStateMachine):
     @rule(data=st.data())
     def end_unseen(self, data):
         unseen = [ticket for ticket in self.of(State.GRANTED) if ticket.direct and ticket.flow.left]
-        assert dismiss(data.draw(st.sampled_from(unseen)))
+        assert finish_fast(data.draw(st.sampled_from(unseen)))
 
     @precondition(lambda self: self.of(State.WAITING))
     @rule(data=st.data())
@@ -136,7 +136,7 @@ class Histories(RuleBasedStateMachine):
     def detach(self, data, restrain):
         ticket = data.draw(st.sampled_from([ticket for ticket in self.of(State.GRANTED) if ticket.holds_slot]))
         if restrain:
-            self.scheduler.restrain(self.now, ticket, 3.0)
+            self.scheduler.penalize(self.now, ticket, 3.0)
         self.scheduler.detach(ticket)
         self.pull()
 
@@ -160,7 +160,7 @@ class Histories(RuleBasedStateMachine):
     def update(self, number, weight, rps, most):
         terms = self.terms[number]
         terms.weight, terms.rps, terms.max_concurrent = weight, rps, most
-        self.scheduler.parking.release_all()
+        self.scheduler.parking.unpark_all()
         self.pull()
 
     @rule(slots=st.integers(1, 5))
@@ -170,12 +170,12 @@ class Histories(RuleBasedStateMachine):
 
     @rule()
     def drain(self):
-        self.scheduler.refuse_all(self.now, "draining")
+        self.scheduler.reject_all(self.now, "draining")
         self.pull()
 
     @rule()
     def housekeep(self):
-        self.scheduler.housekeep(self.now)
+        self.scheduler.evict_idle(self.now)
 
     # What must hold after every step
 
@@ -183,7 +183,7 @@ class Histories(RuleBasedStateMachine):
     def all_that_wait_are_in_order_of_arrival_and_none_for_too_long(self):
         if not hasattr(self, "scheduler"):
             return
-        waiting = self.scheduler.waiting
+        waiting = self.scheduler.backlog
         arrivals, ticket = [], waiting.oldest
         while ticket is not None:
             arrivals.append(ticket)
@@ -200,7 +200,7 @@ class Histories(RuleBasedStateMachine):
             waiting = [ticket for ticket in self.of(State.WAITING) if ticket.pool is pool]
             running = [ticket for ticket in self.of(State.GRANTED) if ticket.pool is pool]
             assert pool.in_flight == sum(ticket.holds_slot for ticket in running)
-            assert set(pool.direct) == {ticket for ticket in running if ticket.direct}
+            assert set(pool.fast_running) == {ticket for ticket in running if ticket.direct}
             running = [ticket for ticket in running if not ticket.direct]  # flows count those that are charged
             assert pool.streams == sum(not ticket.holds_slot for ticket in running)
             for ticket in waiting + running:
@@ -208,14 +208,14 @@ class Histories(RuleBasedStateMachine):
                 assert leaf.customer.parent.children.get(leaf.customer.id) is leaf.customer
                 assert leaf is leaf.customer or leaf.parent.children.get(leaf.id) is leaf
             strangers = [ticket for ticket in waiting + running if not ticket.flow.verified]
-            assert pool.group.waiting == sum(ticket.state is State.WAITING for ticket in strangers)
-            assert pool.group.in_flight == sum(
+            assert pool.unverified_flow.waiting == sum(ticket.state is State.WAITING for ticket in strangers)
+            assert pool.unverified_flow.in_flight == sum(
                 ticket.state is State.GRANTED and ticket.holds_slot for ticket in strangers
             )
-            for ring in pool.rings:
+            for ring in pool.levels:
                 for customer in ring.children.values():
                     self._counted(customer, waiting, running, lambda ticket: ticket.flow.customer)
-                    leaves = [customer] if customer.ring is None else customer.ring.children.values()
+                    leaves = [customer] if customer.sublevel is None else customer.sublevel.children.values()
                     for leaf in leaves:
                         if leaf is not customer:
                             self._counted(leaf, waiting, running, lambda ticket: ticket.flow)
@@ -235,27 +235,34 @@ class Histories(RuleBasedStateMachine):
         if not hasattr(self, "scheduler"):
             return
         for pool in self.scheduler.pools.values():
-            assert (pool.group.home is not None) == (pool.strangers.filed > 0 and not pool.group.parked)
-            rings = [(ring, pool.group if ring is pool.ring else None) for ring in pool.rings]
+            assert (pool.unverified_flow.fifo is not None) == (
+                pool.unverified.active_count > 0 and not pool.unverified_flow.parked
+            )
+            rings = [(ring, pool.unverified_flow if ring is pool.root else None) for ring in pool.levels]
             rings += [
-                (flow.ring, None) for ring, _ in rings for flow in ring.children.values() if flow.ring is not None
+                (flow.sublevel, None)
+                for ring, _ in rings
+                for flow in ring.children.values()
+                if flow.sublevel is not None
             ]
             for ring, group in rings:
-                standing = [flow for bucket in ring.buckets.values() for flow in listed(bucket)]
-                assert ring.filed == len(standing)
-                assert all(ring.buckets.values())
+                standing = [flow for bucket in ring.rounds.values() for flow in listed(bucket)]
+                assert ring.active_count == len(standing)
+                assert all(ring.rounds.values())
                 assert all(flow.waiting and not flow.parked for flow in standing)
-                resting = listed(ring.recent) + listed(ring.owing)
+                resting = listed(ring.recent) + listed(ring.indebted)
                 for flow in ring.children.values():
                     if not (flow.waiting or flow.running):
                         assert any(flow is other for other in resting)
                     if flow.waiting and not flow.parked:
                         assert any(flow is other for other in standing)
                 assert all(flow is group or ring.children[flow.id] is flow for flow in standing + resting)
-                assert ring.members == sum(flow.counted > 0.0 for flow in ring.children.values())
-                assert math.isclose(ring.demand, sum(flow.counted for flow in ring.children.values()), abs_tol=1e-9)
-                assert ring.v >= self.clocks.get(id(ring), 0.0)
-                self.clocks[id(ring)] = ring.v
+                assert ring.demand_count == sum(flow.demand_weight > 0.0 for flow in ring.children.values())
+                assert math.isclose(
+                    ring.demand, sum(flow.demand_weight for flow in ring.children.values()), abs_tol=1e-9
+                )
+                assert ring.virtual_time >= self.clocks.get(id(ring), 0.0)
+                self.clocks[id(ring)] = ring.virtual_time
 
     @invariant()
     def no_slot_is_free_while_a_request_waits_that_may_have_it(self):
@@ -275,7 +282,7 @@ class Histories(RuleBasedStateMachine):
         if terms.rps is not None and pace is not None and pace.ready_at(self.now, terms.rps) > self.now:
             return False
         slow = customer if customer.verified else pool.group
-        return not (slow.slow_until > self.now and slow.in_flight >= pool.quarter)
+        return not (slow.penalty_until > self.now and slow.in_flight >= pool.penalty_limit)
 
     @invariant()
     def who_is_held_back_by_time_alone_is_asked_for_again_in_time(self):
@@ -298,7 +305,7 @@ class Histories(RuleBasedStateMachine):
         self.now += 1_000.0
         for _ in range(60):  # a step forgets some
             self.pull()
-            self.scheduler.housekeep(self.now)
+            self.scheduler.evict_idle(self.now)
         assert [] == [flow for _, flow in self.scheduler.customers()]
 
 

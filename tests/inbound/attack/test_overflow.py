@@ -15,7 +15,7 @@ def test_a_key_may_have_max_queue_requests_waiting_and_no_more():
     desk = Desk(max_queue=3)
     tickets = [desk.submit() for _ in range(5)]
     assert [State.WAITING] * 3 == [ticket.state for ticket in tickets[1:4]]
-    assert (State.REFUSED, "max_queue", 3) == (tickets[4].state, tickets[4].reason, tickets[4].position)
+    assert (State.REJECTED, "max_queue", 3) == (tickets[4].state, tickets[4].reason, tickets[4].position)
 
 
 def test_a_request_is_refused_when_it_has_waited_for_max_wait():
@@ -25,7 +25,7 @@ def test_a_request_is_refused_when_it_has_waited_for_max_wait():
     assert 110.0 == desk.scheduler.next_due()
     assert [] == desk.pull(after_s=9.9)
     assert [waiting] == desk.pull(after_s=0.1)
-    assert (State.REFUSED, "max_wait") == (waiting.state, waiting.reason)
+    assert (State.REJECTED, "max_wait") == (waiting.state, waiting.reason)
 
 
 def test_in_a_full_queue_the_flood_makes_room_for_a_customer_with_less():
@@ -33,8 +33,8 @@ def test_in_a_full_queue_the_flood_makes_room_for_a_customer_with_less():
     flood = [desk.submit("flood") for _ in range(11)]
     quiet = desk.submit("quiet")
     assert State.WAITING is quiet.state
-    assert (State.REFUSED, "max_queue_total") == (flood[10].state, flood[10].reason)
-    assert State.REFUSED is desk.submit("flood").state
+    assert (State.REJECTED, "max_queue_total") == (flood[10].state, flood[10].reason)
+    assert State.REJECTED is desk.submit("flood").state
 
 
 @pytest.mark.parametrize("verified_ones_waiting", [0, 1, 80])
@@ -45,7 +45,7 @@ def test_a_crowd_of_strangers_always_makes_room_for_a_verified_customer(verified
     for number in range(verified_ones_waiting):
         assert State.WAITING is desk.submit(f"customer{number}").state
     assert State.WAITING is desk.submit("one more").state
-    assert 200 == desk.scheduler.waiting.count
+    assert 200 == desk.scheduler.backlog.count
 
 
 def test_a_flood_in_one_pool_makes_room_for_a_customer_of_another():
@@ -59,7 +59,7 @@ def test_a_flood_in_one_pool_makes_room_for_a_customer_of_another():
 def test_draining_hands_out_every_waiting_request_once():
     desk = Desk()
     tickets = [desk.submit(name) for name in "abcde"]
-    desk.scheduler.refuse_all(desk.now, "draining")
+    desk.scheduler.reject_all(desk.now, "draining")
     assert float("-inf") == desk.scheduler.next_due()
     assert tickets[1:] == desk.pull()
     assert {"draining"} == {ticket.reason for ticket in tickets[1:]}
@@ -77,9 +77,9 @@ def test_everybody_is_forgotten_when_nothing_happens_any_more(requests):
             desk.finish(ticket, 1.0)
     desk.now += 60.0
     for _ in range(10):
-        desk.scheduler.housekeep(desk.now)
+        desk.scheduler.evict_idle(desk.now)
     assert [] == desk.table()
-    assert not desk.scheduler.housekeep(desk.now)
+    assert not desk.scheduler.evict_idle(desk.now)
 
 
 def test_one_off_customers_are_forgotten_while_others_are_served():
@@ -113,8 +113,8 @@ def test_keys_that_were_only_ever_refused_are_not_kept():
     for number in range(11):
         desk.submit(caller(key=f"key{number}"))
     for number in range(1_000):
-        assert State.REFUSED is desk.submit(caller(key=f"invented{number}")).state
-    assert len(desk.pool.ring.children["acme"].ring.children) < 100
+        assert State.REJECTED is desk.submit(caller(key=f"invented{number}")).state
+    assert len(desk.pool.root.children["acme"].sublevel.children) < 100
 
 
 def test_strangers_that_were_only_ever_refused_are_not_kept():
@@ -122,8 +122,8 @@ def test_strangers_that_were_only_ever_refused_are_not_kept():
     for number in range(11):
         desk.submit(stranger(f"address{number}"))
     for number in range(1_000):
-        assert State.REFUSED is desk.submit(stranger(f"invented{number}")).state
-    assert len(desk.pool.strangers.children) < 100
+        assert State.REJECTED is desk.submit(stranger(f"invented{number}")).state
+    assert len(desk.pool.unverified.children) < 100
 
 
 # Predictions and sums
@@ -140,7 +140,7 @@ def test_the_predicted_wait_is_right_when_costs_are_steady():
         running = [granted for ticket in running for granted in desk.finish(ticket)]
     desk.scheduler.max_queue = 100
     refused = desk.submit("a")  # behind 100 of its own, of which one is served every 0.1 s
-    assert State.REFUSED is refused.state
+    assert State.REJECTED is refused.state
     assert 10.0 == pytest.approx(refused.predicted_s, rel=0.3)
 
 
@@ -154,7 +154,7 @@ def test_a_customer_over_its_share_whose_turn_would_come_too_late_is_told_so_on_
         running = [granted for granted in desk.finish(running[0]) if granted.state is State.GRANTED]
     for _ in range(30):
         last = desk.submit("flood")
-    assert (State.REFUSED, "predicted_wait") == (last.state, last.reason)
+    assert (State.REJECTED, "predicted_wait") == (last.state, last.reason)
     assert State.WAITING is desk.submit("quiet").state
 
 

@@ -14,7 +14,7 @@ from heapq import heappop, heappush
 from random import Random
 from typing import Any
 
-from ezthrottle_provider.scheduling import Caller, Kind, State, Terms
+from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, State
 
 from .lag import Lag, LagMeter
 from .simulator import MIN_COST_S, Foretold, Policy
@@ -35,7 +35,7 @@ class _Load:
     __slots__ = ("away", "callers", "depth", "keys", "price", "service", "terms", "waiting")
 
     def __init__(self, name: str, random: Random, slots: int) -> None:
-        terms = Terms(weight=random.choice((1.0, 1.0, 2.0, 4.0, 10.0, random.uniform(0.1, 10.0))))
+        terms = Limits(weight=random.choice((1.0, 1.0, 2.0, 4.0, 10.0, random.uniform(0.1, 10.0))))
         mean = 10 ** random.uniform(-2.5, -1.0)
         services: tuple[Draw, ...] = (
             constant(0.01),
@@ -129,7 +129,7 @@ class _Churn:
         request = _Request(self.now, number, service_s, service_s if load.price is None else load.price(random))
         if self._foretell is not None:
             self._foretell(request.cost)
-        ticket = request.ticket = self.policy.submit(self.now, random.choice(load.callers), Kind("r"))
+        ticket = request.ticket = self.policy.submit(self.now, random.choice(load.callers), RequestClass("r"))
         if ticket.state is State.GRANTED:
             self._start(request)
         else:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from math import inf
 
-from ezthrottle_provider.scheduling import Caller, Kind, State
+from ezthrottle_provider.scheduling import Caller, RequestClass, State
 
 __all__ = ["Amnesiac", "CountsRequests", "Ideal", "NoLimit", "SharedFifo", "WindsUp"]
 
@@ -31,7 +31,7 @@ class _Slip:
 class NoLimit:
     """Everything runs at once."""
 
-    def submit(self, now: float, caller: Caller, kind: Kind) -> _Slip:
+    def submit(self, now: float, caller: Caller, kind: RequestClass) -> _Slip:
         slip = _Slip(caller)
         slip.state = State.GRANTED
         return slip
@@ -57,7 +57,7 @@ class SharedFifo:
         self._max_queue = max_queue
         self._queue: deque[_Slip] = deque()
 
-    def submit(self, now: float, caller: Caller, kind: Kind) -> _Slip:
+    def submit(self, now: float, caller: Caller, kind: RequestClass) -> _Slip:
         slip = _Slip(caller)
         if self._free and not self._queue:
             self._free -= 1
@@ -65,7 +65,7 @@ class SharedFifo:
         elif len(self._queue) < self._max_queue:
             self._queue.append(slip)
         else:
-            slip.state = State.REFUSED
+            slip.state = State.REJECTED
             slip.reason = "max_queue"
         return slip
 
@@ -123,7 +123,7 @@ class Ideal:
         """Learn what the next submitted request will be charged."""
         self._foretold = cost
 
-    def submit(self, now: float, caller: Caller, kind: Kind) -> _Slip:
+    def submit(self, now: float, caller: Caller, kind: RequestClass) -> _Slip:
         slip = _Slip(caller, self._foretold)
         flow = self._flows.get(caller.customer)
         if flow is None:
@@ -170,7 +170,7 @@ class Ideal:
         return min(later, default=None)
 
     def _grant(self, flow: _Flow, now: float) -> _Slip:
-        terms = flow.caller.terms
+        terms = flow.caller.limits
         slip = flow.waiting.popleft()
         if not flow.waiting:
             del self._backlog[flow.caller.customer]
@@ -188,13 +188,13 @@ class Ideal:
         return slip
 
     def _may_run(self, flow: _Flow, now: float) -> bool:
-        limit = flow.caller.terms.max_concurrent
+        limit = flow.caller.limits.max_concurrent
         return flow.next_start_s <= now and (limit is None or flow.in_flight < limit)
 
     def _join(self, flow: _Flow) -> None:
         """Place a customer that had nothing waiting: a small credit at most, and its debt is not forgotten."""
         mean = flow.spent / flow.granted if flow.granted else 0.0
-        flow.tag = max(flow.tag, self._clock - self._credit_requests * mean / flow.caller.terms.weight)
+        flow.tag = max(flow.tag, self._clock - self._credit_requests * mean / flow.caller.limits.weight)
 
     def _charge(self, slip: _Slip) -> float:
         return slip.cost

@@ -17,7 +17,7 @@ from math import inf
 from random import Random
 from typing import Any, Protocol, runtime_checkable
 
-from ezthrottle_provider.scheduling import Caller, Kind, State, Terms
+from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, State
 
 from .workloads import Client, Source, Stream
 
@@ -32,7 +32,7 @@ _STALLED_AFTER = 1000
 class Policy(Protocol):
     """What the scheduler and the controls have in common."""
 
-    def submit(self, now: float, caller: Caller, kind: Kind) -> Any: ...
+    def submit(self, now: float, caller: Caller, kind: RequestClass) -> Any: ...
     def finish(self, now: float, ticket: Any, cost: float | None = None) -> object: ...
     def cancel(self, now: float, ticket: Any) -> None: ...
     def pull(self, now: float) -> Iterable[Any]: ...
@@ -82,7 +82,7 @@ class Account:
         "waiting",
     )
 
-    def __init__(self, customer: str, terms: Terms) -> None:
+    def __init__(self, customer: str, terms: Limits) -> None:
         self.customer = customer
         self.terms = terms
         self.arrivals: list[tuple[float, float]] = []  # when, and its work
@@ -153,7 +153,7 @@ class Simulator:
         """Let a source take part. Sources of one customer share its account and the terms that came first."""
         account = self.accounts.get(source.customer)
         if account is None:
-            terms = Terms(weight=source.weight, rps=source.rps, max_concurrent=source.max_concurrent)
+            terms = Limits(weight=source.weight, rps=source.rps, max_concurrent=source.max_concurrent)
             account = self.accounts[source.customer] = Account(source.customer, terms)
         origin = _Origin(source, account, f"{self._seed} {len(self.accounts)} {source.customer}")
         if isinstance(source, Client):
@@ -243,7 +243,7 @@ class Simulator:
         account.arrivals.append((now, work))
         if self._foretell is not None:
             self._foretell(charge)
-        ticket = request.ticket = self.policy.submit(now, origin.caller(), Kind("r", width))
+        ticket = request.ticket = self.policy.submit(now, origin.caller(), RequestClass("r", width))
         state = ticket.state
         if state is State.GRANTED:
             self._start(request)
@@ -289,7 +289,7 @@ class Simulator:
             if ticket.state is State.GRANTED:
                 self._start(request)
             else:
-                assert ticket.state is State.REFUSED
+                assert ticket.state is State.REJECTED
                 self._refuse(request)
 
     def _refuse(self, request: _Request) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
-from ezthrottle_provider.scheduling import Terms
+from ezthrottle_provider.scheduling import Limits
 
 from .simulation import Simulation
 from .worlds import Client, World, make_customer
@@ -49,7 +49,7 @@ def skewed_world(*, processes: int, slots: int, customers: int, seed: int) -> Wo
     random = Random(f"skewed {seed}")
     clients = []
     for number in range(customers):
-        customer = make_customer(f"c{number}", Terms(weight=float(random.randint(1, 10))))
+        customer = make_customer(f"c{number}", Limits(weight=float(random.randint(1, 10))))
         homes = random.sample(range(processes), random.randint(1, processes))
         mean_s = random.uniform(0.005, 0.05)
         odds = [random.random() ** 2 + 0.02 for _ in homes]
@@ -89,7 +89,7 @@ def restless_world(*, seed: int) -> World:
     clients = []
     for number in range(8):
         comes = number >= 4
-        terms = Terms(weight=float(1 + number % 2))
+        terms = Limits(weight=float(1 + number % 2))
         customer = make_customer(f"{'comes' if comes else 'stays'}{number}", terms)
         clients += [
             Client(
@@ -125,7 +125,7 @@ def served_in_bursts(world: World, *, bursts: int) -> dict[str, float]:
 
 def moving_world() -> World:
     """Make a world where light has a process for itself, and moves to the other, where a heavier one is at home."""
-    light, heavy = make_customer("light", Terms(weight=1.0)), make_customer("heavy", Terms(weight=10.0))
+    light, heavy = make_customer("light", Limits(weight=1.0)), make_customer("heavy", Limits(weight=10.0))
     return _apart(
         Client(customer=light, homes=(0,), threads=24, stop_s=ALONE_S),
         Client(customer=light, homes=(1,), threads=24, start_s=ALONE_S),
@@ -135,8 +135,8 @@ def moving_world() -> World:
 
 def newcomer_world() -> World:
     """Make a world where light and heavy have a process each, until a newcomer comes to both."""
-    light, heavy = make_customer("light", Terms(weight=1.0)), make_customer("heavy", Terms(weight=10.0))
-    newcomer = make_customer("newcomer", Terms(weight=1.0))
+    light, heavy = make_customer("light", Limits(weight=1.0)), make_customer("heavy", Limits(weight=10.0))
+    newcomer = make_customer("newcomer", Limits(weight=1.0))
     return _apart(
         Client(customer=light, homes=(0,), threads=24),
         Client(customer=heavy, homes=(1,), threads=24),

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from random import Random
 
-from ezthrottle_provider.scheduling import Caller, Terms
+from ezthrottle_provider.scheduling import Caller, Limits
 
 __all__ = ["CALM", "Client", "Customer", "Faults", "World", "draw_world", "make_customer"]
 
@@ -41,7 +41,7 @@ class Customer:
     """A customer, on the terms that all processes have of it, and its keys."""
 
     id: str
-    terms: Terms
+    terms: Limits
     verified: bool
     callers: tuple[Caller, ...]
 
@@ -87,7 +87,7 @@ class World:
         return self.faults == CALM
 
 
-def make_customer(id_: str, terms: Terms, *, verified: bool = True, keys: int = 1) -> Customer:
+def make_customer(id_: str, terms: Limits, *, verified: bool = True, keys: int = 1) -> Customer:
     """Make a customer with so many keys."""
     callers = tuple(Caller(id_, f"{id_}#{number}", verified, terms) for number in range(keys))
     return Customer(id_, terms, verified, callers)
@@ -120,8 +120,8 @@ def _moved_world(seed: int, random: Random) -> World:
     """One customer has all of a process, and then comes to another, where a heavy one had much less for its weight."""
     slots, moves_s = random.randint(2, 4), random.uniform(2.0, 5.0)
     light, heavy = (
-        make_customer("light", Terms(weight=1.0)),
-        make_customer("heavy", Terms(weight=float(random.randint(5, 10)))),
+        make_customer("light", Limits(weight=1.0)),
+        make_customer("heavy", Limits(weight=float(random.randint(5, 10)))),
     )
     return World(
         seed=seed,
@@ -138,7 +138,7 @@ def _moved_world(seed: int, random: Random) -> World:
 def _customer(random: Random, number: int) -> Customer:
     verified = random.random() < 0.8
     kind = random.random()
-    terms = Terms(
+    terms = Limits(
         weight=float(random.choice((1, 1, 2, 4, 10))),
         max_concurrent=random.randint(1, 5) if kind < 0.4 else None,
         rps=random.choice((5.0, 20.0, 50.0)) if 0.3 < kind < 0.6 else None,
