@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.apps import AppConfig
 from django.core.checks import register
 
-from .checks import TAG, check_config, check_middleware, doubt_config
+from .checks import TAG, check_config, check_config_warnings, check_middleware
 
 __all__ = ["FairQueueConfig"]
 
@@ -20,4 +20,4 @@ class FairQueueConfig(AppConfig):
         """Register the checks."""
         register(check_config, TAG)
         register(check_middleware, TAG)
-        register(doubt_config, TAG, deploy=True)
+        register(check_config_warnings, TAG, deploy=True)

@@ -25,19 +25,19 @@ from django.utils.module_loading import import_string
 from ezthrottle_provider.config import examine
 from ezthrottle_provider.errors import ConfigError
 
-from .conf import SETTING, arguments, make_provider
+from .conf import SETTING, make_provider, provider_arguments
 
 if TYPE_CHECKING:
     from ezthrottle_provider.errors import Problem
 
-__all__ = ["TAG", "check_config", "check_middleware", "doubt_config", "queues"]
+__all__ = ["TAG", "check_config", "check_config_warnings", "check_middleware", "is_middleware_installed"]
 
 TAG: Final = "ezthrottle"
 """``manage.py check --tag ezthrottle`` runs these alone."""
 
 _logger: Final = logging.getLogger("ezthrottle_provider")
 
-_OURS: Final = "django_ezthrottle.middleware.FairQueueMiddleware"
+_FAIR_QUEUE: Final = "django_ezthrottle.middleware.FairQueueMiddleware"
 _AUTHENTICATION: Final = "django.contrib.auth.middleware.AuthenticationMiddleware"
 _CORS: Final = "corsheaders.middleware.CorsMiddleware"
 _CACHE: Final = "django.middleware.cache.UpdateCacheMiddleware"
@@ -49,25 +49,25 @@ def check_config(**options: Any) -> list[CheckMessage]:
     try:
         make_provider(usage_db="").close()  # without usage_db, so that a check creates no file
     except ConfigError as error:
-        return [Error(*_told(problem), id="ezthrottle.E001") for problem in error.problems]
+        return [Error(*_message_and_hint(problem), id="ezthrottle.E001") for problem in error.problems]
     finally:
         _logger.disabled = was_disabled
     return []
 
 
-def doubt_config(**options: Any) -> list[CheckMessage]:
+def check_config_warnings(**options: Any) -> list[CheckMessage]:
     """Return the warnings of the config."""
-    given = arguments()
+    given = provider_arguments()
     warnings = examine(given["config"], framework=given["framework"]).warnings
-    return [Warning(*_told(warning), id="ezthrottle.W004") for warning in warnings]
+    return [Warning(*_message_and_hint(warning), id="ezthrottle.W004") for warning in warnings]
 
 
 def check_middleware(**options: Any) -> list[CheckMessage]:
     """Check that the middleware is installed, and in the right order."""
-    names = _names_of(tuple(settings.MIDDLEWARE))
-    ours = _place(_OURS, names)
-    if ours is None:
-        hint = f'Add "{_OURS}" to MIDDLEWARE.'
+    names = _class_names(tuple(settings.MIDDLEWARE))
+    queue = _position(_FAIR_QUEUE, names)
+    if queue is None:
+        hint = f'Add "{_FAIR_QUEUE}" to MIDDLEWARE.'
         return [
             Warning(
                 "django_ezthrottle is installed, but its middleware is not, so no request queues.",
@@ -76,19 +76,19 @@ def check_middleware(**options: Any) -> list[CheckMessage]:
             )
         ]
     messages: list[CheckMessage] = []
-    authentication, cors, cache = (_place(name, names) for name in (_AUTHENTICATION, _CORS, _CACHE))
+    authentication, cors, cache = (_position(name, names) for name in (_AUTHENTICATION, _CORS, _CACHE))
     by_user = _identifies_users()
     if by_user and authentication is None:
         text = f'{SETTING} has identify = "user", but AuthenticationMiddleware is missing.'
         messages.append(Error(text, f'Add "{_AUTHENTICATION}" to MIDDLEWARE.', id="ezthrottle.E002"))
-    elif by_user and authentication is not None and ours < authentication:
+    elif by_user and authentication is not None and queue < authentication:
         text = f'{SETTING} has identify = "user", but FairQueueMiddleware comes before AuthenticationMiddleware.'
         hint = "Put it after AuthenticationMiddleware, which finds the user of a request."
         messages.append(Error(text, hint, id="ezthrottle.E003"))
-    if cors is not None and ours < cors:
+    if cors is not None and queue < cors:
         hint = "Put it after CorsMiddleware; otherwise browsers cannot read its refusals."
         messages.append(Warning("FairQueueMiddleware comes before CorsMiddleware.", hint, id="ezthrottle.W002"))
-    if cache is not None and cache < ours and not by_user:  # with a session, responses are cached for each user
+    if cache is not None and cache < queue and not by_user:  # with a session, responses are cached for each user
         text = (
             "FairQueueMiddleware comes after UpdateCacheMiddleware, so the pace of one customer is cached for others."
         )
@@ -96,24 +96,24 @@ def check_middleware(**options: Any) -> list[CheckMessage]:
     return messages
 
 
-def queues() -> bool:
+def is_middleware_installed() -> bool:
     """Tell whether ``FairQueueMiddleware`` is in ``MIDDLEWARE``."""
-    return _place(_OURS, _names_of(tuple(settings.MIDDLEWARE))) is not None
+    return _position(_FAIR_QUEUE, _class_names(tuple(settings.MIDDLEWARE))) is not None
 
 
-def _told(problem: Problem) -> tuple[str, str]:
+def _message_and_hint(problem: Problem) -> tuple[str, str]:
     """Return the message and the hint for a problem."""
     return f"{SETTING}: {problem.key or 'the config'} {problem.message}", f"{problem.id}, in: {problem.place}"
 
 
 def _identifies_users() -> bool:
-    given = arguments()
+    given = provider_arguments()
     config = examine(given["config"], framework=given["framework"]).config
     return config is not None and config.identify == "user"
 
 
 @lru_cache(maxsize=8)
-def _names_of(middleware: tuple[str, ...]) -> list[set[str]]:
+def _class_names(middleware: tuple[str, ...]) -> list[set[str]]:
     """Return the names of each middleware class and its base classes."""
     names = []
     for path in middleware:
@@ -125,5 +125,5 @@ def _names_of(middleware: tuple[str, ...]) -> list[set[str]]:
     return names
 
 
-def _place(wanted: str, names: Sequence[set[str]]) -> int | None:
+def _position(wanted: str, names: Sequence[set[str]]) -> int | None:
     return next((place for place, known in enumerate(names) if wanted in known), None)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from django.core.exceptions import ImproperlyConfigured
 from rest_framework.throttling import BaseThrottle
 
-from .checks import queues
+from .checks import is_middleware_installed
 from .middleware import ADMISSION
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class FairQueueThrottle(BaseThrottle):
     def allow_request(self, request: Request, view: APIView) -> bool:
         """Return True."""
         # An exempt view has no admission, and neither has a view that a test calls.
-        if ADMISSION not in request.META and not queues():
+        if ADMISSION not in request.META and not is_middleware_installed():
             raise ImproperlyConfigured(
                 "FairQueueThrottle relies on the middleware, which is missing: "
                 'add "django_ezthrottle.middleware.FairQueueMiddleware" to MIDDLEWARE.'

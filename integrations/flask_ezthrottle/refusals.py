@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 from flask import after_this_request, current_app
 from werkzeug.exceptions import HTTPException, ServiceUnavailable, TooManyRequests
 
-from ezthrottle_provider.inbound.refusals import CLIENT_LEFT
+from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED
 
 if TYPE_CHECKING:
     from flask import Response
 
     from ezthrottle_provider.inbound.refusals import Refusal
 
-__all__ = ["QueueFull", "ServiceFull", "refused"]
+__all__ = ["QueueFull", "ServiceFull", "to_exception"]
 
 
 class QueueFull(TooManyRequests):
@@ -35,18 +35,18 @@ class ServiceFull(ServiceUnavailable):
     refusal: Refusal
 
 
-def refused(refusal: Refusal) -> HTTPException:
+def to_exception(refusal: Refusal) -> HTTPException:
     """Return the exception for a refusal.
 
     If the app renders its own error page, that gets the headers too, such as Retry-After.
     """
     headers = refusal.text_headers()
     response = current_app.response_class([refusal.body], f"{refusal.status} {refusal.phrase}", headers)
-    if refusal is CLIENT_LEFT:
+    if refusal is CLIENT_DISCONNECTED:
         return HTTPException(response=response)  # without a status of its own, so no error handler is called
     problem = json.loads(refusal.body)
-    kind = ServiceFull if refusal.status == HTTPStatus.SERVICE_UNAVAILABLE else QueueFull
-    error = kind(problem["detail"], response, problem["retry_after"])
+    exception_class = ServiceFull if refusal.status == HTTPStatus.SERVICE_UNAVAILABLE else QueueFull
+    error = exception_class(problem["detail"], response, problem["retry_after"])
     error.refusal = refusal
 
     @after_this_request

@@ -6,12 +6,12 @@ from typing import Any, Final
 
 from flask import session
 
-__all__ = ["LoggedIn"]
+__all__ = ["SessionUser"]
 
 _USER_ID: Final = "_user_id"  # what Flask-Login keeps in the signed session
 
 
-class LoggedIn:
+class SessionUser:
     """The user of the current request, read when it is needed.
 
     The id is taken from the session, without a query. Loading the user would take a database connection before the
@@ -24,15 +24,15 @@ class LoggedIn:
     @property
     def is_authenticated(self) -> bool:
         """Whether a user is logged in."""
-        return _USER_ID in session or _loaded().is_authenticated is True
+        return _USER_ID in session or _load_user().is_authenticated is True
 
     @property
     def identity(self) -> str:
         """The id of the user."""
-        return str(session[_USER_ID] if _USER_ID in session else _loaded().get_id())
+        return str(session[_USER_ID] if _USER_ID in session else _load_user().get_id())
 
 
-def _loaded() -> Any:
+def _load_user() -> Any:
     from flask_login import current_user  # type: ignore[import-untyped]  # needed only for identify = "user"
 
     return current_user

@@ -270,7 +270,7 @@ async def test_what_runs_during_a_change_of_the_config_leaves_no_estimate_behind
 async def test_routes_without_a_quota_stay_on_the_fast_path():
     subject = service(routes=[LOGIN])
 
-    assert not subject.provider.priced
+    assert not subject.provider.has_custom_costs
     assert subject.provider.policies["GET", "/x", ""].plain
     assert not subject.provider.policies["GET", "/login", ""].plain
 

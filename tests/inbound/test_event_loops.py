@@ -230,7 +230,7 @@ def test_a_resolve_that_hangs_delays_a_request_by_a_second_at_most(run: Any) -> 
             await anyio.sleep_forever()
 
         queue = ASGIFairQueue(hello, resolve=customer)
-        queue.provider.directory.resolver._lookups.time_limit_s = 0.02  # type: ignore[union-attr]
+        queue.provider.directory.resolver._lookups.timeout_s = 0.02  # type: ignore[union-attr]
         call = Call()
         with anyio.fail_after(5):
             await call.through(queue)

@@ -210,7 +210,7 @@ def test_the_fuzz_sees_a_limiter_that_fails(monkeypatch):
     def broken(self, scope):
         raise RuntimeError("a fault of ours")
 
-    monkeypatch.setattr(Provider, "caller", broken)
+    monkeypatch.setattr(Provider, "identify", broken)
     with pytest.raises(AssertionError):
         asyncio.run(fuzz(DEFAULTS, [("GET", "/x", [], None, "h")]))
 
