@@ -445,7 +445,7 @@ def test_tls() -> None:
         for turn in range(3):
             assert [[b"ez:{n}:a", b"%d" % turn]] == client.call([echo(str(turn))])
         assert 1 == len(clients(server))
-        with closing(client.listen("ez:{n}:wake:p")) as listener:
+        with closing(client.subscribe("ez:{n}:wake:p")) as listener:
             server.ask("PUBLISH", "ez:{n}:wake:p", "lease")
             assert _hears(listener, 1.0)
             assert listener.drain()
@@ -487,7 +487,7 @@ def test_the_users_own_client(server: OwnServer, names: KeyNames, options: dict[
         assert [[b"ez:{n}:a", b"a"]] == ours.call([echo("a")])
         ours.publish_status("p1", b"{}", 10.0)
         assert {"p1": b"{}"} == ours.read_statuses().rows
-        with closing(ours.listen(names.key("wake:p"))) as listener:
+        with closing(ours.subscribe(names.key("wake:p"))) as listener:
             server.ask("PUBLISH", names.key("wake:p"), "lease")
             assert _hears(listener, 1.0)
             assert listener.drain()
@@ -555,7 +555,7 @@ def test_a_cluster() -> None:
             # Wherever it was published, and whatever node hears it.
             channel = names.key("wake:p")
             publish = Script("publish", "return redis.call('PUBLISH', ARGV[1], 'lease')")
-            with closing(ours.listen(channel)) as listener:
+            with closing(ours.subscribe(channel)) as listener:
                 for key in keys:
                     ours.call([(publish, [key], [channel])])
                     assert _hears(listener, 1.0)
@@ -667,7 +667,7 @@ def _hears(listener: Any, timeout_s: float) -> bool:
 @pytest.mark.timed
 def test_a_listener_wakes_within_20_ms(every_server: OwnServer, names: KeyNames) -> None:
     channel, delays = names.key("wake:p"), []
-    with client_of(every_server.url, names) as client, closing(client.listen(channel)) as listener:
+    with client_of(every_server.url, names) as client, closing(client.subscribe(channel)) as listener:
         assert not _hears(listener, 0.0)
         assert not listener.drain()
         publish = Script("publish", "redis.call('PUBLISH', ARGV[1], 'lease') return redis.call('TIME')")
@@ -682,7 +682,7 @@ def test_a_listener_wakes_within_20_ms(every_server: OwnServer, names: KeyNames)
 
 
 def test_a_listener_hears_its_own_channel_only_and_all_of_it_at_once(server: OwnServer, names: KeyNames) -> None:
-    with client_of(server.url, names) as client, closing(client.listen(names.key("wake:p"))) as listener:
+    with client_of(server.url, names) as client, closing(client.subscribe(names.key("wake:p"))) as listener:
         server.ask("PUBLISH", names.key("wake:other"), "lease")
         assert not _hears(listener, 0.05)
         for _ in range(100):
@@ -696,7 +696,7 @@ def test_a_listener_hears_its_own_channel_only_and_all_of_it_at_once(server: Own
 
 
 def test_a_listener_notices_that_the_server_was_killed(own_server: OwnServer) -> None:
-    with client_of(own_server.url) as client, closing(client.listen("wake")) as listener:
+    with client_of(own_server.url) as client, closing(client.subscribe("wake")) as listener:
         assert listener.fileno() >= 0
         own_server.kill()
         assert _hears(listener, 1.0)
@@ -706,7 +706,7 @@ def test_a_listener_notices_that_the_server_was_killed(own_server: OwnServer) ->
             listener.drain()
         assert -1 == listener.fileno()
         with pytest.raises(RedisUnavailableError, match=r"^refused$"):
-            client.listen("wake")
+            client.subscribe("wake")
 
 
 def test_a_listener_that_may_not_listen(server: OwnServer) -> None:
@@ -716,7 +716,7 @@ def test_a_listener_that_may_not_listen(server: OwnServer) -> None:
         client_of(f"redis://deaf:word@{host}:{port}/0") as client,
         pytest.raises(RedisUnavailableError, match=r"^auth$"),
     ):
-        client.listen("wake")
+        client.subscribe("wake")
 
 
 # -- forks and secrets -----------------------------------------------------------------------------------------------
