@@ -42,13 +42,13 @@ __all__ = ["PrometheusHook", "SharingState"]
 
 _OTHER = "other"
 _OUTCOMES = ("served", "refused", "abandoned")
-_STEPS = ("cost", "customer", "enter", "headers", "identify", "leave", "on_wait", "refusal")
-_LOSSES = ("timeout", "refused", "closed", "auth", "oom", "readonly")
+_FAILURE_STEPS = ("cost", "customer", "enter", "headers", "identify", "leave", "on_wait", "refusal")
+_OUTAGE_REASONS = ("timeout", "refused", "closed", "auth", "oom", "readonly")
 _WAIT_BUCKETS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
-_LABEL_MAX = 64  # characters of a label that came from outside
-_NAMES_MAX = 32  # values of a label that configuration or an error decides: tiers, reasons, places, hints
+_MAX_LABEL_LENGTH = 64  # characters of a label that came from outside
+_MAX_LABEL_VALUES = 32  # values of a label that configuration or an error decides: tiers, reasons, places, hints
 _HALF_LIFE_S = 60.0  # of the recent cost
-_AGING_STEP_S = 10.0  # between two updates of all candidates
+_DECAY_INTERVAL_S = 10.0  # between two updates of all candidates
 _CANDIDATES_PER_SERIES = 10  # how far down the ranking cost is still followed
 
 
@@ -80,15 +80,15 @@ class PrometheusHook:
     ) -> None:
         self.registry = CollectorRegistry() if registry is None else registry
         self._customers = _TopCustomers(top_customers)
-        self._sharing = _Sharing(sharing)
-        self._tier, self._reason, self._where, self._hint, self._lost_by = (_Names() for _ in range(5))
+        self._sharing = _SharingMetrics(sharing)
+        self._tier, self._reason, self._where, self._hint, self._outage_reason = (_BoundedLabel() for _ in range(5))
 
         def counter(name: str, text: str, *labels: str) -> Counter:
             return Counter(f"ezthrottle_inbound_{name}", text, labels, registry=self.registry)
 
         self._requests = counter("requests", "Requests by how they ended", "outcome", "tier")
         self._cost = counter("cost", "Cost charged, in the configured unit", "tier")
-        self._refused = counter("refused", "Refusals by the limit that was met", "reason", "enforced")
+        self._rejected = counter("refused", "Refusals by the limit that was met", "reason", "enforced")
         self._slow_readers = counter("slow_readers", "Slow transfers that kept others out", "closed")
         self._hints = counter("hints", "Hints that the deployment looks wrong", "id")
         self._resolver_failures = counter("resolver_failures", "Calls of resolve that raised or timed out")
@@ -96,12 +96,12 @@ class PrometheusHook:
         self._reloads = counter("config_reloads", "Reloads of the config", "ok")
         self._lost = counter("sharing_lost", "Times that sharing through Redis was lost", "reason")
         self._resumed = counter("sharing_resumed", "Times that sharing through Redis was resumed")
-        self._away = counter("sharing_away_seconds", "Time without sharing, counted when it was resumed")
+        self._outage_seconds = counter("sharing_away_seconds", "Time without sharing, counted when it was resumed")
         # Prometheus sees an increase only in a series that was there before.
-        for where in _STEPS:
+        for where in _FAILURE_STEPS:
             self._limiter_failures.labels(self._where(where))
-        for reason in _LOSSES:
-            self._lost.labels(self._lost_by(reason))
+        for reason in _OUTAGE_REASONS:
+            self._lost.labels(self._outage_reason(reason))
         for flag in (True, False):
             self._reloads.labels(_flag(flag))
             self._slow_readers.labels(_flag(flag))
@@ -136,7 +136,7 @@ class PrometheusHook:
                 self._cost.labels(self._tier(event.tier)).inc(cost)
                 self._customers.count(event.customer, "served", cost=cost, at=event.at)
             case Refused():
-                self._refused.labels(self._reason(event.reason), _flag(event.enforced)).inc()
+                self._rejected.labels(self._reason(event.reason), _flag(event.enforced)).inc()
                 if event.enforced:  # else it runs, and ends as something else
                     self._requests.labels("refused", self._tier(event.tier)).inc()
                     self._customers.count(event.customer, "refused", at=event.at)
@@ -154,11 +154,11 @@ class PrometheusHook:
             case ConfigReloaded():
                 self._reloads.labels(_flag(event.ok)).inc()
             case SharingLost():
-                self._lost.labels(self._lost_by(event.reason)).inc()
+                self._lost.labels(self._outage_reason(event.reason)).inc()
                 self._sharing.reported = (False, event.processes)
             case SharingResumed():
                 self._resumed.inc()
-                self._away.inc(max(0.0, event.away_s))
+                self._outage_seconds.inc(max(0.0, event.away_s))
                 self._sharing.reported = (True, event.processes)
 
     def render(self) -> tuple[bytes, str]:
@@ -166,7 +166,7 @@ class PrometheusHook:
         return generate_latest(self.registry), CONTENT_TYPE_LATEST
 
 
-class _Names:
+class _BoundedLabel:
     """Lets a bounded number of names through as labels; any further one is "other"."""
 
     __slots__ = ("_labels",)
@@ -177,13 +177,13 @@ class _Names:
     def __call__(self, name: str) -> str:
         label = self._labels.get(name)
         if label is None:
-            if len(self._labels) >= _NAMES_MAX:
+            if len(self._labels) >= _MAX_LABEL_VALUES:
                 return _OTHER
             label = self._labels[name] = _label(name)
         return label
 
 
-class _Tally:
+class _CustomerCounters:
     """The counters of one customer since it got series of its own."""
 
     __slots__ = ("cost", "requests")
@@ -208,79 +208,79 @@ class _TopCustomers:
 
     def __init__(self, top: int) -> None:
         self._top = top
-        self._keep = max(top * _CANDIDATES_PER_SERIES, 1)
+        self._max_candidates = max(top * _CANDIDATES_PER_SERIES, 1)
         self._lock = threading.Lock()
-        self._shown: dict[str, _Tally] = {}
-        self._other = _Tally()
+        self._exported: dict[str, _CustomerCounters] = {}
+        self._other = _CustomerCounters()
         self._recent: dict[str, float] = {}
         self._recent_total = 0.0
-        self._aged_at = -math.inf
+        self._decayed_at = -math.inf
 
     def count(self, customer: str, outcome: str, *, at: float, cost: float = 0.0) -> None:
         """Count one request of ``customer`` that ended as ``outcome`` at time ``at``."""
         customer = _label(customer)
         with self._lock:
-            tally = self._shown.get(customer)
-            if tally is None:
-                tally = self._other
+            counters = self._exported.get(customer)
+            if counters is None:
+                counters = self._other
                 # A customer may be named like the label for all others; its series may not exist twice.
-                if cost > 0 and len(self._shown) < self._top and customer != _OTHER:
-                    tally = self._shown[customer] = _Tally()
-            tally.requests[outcome] += 1
-            tally.cost += cost
+                if cost > 0 and len(self._exported) < self._top and customer != _OTHER:
+                    counters = self._exported[customer] = _CustomerCounters()
+            counters.requests[outcome] += 1
+            counters.cost += cost
             if cost > 0:
-                self._follow(customer, cost, at)
+                self._track_cost_locked(customer, cost, at)
 
-    def scrape(self) -> dict[str, _Tally]:
+    def scrape(self) -> dict[str, _CustomerCounters]:
         """Choose the customers with their own series; return copies of all series, with "other" as the last."""
         with self._lock:
-            self._elect()
-            return {name: _copy(tally) for name, tally in self._shown.items()} | {_OTHER: _copy(self._other)}
+            self._update_top_locked()
+            return {name: _copy(counters) for name, counters in self._exported.items()} | {_OTHER: _copy(self._other)}
 
-    def _follow(self, customer: str, cost: float, at: float) -> None:
-        if at - self._aged_at >= _AGING_STEP_S:
-            fading = 0.5 ** ((at - self._aged_at) / _HALF_LIFE_S)
-            self._recent = {name: value * fading for name, value in self._recent.items()}
-            self._recent_total *= fading
-            self._aged_at = at
+    def _track_cost_locked(self, customer: str, cost: float, at: float) -> None:
+        if at - self._decayed_at >= _DECAY_INTERVAL_S:
+            decay = 0.5 ** ((at - self._decayed_at) / _HALF_LIFE_S)
+            self._recent = {name: value * decay for name, value in self._recent.items()}
+            self._recent_total *= decay
+            self._decayed_at = at
         self._recent[customer] = self._recent.get(customer, 0.0) + cost
         self._recent_total += cost
-        if len(self._recent) >= 2 * self._keep:
-            floor = sorted(self._recent.values(), reverse=True)[self._keep]
+        if len(self._recent) >= 2 * self._max_candidates:
+            floor = sorted(self._recent.values(), reverse=True)[self._max_candidates]
             self._recent = {name: value - floor for name, value in self._recent.items() if value > floor}
 
-    def _elect(self) -> None:
+    def _update_top_locked(self) -> None:
         """Swap a customer for one that costs twice as much: a narrower margin would make series come and go."""
         recent = self._recent
-        last_first = sorted(self._shown, key=lambda name: recent.get(name, 0.0))
-        others = (name for name in recent if name not in self._shown and name != _OTHER)
-        for loser, winner in zip(last_first, sorted(others, key=recent.__getitem__, reverse=True), strict=False):
+        cheapest_first = sorted(self._exported, key=lambda name: recent.get(name, 0.0))
+        others = (name for name in recent if name not in self._exported and name != _OTHER)
+        for loser, winner in zip(cheapest_first, sorted(others, key=recent.__getitem__, reverse=True), strict=False):
             # Costs below the error of the summary are not compared, so one-time customers do not replace each other.
-            if recent[winner] < max(2 * recent.get(loser, 0.0), self._recent_total / self._keep):
+            if recent[winner] < max(2 * recent.get(loser, 0.0), self._recent_total / self._max_candidates):
                 break
-            del self._shown[loser]
-            self._shown[winner] = _Tally()
+            del self._exported[loser]
+            self._exported[winner] = _CustomerCounters()
 
 
-class _Sharing:
+class _SharingMetrics:
     """Whether this process shares, and with how many others: from the provider, else from the last event."""
 
     def __init__(self, state: Callable[[], SharingState | None] | None) -> None:
         self._state = state
         self.reported: tuple[bool, int] | None = None
 
-    def metrics(self, *, all_of_them: bool = False) -> Iterable[Metric]:
+    def metrics(self, *, describe: bool = False) -> Iterable[Metric]:
         """Give what is known; ``all_of_them``: also those of which nothing is, without a value."""
-        state = self._state() if self._state is not None and not all_of_them else None
-        told = self.reported if state is None else (not state.alone, state.processes)
-        if told is not None or all_of_them:
+        state = self._state() if self._state is not None and not describe else None
+        values = self.reported if state is None else (not state.alone, state.processes)
+        if values is not None or describe:
             name = "ezthrottle_inbound_sharing"
             yield GaugeMetricFamily(
-                name, "1 while shared through Redis, 0 while alone", None if told is None else told[0]
+                name, "1 while shared through Redis, 0 while alone", None if values is None else values[0]
             )
             text = "Processes that share, when last heard of"
-            yield GaugeMetricFamily(f"{name}_processes", text, None if told is None else told[1])
-        if state is not None or all_of_them:
+            yield GaugeMetricFamily(f"{name}_processes", text, None if values is None else values[1])
+        if state is not None or describe:
             text = "Round trips to Redis"
             yield CounterMetricFamily("ezthrottle_inbound_exchanges", text, None if state is None else state.exchanges)
             text = "Script calls that the round trips carried"
@@ -290,25 +290,27 @@ class _Sharing:
 class _ScrapeCollector(Collector):
     """Gives the metrics that exist only at the moment of a scrape."""
 
-    def __init__(self, customers: _TopCustomers, sharing: _Sharing, snapshot: Callable[[], Snapshot] | None) -> None:
+    def __init__(
+        self, customers: _TopCustomers, sharing: _SharingMetrics, snapshot: Callable[[], Snapshot] | None
+    ) -> None:
         self._customers = customers
         self._sharing = sharing
         self._snapshot = snapshot
 
     def describe(self) -> Iterable[Metric]:
         """Name the metrics, so that registering takes no snapshot and finds a registry that has them already."""
-        return (*_customer_counters({}), *_gauges(None, ()), *self._sharing.metrics(all_of_them=True))
+        return (*_customer_counters({}), *_gauges(None, ()), *self._sharing.metrics(describe=True))
 
     def collect(self) -> Iterable[Metric]:
         """Give all metrics with their values of now."""
-        tallies = self._customers.scrape()
-        yield from _customer_counters(tallies)
+        by_customer = self._customers.scrape()
+        yield from _customer_counters(by_customer)
         yield from self._sharing.metrics()
         if self._snapshot is not None:
-            yield from _gauges(self._snapshot(), tallies)
+            yield from _gauges(self._snapshot(), by_customer)
 
 
-def _customer_counters(tallies: dict[str, _Tally]) -> tuple[Metric, ...]:
+def _customer_counters(by_customer: dict[str, _CustomerCounters]) -> tuple[Metric, ...]:
     requests = CounterMetricFamily(
         "ezthrottle_inbound_customer_requests",
         "Requests of the customers with the largest recent cost, since they are among them",
@@ -319,14 +321,14 @@ def _customer_counters(tallies: dict[str, _Tally]) -> tuple[Metric, ...]:
         "Cost of the customers with the largest recent cost, since they are among them",
         labels=("customer",),
     )
-    for name, tally in tallies.items():
-        for outcome, count in tally.requests.items():
+    for name, counters in by_customer.items():
+        for outcome, count in counters.requests.items():
             requests.add_metric((name, outcome), count)
-        cost.add_metric((name,), tally.cost)
+        cost.add_metric((name,), counters.cost)
     return requests, cost
 
 
-def _gauges(snapshot: Snapshot | None, shown: Iterable[str]) -> tuple[Metric, ...]:
+def _gauges(snapshot: Snapshot | None, exported: Iterable[str]) -> tuple[Metric, ...]:
     def gauge(name: str, text: str, label: str) -> GaugeMetricFamily:
         return GaugeMetricFamily(f"ezthrottle_inbound_{name}", text, labels=(label,))
 
@@ -343,8 +345,8 @@ def _gauges(snapshot: Snapshot | None, shown: Iterable[str]) -> tuple[Metric, ..
     streams = gauge("streams", "Open streams and WebSockets", "pool")
     customer_in_flight = gauge("customer_in_flight", "Requests of a customer that run now", "customer")
     customer_waiting = gauge("customer_waiting", "Requests of a customer that wait for their turn", "customer")
-    running_by_customer = dict.fromkeys(shown, 0)
-    waiting_by_customer = dict.fromkeys(shown, 0)
+    running_by_customer = dict.fromkeys(exported, 0)
+    waiting_by_customer = dict.fromkeys(exported, 0)
     for pool in snapshot.pools if snapshot is not None else ():
         pool_label = (_label(pool.name),)
         slots.add_metric(pool_label, math.inf if pool.automatic and pool.capacity is None else pool.slots)
@@ -390,7 +392,7 @@ def _gauges(snapshot: Snapshot | None, shown: Iterable[str]) -> tuple[Metric, ..
 
 def _label(name: str) -> str:
     """Make a label of any name: short, and never one (a lone surrogate, a NUL) that would spoil the whole scrape."""
-    name = name[:_LABEL_MAX]
+    name = name[:_MAX_LABEL_LENGTH]
     return name if name.isprintable() else name.encode("unicode_escape").decode("ascii")
 
 
@@ -398,8 +400,8 @@ def _flag(value: bool) -> str:
     return "true" if value else "false"
 
 
-def _copy(tally: _Tally) -> _Tally:
-    copy = _Tally()
-    copy.requests = dict(tally.requests)
-    copy.cost = tally.cost
+def _copy(counters: _CustomerCounters) -> _CustomerCounters:
+    copy = _CustomerCounters()
+    copy.requests = dict(counters.requests)
+    copy.cost = counters.cost
     return copy

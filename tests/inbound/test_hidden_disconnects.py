@@ -16,7 +16,17 @@ import pytest
 
 from ezthrottle_provider.inbound.concurrency.gate import Gate
 from ezthrottle_provider.replay.simulation.model import Process
-from tests.scenarios import Arrivals, ClosedLoop, End, SentRequest, Service, Simulation, Visit, constant, lognormal
+from tests.scenarios import (
+    Arrivals,
+    ClosedLoop,
+    Outcome,
+    SentRequest,
+    Service,
+    SimulatedRequest,
+    Simulation,
+    constant,
+    lognormal,
+)
 
 pytestmark = pytest.mark.unit
 
@@ -29,10 +39,10 @@ PROBE_EVERY_S, PROBE_S = 15, 1.5
 class HidingProcess(Process):
     """A server that cannot be asked whether a client is still there."""
 
-    def _enter(self, visit):
-        super()._enter(visit)
-        if visit.admission is not None:
-            visit.admission.is_disconnected = None
+    def _enter(self, request):
+        super()._enter(request)
+        if request.admission is not None:
+            request.admission.is_disconnected = None
 
 
 class Hiding(Simulation):
@@ -127,13 +137,13 @@ class Api:
         return world.useful_s(SETTLED_S) / ((END_S - SETTLED_S) * self.limit * self.processes)
 
 
-def harmed(visits: list[Visit]) -> int:
+def harmed(visits: list[SimulatedRequest]) -> int:
     """Return how many requests were refused, or overtaken by a later one of their customer."""
     assert visits
-    count, began_s = sum(visit.end is End.REFUSED for visit in visits), {}
+    count, began_s = sum(visit.outcome is Outcome.REJECTED for visit in visits), {}
     for visit in visits:
         if visit.began_s is not None:
-            queue = visit.process, visit.request.customer
+            queue = visit.process, visit.sent.customer
             count += visit.began_s < began_s.get(queue, 0.0)
             began_s[queue] = max(visit.began_s, began_s.get(queue, 0.0))
     return count
@@ -166,12 +176,12 @@ def test_a_queue_that_is_full_at_once_counts_as_growing_while_more_are_refused(b
 @pytest.mark.parametrize("seed", range(6))
 def test_a_batch_stays_in_order_and_loses_nothing(seed, within_s):
     api = Api.drawn(seed)
-    assert 0 == harmed(api.run(api.batch(api.names, at_s=5.0, within_s=within_s, takes_s=5.0), until_s=20.0).visits)
+    assert 0 == harmed(api.run(api.batch(api.names, at_s=5.0, within_s=within_s, takes_s=5.0), until_s=20.0).requests)
 
 
 def test_control_a_batch_that_keeps_coming_is_served_newest_first():
     api = Api(customers=1)
-    assert harmed(api.run(api.batch(api.names, at_s=5.0, within_s=12.0, takes_s=18.0)).visits)
+    assert harmed(api.run(api.batch(api.names, at_s=5.0, within_s=12.0, takes_s=18.0)).requests)
 
 
 @pytest.mark.parametrize("again_s", [0.0002, 0.5])
@@ -181,7 +191,7 @@ def test_closed_loops_stay_in_order_and_lose_nothing(customers, again_s):
     loops = [
         ClosedLoop(customer=name, number=100 // customers, work_s=api.work_s, again_s=again_s) for name in api.names
     ]
-    assert 0 == harmed(api.run(*loops).visits)
+    assert 0 == harmed(api.run(*loops).requests)
 
 
 def test_a_closed_loop_that_was_taken_for_an_overload_gets_its_order_back():
@@ -195,7 +205,7 @@ def test_a_closed_loop_that_was_taken_for_an_overload_gets_its_order_back():
 def test_a_short_burst_on_top_of_calm_traffic_stays_in_order_and_loses_nothing():
     api = Api()
     calm = Arrivals(customers=api.names, per_s=0.6 * api.per_s, work_s=api.work_s)
-    assert 0 == harmed(api.run(calm, replace(calm, per_s=2.0 * api.per_s, since_s=20.0, until_s=21.5)).visits)
+    assert 0 == harmed(api.run(calm, replace(calm, per_s=2.0 * api.per_s, since_s=20.0, until_s=21.5)).requests)
 
 
 @pytest.mark.parametrize("load", [1.25, 3.0])

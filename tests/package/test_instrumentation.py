@@ -28,7 +28,7 @@ from ezthrottle_provider.instrumentation import (
     SharingResumed,
     SlowReader,
 )
-from ezthrottle_provider.logs import LoggingHook, RefusalLog
+from ezthrottle_provider.logs import LoggingHook, RejectionLog
 from ezthrottle_provider.testing import RecordingHook
 
 pytestmark = pytest.mark.unit
@@ -298,7 +298,7 @@ def test_the_lines_go_to_the_logger_that_was_given(caplog: pytest.LogCaptureFixt
 
 def report_of(caplog: pytest.LogCaptureFixture, *events: Refused, named: int = 10) -> list[str]:
     """The lines after a minute; the first refusals of customers had theirs before."""
-    log = RefusalLog(named=named)
+    log = RejectionLog(max_named=named)
     for event in events:
         log.count(event)
     caplog.clear()
@@ -310,7 +310,7 @@ def report_of(caplog: pytest.LogCaptureFixture, *events: Refused, named: int = 1
 
 
 def test_the_first_refusal_of_a_customer_is_logged_at_once_with_what_to_do(caplog: pytest.LogCaptureFixture):
-    log = RefusalLog()
+    log = RejectionLog()
     for _ in range(5):
         log.count(refused(reason="quota"))
     log.count(refused(reason="predicted_wait", enforced=False))
@@ -325,7 +325,7 @@ def test_a_refused_customer_has_one_line_a_minute_with_the_number_and_the_reason
 
 
 def test_a_customer_that_is_refused_all_the_time_has_one_line_a_minute(caplog: pytest.LogCaptureFixture):
-    log = RefusalLog()
+    log = RejectionLog()
     for second in range(301):
         log.count(refused(at=float(second)))
     assert [1, 59, 60, 60, 60, 60] == [int(line.split()[1]) for line in caplog.messages]

@@ -64,9 +64,9 @@ def test_in_django_staff_may_open_it() -> None:
 
 
 def errors_seen(provider: Provider) -> int:
-    provider.monitor._read_at = float("-inf")
-    provider.monitor.read()
-    return sum(sum(moment.answers.values()) for moment in provider.monitor.moments())
+    provider.monitor._sampled_at = float("-inf")
+    provider.monitor.take_sample()
+    return sum(sum(moment.error_responses.values()) for moment in provider.monitor.samples())
 
 
 def test_a_reading_that_another_overtakes_loses_no_errors() -> None:
@@ -78,7 +78,7 @@ def test_a_reading_that_another_overtakes_loses_no_errors() -> None:
         errors_seen(provider)
         return destinations()
 
-    monitor._answers[500, "/", ""] = 2
+    monitor._error_responses[500, "/", ""] = 2
     monitor.destinations = overtake
     assert 2 == errors_seen(provider)
 

@@ -57,7 +57,7 @@ def test_where_the_log_cannot_tell_no_number_is_named(name):
 
 
 def test_control_without_its_doubts_it_would_name_a_wrong_number(monkeypatch):
-    monkeypatch.setattr(prediction.Replay, "_judge", lambda self: "")
+    monkeypatch.setattr(prediction.Replay, "_validate", lambda self: "")
     assert replayed(WORLDS["slow clients, without it"], 3)[0].capacity > 2 * WORLDS["slow clients, without it"].places
 
 

@@ -17,7 +17,18 @@ from math import ceil, exp, log
 from random import Random
 from typing import NamedTuple
 
-from tests.scenarios import Arrivals, ClosedLoop, Draw, End, Service, Simulation, Summary, constant, either, lognormal
+from tests.scenarios import (
+    Arrivals,
+    ClosedLoop,
+    Draw,
+    Outcome,
+    Service,
+    Simulation,
+    Summary,
+    constant,
+    either,
+    lognormal,
+)
 
 FIRST_UNSEEN = 200_000
 SLOWDOWNS = ("swings", "stall", "slower", "cold", "upstream")
@@ -51,7 +62,7 @@ class World:
 
     def __str__(self) -> str:
         server = f"{self.processes} x {self.threads} threads" if self.threads else f"{self.processes} processes"
-        service = f"{self.service.capacity} {'in line' if self.service.in_line else 'shared'}"
+        service = f"{self.service.capacity} {'in line' if self.service.is_fifo else 'shared'}"
         return ", ".join([self.condition, service, f"{self.work_s * 1000:.0f} ms", server, *self.notes])
 
     @property
@@ -112,7 +123,7 @@ def _draw_service(seed) -> World:
     return World(
         seed=seed,
         condition=CONDITIONS[seed % len(CONDITIONS)],
-        service=Service(capacity=capacity, in_line=random.random() < 0.5, hindrance=random.choice([0, 0, 0, 0.005])),
+        service=Service(capacity=capacity, is_fifo=random.random() < 0.5, contention=random.choice([0, 0, 0, 0.005])),
         work_s=work_s,
         routes=routes,
         slowest_s=work_s * (2.5 if shape == "two routes" else 1.0),
@@ -285,11 +296,11 @@ class Verdict(NamedTuple):
 
 
 def _lost(visits) -> float:
-    return 100 * sum(visit.end is not End.SERVED for visit in visits) / max(1, len(visits))
+    return 100 * sum(visit.end is not Outcome.SERVED for visit in visits) / max(1, len(visits))
 
 
 def measure_everybody(world, queue) -> tuple[float, float]:
-    visits = [visit for visit in world.run(queue).visits if visit.request.path != "/poll"]
+    visits = [visit for visit in world.run(queue).requests if visit.request.path != "/poll"]
     return _lost(visits), Summary.of(visits).p95_s
 
 
