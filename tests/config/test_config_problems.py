@@ -329,7 +329,7 @@ def test_a_file_that_lies_there_and_is_not_read_is_told(tmp_path: Path, monkeypa
 
 def test_the_store_of_jobs_may_stand_in_a_variable() -> None:
     config = {"outbound": {"store": "env:STORE", "plaintext": True}}
-    assert "redis://h" == load_outbound(config, environ={"STORE": "redis://:word@h"}).place
+    assert "redis://h" == load_outbound(config, environ={"STORE": "redis://:word@h"}).location
     with pytest.raises(ConfigError, match="E010"):
         load_outbound(config, environ={})
 

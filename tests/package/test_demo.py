@@ -19,21 +19,21 @@ from rich.console import Console
 
 from ezthrottle_provider.demo import (
     ACTS,
-    ALONE,
+    BASELINE,
     FAIR,
     IMPORTER,
+    MAX_SLOWDOWN,
+    NO_LIMITER,
     QUIET,
     ROLES,
     SCRAPER,
     SHARED,
-    TOLERATED,
-    UNGUARDED,
     Act,
     ActResult,
-    judge,
-    perform,
-    picture,
+    failure_reason,
+    live_view,
     play,
+    play_all,
     run,
     summary,
 )
@@ -103,7 +103,7 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="fi
 def played() -> tuple[dict[Act, ActResult], str]:
     """All acts, and what was printed."""
     output = io.StringIO()
-    return perform(Console(file=output, width=120), 5), output.getvalue()
+    return play_all(Console(file=output, width=120), 5), output.getvalue()
 
 
 @pytest.mark.timed
@@ -111,10 +111,10 @@ def test_the_flood_hurts_in_one_shared_queue_and_not_in_fair_queues(played: tupl
     results, _ = played
     alone, unguarded, shared, fair = (results[act].percentile(0.99) for act in ACTS)
     # The controls: if these were not bad, the last act would show nothing.
-    assert unguarded > TOLERATED * alone
-    assert shared > TOLERATED * alone
+    assert unguarded > MAX_SLOWDOWN * alone
+    assert shared > MAX_SLOWDOWN * alone
     assert fair < shared / 3
-    assert 0 == sum(results[FAIR].refused[role] for role in QUIET)
+    assert 0 == sum(results[FAIR].rejected[role] for role in QUIET)
     assert all(sum(result.served[role] for role in QUIET) >= 20 for result in results.values())
 
 
@@ -138,24 +138,24 @@ def test_without_a_terminal_there_are_lines_and_no_control_codes(played: tuple[d
 
 def result_of(p99_ms: float, importer: int = 0, scraper: int = 0) -> ActResult:
     """An act in which each quiet customer had 100 requests, all of one latency."""
-    made = ActResult(seconds=5.0, counted_s=5.0)
+    made = ActResult(seconds=5.0, measured_s=5.0)
     for role in QUIET * 100:
-        made.note(role, 200, p99_ms)
+        made.record(role, 200, p99_ms)
     made.served.update({IMPORTER: importer, SCRAPER: scraper})
     return made
 
 
 def acts(*, alone: float = 30, unguarded: float = 900, shared: float = 500, fair: float = 40) -> dict[Act, ActResult]:
     return {
-        ALONE: result_of(alone),
-        UNGUARDED: result_of(unguarded, importer=150, scraper=600),
+        BASELINE: result_of(alone),
+        NO_LIMITER: result_of(unguarded, importer=150, scraper=600),
         SHARED: result_of(shared, importer=350, scraper=1300),
         FAIR: result_of(fair, importer=1250, scraper=312),
     }
 
 
 def test_a_run_that_kept_the_promise_is_told_with_its_own_numbers() -> None:
-    assert "" == judge(acts())
+    assert "" == failure_reason(acts())
     for number in ("30 ms", "900 ms", "500 ms", "40 ms", "0.3 times", "4.0 times"):
         assert number in summary(acts())
 
@@ -164,24 +164,24 @@ def test_a_run_that_kept_the_promise_is_told_with_its_own_numbers() -> None:
     ("figures", "reason"), [({"fair": 500.0}, "waited more than"), ({"shared": 31.0}, "slowed no customer")]
 )
 def test_a_run_that_did_not_keep_it_or_shows_nothing_says_so(figures: dict[str, float], reason: str) -> None:
-    assert reason in judge(acts(**figures))
+    assert reason in failure_reason(acts(**figures))
 
 
 @pytest.mark.parametrize("status", [429, 0])
 def test_one_quiet_request_refused_or_lost_breaks_the_promise(status: int) -> None:
     results = acts()
-    results[FAIR].note(QUIET[0], status, 1.0)
-    assert "1 requests of quiet customers were refused or not answered" in judge(results)
+    results[FAIR].record(QUIET[0], status, 1.0)
+    assert "1 requests of quiet customers were refused or not answered" in failure_reason(results)
 
 
 def test_a_run_that_measured_nothing_kept_no_promise() -> None:
-    assert "measured no request" in judge({**acts(), FAIR: ActResult(seconds=5.0)})
+    assert "measured no request" in failure_reason({**acts(), FAIR: ActResult(seconds=5.0)})
 
 
 def test_a_busy_machine_is_named_as_the_likely_reason() -> None:
     results = acts(fair=500)
-    results[FAIR].late_ms = 400.0
-    assert "up to 400 ms late" in judge(results)
+    results[FAIR].lag_ms = 400.0
+    assert "up to 400 ms late" in failure_reason(results)
 
 
 # How it looks
@@ -189,12 +189,12 @@ def test_a_busy_machine_is_named_as_the_likely_reason() -> None:
 
 def test_the_live_picture_fits_a_terminal_of_80_columns_and_24_rows() -> None:
     results = acts()
-    results[FAIR].refused[SCRAPER] = 1234
+    results[FAIR].rejected[SCRAPER] = 1234
     for act in ACTS:
-        results[act].counted_s = 4.0
+        results[act].measured_s = 4.0
         results[act].latencies_ms[SCRAPER] = [1999.0, 10234.0]
     output = io.StringIO()
-    Console(file=output, width=80).print(picture(FAIR, results))
+    Console(file=output, width=80).print(live_view(FAIR, results))
     lines = output.getvalue().splitlines()
     assert len(lines) < 24  # one is the cursor's
     assert max(map(len, lines)) <= 80
