@@ -19,7 +19,7 @@ from typing import Any, Final
 from rich.progress import Progress
 
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.outbound.engine.attempt import Attempt, Attempts
+from ezthrottle_provider.outbound.engine.attempt import Attempt, AttemptRunner
 from loadtests.harness.late_api import BASES, Base, serve
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
@@ -55,7 +55,7 @@ def tail_of(base: Base, count: int, *, hedge: bool, slow_s: float = 1.0) -> Tail
     api.start()
     url = ours.recv()
     took: list[float] = []
-    attempt = Attempts.make
+    attempt = AttemptRunner.run
 
     async def timed(*given: Any, **named: Any) -> Attempt:
         began = time.monotonic()
@@ -63,7 +63,7 @@ def tail_of(base: Base, count: int, *, hedge: bool, slow_s: float = 1.0) -> Tail
         took.append(time.monotonic() - began)  # its second try included
         return made
 
-    Attempts.make = timed  # type: ignore[method-assign]
+    AttemptRunner.run = timed  # type: ignore[method-assign]
     try:
         with tempfile.TemporaryDirectory() as folder, Progress(transient=True) as progress:
             options = {"max_concurrent": 100, "hedge": hedge}
@@ -78,7 +78,7 @@ def tail_of(base: Base, count: int, *, hedge: bool, slow_s: float = 1.0) -> Tail
         ours.send(None)
         requests = ours.recv()
     finally:
-        Attempts.make = attempt  # type: ignore[method-assign]
+        AttemptRunner.run = attempt  # type: ignore[method-assign]
         api.terminate()
         api.join()
     took.sort()

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.outbound.http.urls import shown_url
+from ezthrottle_provider.outbound.http.urls import redact_url
 
 LATER = 4_000_000_000_000
 
@@ -46,4 +46,4 @@ def test_all_of_a_user_goes_and_nothing_of_another(kind, store_server, tmp_path)
     ],
 )
 def test_what_may_be_a_secret_is_not_shown(path, shown):
-    assert f"https://api-2026.example.com{shown}" == shown_url(f"https://api-2026.example.com{path}")
+    assert f"https://api-2026.example.com{shown}" == redact_url(f"https://api-2026.example.com{path}")

@@ -161,7 +161,7 @@ async def test_streams_of_the_async_sdks_need_nothing_but_our_transport(destinat
     async with openai.AsyncOpenAI(api_key="k", base_url=destination.url, http_client=http) as sdk:
         stream = await sdk.chat.completions.create(model="m", messages=asked, max_tokens=9, stream=True)
         assert "hello" == "".join([chunk.choices[0].delta.content async for chunk in stream if chunk.choices])
-    [key] = transport._calls.pacer._keys.values()
+    [key] = transport._core.pacer._keys.values()
     assert {quota.unit: left for quota, left in key.budgets.left(0.0)}["tokens"] > 80_000
 
     http = anthropic.DefaultAsyncHttpxClient(transport=AsyncEZThrottleTransport(**FAST))
