@@ -60,7 +60,7 @@ def _kill(store: Path, destination: API, kills: int, report: Report) -> None:
     calls.take(destination, store)
     opened = SQLiteStore(store)
     # A job that was not acknowledged may be there as well, and then has to be done too.
-    done = {record.job.url: record.status == "completed" for record in opened.archive.records(most=_MOST_RECORDS)}
+    done = {record.job.url: record.status == "completed" for record in opened.reader.list_records(limit=_MOST_RECORDS)}
     opened.close()
     report.figures(accepted=len(accepted), calls_again=calls.again)
     report.at_most("jobs_lost", sum(f"{destination.url}/{number}" not in done for number in accepted), 0)

@@ -72,7 +72,9 @@ def _losses(store: Path, destination: API, runs: int, *, hasty: bool = False) ->
     with EZThrottle(store=f"sqlite:///{store}", allow_private=True, rps=100_000) as client:
         client.close(drain=_DRAIN_S)
     opened = SQLiteStore(store)
-    kept = {int(record.job.url.rpartition("/")[2]): record for record in opened.archive.records(most=_MOST_RECORDS)}
+    kept = {
+        int(record.job.url.rpartition("/")[2]): record for record in opened.reader.list_records(limit=_MOST_RECORDS)
+    }
     opened.close()
     calls = Counter(int(call.path.rpartition("/")[2]) for call in destination.calls)
     destination.calls.clear()
@@ -80,10 +82,10 @@ def _losses(store: Path, destination: API, runs: int, *, hasty: bool = False) ->
         "runs": runs,
         "accepted": len(accepted),
         "refused": refused,
-        "lost": len(accepted - kept.keys()) + sum(record.ended_at is None for record in kept.values()),
+        "lost": len(accepted - kept.keys()) + sum(record.finished_at is None for record in kept.values()),
         # A kill between the record of a POST and its call leaves nobody to know whether it was made.
         "uncalled": sum(
-            number not in calls and record.ending is not None and record.ending.reason != "outcome_unknown"
+            number not in calls and record.outcome is not None and record.outcome.reason != "outcome_unknown"
             for number, record in kept.items()
         ),
     }

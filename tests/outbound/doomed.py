@@ -13,7 +13,7 @@ import time
 from typing import Any
 
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.outbound.stores.sqlite.group_commit import Commits
+from ezthrottle_provider.outbound.stores.sqlite.group_commit import GroupCommitter
 
 __all__ = ["workflow"]
 
@@ -30,16 +30,16 @@ def workflow(url: str) -> dict[str, Any]:
 
 
 def main(store: str, url: str, step: int) -> None:
-    commit, steps = Commits._commit, 0
+    commit, steps = GroupCommitter._commit, 0
 
-    def doomed(self: Commits, batch: list[Any]) -> None:
+    def doomed(self: GroupCommitter, batch: list[Any]) -> None:
         nonlocal steps
         steps += 1
         commit(self, batch)
         if steps == step:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    Commits._commit = doomed  # type: ignore[method-assign]
+    GroupCommitter._commit = doomed  # type: ignore[method-assign]
     client = EZThrottle(store=store, allow_private=True, rps=10_000)
     if not client.list():
         client.submit_job(**workflow(url))

@@ -59,8 +59,8 @@ def followers_of(client: EZThrottle) -> list[bytes]:
 
     def note(message: bytes) -> None:
         if message[:1] == b"j":
-            handed = AssignedJob.read(message)
-            if any(handed.follows):
+            handed = AssignedJob.decode(message)
+            if any(handed.predecessor):
                 found.append(handed.id)
         hear(message)
 
@@ -112,7 +112,7 @@ def test_a_worker_that_is_told_again_knows_what_follows_what(clients: Clients, d
     hear, store._on_job = store._on_job, lambda message: None
     given = client.submit_many([{"url": destination.url, "headers": KEY, "priority": level} for level in (1, 9)])
     raw = [raw_id(job["job_id"]) for job in given]
-    until(lambda: all(row.holder for row in store.archive.rows(raw)))  # the later one first
+    until(lambda: all(row.holder for row in store.reader.rows(raw)))  # the later one first
     store._on_job = hear
     store._catch_up()
     for job in given:
@@ -160,7 +160,7 @@ def test_what_a_dead_worker_was_given_to_follow_is_not_lost(clients: Clients, de
     given = first.submit_many(jobs(destination, 60))
     until(lambda: len(followed) > 5)
     store_of(first)._batcher.post = lambda *_, **__: None  # type: ignore[method-assign]
-    store_of(first)._batcher.work(False)  # it says nothing more, as if it had stopped
+    store_of(first)._batcher.set_worker(False)  # it says nothing more, as if it had stopped
     second = clients(**LIMITED)
     for job in given:
         assert second.wait(job["job_id"], timeout=10).status_code == 200

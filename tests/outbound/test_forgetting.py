@@ -22,18 +22,18 @@ def test_all_of_a_user_goes_and_nothing_of_another(kind, store_server, tmp_path)
         }
         jobs = [{**job, "user_id": user, "idempotent_key": key} for user in ("acme", "acme2") for key in "ab"]
         client.submit_many(jobs)
-        archive = client._host.store.archive
+        archive = client._host.store.reader
         for user in ("acme", "acme2"):
-            client.cancel(min(archive.of_customer(user)))
-        others = archive.of_customer("acme2")
+            client.cancel(min(archive.jobs_of_customer(user)))
+        others = archive.jobs_of_customer("acme2")
 
         assert client.forget("acme") >= 2
 
-        assert set(others) == {record.id for record in archive.records()}
+        assert set(others) == {record.id for record in archive.list_records()}
         assert {"acme2"} == {row.user for row in archive.usage()}
         assert 0 == client.forget("acme")
         client.submit_many(jobs[:1])
-        assert [False] == list(archive.of_customer("acme").values()), "its idempotency keys are gone too"
+        assert [False] == list(archive.jobs_of_customer("acme").values()), "its idempotency keys are gone too"
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ KEY = "a key of 32 bytes for this test."
 
 
 def archive_of(client: Any) -> Any:
-    return client._host.store.archive
+    return client._host.store.reader
 
 
 def test_a_list_tells_how_jobs_ended_without_holding_their_results(clients: Clients, destination: API) -> None:
@@ -47,7 +47,7 @@ def test_the_list_of_a_tenant_has_its_jobs_however_many_others_came_since(client
     store.submit([Job(url="https://api.example.com/operator")])
 
     def listed(tenant: str, **wanted: Any) -> list[str]:
-        return sorted(record.id for record in store.archive.records(tenant=tenant, **wanted))
+        return sorted(record.id for record in store.reader.list_records(tenant=tenant, **wanted))
 
     assert sorted(one.id for one in own) == listed("acme") == listed("acme", status="queued")
     assert [] == listed("acme", status="completed") == listed("acm")

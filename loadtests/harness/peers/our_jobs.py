@@ -87,7 +87,7 @@ def _batches(client: EZThrottle, url: str, jobs: int, size: int) -> dict[str, fl
 def _main(what: str, url: str, path: str, jobs: str, number: str) -> None:
     kind, _, how = what.partition("-")
     if how == "singly":
-        commits._MOST_WRITES = 1  # type: ignore[misc]
+        commits._MAX_BATCH_SIZE = 1  # type: ignore[misc]
     options: dict[str, Any] = {"store": f"sqlite:///{path}", "allow_private": True, "rps": 1_000_000}
     if what == "accepts" and int(number) > 1:  # in one event loop, as those of the peers that have one
         print(json.dumps(asyncio.run(_accepts_at_once(options, url, int(jobs), int(number)))), flush=True)
