@@ -22,7 +22,7 @@ def test_all_of_a_user_goes_and_nothing_of_another(kind, store_server, tmp_path)
         }
         jobs = [{**job, "user_id": user, "idempotent_key": key} for user in ("acme", "acme2") for key in "ab"]
         client.submit_many(jobs)
-        archive = client._host.store.reader
+        archive = client._backend.store.reader
         for user in ("acme", "acme2"):
             client.cancel(min(archive.jobs_of_customer(user)))
         others = archive.jobs_of_customer("acme2")

@@ -41,7 +41,7 @@ def test_a_list_tells_how_jobs_ended_without_holding_their_results(clients: Clie
 
 
 def test_the_list_of_a_tenant_has_its_jobs_however_many_others_came_since(clients: Clients) -> None:
-    store = clients(idle=True)._host.store  # type: ignore[union-attr]
+    store = clients(idle=True)._backend.store  # type: ignore[union-attr]
     own = store.submit([Job(url="https://api.example.com/own", tenant="acme", user_id="anna")] * 3)
     store.submit([Job(url=f"https://api.example.com/{n}", tenant="other") for n in range(1_001)])
     store.submit([Job(url="https://api.example.com/operator")])

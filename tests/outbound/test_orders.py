@@ -104,7 +104,7 @@ def test_a_failure_stops_its_key_over_a_restart_and_the_log_says_how_to_go_on(
     assert not client.wait(bad, 30).ok
     until(lambda: f"jobs {way} {bad}" in caplog.text)
     time.sleep(0.01)
-    client._host.store.purge()
+    client._backend.store.purge()
     client.close()
     client = clients()
     [later] = submit(client, destination, "later")

@@ -256,7 +256,7 @@ def test_a_frugal_step_of_an_idle_client_becomes_a_job(clients: Clients, destina
 
 def test_a_step_has_a_method_for_each_field_of_a_job() -> None:
     by_arguments = {"fallback_job", "trigger", "receiver_headers"}
-    assert set() == {name for name in parsing._KNOWN - by_arguments if not hasattr(Step, name)}
+    assert set() == {name for name in parsing._PUBLIC_FIELDS - by_arguments if not hasattr(Step, name)}
 
 
 def test_nothing_follows_a_job_that_was_cancelled(client: EZThrottle, destination: API) -> None:

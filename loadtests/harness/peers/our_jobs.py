@@ -98,7 +98,7 @@ def _main(what: str, url: str, path: str, jobs: str, number: str) -> None:
         **options,
     )
     if how == "unsafe":  # nobody has written yet, so the connection is free
-        client._host.store._file.writer.execute("PRAGMA synchronous = OFF")
+        client._backend.store._file.writer.execute("PRAGMA synchronous = OFF")
     if kind == "done":
         found = _done(client, url, int(jobs), int(number))
     elif how == "batches":
