@@ -51,8 +51,8 @@ __all__ = [
 ]
 
 _BARE_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
-_LONGEST_NAME = 64
-_LONGEST_TEXT: Final = 512
+_MAX_NAME_LENGTH = 64
+_MAX_TEXT_LENGTH: Final = 512
 
 
 class EZThrottleError(Exception):
@@ -207,7 +207,7 @@ class SignatureError(EZThrottleError, ValueError):
 def _quoted(name: str) -> str:
     if _BARE_NAME.fullmatch(name):
         return name
-    short = name if len(name) <= _LONGEST_NAME else name[:_LONGEST_NAME] + "..."
+    short = name if len(name) <= _MAX_NAME_LENGTH else name[:_MAX_NAME_LENGTH] + "..."
     return json.dumps(short, ensure_ascii=not short.isprintable())
 
 
@@ -216,4 +216,4 @@ def _one_line(text: str) -> str:
 
 
 def _short_line(text: str) -> str:
-    return "".join(letter if letter.isprintable() else "?" for letter in text[:_LONGEST_TEXT])
+    return "".join(letter if letter.isprintable() else "?" for letter in text[:_MAX_TEXT_LENGTH])

@@ -93,8 +93,8 @@ def test_a_restored_server_without_keys_is_open_to_nobody(folder: Path) -> None:
     EZThrottle(store="sqlite:///jobs.db", idle=True).close()
     ezthrottle("backup", "--store", "sqlite:///jobs.db", "copy.db")
     ezthrottle("restore", "--store", "sqlite:///new.db", "copy.db")
-    assert Keyring(FileKeyStorage(folder / "jobs.db.keys")).open
-    assert not Keyring(FileKeyStorage(folder / "new.db.keys")).open
+    assert Keyring(FileKeyStorage(folder / "jobs.db.keys")).is_open
+    assert not Keyring(FileKeyStorage(folder / "new.db.keys")).is_open
 
 
 def test_no_engine_can_open_a_store_while_it_is_restored(folder: Path) -> None:

@@ -114,7 +114,7 @@ def site(port: int, **variables: str) -> Iterator[Site]:
             except OSError:
                 time.sleep(0.1)
         else:
-            raise RuntimeError(program.last_words())
+            raise RuntimeError(program.log_tail())
         served = Site(port)
         try:
             yield served

@@ -446,14 +446,14 @@ def killed_parent(how: str, folder: Path) -> Iterator[tuple[int, int, int]]:
 @pytest.mark.parametrize("how", ["running", "paused", "forked"])
 def test_nothing_is_left_after_the_parent_was_killed(how: str, tmp_path: Path) -> None:
     with killed_parent(how, tmp_path) as (server, keeper, _):
-        wait_until(lambda: not runs(keeper), within_s=5.0, otherwise="the warden outlived its parent")
+        wait_until(lambda: not runs(keeper), timeout_s=5.0, message="the warden outlived its parent")
         assert not runs(server)
         assert [] == list(tmp_path.iterdir())
 
 
 def test_control_a_server_without_a_warden_outlives_its_parent(tmp_path: Path) -> None:
     with killed_parent("alone", tmp_path) as (_, keeper, other):
-        wait_until(lambda: not runs(keeper), within_s=5.0, otherwise="the warden outlived its parent")
+        wait_until(lambda: not runs(keeper), timeout_s=5.0, message="the warden outlived its parent")
         assert runs(other)
 
 
@@ -491,7 +491,7 @@ def test_a_sentinel_puts_the_replica_in_the_place_of_a_killed_primary() -> None:
                     return False
 
             assert not writes()
-            wait_until(writes, within_s=10.0, otherwise="the sentinel promoted nobody")
+            wait_until(writes, timeout_s=10.0, message="the sentinel promoted nobody")
             assert "v" == client.get("k")
         assert sentinel.replica.address == sentinel.primary_address()
         assert "v" == sentinel.replica.ask("GET", "new")
