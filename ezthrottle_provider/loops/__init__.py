@@ -33,8 +33,8 @@ __all__ = [
     "wait",
 ]
 
-_T = TypeVar("_Given")
-_R = TypeVar("_Made")
+_T = TypeVar("_T")
+_R = TypeVar("_R")
 
 
 def running_loop() -> Loop:
