@@ -21,7 +21,7 @@ from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from tests.outbound.apis import API, api
-from tests.outbound.test_crashes import Calls, crash, kept
+from tests.outbound.engine.test_crashes import Calls, crash, kept
 
 __all__ = ["FULL", "Plan", "lost_by_haste", "measure"]
 

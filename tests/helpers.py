@@ -39,7 +39,7 @@ def unused_port() -> int:
 
 def unit_tests() -> list[str]:
     """Return the files that are marked ``unit``. They can be named where the others could not be imported."""
-    paths = sorted(ROOT.glob("tests/*/test_*.py"))
+    paths = sorted(ROOT.glob("tests/**/test_*.py"))
     return [
         str(path.relative_to(ROOT)) for path in paths if "\npytestmark = pytest.mark.unit\n" in path.read_text("utf-8")
     ]

@@ -38,7 +38,15 @@ def test_jobs_are_made_and_looked_up_with_an_older_release_of_this_python(tmp_pa
     (tmp_path / "async_timeout.py").write_text("from asyncio import timeout\n", encoding="utf-8")
     packages = (ROOT, ROOT / "integrations", sysconfig.get_path("purelib"), tmp_path)
     done = subprocess.run(
-        [python, "-m", "pytest", *QUICKLY, "tests/outbound/test_client.py", "tests/outbound/test_lists.py", "-ksqlite"],
+        [
+            python,
+            "-m",
+            "pytest",
+            *QUICKLY,
+            "tests/outbound/test_client.py",
+            "tests/outbound/stores/test_lists.py",
+            "-ksqlite",
+        ],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, packages))},
         capture_output=True,

@@ -43,7 +43,7 @@ ON_LOWEST: Final = (
     f"-k={ON_ANOTHER_PYTHON} or headers or quotas or usage or link or client or http1 or example",
     "tests/sharing/test_redis_client.py",  # redis-py with a real server
     "tests/outbound/test_client.py",  # aiohttp, cryptography
-    "tests/outbound/test_http1.py",  # the parts of aiohttp below its session
+    "tests/outbound/http/test_http1.py",  # the parts of aiohttp below its session
     "tests/docs/test_examples.py::test_the_starlette_example_tells_each_customer_its_pace",
 )
 

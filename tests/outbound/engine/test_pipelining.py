@@ -16,7 +16,7 @@ from ezthrottle_provider.outbound.stores.redis.encoding import AssignedJob, raw_
 from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
-from tests.outbound.test_cluster import KEY, store_of
+from tests.outbound.engine.test_cluster import KEY, store_of
 
 pytestmark = pytest.mark.parametrize("kept_in", ["redis"], indirect=True)
 

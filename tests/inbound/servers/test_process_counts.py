@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.inbound.test_asgi_servers import Server
+from tests.inbound.servers.test_asgi_servers import Server
 
 pytestmark = pytest.mark.slow
 

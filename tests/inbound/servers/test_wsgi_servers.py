@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider.inbound.quotas.usage_db import read_usage
-from tests.inbound.test_asgi_servers import LARGE, MISTAKE, Connection, Server
+from tests.inbound.servers.test_asgi_servers import LARGE, MISTAKE, Connection, Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.promise]  # twenty servers, one after the other
 

@@ -15,7 +15,7 @@ import pytest
 
 from ezthrottle_provider.config import examine
 
-FOLDER = Path(__file__).resolve().parents[2] / "examples" / "closed_loop"
+FOLDER = Path(__file__).resolve().parents[3] / "examples" / "closed_loop"
 REGULARS = ("ada", "ben", "cleo")  # dora comes after three seconds and leaves after six
 
 pytestmark = pytest.mark.skipif(not FOLDER.is_dir(), reason="the examples are in the checkout, not in the wheel")

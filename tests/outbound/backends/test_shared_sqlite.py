@@ -17,8 +17,8 @@ from ezthrottle_provider.errors import ServerUnreachableError
 from ezthrottle_provider.outbound.backends.shared_sqlite import StorePeer
 from tests.helpers import until
 from tests.outbound.apis import API
+from tests.outbound.backends.test_closing import close_below, started
 from tests.outbound.conftest import Clients
-from tests.outbound.test_closing import close_below, started
 
 WORKER = """
 import sys, time

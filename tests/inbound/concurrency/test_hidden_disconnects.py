@@ -1,6 +1,6 @@
 """Overload where the server does not show that a client has left, in virtual time and on traffic drawn at random.
 
-``python -m tests.inbound.test_hidden_disconnects FIRST LAST`` prints the useful work of more seeds.
+``python -m tests.inbound.concurrency.test_hidden_disconnects FIRST LAST`` prints the useful work of more seeds.
 """
 
 from __future__ import annotations
