@@ -7,13 +7,14 @@
     ├── JobError             a job that is not accepted as it is (also a ValueError)
     │   ├── BodyTooLargeError    its body is too long
     │   └── IdempotencyError     its idempotency key belongs to another request
-    ├── AdmissionError       too many jobs wait; nothing was kept, try again later
-    ├── JobFailedError       a job that was waited for has ended without success; `result` holds the last answer
+    ├── AdmissionError       too many jobs wait; nothing was stored, try again later
+    ├── JobFailedError       a job that was waited for has failed; `result` has the last response
     ├── JobNotFoundError     no job has this id, or its result has expired (also a LookupError)
     ├── OverBudgetError      a call that costs more than a whole budget (also a ValueError)
+    ├── QuotaExceededError   a handler wants more than is left of a quota
     ├── StoreError           the store cannot read or write
     │   ├── StoreInUseError          another engine has this file open
-    │   └── ServerUnreachableError   the server does not answer
+    │   └── ServerUnreachableError   the server does not respond
     ├── AccessDeniedError    the server does not accept the API key
     ├── NoSecretError        no webhook secret is set (also a LookupError)
     └── SignatureError       a webhook without a valid signature (also a ValueError)
@@ -61,9 +62,9 @@ class EZThrottleError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One error (``E...``) or warning (``W...``) of a config, with the place of the value.
+    """One error (``E...``) or warning (``W...``) of a config, with the location of the value.
 
-    ``path`` leads from the root of the document to the value; it is empty for a whole file. ``place`` is
+    ``path`` leads from the root of the document to the value; it is empty for a whole file. ``place``, the source, is
     ``"file:line"``, ``"file"``, ``"environment NAME"``, ``"keyword"`` or similar. Neither ``message`` nor ``path``
     contains a secret. ``config.PROBLEMS`` explains the ids.
     """
@@ -123,7 +124,7 @@ class IdempotencyError(JobError):
 
 
 class AdmissionError(EZThrottleError):
-    """Too many jobs wait: ``limit_reason`` names the limit, ``current`` of ``limit`` are used. Nothing was kept."""
+    """Too many jobs wait: ``limit_reason`` names the limit, ``current`` of ``limit`` are used. None was stored."""
 
     def __init__(self, limit_reason: str, *, limit: int, current: int) -> None:
         super().__init__(f"too many jobs wait ({limit_reason}: {current:,} of {limit:,}); none of these was accepted")
@@ -139,21 +140,21 @@ _HINTS: Final = {
 
 
 class JobFailedError(EZThrottleError):
-    """A job has ended without success; ``result`` is its ``Result``, with the last answer if there was one."""
+    """A job has failed; ``result`` is its ``Result``, with the last response if there was one."""
 
     def __init__(self, result: Any) -> None:
-        answer = f"status {result.status_code}" if result.status_code else "no answer"
+        response = f"status {result.status_code}" if result.status_code else "no response"
         hint = _HINTS.get(result.reason, "")
-        super().__init__(f"job {result.job_id} failed: {result.reason or 'http_error'} ({answer}){hint}")
+        super().__init__(f"job {result.job_id} failed: {result.reason or 'http_error'} ({response}){hint}")
         self.result = result
 
 
 class JobNotFoundError(EZThrottleError, LookupError):
-    """No job has this id, or its result is no longer kept."""
+    """No job has this id, or its result is no longer stored."""
 
 
 class OverBudgetError(EZThrottleError, ValueError):
-    """A call costs more than the whole budget of its destination, so that its turn would never come."""
+    """A request costs more than the whole budget of its destination, so it could never be sent."""
 
     def __init__(self, unit: str, cost: float, amount: float, window_s: float) -> None:
         super().__init__(
@@ -166,7 +167,7 @@ class OverBudgetError(EZThrottleError, ValueError):
 
 
 class QuotaExceededError(EZThrottleError):
-    """Too little is left of a quota for what a handler wants to take. The queue answers it with its ``refusal``."""
+    """A handler wants more than is left of a quota. The middleware responds with ``refusal``, a 429 rejection."""
 
     def __init__(self, refusal: Any) -> None:
         super().__init__(f"too little is left of a quota; try again in {refusal.retry_after_s:.0f} s")
@@ -186,7 +187,7 @@ class StoreInUseError(StoreError):
 
 
 class ServerUnreachableError(StoreError):
-    """The server does not answer. It may have accepted a job; one with an ``idempotent_key`` can be sent again."""
+    """The server does not respond. It may have accepted a job; one with an ``idempotent_key`` can be sent again."""
 
 
 class AccessDeniedError(EZThrottleError):

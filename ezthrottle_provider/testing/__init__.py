@@ -2,8 +2,8 @@
 
 ``FakeClock`` and ``RecordingHook`` replace a clock and a hook. ``redis_server``, ``redis_cluster`` and
 ``redis_sentinel`` start real servers on loopback, without root. These end with the ``with`` block, and with the test
-process, even if that is killed. ``Proxy`` goes between a client and a server, and can delay, swallow or refuse
-everything. The import loads no Redis client and starts nothing.
+process, even if that is killed. ``Proxy`` goes between a client and a server, and can delay, drop or refuse
+all traffic. The import loads no Redis client and starts nothing.
 """
 
 from __future__ import annotations

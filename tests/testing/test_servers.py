@@ -422,7 +422,7 @@ def test_nothing_is_left_after_an_exception_in_the_block(tmp_path: Path, monkeyp
 
 @contextmanager
 def killed_parent(how: str, folder: Path) -> Iterator[tuple[int, int, int]]:
-    """The processes of a parent that was killed: its server's, its warden's, and the other that it started."""
+    """The processes of a parent that was killed: its server's, its supervisor's, and the other that it started."""
     parent = subprocess.Popen(
         [sys.executable, "-c", PARENT, how],
         env={**os.environ, "TMPDIR": str(folder)},
@@ -446,14 +446,14 @@ def killed_parent(how: str, folder: Path) -> Iterator[tuple[int, int, int]]:
 @pytest.mark.parametrize("how", ["running", "paused", "forked"])
 def test_nothing_is_left_after_the_parent_was_killed(how: str, tmp_path: Path) -> None:
     with killed_parent(how, tmp_path) as (server, keeper, _):
-        wait_until(lambda: not runs(keeper), timeout_s=5.0, message="the warden outlived its parent")
+        wait_until(lambda: not runs(keeper), timeout_s=5.0, message="the supervisor outlived its parent")
         assert not runs(server)
         assert [] == list(tmp_path.iterdir())
 
 
-def test_control_a_server_without_a_warden_outlives_its_parent(tmp_path: Path) -> None:
+def test_control_a_server_without_a_supervisor_outlives_its_parent(tmp_path: Path) -> None:
     with killed_parent("alone", tmp_path) as (_, keeper, other):
-        wait_until(lambda: not runs(keeper), timeout_s=5.0, message="the warden outlived its parent")
+        wait_until(lambda: not runs(keeper), timeout_s=5.0, message="the supervisor outlived its parent")
         assert runs(other)
 
 

@@ -1,14 +1,14 @@
-"""Keeps one program, and ends it when the process that asked for it has ended, however that happened.
+"""Supervises one program, and kills it when the parent process has exited, however that happened.
 
-Run as a script, by its path, in the folder of the program's files: ``python -I -S warden.py PARENT PROGRAM ...``. A
-byte on stdin is an order, answered with a line on stdout:
+Run as a script, by its path, in the folder of the program's files: ``python -I -S supervisor.py PARENT PROGRAM ...``.
+Each byte on stdin is a command, with a line on stdout as its reply:
 
 ``s``  start the program, with its output in the file ``log``; the process id, or ``!`` and why it could not be started
 ``?``  ``1`` while it runs, else ``0``
 ``p``, ``r``, ``k``  pause, resume, kill; ``1``, or ``0`` when it does not run
 
 When stdin ends, or the parent is gone although a fork of it still holds the pipe, the program is killed and the folder
-removed. The program is reaped here and nowhere else, so its process id is never another's while it is used.
+removed. The program is reaped here and nowhere else, so its process id cannot be reused while it is signalled.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ class Supervisor:
         self._pid = 0
 
     def serve(self) -> None:
-        """Follow orders until there is nobody left to give any; then end the program and remove the folder."""
+        """Execute commands until the parent is gone; then kill the program and remove the folder."""
         try:
             self._read_commands()
         except BrokenPipeError:
-            pass  # the parent ended between its order and the answer
+            pass  # the parent ended between its command and the reply
         finally:
             self._signal(signal.SIGKILL)
             self._remove()
@@ -98,7 +98,7 @@ class Supervisor:
                 os.unlink(entry)  # noqa: PTH108 - pathlib takes longer to load than all of this
             os.rmdir(os.getcwd())  # noqa: PTH106, PTH109
         except OSError:
-            pass  # a folder that somebody put there is no reason to stay
+            pass  # a subfolder stays behind; exit anyway
 
 
 if __name__ == "__main__":
