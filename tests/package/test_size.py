@@ -1,0 +1,70 @@
+"""The package and its functions stay small enough to read. A commit that raises a limit says why."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import ezthrottle_provider
+from tests.package.test_house_style import PACKAGES, modules_of, name_of
+
+pytestmark = pytest.mark.unit
+
+MAX_LINES = 55_000
+MAX_BRANCHES = 15
+SOURCE_SUFFIXES = frozenset({".py", ".lua", ".html", ".js", ".css"})
+# Plain tables of cases, which splitting would not make easier to read.
+TABLES: frozenset[str] = frozenset()
+
+_FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+_BRANCHES = (ast.If, ast.IfExp, ast.For, ast.AsyncFor, ast.While, ast.ExceptHandler, ast.match_case)
+
+
+def count_branches(node: ast.AST) -> int:
+    """Count conditions, loops, handlers, cases, ``and`` and ``or``; a nested function has its own count."""
+    count = 0
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, _FUNCTIONS):
+            continue
+        count += isinstance(child, _BRANCHES) + count_branches(child)
+        if isinstance(child, ast.comprehension):
+            count += 1 + len(child.ifs)
+        elif isinstance(child, ast.BoolOp):
+            count += len(child.values) - 1
+    return count
+
+
+def complex_functions() -> Iterator[str]:
+    for package in PACKAGES:
+        for path in modules_of(package):
+            for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+                if isinstance(node, _FUNCTIONS) and count_branches(node) > MAX_BRANCHES:
+                    yield f"{name_of(path, package)}.{node.name}"
+
+
+def test_the_package_stays_below_its_ceiling() -> None:
+    sources = [path for path in Path(ezthrottle_provider.__file__).parent.rglob("*") if path.suffix in SOURCE_SUFFIXES]
+    assert {path.suffix for path in sources} == SOURCE_SUFFIXES
+    assert sum(path.read_bytes().count(b"\n") for path in sources) <= MAX_LINES
+
+
+def test_only_tables_of_cases_have_many_branches() -> None:
+    assert TABLES == set(complex_functions())
+
+
+def test_each_kind_of_branch_is_counted() -> None:
+    source = """
+def outer(items):
+    def inner():
+        return 1 if items else 0
+    for item in items:
+        while item and item.next or item.last:
+            try:
+                return [one for one in item if one]
+            except KeyError:
+                pass
+"""
+    assert 7 == count_branches(ast.parse(source).body[0])
