@@ -55,7 +55,7 @@ def test_three_commands_lead_from_an_empty_directory_to_a_fair_queue(tmp_path: P
         response = ask(port, {"x-api-key": "key-of-anna"})
         assert response.status == 200
         assert float(response.headers["x-ezthrottle-rps"]) > 0
-        assert response.headers["x-ezthrottle-max-concurrent"] == "32"
+        assert response.headers["x-ezthrottle-max-concurrent"] == "4"  # the initial window: nothing is measured yet
     finally:
         server.terminate()
         server.communicate(timeout=10)
