@@ -103,7 +103,7 @@ def with_quota(quota, **options):
 
 def caller_of(provider, token, address):
     headers = [(b"authorization", f"Bearer {token}".encode())] if token else []
-    return provider.caller({"type": "http", "headers": headers, "client": (address, 1)})
+    return provider.identify({"type": "http", "headers": headers, "client": (address, 1)})
 
 
 def test_all_keys_of_an_account_use_one_quota(serve):
@@ -230,7 +230,7 @@ def test_only_who_is_chosen_waits(enforce, most):
 def test_a_share_chooses_the_same_customers_in_each_process_and_when_it_grows():
     def chosen(share):
         provider = Provider(enforce=share)
-        policy = type("Policy", (), {"chosen": False})
+        policy = type("Policy", (), {"in_rollout": False})
         return {
             n for n in range(2000) if provider.rollout.is_enforced(provider.directory.caller_of(Customer(n)), policy)
         }

@@ -6,15 +6,13 @@ import dataclasses
 import gc
 import logging
 import threading
-from collections.abc import Collection
-from dataclasses import dataclass
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ezthrottle_provider.api_keys import hash_key, public_hash
-from ezthrottle_provider.config import CustomerEntry, Tier
+from ezthrottle_provider.config import CustomerEntry, InboundConfig, Tier
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.inbound.identity.directory import MAX_UNVERIFIED, Directory
 from ezthrottle_provider.scheduling.callers import Limits
@@ -28,12 +26,13 @@ HASH = hash_key(KEY, SECRET)
 ADDRESS = "203.0.113.9"
 
 
-def directory(identify="header:x-api-key", **options):
-    return Directory(**{"identify": identify, "secret": SECRET, "clock": FakeClock(), **options})
+def directory(identify="header:x-api-key", *, secret=SECRET, clock=None, on_failure=lambda error: None, **options):
+    config = InboundConfig(identify=identify, **options)
+    return Directory(config, secret=secret, on_failure=on_failure, clock=clock or FakeClock())
 
 
-def values(terms):
-    return (terms.weight, terms.rps, terms.max_concurrent)
+def values(limits):
+    return (limits.weight, limits.rps, limits.max_concurrent)
 
 
 class Accounts:
@@ -55,16 +54,16 @@ class Accounts:
 
 
 def test_a_key_that_nobody_verified_belongs_to_its_address():
-    caller = directory().caller(KEY, ADDRESS)
+    caller = directory().lookup(KEY, ADDRESS)
 
     assert ("ip:203.0.113.9", HASH, False, "unverified") == (caller.customer, caller.key, caller.verified, caller.tier)
-    assert 1.0 == caller.terms.weight
+    assert 1.0 == caller.limits.weight
 
 
 def test_a_thousand_forged_keys_are_one_customer_and_control_with_trust_they_are_a_thousand():
     keys = [b"forged %d" % number for number in range(1_000)]
-    forged = [directory().caller(key, ADDRESS) for key in keys]
-    trusted = [directory(trust_keys=True).caller(key, ADDRESS) for key in keys]
+    forged = [directory().lookup(key, ADDRESS) for key in keys]
+    trusted = [directory(trust_keys=True).lookup(key, ADDRESS) for key in keys]
 
     assert 1 == len({caller.customer for caller in forged})
     assert 1_000 == len({caller.key for caller in forged})
@@ -73,38 +72,38 @@ def test_a_thousand_forged_keys_are_one_customer_and_control_with_trust_they_are
 
 def test_no_key_is_the_key_dash():
     for trust_keys in (False, True):
-        caller = directory(trust_keys=trust_keys).caller(None, ADDRESS)
+        caller = directory(trust_keys=trust_keys).lookup(None, ADDRESS)
 
         assert ("ip:203.0.113.9", "-", False) == (caller.customer, caller.key, caller.verified)
 
 
 def test_all_unverified_callers_share_their_terms():
     known = directory(tiers={"unverified": Tier(weight=0.5, max_concurrent=2)})
-    one, other = known.caller(KEY, ADDRESS), known.caller(None, "another address")
+    one, other = known.lookup(KEY, ADDRESS), known.lookup(None, "another address")
 
-    assert one.terms is other.terms
-    assert (0.5, None, 2) == values(one.terms)
+    assert one.limits is other.limits
+    assert (0.5, None, 2) == values(one.limits)
 
 
 def test_a_trusted_key_is_the_customer_from_whatever_address():
     known = directory(trust_keys=True, tiers={"default": Tier(weight=3)})
-    caller = known.caller(KEY, ADDRESS)
+    caller = known.lookup(KEY, ADDRESS)
 
     assert ("key:" + HASH, HASH, True, "default") == (caller.customer, caller.key, caller.verified, caller.tier)
-    assert 3 == caller.terms.weight
-    assert caller is known.caller(KEY, "another address")
+    assert 3 == caller.limits.weight
+    assert caller is known.lookup(KEY, "another address")
 
 
 def test_the_user_of_the_framework_is_a_verified_customer():
-    caller = directory("user").caller("ann", ADDRESS)
+    caller = directory("user").lookup("ann", ADDRESS)
 
     assert ("user:" + hash_key(b"ann", SECRET), True) == (caller.customer, caller.verified)
-    assert not directory("user").caller(None, ADDRESS).verified
+    assert not directory("user").lookup(None, ADDRESS).verified
 
 
 def test_an_address_is_the_customer_and_verified_only_when_trusted():
-    assert ("ip:203.0.113.9", "-", False) == dataclasses.astuple(directory("ip").caller(None, ADDRESS))[:3]
-    assert ("ip:203.0.113.9", "-", True) == dataclasses.astuple(directory("ip", trust_keys=True).caller(None, ADDRESS))[
+    assert ("ip:203.0.113.9", "-", False) == dataclasses.astuple(directory("ip").lookup(None, ADDRESS))[:3]
+    assert ("ip:203.0.113.9", "-", True) == dataclasses.astuple(directory("ip", trust_keys=True).lookup(None, ADDRESS))[
         :3
     ]
 
@@ -112,43 +111,43 @@ def test_an_address_is_the_customer_and_verified_only_when_trusted():
 def test_a_customer_of_the_config_is_known_by_the_hash_of_any_of_its_keys():
     entry = CustomerEntry(tier="pro", rps=7, key_hashes=(public_hash(KEY), public_hash(b"another")))
     known = directory(tiers={"pro": Tier(weight=4, max_concurrent=10)}, customers={"acme": entry})
-    one, other = known.caller(KEY, ADDRESS), known.caller(b"another", ADDRESS)
+    one, other = known.lookup(KEY, ADDRESS), known.lookup(b"another", ADDRESS)
 
     assert ("id:acme", HASH, True, "pro") == (one.customer, one.key, one.verified, one.tier)
-    assert (4, 7, 10) == values(one.terms)
+    assert (4, 7, 10) == values(one.limits)
     assert "id:acme" == other.customer
-    assert one.terms is other.terms
-    assert not known.caller(b"a third", ADDRESS).verified
+    assert one.limits is other.limits
+    assert not known.lookup(b"a third", ADDRESS).verified
 
 
 async def test_resolve_names_the_customer_with_tier_weight_and_priority():
     accounts = Accounts(k1=Customer("acme", tier="pro", priority=9), k2=Customer("acme", tier="pro", weight=6))
     known = directory(resolve=accounts, tiers={"pro": Tier(weight=4, rps=50)})
 
-    assert known.caller(b"k1", ADDRESS) is None
-    found = await known.find(b"k1", ADDRESS)
+    assert known.lookup(b"k1", ADDRESS) is None
+    found = await known.resolve(b"k1", ADDRESS)
     assert ("id:acme", True, 9, "pro") == (found.customer, found.verified, found.priority, found.tier)
-    assert (4, 50, None) == values(found.terms)
-    assert found is known.caller(b"k1", "another address")
-    assert (6, 50, None) == values((await known.find(b"k2", ADDRESS)).terms)
+    assert (4, 50, None) == values(found.limits)
+    assert found is known.lookup(b"k1", "another address")
+    assert (6, 50, None) == values((await known.resolve(b"k2", ADDRESS)).limits)
 
 
 def test_what_resolve_does_not_know_is_unverified_and_threads_can_ask_too():
     accounts = Accounts()
     known = directory(resolve=accounts)
 
-    assert known.caller(b"k1", ADDRESS) is None
+    assert known.lookup(b"k1", ADDRESS) is None
     assert not known.resolve_blocking(b"k1", ADDRESS).verified
-    assert "ip:203.0.113.9" == known.caller(b"k1", ADDRESS).customer
-    assert known.caller(b"k1", "another address") is None
+    assert "ip:203.0.113.9" == known.lookup(b"k1", ADDRESS).customer
+    assert known.lookup(b"k1", "another address") is None
     assert ["k1"] == accounts.asked
 
 
 def test_resolve_is_not_asked_about_no_key_nor_about_a_customer_of_the_config():
     known = directory(resolve=Accounts(), customers={"acme": CustomerEntry(key_hashes=(public_hash(KEY),))})
 
-    assert not known.caller(None, ADDRESS).verified
-    assert "id:acme" == known.caller(KEY, ADDRESS).customer
+    assert not known.lookup(None, ADDRESS).verified
+    assert "id:acme" == known.lookup(KEY, ADDRESS).customer
 
 
 def test_what_is_verified_already_stays_so_when_resolve_does_not_know_it_or_fails():
@@ -171,9 +170,9 @@ def test_a_failing_resolve_makes_callers_unverified_with_an_event_and_never_rais
 def test_addresses_can_be_resolved_too():
     known = directory("ip", resolve=Accounts(**{ADDRESS: Customer("acme")}))
 
-    assert known.caller(None, ADDRESS) is None
+    assert known.lookup(None, ADDRESS) is None
     assert "id:acme" == known.resolve_blocking(None, ADDRESS).customer
-    assert "id:acme" == known.caller(None, ADDRESS).customer
+    assert "id:acme" == known.lookup(None, ADDRESS).customer
     assert not known.resolve_blocking(None, "another address").verified
 
 
@@ -184,7 +183,7 @@ def test_a_tier_that_is_not_configured_is_the_default_with_one_warning(caplog):
     with caplog.at_level(logging.WARNING):
         callers = [known.resolve_blocking(key, ADDRESS) for key in (b"k1", b"k2")]
 
-    assert [("default", 2)] * 2 == [(caller.tier, caller.terms.weight) for caller in callers]
+    assert [("default", 2)] * 2 == [(caller.tier, caller.limits.weight) for caller in callers]
     assert ["UnknownTier"] * 2 == heard
     assert 1 == len(caplog.records)
     assert "'gold'" in caplog.text
@@ -196,9 +195,9 @@ def test_a_customer_that_resolve_names_gets_what_the_config_lists_of_it():
     known = directory(resolve=accounts, tiers={"pro": Tier(weight=4), "free": Tier()}, customers={"acme": entry})
 
     caller = known.resolve_blocking(b"k1", ADDRESS)
-    assert ("pro", (4, None, 3)) == (caller.tier, values(caller.terms))
+    assert ("pro", (4, None, 3)) == (caller.tier, values(caller.limits))
     caller = known.resolve_blocking(b"k2", ADDRESS)
-    assert ("free", (1, None, 3)) == (caller.tier, values(caller.terms))
+    assert ("free", (1, None, 3)) == (caller.tier, values(caller.limits))
 
 
 def test_all_customers_of_a_shared_queue_are_one_with_a_key_each():
@@ -208,13 +207,13 @@ def test_all_customers_of_a_shared_queue_are_one_with_a_key_each():
 
     assert ("tier:free", "id:acme", True, False) == (one.customer, one.key, one.verified, one.account_queue)
     assert ("tier:free", "id:other") == (other.customer, other.key)
-    assert one.terms is other.terms
-    assert (1, None, 5) == values(one.terms)
+    assert one.limits is other.limits
+    assert (1, None, 5) == values(one.limits)
 
 
 def test_unverified_callers_can_share_a_queue_and_stay_unverified():
     known = directory(tiers={"unverified": Tier(shared_queue=True)})
-    caller = known.caller(KEY, ADDRESS)
+    caller = known.lookup(KEY, ADDRESS)
 
     assert ("tier:unverified", "ip:203.0.113.9", False) == (caller.customer, caller.key, caller.verified)
 
@@ -226,7 +225,7 @@ def test_an_update_changes_the_terms_of_those_who_wait_already():
     entry = CustomerEntry(tier="pro", key_hashes=(public_hash(KEY),))
     accounts = Accounts(k1=Customer("one", tier="pro"), k2=Customer("two", tier="pro", weight=7))
     known = directory(resolve=accounts, tiers={"pro": Tier(weight=4)}, customers={"acme": entry})
-    listed = known.caller(KEY, ADDRESS)
+    listed = known.lookup(KEY, ADDRESS)
     plain, weighted = (known.resolve_blocking(key, ADDRESS) for key in (b"k1", b"k2"))
     unverified = known.resolve_blocking(b"k3", ADDRESS)
 
@@ -234,27 +233,27 @@ def test_an_update_changes_the_terms_of_those_who_wait_already():
         tiers={"pro": Tier(weight=8, rps=50), "unverified": Tier(weight=0.1)},
         customers={"acme": dataclasses.replace(entry, max_concurrent=2)},
     )
-    assert (8, 50, 2) == values(listed.terms)
-    assert (8, 50, None) == values(plain.terms)
-    assert (7, 50, None) == values(weighted.terms)
-    assert 0.1 == unverified.terms.weight
+    assert (8, 50, 2) == values(listed.limits)
+    assert (8, 50, None) == values(plain.limits)
+    assert (7, 50, None) == values(weighted.limits)
+    assert 0.1 == unverified.limits.weight
 
     known.update(tiers={"default": Tier(weight=2)}, customers={})
-    assert [2, 2, 7, 1] == [caller.terms.weight for caller in (listed, plain, weighted, unverified)]
+    assert [2, 2, 7, 1] == [caller.limits.weight for caller in (listed, plain, weighted, unverified)]
 
 
 def test_an_update_is_seen_by_the_next_request_of_a_known_caller():
     known = directory(trust_keys=True)
-    assert "key:" + HASH == known.caller(KEY, ADDRESS).customer
+    assert "key:" + HASH == known.lookup(KEY, ADDRESS).customer
 
     known.update(
         tiers={"pro": Tier(weight=8)}, customers={"acme": CustomerEntry(tier="pro", key_hashes=(public_hash(KEY),))}
     )
-    caller = known.caller(KEY, ADDRESS)
-    assert ("id:acme", "pro", 8) == (caller.customer, caller.tier, caller.terms.weight)
+    caller = known.lookup(KEY, ADDRESS)
+    assert ("id:acme", "pro", 8) == (caller.customer, caller.tier, caller.limits.weight)
 
     known.update(tiers={}, customers={})
-    assert "key:" + HASH == known.caller(KEY, ADDRESS).customer
+    assert "key:" + HASH == known.lookup(KEY, ADDRESS).customer
 
 
 def test_the_newest_word_of_resolve_counts_for_all_requests_of_a_customer():
@@ -264,8 +263,8 @@ def test_the_newest_word_of_resolve_counts_for_all_requests_of_a_customer():
     clock.advance(60.0)
     accounts.customers["k1"] = Customer("acme", weight=9)
 
-    assert waiting.terms is known.resolve_blocking(b"k1", ADDRESS).terms
-    assert 9 == waiting.terms.weight
+    assert waiting.limits is known.resolve_blocking(b"k1", ADDRESS).limits
+    assert 9 == waiting.limits.weight
 
 
 def test_terms_of_single_customers_live_no_longer_than_their_callers():
@@ -285,14 +284,14 @@ def test_names_of_tiers_that_are_gone_do_not_pile_up():
     for number in range(100):
         known.update(tiers={f"tier {number}": Tier()}, customers={})
 
-    assert {"default", "unverified", "tier 99"} == set(known._terms)
+    assert {"default", "unverified", "tier 99"} == set(known._tier_limits)
 
 
 def test_an_entry_may_name_an_address_as_logs_do():
     known = directory(customers={"ip:203.0.113.9": CustomerEntry(weight=100)})
 
-    assert 100 == known.caller(None, ADDRESS).terms.weight
-    assert 1 == known.caller(None, "203.0.113.10").terms.weight
+    assert 100 == known.lookup(None, ADDRESS).limits.weight
+    assert 1 == known.lookup(None, "203.0.113.10").limits.weight
 
 
 # The cache
@@ -301,11 +300,11 @@ def test_an_entry_may_name_an_address_as_logs_do():
 def test_a_known_caller_is_remembered_for_a_minute():
     clock = FakeClock()
     known = directory(trust_keys=True, clock=clock)
-    caller = known.caller(KEY, ADDRESS)
+    caller = known.lookup(KEY, ADDRESS)
     clock.advance(59.9)
-    assert caller is known.caller(KEY, ADDRESS)
+    assert caller is known.lookup(KEY, ADDRESS)
     clock.advance(0.1)
-    assert caller is not known.caller(KEY, ADDRESS)
+    assert caller is not known.lookup(KEY, ADDRESS)
 
 
 @pytest.mark.parametrize(("customer", "seconds"), [(Customer("acme"), 60.0), (None, 10.0)])
@@ -318,7 +317,7 @@ def test_an_answer_of_resolve_is_relied_on_for_its_time_and_not_twice(customer, 
     assert known.resolve_blocking(b"k1", ADDRESS).verified is (customer is not None)
     assert 1 == len(accounts.asked)
     clock.advance(1)
-    assert known.caller(b"k1", ADDRESS) is None
+    assert known.lookup(b"k1", ADDRESS) is None
 
 
 def test_a_key_that_was_withdrawn_is_unverified_after_a_minute():
@@ -328,44 +327,44 @@ def test_a_key_that_was_withdrawn_is_unverified_after_a_minute():
     accounts.customers.clear()
     clock.advance(60)
 
-    assert known.caller(b"k1", ADDRESS) is None
+    assert known.lookup(b"k1", ADDRESS) is None
     assert not known.resolve_blocking(b"k1", ADDRESS).verified
-    assert not known.caller(b"k1", ADDRESS).verified
+    assert not known.lookup(b"k1", ADDRESS).verified
 
 
 def test_any_number_of_forged_keys_is_bounded_and_pushes_out_no_customer():
     known = directory(customers={"acme": CustomerEntry(key_hashes=(public_hash(KEY),))})
-    caller = known.caller(KEY, ADDRESS)
+    caller = known.lookup(KEY, ADDRESS)
     for number in range(MAX_UNVERIFIED + 10):
-        known.caller(b"forged %d" % number, ADDRESS)
+        known.lookup(b"forged %d" % number, ADDRESS)
 
-    assert caller is known.caller(KEY, ADDRESS)
+    assert caller is known.lookup(KEY, ADDRESS)
     assert len(known._by_address) <= MAX_UNVERIFIED
     assert (b"forged %d" % (MAX_UNVERIFIED + 9), ADDRESS) in known._by_address, "the oldest go first"
 
 
 def test_a_long_key_is_remembered_by_its_hash_alone():
     known, long = directory(trust_keys=True), b"k" * 257
-    caller = known.caller(long, ADDRESS)
+    caller = known.lookup(long, ADDRESS)
 
-    assert caller is known.caller(long, ADDRESS)
+    assert caller is known.lookup(long, ADDRESS)
     assert [(caller.key,)] == list(known.by_key)
 
 
 def test_nobody_becomes_another_by_presenting_the_hash_of_its_long_key():
-    known = directory(lambda headers, scope: None, trust_keys=True)
-    victim = known.caller("k" * 300, ADDRESS)
+    known = directory(trust_keys=True)
+    victim = known.lookup("k" * 300, ADDRESS)
 
-    assert victim.customer != known.caller(victim.key, ADDRESS).customer
+    assert victim.customer != known.lookup(victim.key, ADDRESS).customer
 
 
 def test_raw_keys_are_swept_a_minute_later():
     clock = FakeClock()
     known = directory(clock=clock, customers={"acme": CustomerEntry(key_hashes=(public_hash(KEY),))})
-    known.caller(KEY, ADDRESS)
-    known.caller(b"another", ADDRESS)
+    known.lookup(KEY, ADDRESS)
+    known.lookup(b"another", ADDRESS)
     clock.advance(60)
-    known.caller(None, ADDRESS)
+    known.lookup(None, ADDRESS)
 
     assert ({}, [(None, ADDRESS)]) == (known.by_key, list(known._by_address))
 
@@ -386,7 +385,7 @@ def test_threads_see_one_customer_while_the_config_changes():
 
     def look():
         while not stop.is_set():
-            seen.add(known.caller(KEY, ADDRESS).customer)
+            seen.add(known.lookup(KEY, ADDRESS).customer)
 
     threads = [threading.Thread(target=look) for _ in range(4)]
     for thread in threads:
@@ -398,41 +397,10 @@ def test_threads_see_one_customer_while_the_config_changes():
         thread.join(10)
 
     assert {"id:acme"} == seen
-    assert 199 == known.caller(KEY, ADDRESS).terms.weight
+    assert 199 == known.lookup(KEY, ADDRESS).limits.weight
 
 
 # What it takes
-
-
-@dataclass(frozen=True)
-class AnyTier:
-    weight: float = 2.0
-    rps: float | None = None
-    max_concurrent: int | None = None
-    shared_queue: bool = False
-
-
-@dataclass(frozen=True)
-class AnyCustomer:
-    tier: str = "default"
-    key_hashes: Collection[str] = (public_hash(KEY),)
-    weight: float | None = None
-    rps: float | None = None
-    max_concurrent: int | None = None
-
-
-def test_tiers_and_customers_may_be_of_any_class_that_has_the_attributes():
-    known = directory(tiers={"default": AnyTier()}, customers={"acme": AnyCustomer()})
-
-    caller = known.caller(KEY, ADDRESS)
-
-    assert ("id:acme", HASH, True, 5, "default") == (
-        caller.customer,
-        caller.key,
-        caller.verified,
-        caller.priority,
-        caller.tier,
-    )
 
 
 def test_keys_and_addresses_are_read_from_a_request_by_the_same_object():
@@ -448,10 +416,10 @@ keys = st.none() | st.binary(min_size=1, max_size=300) | st.text(min_size=1, max
 @given(keys, st.text(max_size=64), st.booleans())
 def test_any_key_and_address_is_somebody_and_the_key_is_not_shown(key, address, trust_keys):
     known = directory(trust_keys=trust_keys)
-    caller = known.caller(key, address)
+    caller = known.lookup(key, address)
 
-    assert caller == known.caller(key, address)
-    assert isinstance(caller.terms, Limits)
+    assert caller == known.lookup(key, address)
+    assert isinstance(caller.limits, Limits)
     assert caller.verified is (trust_keys and key is not None)
     assert key is None or len(key) < 3 or str(key) not in caller.key
 
@@ -460,9 +428,9 @@ async def test_another_tier_is_other_terms_so_that_old_limits_hold_nobody_back()
     tiers = {"free": Tier(max_concurrent=1), "pro": Tier()}
     accounts = Accounts(acme=Customer("acme", tier="free", weight=2.0))
     made = directory(resolve=accounts, tiers=tiers)
-    before = await made.find(b"acme", ADDRESS)
+    before = await made.resolve(b"acme", ADDRESS)
     accounts.customers["acme"] = Customer("acme", tier="pro", weight=2.0)
     made._clock.advance(61.0)
-    after = await made.find(b"acme", ADDRESS)
-    assert (1, None) == (before.terms.max_concurrent, after.terms.max_concurrent)
-    assert before.terms is not after.terms
+    after = await made.resolve(b"acme", ADDRESS)
+    assert (1, None) == (before.limits.max_concurrent, after.limits.max_concurrent)
+    assert before.limits is not after.limits

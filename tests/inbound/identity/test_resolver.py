@@ -49,8 +49,8 @@ def resolved(lookups, key, now, customer=ACME, *, failed=False):
     """One whole lookup that nothing delays."""
     lookup, _ = join(lookups, key, now=now)
     assert [lookup] == lookups.start(now)
-    lookups.settle(lookup, now, customer=customer, failed=failed)
-    return lookup.answer
+    lookups.finish(lookup, now, customer=customer, failed=failed)
+    return lookup.result
 
 
 # What is remembered
@@ -196,7 +196,7 @@ def test_a_full_line_makes_place_for_another_address_at_the_cost_of_the_longest(
 
     honest, victim = join(lookups, "honest", "honest")
     assert flood[9] is victim
-    assert victim.answer.customer is None
+    assert victim.result.customer is None
     assert 10 == lookups.waiting
     assert [flood[0]] == lookups.start(0.0)
     lookups.finish(flood[0], 0.0, customer=None, failed=False)
@@ -227,7 +227,7 @@ def test_a_lookup_waits_no_longer_than_the_time_limit_for_its_call():
 
     assert not lookups.time_out(waiting, 0.9)
     assert lookups.time_out(waiting, 1.0)
-    assert LookupResult(None, 1.0 + RETRY_AFTER_S) == waiting.answer
+    assert LookupResult(None, 1.0 + RETRY_AFTER_S) == waiting.result
     assert 0 == lookups.waiting
     assert not lookups.time_out(waiting, 1.0)
     lookups.finish(running, 1.0, customer=None, failed=False)
@@ -462,14 +462,14 @@ def test_a_sync_function_that_returns_a_coroutine_is_a_failure(ask):
 def test_a_call_that_hangs_is_given_up_after_the_time_limit(colour, ask):
     accounts = Accounts()
     accounts.hanging = True
-    resolver = resolver_of(accounts, colour, time.monotonic, time_limit_s=0.02)
+    resolver = resolver_of(accounts, colour, time.monotonic, timeout_s=0.02)
 
     assert ask(resolver, "key", "a").customer is None
     accounts.released.set()
     assert ["TimeoutError"] == accounts.failures
 
 
-def test_what_a_thread_says_after_the_time_limit_still_counts():
+def test_what_a_thread_says_after_the_timeout_still_counts():
     accounts, clock = Accounts(), FakeClock()
     accounts.hanging = True
     resolver = resolver_of(accounts, "sync", clock, limit=1)
@@ -490,7 +490,7 @@ def test_what_a_thread_says_after_the_time_limit_still_counts():
 def begin_blocking(resolver, key):
     """The first half of ``resolve_blocking``: the caller has joined and its call has begun."""
     woken = threading.Event()
-    return resolver._join(key, "a", woken.set, resolver._in_thread(key)), woken
+    return resolver._join(key, "a", woken.set, resolver._thread_runner(key)), woken
 
 
 async def test_a_hundred_tasks_with_one_key_make_one_call(colour):
@@ -563,12 +563,12 @@ async def test_cancelling_those_who_wait_leaks_nothing(colour):
     lookups = resolver._lookups
     assert (1, 0, {}) == (lookups.running, lookups.waiting, dict(lookups._queues))
     accounts.released.set()
-    (running,) = lookups._open.values()
+    (running,) = lookups._active.values()
     assert set() == running.wakers
     if running.task is not None:
         running.task.cancel()
     await soon(lambda: not lookups.running)
-    assert {} == lookups._open
+    assert {} == lookups._active
 
 
 async def test_a_call_goes_on_for_others_when_the_one_who_asked_first_is_cancelled():
@@ -615,7 +615,7 @@ def test_what_cannot_be_run_fails_one_after_the_other_without_exhausting_the_sta
     lookups = [resolver._lookups.join(str(n), "a", 0.0, run)[0] for n in range(5_000)]
     resolver._run(resolver._lookups.start(0.0))
 
-    assert {LookupResult(None, RETRY_AFTER_S)} == {lookup.answer for lookup in lookups}
+    assert {LookupResult(None, RETRY_AFTER_S)} == {lookup.result for lookup in lookups}
     assert ["RuntimeError"] * 5_000 == accounts.failures
 
 
@@ -631,7 +631,7 @@ def test_no_raw_key_stands_in_a_repr_or_is_kept_after_the_lookup(colour, ask):
     accounts = Accounts()
     resolver = resolver_of(accounts, colour)
     ask(resolver, "very-secret-key", "a")
-    lookup = Lookup("hash", "a", 0.0, resolver._in_thread("very-secret-key"))
+    lookup = Lookup("hash", "a", 0.0, resolver._thread_runner("very-secret-key"))
 
     shown = repr(vars(resolver)) + repr(resolver) + repr(lookup) + repr(resolver._lookups._found)
     assert "very-secret-key" not in shown
