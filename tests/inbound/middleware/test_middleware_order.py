@@ -96,7 +96,7 @@ def test_all_that_run_too_late_are_named_at_once(caplog: Any) -> None:
 
 def test_cors_inside_the_queue_is_named(caplog: Any) -> None:
     (text,) = told(caplog, CORS, QUEUE, identify="ip")
-    assert "browsers cannot read a refusal" in text
+    assert "browsers cannot read a rejection" in text
     assert [] == told(caplog, QUEUE, CORS, identify="ip")
 
 

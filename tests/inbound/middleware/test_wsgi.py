@@ -546,7 +546,7 @@ def test_greenlets_wait_for_nobody_but_a_flood_leaves_connections_free():
     house = House(max_concurrent=None)
     house.provider.hosting.detect(frame_of(gunicorn("gevent", worker_connections=80)))
     scheduler = limited(house, 32)
-    assert (80 - 32, 10) == (scheduler.max_queue_total, scheduler.reserve)
+    assert (80 - 32, 10) == (scheduler.max_queue_total, scheduler.reserved_places)
 
 
 @pytest.mark.parametrize(
