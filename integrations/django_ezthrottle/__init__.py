@@ -8,8 +8,8 @@
 
     from django_ezthrottle.decorators import exempt, policy    # @exempt, @policy(cost=10)
 
-``conf`` reads the setting and creates the ``provider``. ``middleware`` queues requests, with the policies of
-``decorators``. ``checks`` are for ``manage.py check``; ``throttling`` is for Django REST framework.
+``conf`` reads the setting and creates the ``provider``. ``middleware`` queues requests, with the settings from
+``decorators``. ``checks`` is for ``manage.py check``; ``throttling`` is for Django REST framework.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The app, for ``INSTALLED_APPS``: it brings the system checks and ``manage.py ezthrottle``."""
+"""The Django app for ``INSTALLED_APPS``. It provides the system checks and ``manage.py ezthrottle``."""
 
 from __future__ import annotations
 

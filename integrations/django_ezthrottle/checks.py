@@ -6,7 +6,7 @@ E002      ``identify`` is ``"user"``, but ``AuthenticationMiddleware`` is missin
 E003      ``identify`` is ``"user"``, but ``FairQueueMiddleware`` comes before ``AuthenticationMiddleware``
 W001      the app is installed, but its middleware is not, so no request queues
 W002      ``FairQueueMiddleware`` comes before ``CorsMiddleware``
-W003      ``FairQueueMiddleware`` comes after ``UpdateCacheMiddleware``, so caches store the pace of one customer
+W003      ``FairQueueMiddleware`` comes after ``UpdateCacheMiddleware``, so one customer's headers are cached
 W004      a warning about the config, with ``check --deploy``
 ========  ==============================================================================================================
 """
@@ -16,24 +16,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.utils.module_loading import import_string
 
 from ezthrottle_provider.config import examine
-from ezthrottle_provider.errors import ConfigError
+from ezthrottle_provider.errors import ConfigError, Problem
 
 from .conf import SETTING, make_provider, provider_arguments
 
-if TYPE_CHECKING:
-    from ezthrottle_provider.errors import Problem
-
-__all__ = ["TAG", "check_config", "check_config_warnings", "check_middleware", "is_middleware_installed"]
-
 TAG: Final = "ezthrottle"
-"""``manage.py check --tag ezthrottle`` runs these alone."""
+"""``manage.py check --tag ezthrottle`` runs only these checks."""
 
 _logger: Final = logging.getLogger("ezthrottle_provider")
 
@@ -44,7 +39,7 @@ _CACHE: Final = "django.middleware.cache.UpdateCacheMiddleware"
 
 
 def check_config(**options: Any) -> list[CheckMessage]:
-    """Return all errors of the config, with which the app would not start."""
+    """Return the config errors that would stop the app from starting."""
     was_disabled, _logger.disabled = _logger.disabled, True  # its warnings are logged when the server starts
     try:
         make_provider(usage_db="").close()  # without usage_db, so that a check creates no file
@@ -57,8 +52,8 @@ def check_config(**options: Any) -> list[CheckMessage]:
 
 def check_config_warnings(**options: Any) -> list[CheckMessage]:
     """Return the warnings of the config."""
-    given = provider_arguments()
-    warnings = examine(given["config"], framework=given["framework"]).warnings
+    arguments = provider_arguments()
+    warnings = examine(arguments["config"], framework=arguments["framework"]).warnings
     return [Warning(*_message_and_hint(warning), id="ezthrottle.W004") for warning in warnings]
 
 
@@ -67,14 +62,8 @@ def check_middleware(**options: Any) -> list[CheckMessage]:
     names = _class_names(tuple(settings.MIDDLEWARE))
     queue = _position(_FAIR_QUEUE, names)
     if queue is None:
-        hint = f'Add "{_FAIR_QUEUE}" to MIDDLEWARE.'
-        return [
-            Warning(
-                "django_ezthrottle is installed, but its middleware is not, so no request queues.",
-                hint,
-                id="ezthrottle.W001",
-            )
-        ]
+        text = "django_ezthrottle is installed, but its middleware is not, so no request queues."
+        return [Warning(text, f'Add "{_FAIR_QUEUE}" to MIDDLEWARE.', id="ezthrottle.W001")]
     messages: list[CheckMessage] = []
     authentication, cors, cache = (_position(name, names) for name in (_AUTHENTICATION, _CORS, _CACHE))
     by_user = _identifies_users()
@@ -86,29 +75,26 @@ def check_middleware(**options: Any) -> list[CheckMessage]:
         hint = "Put it after AuthenticationMiddleware, which finds the user of a request."
         messages.append(Error(text, hint, id="ezthrottle.E003"))
     if cors is not None and queue < cors:
-        hint = "Put it after CorsMiddleware; otherwise browsers cannot read its refusals."
+        hint = "Put it after CorsMiddleware; otherwise browsers cannot read its rejections."
         messages.append(Warning("FairQueueMiddleware comes before CorsMiddleware.", hint, id="ezthrottle.W002"))
     if cache is not None and cache < queue and not by_user:  # with a session, responses are cached for each user
-        text = (
-            "FairQueueMiddleware comes after UpdateCacheMiddleware, so the pace of one customer is cached for others."
-        )
+        text = "FairQueueMiddleware comes after UpdateCacheMiddleware, so one customer's rate is cached for others."
         messages.append(Warning(text, "Put it before UpdateCacheMiddleware.", id="ezthrottle.W003"))
     return messages
 
 
 def is_middleware_installed() -> bool:
-    """Tell whether ``FairQueueMiddleware`` is in ``MIDDLEWARE``."""
+    """Return whether ``FairQueueMiddleware`` is in ``MIDDLEWARE``."""
     return _position(_FAIR_QUEUE, _class_names(tuple(settings.MIDDLEWARE))) is not None
 
 
 def _message_and_hint(problem: Problem) -> tuple[str, str]:
-    """Return the message and the hint for a problem."""
     return f"{SETTING}: {problem.key or 'the config'} {problem.message}", f"{problem.id}, in: {problem.place}"
 
 
 def _identifies_users() -> bool:
-    given = provider_arguments()
-    config = examine(given["config"], framework=given["framework"]).config
+    arguments = provider_arguments()
+    config = examine(arguments["config"], framework=arguments["framework"]).config
     return config is not None and config.identify == "user"
 
 
@@ -121,9 +107,9 @@ def _class_names(middleware: tuple[str, ...]) -> list[set[str]]:
             classes: Any = getattr(import_string(path), "__mro__", ())
         except ImportError:  # Django reports it
             classes = ()
-        names.append({path, *(f"{one.__module__}.{one.__qualname__}" for one in classes)})
+        names.append({path, *(f"{cls.__module__}.{cls.__qualname__}" for cls in classes)})
     return names
 
 
 def _position(wanted: str, names: Sequence[set[str]]) -> int | None:
-    return next((place for place, known in enumerate(names) if wanted in known), None)
+    return next((index for index, aliases in enumerate(names) if wanted in aliases), None)

@@ -24,14 +24,14 @@ class FairQueueThrottle(BaseThrottle):
 
         REST_FRAMEWORK = {"DEFAULT_THROTTLE_CLASSES": ["django_ezthrottle.throttling.FairQueueThrottle"]}
 
-    It replaces ``AnonRateThrottle`` and ``UserRateThrottle``. It counts and refuses nothing, so no request is limited
+    It replaces ``AnonRateThrottle`` and ``UserRateThrottle``. It counts and rejects nothing, so no request is limited
     twice.
 
-    The middleware refuses a request before its view: neither ``throttled()`` nor your exception handler is called, and
-    the body is problem+json, or that of ``on_refusal``. ``throttle_scope`` and ``DEFAULT_THROTTLE_RATES`` have no
+    The middleware rejects a request before its view runs: neither ``throttled()`` nor your exception handler is called,
+    and the body is problem+json unless ``on_refusal`` is set. ``throttle_scope`` and ``DEFAULT_THROTTLE_RATES`` have no
     effect: set ``tiers`` and ``routes`` in ``EZTHROTTLE``, or use ``@policy``. REST framework checks tokens inside the
-    view, after the queue has decided: so leave ``identify`` unset, and the user counts from a token's second request
-    on. ``"user"`` knows only users with a session.
+    view, after admission. So leave ``identify`` unset, and the user is identified from a token's second request on.
+    ``identify = "user"`` only sees users with a session.
 
     Raises ``ImproperlyConfigured`` if the middleware is missing, since then no request would be limited.
     """

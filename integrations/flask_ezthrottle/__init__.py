@@ -10,7 +10,7 @@
     @queue.policy(cost=10)
     def export(): ...
 
-A refusal reaches ``app.errorhandler(429)`` as a ``TooManyRequests``; ``flask ezthrottle status`` shows all processes.
+A rejection reaches ``app.errorhandler(429)`` as ``TooManyRequests``; ``flask ezthrottle status`` shows all processes.
 """
 
 from __future__ import annotations

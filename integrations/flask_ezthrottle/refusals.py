@@ -1,22 +1,14 @@
-"""Refusals as exceptions for the app's error handlers."""
+"""Rejections as exceptions for the app's error handlers."""
 
 from __future__ import annotations
 
 import json
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 
-from flask import after_this_request, current_app
+from flask import Response, after_this_request, current_app
 from werkzeug.exceptions import HTTPException, ServiceUnavailable, TooManyRequests
 
-from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED
-
-if TYPE_CHECKING:
-    from flask import Response
-
-    from ezthrottle_provider.inbound.refusals import Refusal
-
-__all__ = ["QueueFull", "ServiceFull", "to_exception"]
+from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED, Refusal
 
 
 class QueueFull(TooManyRequests):
@@ -30,16 +22,13 @@ class QueueFull(TooManyRequests):
 
 
 class ServiceFull(ServiceUnavailable):
-    """503: the server shuts down, or its queue is full of requests of other customers."""
+    """503: the server is shutting down, or other customers' requests have filled its queue."""
 
     refusal: Refusal
 
 
 def to_exception(refusal: Refusal) -> HTTPException:
-    """Return the exception for a refusal.
-
-    If the app renders its own error page, that gets the headers too, such as Retry-After.
-    """
+    """Return the exception for a refusal. An error page of the app also gets its headers, such as Retry-After."""
     headers = refusal.text_headers()
     response = current_app.response_class([refusal.body], f"{refusal.status} {refusal.phrase}", headers)
     if refusal is CLIENT_DISCONNECTED:
@@ -50,11 +39,11 @@ def to_exception(refusal: Refusal) -> HTTPException:
     error.refusal = refusal
 
     @after_this_request
-    def add_headers(answer: Response) -> Response:
-        if answer.status_code == refusal.status:
+    def add_headers(rendered: Response) -> Response:
+        if rendered.status_code == refusal.status:
             for name, value in headers:
                 if name != "content-length":  # the length of the default body
-                    answer.headers.setdefault(name, value)
-        return answer
+                    rendered.headers.setdefault(name, value)
+        return rendered
 
     return error

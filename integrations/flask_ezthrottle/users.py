@@ -6,13 +6,11 @@ from typing import Any, Final
 
 from flask import session
 
-__all__ = ["SessionUser"]
-
-_USER_ID: Final = "_user_id"  # what Flask-Login keeps in the signed session
+_USER_ID: Final = "_user_id"  # Flask-Login's key in the signed session
 
 
 class SessionUser:
-    """The user of the current request, read when it is needed.
+    """The user of the current request, read lazily.
 
     The id is taken from the session, without a query. Loading the user would take a database connection before the
     request waits for its slot, and SQLAlchemy keeps it until the end: waiting requests would take the connections of

@@ -7,8 +7,8 @@
 
     @app.get("/export", dependencies=[Depends(policy(cost=10))])
 
-Add it before ``CORSMiddleware``: what is added last is the outermost, and a browser can read a refusal only when the
-CORS headers are put on it too.
+Add it before ``CORSMiddleware``. The middleware that is added last is the outermost, and a browser can only read a
+rejection that has CORS headers.
 """
 
 from __future__ import annotations

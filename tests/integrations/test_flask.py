@@ -82,7 +82,7 @@ def test_who_finds_no_slot_waits_in_its_thread_for_the_next_one():
     first = house.ask()
     waiting = threading.Thread(target=lambda: seen.append(house.ask().data))
     waiting.start()
-    while not house.provider.gate.scheduler.waiting.count:
+    while not house.provider.gate.scheduler.backlog.count:
         pass
     assert [] == seen
     first.close()

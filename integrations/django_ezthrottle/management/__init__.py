@@ -1,4 +1,4 @@
-"""What ``manage.py`` can do with fair queues."""
+"""Management commands for ``manage.py``."""
 
 from __future__ import annotations
 
