@@ -17,7 +17,6 @@ class FairQueueConfig(AppConfig):
     verbose_name = "Fair queues"
 
     def ready(self) -> None:
-        """Register the checks."""
         register(check_config, TAG)
         register(check_middleware, TAG)
         register(check_config_warnings, TAG, deploy=True)

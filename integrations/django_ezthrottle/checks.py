@@ -27,6 +27,8 @@ from ezthrottle_provider.errors import ConfigError, Problem
 
 from .conf import SETTING, make_provider, provider_arguments
 
+__all__ = ["TAG", "check_config", "check_config_warnings", "check_middleware", "is_middleware_installed"]
+
 TAG: Final = "ezthrottle"
 """``manage.py check --tag ezthrottle`` runs only these checks."""
 

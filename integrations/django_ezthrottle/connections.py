@@ -14,6 +14,8 @@ from django.db import connections
 
 from ezthrottle_provider.customers import is_async
 
+__all__ = ["closing_connections"]
+
 
 def closing_connections(resolve: Callable[[str], Any]) -> Callable[[str], Any]:
     """Wrap ``resolve``, sync or async, so that it may use the ORM."""

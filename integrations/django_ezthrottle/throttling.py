@@ -37,7 +37,6 @@ class FairQueueThrottle(BaseThrottle):
     """
 
     def allow_request(self, request: Request, view: APIView) -> bool:
-        """Return True."""
         # An exempt view has no admission, and neither has a view that a test calls.
         if ADMISSION not in request.META and not is_middleware_installed():
             raise ImproperlyConfigured(

@@ -10,6 +10,8 @@ from werkzeug.exceptions import HTTPException, ServiceUnavailable, TooManyReques
 
 from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED, Refusal
 
+__all__ = ["QueueFull", "ServiceFull", "to_exception"]
+
 
 class QueueFull(TooManyRequests):
     """429: the customer has too many waiting requests, or has used up its quota.

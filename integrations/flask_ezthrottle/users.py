@@ -6,6 +6,8 @@ from typing import Any, Final
 
 from flask import session
 
+__all__ = ["SessionUser"]
+
 _USER_ID: Final = "_user_id"  # Flask-Login's key in the signed session
 
 
