@@ -33,7 +33,7 @@ def listed(fifo):
     """The flows of a list, after checking its links."""
     flows, flow, before = [], fifo.first, None
     while flow is not None:
-        assert flow.home is fifo
+        assert flow.fifo is fifo
         assert flow.prev is before
         flows.append(flow)
         before, flow = flow, flow.next
@@ -119,10 +119,10 @@ class Histories(RuleBasedStateMachine):
         self.scheduler.finish(self.now, data.draw(st.sampled_from(self.of(State.GRANTED))), cost)
         self.pull()
 
-    @precondition(lambda self: any(ticket.direct and ticket.flow.left for ticket in self.of(State.GRANTED)))
+    @precondition(lambda self: any(ticket.on_fast_path and ticket.flow.skips_left for ticket in self.of(State.GRANTED)))
     @rule(data=st.data())
     def end_unseen(self, data):
-        unseen = [ticket for ticket in self.of(State.GRANTED) if ticket.direct and ticket.flow.left]
+        unseen = [ticket for ticket in self.of(State.GRANTED) if ticket.on_fast_path and ticket.flow.skips_left]
         assert finish_fast(data.draw(st.sampled_from(unseen)))
 
     @precondition(lambda self: self.of(State.WAITING))
@@ -200,8 +200,8 @@ class Histories(RuleBasedStateMachine):
             waiting = [ticket for ticket in self.of(State.WAITING) if ticket.pool is pool]
             running = [ticket for ticket in self.of(State.GRANTED) if ticket.pool is pool]
             assert pool.in_flight == sum(ticket.holds_slot for ticket in running)
-            assert set(pool.fast_running) == {ticket for ticket in running if ticket.direct}
-            running = [ticket for ticket in running if not ticket.direct]  # flows count those that are charged
+            assert set(pool.fast_running) == {ticket for ticket in running if ticket.on_fast_path}
+            running = [ticket for ticket in running if not ticket.on_fast_path]  # flows count those that are charged
             assert pool.streams == sum(not ticket.holds_slot for ticket in running)
             for ticket in waiting + running:
                 leaf = ticket.flow
@@ -274,14 +274,14 @@ class Histories(RuleBasedStateMachine):
                     assert ticket.pool is not pool or not self._may_run(ticket.flow.customer, pool)
 
     def _may_run(self, customer, pool):
-        terms = customer.terms
+        terms = customer.limits
         held = [ticket for ticket in self.of(State.GRANTED) if ticket.holds_slot and ticket.customer == customer.id]
         if terms.max_concurrent is not None and len(held) >= terms.max_concurrent:
             return False
-        pace = customer.pace
+        pace = customer.rate_limit
         if terms.rps is not None and pace is not None and pace.ready_at(self.now, terms.rps) > self.now:
             return False
-        slow = customer if customer.verified else pool.group
+        slow = customer if customer.verified else pool.unverified_flow
         return not (slow.penalty_until > self.now and slow.in_flight >= pool.penalty_limit)
 
     @invariant()

@@ -95,7 +95,7 @@ def test_a_debt_outlives_the_request_so_that_a_client_with_one_thread_is_not_new
     running = desk.submit("busy")
     for _ in range(20):
         desk.submit("busy")
-    dear = desk.submit("debtor", factor=10.0)
+    dear = desk.submit("debtor", cost_multiplier=10.0)
     order = []
     while running is not None and len(order) < 16:
         order.append(running.customer)
@@ -160,7 +160,7 @@ def test_a_customer_over_its_share_whose_turn_would_come_too_late_is_told_so_on_
 
 def test_an_absurd_cost_neither_breaks_the_order_nor_raises():
     desk = Desk(slots=2)
-    absurd, other = desk.submit(stranger("absurd"), factor=1e6), desk.submit(stranger("other"))
+    absurd, other = desk.submit(stranger("absurd"), cost_multiplier=1e6), desk.submit(stranger("other"))
     waiting = [desk.submit(stranger(name)) for name in ("absurd", "other")]
     desk.finish(absurd, 1e305)
     desk.finish(other, 1.0)
