@@ -271,8 +271,8 @@ async def test_routes_without_a_quota_stay_on_the_fast_path():
     subject = service(routes=[LOGIN])
 
     assert not subject.provider.has_custom_costs
-    assert subject.provider.policies["GET", "/x", ""].plain
-    assert not subject.provider.policies["GET", "/login", ""].plain
+    assert subject.provider.policies["GET", "/x", ""].fast_path
+    assert not subject.provider.policies["GET", "/login", ""].fast_path
 
 
 async def test_a_customer_or_an_address_gets_its_quota_back():

@@ -54,7 +54,7 @@ def quotas(quota, *, clock=None, usage_db="", tier="pro", **options):
 
 def spent(subject, who, requests=1):
     """What became of some requests; None for each that was admitted."""
-    return [subject.spend(who) for _ in range(requests)]
+    return [subject.consume(who) for _ in range(requests)]
 
 
 def admitted(subject, who, requests):
@@ -367,7 +367,7 @@ def test_in_every_period_a_customer_gets_what_it_asked_for_up_to_the_quota(reque
 
 def count(tally, quota, account, requests=1):
     """Count requests of an account; return how many it has made."""
-    found = tally.open(quota.window().name(account), quota.window())
+    found = tally.find_or_create(quota.window().key(account), quota.window())
     found.used += requests
     return found.used
 
@@ -480,14 +480,14 @@ SERVE = """
     from ezthrottle_provider.config import Tier
     from ezthrottle_provider.inbound.quotas.enforcement import Quotas
     from ezthrottle_provider.inbound.quotas.usage_db import read_usage
-    from ezthrottle_provider.scheduling.callers import Caller, Terms
+    from ezthrottle_provider.scheduling.callers import Caller, Limits
 
     path, requests = sys.argv[1], int(sys.argv[2])
-    acme = Caller("id:acme", "k", True, Terms(), 5, "pro")
+    acme = Caller("id:acme", "k", True, Limits(), 5, "pro")
     quotas = Quotas({"pro": Tier(quota="100/year")}, usage_db=path)
 
     def serve(requests):
-        return sum(quotas.spend(acme) is None for _ in range(requests))
+        return sum(quotas.consume(acme) is None for _ in range(requests))
 """
 
 
@@ -537,11 +537,11 @@ def test_a_forked_worker_counts_nothing_twice_and_begins_with_what_the_file_hold
         os.waitpid(child, 0)
 
     serve(10)
-    quotas._lock.acquire()  # as another thread of the parent might hold it at this moment
+    quotas._store.lock.acquire()  # as another thread of the parent might hold it at this moment
     work(30)
     work(30)  # a worker that takes the place of another does not begin at the parent's count
     work(100)
-    quotas._lock.release()
+    quotas._store.lock.release()
     print(serve(10))
     """
 

@@ -31,15 +31,15 @@ def row(customer="id:a", requests=1, *, month="2025-03", tier="pro", over_quota=
 
 def counting(ledger, customer="id:a", requests=1, *, period="", ends=0.0, **options):
     for _ in range(requests):
-        ledger.count(customer, "pro", **options)
+        ledger.count_request(customer, "pro", **options)
         if period:
-            ledger.use(customer, period, ends, 1)
+            ledger.add_quota_use(customer, period, ends, 1)
     return ledger
 
 
 def run(script, *args):
     """Run a script in a process of its own; return what it printed."""
-    prelude = "import sys\nfrom ezthrottle_provider.inbound.quotas.usage_db import Ledger, read_usage\n"
+    prelude = "import sys\nfrom ezthrottle_provider.inbound.quotas.usage_db import UsageWriter, read_usage\n"
     command = [sys.executable, "-c", prelude + textwrap.dedent(script), *map(str, args)]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout
 
@@ -62,7 +62,7 @@ def test_without_a_file_the_ledger_holds_the_current_month():
 
 def test_a_customer_that_changes_its_tier_has_a_row_for_each_price():
     ledger = counting(UsageWriter(clock=FakeClock(MARCH_9)))
-    ledger.count("id:a", "free", over_quota=True)
+    ledger.count_request("id:a", "free", over_quota=True)
 
     assert [row(tier="free", over_quota=1), row()] == ledger.rows()
 
@@ -163,10 +163,10 @@ def test_a_path_means_the_same_file_in_every_directory_and_may_hold_any_characte
 def test_two_processes_add_to_one_file(tmp_path):
     path = tmp_path / "usage.db"
     count = """
-        ledger = Ledger(sys.argv[1], clock=lambda: float(sys.argv[2]))
+        ledger = UsageWriter(sys.argv[1], clock=lambda: float(sys.argv[2]))
         for _ in range(5):
             for _ in range(200):
-                ledger.count("id:a", "pro")
+                ledger.count_request("id:a", "pro")
             ledger.flush()
         ledger.close()
         print(len(ledger.rows()))
@@ -291,12 +291,12 @@ def test_a_full_disk_costs_no_count(tmp_path):
         import resource, signal
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-        ledger = Ledger(sys.argv[1], clock=lambda: float(sys.argv[2]))
+        ledger = UsageWriter(sys.argv[1], clock=lambda: float(sys.argv[2]))
         ledger.flush()
         resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, hard))
         for number in range(2000):
-            ledger.count(f"id:{number}", "pro")
-            ledger.use(f"id:{number}", "p", float(sys.argv[2]) + 60.0, 1)
+            ledger.count_request(f"id:{number}", "pro")
+            ledger.add_quota_use(f"id:{number}", "p", float(sys.argv[2]) + 60.0, 1)
         ledger.flush()
         print(len(ledger.rows()), len(read_usage(sys.argv[1])))
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
