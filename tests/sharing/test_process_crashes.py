@@ -258,12 +258,12 @@ if sys.argv[2] == "greenlets":
     monkey.patch_all()
 import threading, time
 from ezthrottle_provider import Provider
-from ezthrottle_provider.scheduling import Caller, State, Terms
+from ezthrottle_provider.scheduling import Caller, State, Limits
 from tests.sharing.sharing_apps import options_of
 
 provider = Provider(**options_of(sys.argv[1], namespace=sys.argv[2]))
 gate, policy = provider.gate, provider.policies["GET", "/"]
-caller = Caller("acme", "key", True, Terms(max_concurrent=2))
+caller = Caller("acme", "key", True, Limits(max_concurrent=2))
 running, most, served = 0, 0, 0
 
 def ask():

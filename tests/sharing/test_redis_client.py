@@ -728,7 +728,7 @@ from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
 ECHO = Script("echo", "return ARGV[1]")
 ours = RedisClient(sys.argv[1], None, names=KeyNames("n"), timeout_s=1.0, connect_timeout_s=1.0)
-listener = ours.listen("wake")
+listener = ours.subscribe("wake")
 def ask(text):
     assert [text.encode()] == ours.call([(ECHO, ["a"], [text])]), text
 ask("parent")

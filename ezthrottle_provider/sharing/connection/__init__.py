@@ -1,8 +1,7 @@
-"""The connection to Redis: runs Lua scripts there, and subscribes to channels.
+"""The connection to Redis: runs Lua scripts, and subscribes to channels.
 
-Read ``client`` (what the rest of the package calls), ``server_connection`` (one socket to one server) and ``errors``;
-then ``scripts`` (the Lua files as the server knows them) and ``key_names``. ``library`` loads redis-py, which is an
-extra.
+Read ``client`` (the interface for the rest of the package), ``server_connection`` (one socket to one server) and
+``errors``; then ``scripts`` (loads the Lua files) and ``key_names``. ``library`` imports redis-py, which is an extra.
 """
 
 from __future__ import annotations

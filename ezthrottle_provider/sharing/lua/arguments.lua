@@ -1,25 +1,25 @@
---[[ The head of the scripts that write: checks of arguments, and commands with many of them.
+--[[ Helpers that are prepended to the scripts of a sync: argument validation, and commands with many arguments.
 
-NAME is the name of the script. All arguments are checked before anything is written.
+NAME is the name of the script. Every script validates all arguments before it writes anything.
 --]]
 
-local LAST = 9007199254740992 -- 2^53: no count or time is larger, and every float holds the integers below it
+local MAX_INT = 9007199254740992 -- 2^53: no count or time is larger, and every float holds the integers below it
 
 local find, format = string.find, string.format
 
 -- Return the error that names an invalid argument.
-local function refuse(what)
+local function invalid(what)
   return redis.error_reply('ERR ' .. NAME .. ': invalid ' .. what)
 end
 
--- Return a text as an integer from least to most, or nil.
-local function whole(text, least, most)
+-- Parse an integer within the bounds; return nil if it is invalid.
+local function parse_int(text, min_value, max_value)
   local value = text and #text <= 16 and find(text, '^%d+$') and tonumber(text)
-  return value and value >= least and value <= most and value or nil
+  return value and value >= min_value and value <= max_value and value or nil
 end
 
--- Run a command on a key with all words of a list, which may be empty, or longer than Lua can unpack.
-local function in_parts(words, ...)
+-- Run a command with the items of a list appended. The list may be empty, or longer than Lua can unpack.
+local function call_in_batches(words, ...)
   for from = 1, #words, 2000 do
     local command = {...}
     for at = from, math.min(from + 1999, #words) do command[#command + 1] = words[at] end

@@ -1,11 +1,11 @@
---[[ changes: what operators have changed for all processes. Makes some changes, if any are given, and returns all.
+--[[ changes: stores the operators' changes for all processes. Applies the given changes, if any, and returns all.
 
-KEYS    changes  hash  the name of a change -> its revision, a space, and its value; revision -> that of the last one
-ARGV    ttl_ms, then for each change its name and its value; an empty value forgets it
+KEYS    changes  hash  name of a change -> "revision value"; 'revision' -> the latest revision
+ARGV    ttl_ms, then for each change its name and its value; an empty value deletes the change
 Returns the names and values, or 0 if there would be more than 1000
 
-A revision is higher than the one before, and at least the time in ms: so a process can tell what was changed after its
-start. Older versions add 1 to the last revision.
+Each revision is higher than the previous one, and at least the time in ms, so that a process can tell which changes were
+made after it started. Older versions add 1 to the latest revision.
 --]]
 local key, ttl = KEYS[1], tonumber(ARGV[1])
 for i = 2, #ARGV, 2 do

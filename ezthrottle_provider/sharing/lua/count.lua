@@ -1,70 +1,70 @@
---[[ count: adds what one process used of quotas; returns what all processes used.
+--[[ count: adds one process's quota usage; returns the totals of all processes.
 
 KEYS    with one hash tag
-    1 counted    hash    process -> the number of its last message that was applied
-    2...         string  what was used of one account's quota in one window; at most 1000, all different
-ARGV    process number, then for each account and window: amount left_ms
-Returns for each account and window: what was used, and the milliseconds until the count ends
+    1 counted    hash    process -> the sequence number of its last applied message
+    2...         string  the counter of one account in one quota window; at most 1000, all distinct
+ARGV    process number, then for each counter: amount left_ms. number is the message's sequence number.
+Returns for each counter: its total, and the milliseconds until it expires
 Errors  ERR count: invalid <argument, or key that holds something else>. Nothing was changed.
 
 Invariants
-    A message is applied once: if its number is not above the last one of the process (sent again, or overtaken by a later
-    one), it changes nothing and returns the current counts. The last numbers are kept for a day.
-    The first message with an amount sets when a count ends. Amount 0 is a question, and creates no count.
-    Bounds: the last numbers of 10,000 processes are kept; one more, and all are forgotten. No count exceeds 2^53.
+    A message is applied once: if its number is not above the process's last one (a duplicate, or overtaken by a later
+    one), it changes nothing and returns the current totals. The last numbers are kept for a day.
+    The first message with an amount sets the expiry of a counter. Amount 0 only reads, and creates no counter.
+    Bounds: the last numbers of 10,000 processes are kept; one more clears them all. No counter exceeds 2^53.
 --]]
 
 local DAY_MS = 86400000
-local COUNTS, PROCESSES = 1000, 10000
+local MAX_COUNTERS, MAX_PROCESSES = 1000, 10000
 
 -- Read and check the arguments
 
 local count = (#ARGV - 2) / 2
-if count < 0 or count % 1 ~= 0 or count > COUNTS then return refuse('number of arguments') end
-if #KEYS ~= count + 1 then return refuse('number of keys') end
-local counted, process = KEYS[1], ARGV[1]
-if process == '' or #process > 128 then return refuse('process') end
-local number = whole(ARGV[2], 0, LAST)
-if not number then return refuse('number') end
+if count < 0 or count % 1 ~= 0 or count > MAX_COUNTERS then return invalid('number of arguments') end
+if #KEYS ~= count + 1 then return invalid('number of keys') end
+local sequences, process = KEYS[1], ARGV[1]
+if process == '' or #process > 128 then return invalid('process') end
+local number = parse_int(ARGV[2], 0, MAX_INT)
+if not number then return invalid('number') end
 
-local keys, amounts, lefts, named = {}, {}, {}, {}
+local keys, amounts, ttls, seen = {}, {}, {}, {}
 for i = 1, count do
   local key = KEYS[i + 1]
-  if named[key] then return refuse('count ' .. i .. ': named twice') end
-  local amount, left = whole(ARGV[1 + 2 * i], 0, LAST), whole(ARGV[2 + 2 * i], 0, LAST)
-  if not amount then return refuse('count ' .. i .. ': amount') end
-  if not left then return refuse('count ' .. i .. ': left_ms') end
-  named[key] = true
-  keys[i], amounts[i], lefts[i] = key, amount, math.max(1, left)
+  if seen[key] then return invalid('count ' .. i .. ': named twice') end
+  local amount, ttl = parse_int(ARGV[1 + 2 * i], 0, MAX_INT), parse_int(ARGV[2 + 2 * i], 0, MAX_INT)
+  if not amount then return invalid('count ' .. i .. ': amount') end
+  if not ttl then return invalid('count ' .. i .. ': left_ms') end
+  seen[key] = true
+  keys[i], amounts[i], ttls[i] = key, amount, math.max(1, ttl)
 end
 
 local found = count > 0 and redis.call('MGET', unpack(keys)) or {}
 for i = 1, count do
-  local total = found[i] and (whole(found[i], 0, LAST) or -1)
+  local total = found[i] and (parse_int(found[i], 0, MAX_INT) or -1)
   if total and format('%.0f', total) ~= found[i] then
-    return refuse('count ' .. i .. ': the key holds something else')
+    return invalid('count ' .. i .. ': the key holds something else')
   end
 end
 
-local last = tonumber(redis.call('HGET', counted, process))
+local last = tonumber(redis.call('HGET', sequences, process))
 local fresh = not last or number > last
 if fresh then
-  if not last and redis.call('HLEN', counted) >= PROCESSES then redis.call('DEL', counted) end
-  redis.call('HSET', counted, process, format('%.0f', number))
+  if not last and redis.call('HLEN', sequences) >= MAX_PROCESSES then redis.call('DEL', sequences) end
+  redis.call('HSET', sequences, process, format('%.0f', number))
 end
-redis.call('PEXPIRE', counted, DAY_MS)
+redis.call('PEXPIRE', sequences, DAY_MS)
 
-local answer = {}
+local reply = {}
 for i = 1, count do
-  local key, total, left = keys[i], tonumber(found[i]), lefts[i]
-  local amount = fresh and math.min(amounts[i], LAST - (total or 0)) or 0
+  local key, total, ttl = keys[i], tonumber(found[i]), ttls[i]
+  local amount = fresh and math.min(amounts[i], MAX_INT - (total or 0)) or 0
   if amount > 0 then redis.call('INCRBY', key, format('%.0f', amount)) end
   if total then
-    local ends = redis.call('PTTL', key)
-    if ends >= 0 then left = ends else redis.call('PEXPIRE', key, format('%.0f', left)) end
+    local stored_ttl = redis.call('PTTL', key)
+    if stored_ttl >= 0 then ttl = stored_ttl else redis.call('PEXPIRE', key, format('%.0f', ttl)) end
   elseif amount > 0 then
-    redis.call('PEXPIRE', key, format('%.0f', left))
+    redis.call('PEXPIRE', key, format('%.0f', ttl))
   end
-  answer[2 * i - 1], answer[2 * i] = (total or 0) + amount, left
+  reply[2 * i - 1], reply[2 * i] = (total or 0) + amount, ttl
 end
-return answer
+return reply

@@ -1,10 +1,10 @@
---[[ quota_usage: returns what was used of quotas. Read-only.
+--[[ quota_usage: reads quota counters. Read-only.
 
-KEYS    counts (count.lua)
-Returns for each count: what was used, and the milliseconds until it ends (below 0: there is no count)
+KEYS    the counters (count.lua)
+Returns for each counter: its total, and the milliseconds until it expires (negative if it does not exist)
 --]]
-local answer, used = {}, redis.call('MGET', unpack(KEYS))
+local reply, used = {}, redis.call('MGET', unpack(KEYS))
 for i, key in ipairs(KEYS) do
-  answer[2 * i - 1], answer[2 * i] = used[i] or '0', redis.call('PTTL', key)
+  reply[2 * i - 1], reply[2 * i] = used[i] or '0', redis.call('PTTL', key)
 end
-return answer
+return reply

@@ -1,7 +1,7 @@
---[[ watch: notes that somebody looks, so that the processes publish their details for the next ten seconds.
+--[[ watch: marks the namespace as watched, so that the processes publish detailed statuses for the next ten seconds.
 
-KEYS    watched  string  since when somebody looks, in ms
-Returns for how many ms somebody has looked
+KEYS    watched  string  when the watching began, in ms
+Returns for how many ms the namespace has been watched
 --]]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
