@@ -365,33 +365,33 @@ def test_in_every_period_a_customer_gets_what_it_asked_for_up_to_the_quota(reque
 # Bounds
 
 
-def count(tally, quota, account, requests=1):
+def count(table, quota, account, requests=1):
     """Count requests of an account; return how many it has made."""
-    found = tally.find_or_create(quota.window().key(account), quota.window())
+    found = table.find_or_create(quota.window().key(account), quota.window())
     found.used += requests
     return found.used
 
 
 def test_counts_beyond_the_bound_make_room_by_forgetting_whoever_used_least():
-    tally, quota = CounterTable(lambda: NOON, max_size=1000), Quota("1000/month", lambda: NOON)
-    count(tally, quota, "id:heavy", 500)
+    table, quota = CounterTable(lambda: NOON, max_size=1000), Quota("1000/month", lambda: NOON)
+    count(table, quota, "id:heavy", 500)
     for number in range(20_000):
-        count(tally, quota, f"id:{number}")
+        count(table, quota, f"id:{number}")
 
-    assert 1000 == len(tally)
-    assert 501 == count(tally, quota, "id:heavy")
+    assert 1000 == len(table)
+    assert 501 == count(table, quota, "id:heavy")
 
 
 def test_counts_of_past_periods_are_gone_after_as_many_requests_as_there_were_counts():
     clock = FakeClock(NOON)
-    tally, quota = CounterTable(clock, max_size=1000), Quota("1000/month", clock)
+    table, quota = CounterTable(clock, max_size=1000), Quota("1000/month", clock)
     for number in range(1000):
-        count(tally, quota, f"id:{number}")
+        count(table, quota, f"id:{number}")
     clock.advance(31 * DAY_S)
     for _ in range(1000):
-        count(tally, quota, "id:0")
+        count(table, quota, "id:0")
 
-    assert 1 == len(tally)
+    assert 1 == len(table)
 
 
 @pytest.mark.promise

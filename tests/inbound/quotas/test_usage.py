@@ -1,4 +1,4 @@
-"""The ledger: what is counted reaches the file once, whatever happens to the file or to the process."""
+"""The writer: what is counted reaches the file once, whatever happens to the file or to the process."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def row(customer="id:a", requests=1, *, month="2025-03", tier="pro", over_quota=
     return UsageRow(month=month, customer=customer, tier=tier, requests=requests, over_quota=over_quota, amount=amount)
 
 
-def counting(ledger, customer="id:a", requests=1, *, period="", ends=0.0, **options):
+def counting(writer, customer="id:a", requests=1, *, period="", ends=0.0, **options):
     for _ in range(requests):
-        ledger.count_request(customer, "pro", **options)
+        writer.count_request(customer, "pro", **options)
         if period:
-            ledger.add_quota_use(customer, period, ends, 1)
-    return ledger
+            writer.add_quota_use(customer, period, ends, 1)
+    return writer
 
 
 def run(script, *args):
@@ -49,37 +49,37 @@ def run(script, *args):
 
 def test_without_a_file_the_ledger_holds_the_current_month():
     clock = FakeClock(APRIL_1 - 1.0)
-    ledger = counting(UsageWriter(clock=clock), requests=3)
-    counting(ledger, "id:b", over_quota=True)
+    writer = counting(UsageWriter(clock=clock), requests=3)
+    counting(writer, "id:b", over_quota=True)
 
-    assert [row(requests=3), row("id:b", over_quota=1, amount=0.5)] == ledger.rows(prices={"pro": 0.5})
+    assert [row(requests=3), row("id:b", over_quota=1, amount=0.5)] == writer.rows(prices={"pro": 0.5})
 
     clock.advance(1.0)
-    counting(ledger)
+    counting(writer)
 
-    assert [row(month="2025-04")] == ledger.rows()
+    assert [row(month="2025-04")] == writer.rows()
 
 
 def test_a_customer_that_changes_its_tier_has_a_row_for_each_price():
-    ledger = counting(UsageWriter(clock=FakeClock(MARCH_9)))
-    ledger.count_request("id:a", "free", over_quota=True)
+    writer = counting(UsageWriter(clock=FakeClock(MARCH_9)))
+    writer.count_request("id:a", "free", over_quota=True)
 
-    assert [row(tier="free", over_quota=1), row()] == ledger.rows()
+    assert [row(tier="free", over_quota=1), row()] == writer.rows()
 
 
 def test_customers_beyond_the_bound_are_counted_together_so_that_nothing_is_lost(monkeypatch):
     monkeypatch.setattr(usage, "_MAX_ROWS", 3)
-    ledger = UsageWriter(clock=FakeClock(MARCH_9))
+    writer = UsageWriter(clock=FakeClock(MARCH_9))
     for number in range(10):
-        counting(ledger, f"id:{number}", requests=2, over_quota=True)
+        counting(writer, f"id:{number}", requests=2, over_quota=True)
 
-    assert [row("*", 14, over_quota=14), *(row(f"id:{n}", 2, over_quota=2) for n in range(3))] == ledger.rows()
+    assert [row("*", 14, over_quota=14), *(row(f"id:{n}", 2, over_quota=2) for n in range(3))] == writer.rows()
 
 
 def test_an_amount_is_reckoned_in_decimals():
-    ledger = counting(UsageWriter(clock=FakeClock(MARCH_9)), requests=3, over_quota=True)
+    writer = counting(UsageWriter(clock=FakeClock(MARCH_9)), requests=3, over_quota=True)
 
-    assert [0.3] == [counted.amount for counted in ledger.rows(prices={"pro": 0.1})]
+    assert [0.3] == [counted.amount for counted in writer.rows(prices={"pro": 0.1})]
     assert 0.3 != 3 * 0.1  # what binary fractions would make of it
 
 
@@ -89,25 +89,25 @@ def test_an_amount_is_reckoned_in_decimals():
 def test_what_was_counted_is_in_the_file_once_the_ledger_is_closed(tmp_path):
     path = tmp_path / "usage.db"
     clock = FakeClock(APRIL_1 - 1.0)
-    ledger = counting(UsageWriter(str(path), clock=clock), requests=3)
+    writer = counting(UsageWriter(str(path), clock=clock), requests=3)
     clock.advance(1.0)
-    counting(ledger, requests=2, over_quota=True)
-    ledger.close()
-    ledger.close()
+    counting(writer, requests=2, over_quota=True)
+    writer.close()
+    writer.close()
 
     assert [row(requests=3), row(month="2025-04", requests=2, over_quota=2)] == read_usage(path)
     assert [row(requests=3)] == read_usage(path, month="2025-03")
     assert [] == read_usage(path, month="2025-05")
     assert [0.0, 0.001] == [counted.amount for counted in read_usage(path, prices={"pro": 0.0005})]
-    assert [] == ledger.rows()
+    assert [] == writer.rows()
 
 
 def test_counting_goes_on_after_a_close(tmp_path):
     path = tmp_path / "usage.db"
-    ledger = counting(UsageWriter(str(path), clock=FakeClock(MARCH_9)))
-    ledger.close()
-    counting(ledger)
-    ledger.close()
+    writer = counting(UsageWriter(str(path), clock=FakeClock(MARCH_9)))
+    writer.close()
+    counting(writer)
+    writer.close()
 
     assert [row(requests=2)] == read_usage(path)
 
@@ -116,16 +116,16 @@ def test_the_writer_writes_by_itself_and_starts_with_the_first_request(tmp_path)
     path = tmp_path / "usage.db"
     written = threading.Event()
     before = set(threading.enumerate())  # other ledgers of this process may have theirs
-    ledger = UsageWriter(str(path), restore=lambda counts: written.set(), clock=FakeClock(MARCH_9), interval_s=0.001)
+    writer = UsageWriter(str(path), restore=lambda counts: written.set(), clock=FakeClock(MARCH_9), interval_s=0.001)
     assert set(threading.enumerate()) <= before
-    counting(ledger)
-    (writer,) = set(threading.enumerate()) - before
-    assert writer.name == "ezthrottle-usage"
+    counting(writer)
+    (thread,) = set(threading.enumerate()) - before
+    assert thread.name == "ezthrottle-usage"
 
     assert written.wait(10.0)
     assert [row()] == read_usage(path)
-    ledger.close()
-    assert not writer.is_alive()
+    writer.close()
+    assert not thread.is_alive()
 
 
 def test_the_file_is_its_owners_alone_and_one_that_is_there_keeps_its_permissions(tmp_path):
@@ -151,9 +151,9 @@ def test_a_path_means_the_same_file_in_every_directory_and_may_hold_any_characte
     (tmp_path / "later").mkdir()
     monkeypatch.chdir(tmp_path)
     for name in (":memory:", "a?b#c%20d.db"):
-        ledger = counting(UsageWriter(name, clock=FakeClock(MARCH_9)))
+        writer = counting(UsageWriter(name, clock=FakeClock(MARCH_9)))
         monkeypatch.chdir(tmp_path / "later")
-        ledger.close()
+        writer.close()
         monkeypatch.chdir(tmp_path)
 
         assert [row()] == read_usage(name)
@@ -163,13 +163,13 @@ def test_a_path_means_the_same_file_in_every_directory_and_may_hold_any_characte
 def test_two_processes_add_to_one_file(tmp_path):
     path = tmp_path / "usage.db"
     count = """
-        ledger = UsageWriter(sys.argv[1], clock=lambda: float(sys.argv[2]))
+        writer = UsageWriter(sys.argv[1], clock=lambda: float(sys.argv[2]))
         for _ in range(5):
             for _ in range(200):
-                ledger.count_request("id:a", "pro")
-            ledger.flush()
-        ledger.close()
-        print(len(ledger.rows()))
+                writer.count_request("id:a", "pro")
+            writer.flush()
+        writer.close()
+        print(len(writer.rows()))
     """
     threads = [threading.Thread(target=run, args=(count, path, MARCH_9)) for _ in range(2)]
     for thread in threads:
@@ -204,10 +204,10 @@ def test_counts_of_periods_that_go_on_are_restored_once_and_before_anything_is_a
 def test_counts_of_past_periods_leave_the_file_and_what_was_used_stays(tmp_path):
     path = tmp_path / "usage.db"
     clock = FakeClock(MARCH_9)
-    ledger = counting(UsageWriter(str(path), clock=clock), period="1 month from 2025-03", ends=APRIL_1)
-    ledger.flush()
+    writer = counting(UsageWriter(str(path), clock=clock), period="1 month from 2025-03", ends=APRIL_1)
+    writer.flush()
     clock.advance(APRIL_1 - MARCH_9)
-    counting(ledger, "id:b").close()
+    counting(writer, "id:b").close()
 
     with closing(sqlite3.connect(path)) as db:
         assert [] == db.execute("SELECT * FROM ezthrottle_quotas").fetchall()
@@ -217,13 +217,13 @@ def test_counts_of_past_periods_leave_the_file_and_what_was_used_stays(tmp_path)
 def test_what_a_restart_should_know_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(usage, "_MAX_ROWS", 3)
     path = str(tmp_path / "usage.db")
-    ledger = UsageWriter(path, clock=FakeClock(MARCH_9))
+    writer = UsageWriter(path, clock=FakeClock(MARCH_9))
     for number in range(10):
-        counting(ledger, f"id:{number}", requests=1 + number % 4, period="p", ends=APRIL_1)
-    ledger.flush()
+        counting(writer, f"id:{number}", requests=1 + number % 4, period="p", ends=APRIL_1)
+    writer.flush()
     for number in range(10, 13):
-        counting(ledger, f"id:{number}", requests=1 + number, period="p", ends=APRIL_1)
-    ledger.close()
+        counting(writer, f"id:{number}", requests=1 + number, period="p", ends=APRIL_1)
+    writer.close()
     restored = []
     UsageWriter(path, restore=restored.extend, clock=FakeClock(MARCH_9)).flush()
 
@@ -264,21 +264,21 @@ def test_a_file_that_cannot_be_used_costs_one_line_in_the_log_and_no_count(tmp_p
     path = folder / "usage.db"
     restored = []
     mend = spoil(path)
-    ledger = UsageWriter(str(path), restore=restored.append, clock=FakeClock(MARCH_9))
+    writer = UsageWriter(str(path), restore=restored.append, clock=FakeClock(MARCH_9))
     for _ in range(3):
-        counting(ledger, over_quota=True, period="p", ends=APRIL_1)
-        ledger.flush()
+        counting(writer, over_quota=True, period="p", ends=APRIL_1)
+        writer.flush()
 
-    def told() -> list[str]:  # the thread of a ledger that another test made may still have something to say
+    def told() -> list[str]:  # the thread of a writer that another test made may still have something to say
         return [message for message in caplog.messages if str(path) in message]
 
-    assert [row(requests=3, over_quota=3)] == ledger.rows()
+    assert [row(requests=3, over_quota=3)] == writer.rows()
     assert 1 == len(told())
     assert told()[0].startswith(f"cannot write usage_db {path}, so usage stays in memory: ")
     assert [] == restored
 
     mend()
-    ledger.close()
+    writer.close()
 
     assert [row(requests=3, over_quota=3)] == read_usage(path)
     assert f"usage_db {path} can be written again" == told()[1]
@@ -291,17 +291,17 @@ def test_a_full_disk_costs_no_count(tmp_path):
         import resource, signal
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-        ledger = UsageWriter(sys.argv[1], clock=lambda: float(sys.argv[2]))
-        ledger.flush()
+        writer = UsageWriter(sys.argv[1], clock=lambda: float(sys.argv[2]))
+        writer.flush()
         resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, hard))
         for number in range(2000):
-            ledger.count_request(f"id:{number}", "pro")
-            ledger.add_quota_use(f"id:{number}", "p", float(sys.argv[2]) + 60.0, 1)
-        ledger.flush()
-        print(len(ledger.rows()), len(read_usage(sys.argv[1])))
+            writer.count_request(f"id:{number}", "pro")
+            writer.add_quota_use(f"id:{number}", "p", float(sys.argv[2]) + 60.0, 1)
+        writer.flush()
+        print(len(writer.rows()), len(read_usage(sys.argv[1])))
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-        ledger.close()
-        print(len(ledger.rows()), len(read_usage(sys.argv[1])))
+        writer.close()
+        print(len(writer.rows()), len(read_usage(sys.argv[1])))
     """
 
     assert ["2000 0", "0 2000"] == run(fill, path, MARCH_9).splitlines()
@@ -310,14 +310,14 @@ def test_a_full_disk_costs_no_count(tmp_path):
 def test_counts_that_wait_for_the_file_stay_within_the_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(usage, "_MAX_ROWS", 3)
     path = tmp_path / "folder" / "usage.db"
-    ledger = UsageWriter(str(path), clock=FakeClock(MARCH_9))
+    writer = UsageWriter(str(path), clock=FakeClock(MARCH_9))
     for number in range(20):
-        counting(ledger, f"id:{number}", period="p", ends=APRIL_1)
-        ledger.flush()
+        counting(writer, f"id:{number}", period="p", ends=APRIL_1)
+        writer.flush()
 
-    assert 4 == len(ledger.rows())
+    assert 4 == len(writer.rows())
     path.parent.mkdir()
-    ledger.close()
+    writer.close()
     assert 20 == sum(counted.requests for counted in read_usage(path))
 
 
