@@ -91,12 +91,12 @@ SITUATIONS = {
     "a flood of 200 addresses": Situation(calls(*many("ip:10.0.0.", 200)), "flood", "unverified callers"),
     "a flood that is refused": Situation(calls("scraper", connections=80), "flood", "scraper", {"max_queue": 20}),
     "a customer at its own limit": Situation(calls("batch", connections=20, rps=5.0), "own-limit", "batch"),
-    "a slow database": Situation(takes(lambda *_: 0.3), "slow", "slow inside"),
-    "a slow database, and few slots": Situation(takes(lambda *_: 0.5), "slow", "slow inside", {"slots": 3}),
+    "a slow database": Situation(takes(lambda *_: 0.3), "slow", "app itself is slow"),
+    "a slow database, and few slots": Situation(takes(lambda *_: 0.5), "slow", "app itself is slow", {"slots": 3}),
     "one slow route": Situation(
         takes(lambda _, route, __: 0.6 if route == "/reports" else 0.05), "slow-route", "/reports"
     ),
-    "everything hangs": Situation(takes(lambda *_: 1e6), "stuck", "hang"),
+    "everything hangs": Situation(takes(lambda *_: 1e6), "stuck", "stalled"),
     "slots leak": Situation(leak, "stuck slow-route", "/reports"),
     "every answer is a 500": Situation(answers(lambda *_: 500), "errors", "5xx"),
     "one route fails": Situation(
