@@ -72,7 +72,7 @@ def test_slow_uploads(browser: Any, served: Site) -> None:
 
 def test_a_slow_database(browser: Any, served: Site) -> None:
     served.stage(orders=0.4, reports=0.6)
-    assert "the queue is not the cause" in named(browser, served, "the service is slow inside")
+    assert "the queue is not the cause" in named(browser, served, "the app itself is slow")
 
 
 @pytest.mark.parametrize("served", [{"SLOTS": "2"}], indirect=True)
@@ -87,7 +87,7 @@ def test_too_many_slots(browser: Any, served: Site) -> None:
     served.stage(share=4)
     for place in range(20):
         served.call(f"customer-{place}", pause_s=0.02, connections=4)
-    named(browser, served, "More requests come than before")
+    named(browser, served, "The request rate is up")
 
 
 def test_one_slow_route(browser: Any, served: Site) -> None:
@@ -102,7 +102,7 @@ def test_a_customer_out_of_quota(browser: Any, served: Site) -> None:
 
 def test_a_process_that_hangs(browser: Any, served: Site) -> None:
     served.stage(hang=1)
-    named(browser, served, "The process hung for ")
+    named(browser, served, "The process stalled for ")
 
 
 def test_an_upstream_api_that_is_down(browser: Any, free_port: int, closed_url: str, tmp_path: Any) -> None:
@@ -110,7 +110,7 @@ def test_an_upstream_api_that_is_down(browser: Any, free_port: int, closed_url: 
         served.everyday()
         time.sleep(2.0)
         served.stage(jobs=[f"{closed_url}/{number}" for number in range(5)])
-        assert "does not answer" in named(browser, served, f"{closed_url} ")
+        assert "does not respond" in named(browser, served, f"{closed_url} ")
 
 
 def test_a_redis_that_is_gone(browser: Any, free_port: int) -> None:

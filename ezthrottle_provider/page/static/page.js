@@ -1,15 +1,15 @@
-// Fetches the content again every second, and changes what is different. The page works without it.
+// Polls the page content every second, and patches the DOM in place. The dashboard also works without JavaScript.
 "use strict";
 (() => {
   const main = document.getElementById("main");
   const live = document.getElementById("live");
-  const EVERY_MS = 1000;
-  let tag = "";
+  const POLL_INTERVAL_MS = 1000;
+  let etag = "";
 
-  const show = (text, fails) => {
+  const showStatus = (text, isError) => {
     live.hidden = false;
     if (live.textContent !== text) live.textContent = text;
-    live.classList.toggle("lost", fails);
+    live.classList.toggle("lost", isError);
   };
 
   const isSelecting = () => {
@@ -17,8 +17,8 @@
     return Boolean(selection && !selection.isCollapsed && main.contains(selection.anchorNode));
   };
 
-  // What stays the same is not touched, so nothing flickers, and fields keep what somebody types.
-  const become = (old, fresh) => {
+  // Unchanged nodes are left alone, so nothing flickers and input fields keep their text.
+  const patch = (old, fresh) => {
     if (old.isEqualNode(fresh)) return;
     if (old.nodeType !== Node.ELEMENT_NODE || old.nodeName !== fresh.nodeName || old.id !== fresh.id) {
       old.replaceWith(fresh);
@@ -28,12 +28,12 @@
     for (const name of fresh.getAttributeNames()) {
       if (old.getAttribute(name) !== fresh.getAttribute(name)) old.setAttribute(name, fresh.getAttribute(name));
     }
-    becomeChildren(old, fresh);
+    patchChildren(old, fresh);
   };
 
-  const becomeChildren = (old, fresh) => {
+  const patchChildren = (old, fresh) => {
     const [before, after] = [[...old.childNodes], [...fresh.childNodes]];
-    after.forEach((node, place) => (place < before.length ? become(before[place], node) : old.append(node)));
+    after.forEach((node, index) => (index < before.length ? patch(before[index], node) : old.append(node)));
     before.slice(after.length).forEach((node) => node.remove());
   };
 
@@ -42,26 +42,26 @@
     const id = focused && main.contains(focused) ? focused.id : "";
     const fresh = document.createElement("template");
     fresh.innerHTML = html;
-    becomeChildren(main, fresh.content);
-    const again = id && document.activeElement !== focused && document.getElementById(id);
-    if (again) again.focus({ preventScroll: true });
+    patchChildren(main, fresh.content);
+    const refocus = id && document.activeElement !== focused && document.getElementById(id);
+    if (refocus) refocus.focus({ preventScroll: true });
   };
 
   const update = async () => {
     if (!document.hidden && !isSelecting()) {
       try {
-        const answer = await fetch(location.href, { headers: { "X-Part": "1", "If-None-Match": tag }, cache: "no-store" });
-        if (answer.ok) {
-          replace(await answer.text());
-          tag = answer.headers.get("ETag") || "";
+        const response = await fetch(location.href, { headers: { "X-Part": "1", "If-None-Match": etag }, cache: "no-store" });
+        if (response.ok) {
+          replace(await response.text());
+          etag = response.headers.get("ETag") || "";
         }
-        if (answer.ok || answer.status === 304) show("live", false);
-        else show("not updated", true);
+        if (response.ok || response.status === 304) showStatus("live", false);
+        else showStatus("not updated", true);
       } catch {
-        show("no connection", true);
+        showStatus("no connection", true);
       }
     }
-    setTimeout(update, EVERY_MS);
+    setTimeout(update, POLL_INTERVAL_MS);
   };
-  setTimeout(update, EVERY_MS);
+  setTimeout(update, POLL_INTERVAL_MS);
 })();
