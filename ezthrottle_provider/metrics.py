@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Protocol
 
 try:
@@ -45,29 +46,29 @@ _OUTCOMES = ("served", "refused", "abandoned")
 _FAILURE_STEPS = ("cost", "customer", "enter", "headers", "identify", "leave", "on_wait", "refusal")
 _OUTAGE_REASONS = ("timeout", "refused", "closed", "auth", "oom", "readonly")
 _WAIT_BUCKETS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
-_MAX_LABEL_LENGTH = 64  # characters of a label that came from outside
-_MAX_LABEL_VALUES = 32  # values of a label that configuration or an error decides: tiers, reasons, places, hints
+_MAX_LABEL_LENGTH = 64  # characters of an untrusted label value
+_MAX_LABEL_VALUES = 32  # distinct values of a label such as tier, reason, where or id
 _HALF_LIFE_S = 60.0  # of the recent cost
-_DECAY_INTERVAL_S = 10.0  # between two updates of all candidates
-_CANDIDATES_PER_SERIES = 10  # how far down the ranking cost is still followed
+_DECAY_INTERVAL_S = 10.0  # how often the decay is applied to all candidates
+_CANDIDATES_PER_SERIES = 10  # customers tracked for each one that is exported
 
 
 class SharingState(Protocol):
-    """The state of sharing through Redis; ``exchanges`` are round trips, ``calls`` are script calls."""
+    """The state of the Redis connection."""
 
-    alone: bool
+    alone: bool  # in local fallback, because Redis is unavailable
     processes: int
-    exchanges: int
-    calls: int
+    exchanges: int  # round trips to Redis
+    calls: int  # script calls
 
 
 class PrometheusHook:
     """A hook that counts events for Prometheus.
 
-    Metrics go to ``registry`` (default: a new one, so that no others are exposed by accident). ``snapshot`` and
-    ``sharing`` are the methods of the provider with these names: the first is needed for the gauges, the second for the
-    state of sharing before its first change. ``top_customers`` have series of their own. Raises ``ValueError`` if the
-    registry has these metrics already.
+    Metrics go to ``registry`` (default: a new one, so that no others are exposed by accident). Pass the provider's
+    methods of the same names as ``snapshot`` (needed for the gauges) and ``sharing`` (needed for the Redis state before
+    its first change). ``top_customers`` is the number of customers with their own series. Raises ``ValueError`` if the
+    registry already has these metrics.
     """
 
     def __init__(
@@ -86,10 +87,14 @@ class PrometheusHook:
         def counter(name: str, text: str, *labels: str) -> Counter:
             return Counter(f"ezthrottle_inbound_{name}", text, labels, registry=self.registry)
 
+        def histogram(name: str, text: str) -> Histogram:
+            name = f"ezthrottle_inbound_{name}"
+            return Histogram(name, text, ("tier",), buckets=_WAIT_BUCKETS_S, registry=self.registry)
+
         self._requests = counter("requests", "Requests by how they ended", "outcome", "tier")
         self._cost = counter("cost", "Cost charged, in the configured unit", "tier")
-        self._rejected = counter("refused", "Refusals by the limit that was met", "reason", "enforced")
-        self._slow_readers = counter("slow_readers", "Slow transfers that kept others out", "closed")
+        self._rejected = counter("refused", "Rejected requests by the limit that they hit", "reason", "enforced")
+        self._slow_readers = counter("slow_readers", "Slow transfers that blocked other requests", "closed")
         self._hints = counter("hints", "Hints that the deployment looks wrong", "id")
         self._resolver_failures = counter("resolver_failures", "Calls of resolve that raised or timed out")
         self._limiter_failures = counter("limiter_failures", "Failures of the limiter itself", "where")
@@ -97,7 +102,7 @@ class PrometheusHook:
         self._lost = counter("sharing_lost", "Times that sharing through Redis was lost", "reason")
         self._resumed = counter("sharing_resumed", "Times that sharing through Redis was resumed")
         self._outage_seconds = counter("sharing_away_seconds", "Time without sharing, counted when it was resumed")
-        # Prometheus sees an increase only in a series that was there before.
+        # Create the series at zero: Prometheus detects an increase only in a series that already exists.
         for where in _FAILURE_STEPS:
             self._limiter_failures.labels(self._where(where))
         for reason in _OUTAGE_REASONS:
@@ -107,20 +112,8 @@ class PrometheusHook:
             self._slow_readers.labels(_flag(flag))
         for outcome in _OUTCOMES:
             self._requests.labels(outcome, "default")
-        self._waits = Histogram(
-            "ezthrottle_inbound_wait_seconds",
-            "How long admitted requests waited for their turn",
-            ("tier",),
-            buckets=_WAIT_BUCKETS_S,
-            registry=self.registry,
-        )
-        self._would_wait = Histogram(
-            "ezthrottle_inbound_would_wait_seconds",
-            "How long requests would have waited, while limits are not enforced",
-            ("tier",),
-            buckets=_WAIT_BUCKETS_S,
-            registry=self.registry,
-        )
+        self._waits = histogram("wait_seconds", "How long admitted requests waited for their turn")
+        self._would_wait = histogram("would_wait_seconds", "How long requests would have waited, in shadow mode")
         self.registry.register(_ScrapeCollector(self._customers, self._sharing, snapshot))
 
     def __call__(self, event: Event, /) -> None:
@@ -130,14 +123,14 @@ class PrometheusHook:
                 waits = self._waits if event.enforced else self._would_wait
                 waits.labels(self._tier(event.tier)).observe(event.wait_s)
             case Finished():
-                # A price function is foreign code, and one NaN would spoil a sum for ever.
+                # The cost function is user code, and one NaN would corrupt a counter permanently.
                 cost = event.cost if 0 < event.cost < math.inf else 0.0
                 self._requests.labels("served", self._tier(event.tier)).inc()
                 self._cost.labels(self._tier(event.tier)).inc(cost)
                 self._customers.count(event.customer, "served", cost=cost, at=event.at)
             case Refused():
                 self._rejected.labels(self._reason(event.reason), _flag(event.enforced)).inc()
-                if event.enforced:  # else it runs, and ends as something else
+                if event.enforced:  # in shadow mode the request runs, and is counted under another outcome
                     self._requests.labels("refused", self._tier(event.tier)).inc()
                     self._customers.count(event.customer, "refused", at=event.at)
             case Abandoned():
@@ -167,7 +160,7 @@ class PrometheusHook:
 
 
 class _BoundedLabel:
-    """Lets a bounded number of names through as labels; any further one is "other"."""
+    """Limits the cardinality of a label. Values beyond the limit become "other"."""
 
     __slots__ = ("_labels",)
 
@@ -183,27 +176,25 @@ class _BoundedLabel:
         return label
 
 
+@dataclass(slots=True)
 class _CustomerCounters:
-    """The counters of one customer since it got series of its own."""
+    """The counters of one customer since it got its own series."""
 
-    __slots__ = ("cost", "requests")
-
-    def __init__(self) -> None:
-        self.requests = dict.fromkeys(_OUTCOMES, 0)
-        self.cost = 0.0
+    requests: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_OUTCOMES, 0))
+    cost: float = 0.0
 
 
 class _TopCustomers:
-    """Counts per customer for the few that cost most lately, and for all others together.
+    """Keeps counters for each of the customers with the highest recent cost, and one set for all others.
 
-    Cost that fades with a half-life is followed for a bounded number of candidates by the summary of Misra and Gries
-    ("Finding repeated elements", 1982): when the table is full, the value of the middle one is taken off all and what
-    is left with nothing goes. So a customer is underrated by at most 1/keep of all recent cost, and a flood of
-    one-time customers pushes nobody out who costs more than that.
+    Exponentially decayed cost is tracked for a bounded number of candidates with the Misra-Gries summary ("Finding
+    repeated elements", 1982): when the table is full, the median is subtracted from every entry, and entries that reach
+    zero are dropped. So the error is at most 1/``_max_candidates`` of all recent cost, and a flood of one-time
+    customers cannot evict a customer that costs more than that.
 
-    Who has series changes at a scrape only. A customer's count starts at zero when it gets them, what it did before
-    stays in "other", and what it did while it had them goes with them: no counter ever goes back, and none jumps. So
-    these counters are for rates; totals are in the metrics without a customer.
+    Exported customers are replaced only during a scrape. A new series starts at zero, earlier requests stay in "other",
+    and a removed series is not added to "other". So no counter decreases or jumps. Use these counters for rates; totals
+    are in the metrics without a customer label.
     """
 
     def __init__(self, top: int) -> None:
@@ -217,13 +208,12 @@ class _TopCustomers:
         self._decayed_at = -math.inf
 
     def count(self, customer: str, outcome: str, *, at: float, cost: float = 0.0) -> None:
-        """Count one request of ``customer`` that ended as ``outcome`` at time ``at``."""
         customer = _label(customer)
         with self._lock:
             counters = self._exported.get(customer)
             if counters is None:
                 counters = self._other
-                # A customer may be named like the label for all others; its series may not exist twice.
+                # A customer named "other" must not create a duplicate series.
                 if cost > 0 and len(self._exported) < self._top and customer != _OTHER:
                     counters = self._exported[customer] = _CustomerCounters()
             counters.requests[outcome] += 1
@@ -232,7 +222,7 @@ class _TopCustomers:
                 self._track_cost_locked(customer, cost, at)
 
     def scrape(self) -> dict[str, _CustomerCounters]:
-        """Choose the customers with their own series; return copies of all series, with "other" as the last."""
+        """Update the set of exported customers. Return copies of all counters, with "other" last."""
         with self._lock:
             self._update_top_locked()
             return {name: _copy(counters) for name, counters in self._exported.items()} | {_OTHER: _copy(self._other)}
@@ -250,7 +240,7 @@ class _TopCustomers:
             self._recent = {name: value - floor for name, value in self._recent.items() if value > floor}
 
     def _update_top_locked(self) -> None:
-        """Swap a customer for one that costs twice as much: a narrower margin would make series come and go."""
+        """Replace a customer only with one that costs twice as much. A narrower margin would make series flap."""
         recent = self._recent
         cheapest_first = sorted(self._exported, key=lambda name: recent.get(name, 0.0))
         others = (name for name in recent if name not in self._exported and name != _OTHER)
@@ -263,23 +253,21 @@ class _TopCustomers:
 
 
 class _SharingMetrics:
-    """Whether this process shares, and with how many others: from the provider, else from the last event."""
+    """The metrics of the Redis connection, from the provider's state or else from the last event."""
 
     def __init__(self, state: Callable[[], SharingState | None] | None) -> None:
         self._state = state
         self.reported: tuple[bool, int] | None = None
 
     def metrics(self, *, describe: bool = False) -> Iterable[Metric]:
-        """Give what is known; ``all_of_them``: also those of which nothing is, without a value."""
+        """Yield the metrics whose values are known. With ``describe``, also yield the others, without a value."""
         state = self._state() if self._state is not None and not describe else None
         values = self.reported if state is None else (not state.alone, state.processes)
         if values is not None or describe:
             name = "ezthrottle_inbound_sharing"
-            yield GaugeMetricFamily(
-                name, "1 while shared through Redis, 0 while alone", None if values is None else values[0]
-            )
-            text = "Processes that share, when last heard of"
-            yield GaugeMetricFamily(f"{name}_processes", text, None if values is None else values[1])
+            is_connected, processes = values or (None, None)
+            yield GaugeMetricFamily(name, "1 while shared through Redis, 0 in local fallback", is_connected)
+            yield GaugeMetricFamily(f"{name}_processes", "Last known number of processes that share Redis", processes)
         if state is not None or describe:
             text = "Round trips to Redis"
             yield CounterMetricFamily("ezthrottle_inbound_exchanges", text, None if state is None else state.exchanges)
@@ -287,27 +275,24 @@ class _SharingMetrics:
             yield CounterMetricFamily("ezthrottle_inbound_script_calls", text, None if state is None else state.calls)
 
 
+@dataclass(eq=False)
 class _ScrapeCollector(Collector):
-    """Gives the metrics that exist only at the moment of a scrape."""
+    """Collects the metrics that are computed at scrape time."""
 
-    def __init__(
-        self, customers: _TopCustomers, sharing: _SharingMetrics, snapshot: Callable[[], Snapshot] | None
-    ) -> None:
-        self._customers = customers
-        self._sharing = sharing
-        self._snapshot = snapshot
+    customers: _TopCustomers
+    sharing: _SharingMetrics
+    snapshot: Callable[[], Snapshot] | None
 
     def describe(self) -> Iterable[Metric]:
-        """Name the metrics, so that registering takes no snapshot and finds a registry that has them already."""
-        return (*_customer_counters({}), *_gauges(None, ()), *self._sharing.metrics(describe=True))
+        """List the metrics, so that registration detects duplicates without taking a snapshot."""
+        return (*_customer_counters({}), *_gauges(None, ()), *self.sharing.metrics(describe=True))
 
     def collect(self) -> Iterable[Metric]:
-        """Give all metrics with their values of now."""
-        by_customer = self._customers.scrape()
+        by_customer = self.customers.scrape()
         yield from _customer_counters(by_customer)
-        yield from self._sharing.metrics()
-        if self._snapshot is not None:
-            yield from _gauges(self._snapshot(), by_customer)
+        yield from self.sharing.metrics()
+        if self.snapshot is not None:
+            yield from _gauges(self.snapshot(), by_customer)
 
 
 def _customer_counters(by_customer: dict[str, _CustomerCounters]) -> tuple[Metric, ...]:
@@ -329,18 +314,18 @@ def _customer_counters(by_customer: dict[str, _CustomerCounters]) -> tuple[Metri
 
 
 def _gauges(snapshot: Snapshot | None, exported: Iterable[str]) -> tuple[Metric, ...]:
-    def gauge(name: str, text: str, label: str) -> GaugeMetricFamily:
-        return GaugeMetricFamily(f"ezthrottle_inbound_{name}", text, labels=(label,))
+    families: list[Metric] = []
 
-    slots = gauge("slots", "Requests that may run at once; +Inf: no number is set, and none was found", "pool")
-    capacity = gauge("capacity", "Requests that the service can use at once, where that was found", "pool")
-    reason = GaugeMetricFamily(
-        "ezthrottle_inbound_slots_reason",
-        "1, with why requests are held back, where no number of slots is set",
-        labels=("pool", "reason", "bottleneck"),
-    )
+    def gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
+        families.append(family := GaugeMetricFamily(f"ezthrottle_inbound_{name}", text, labels=labels))
+        return family
+
+    slots = gauge("slots", "Requests that may run at once; +Inf: no fixed or adaptive limit applies", "pool")
+    capacity = gauge("capacity", "Estimated number of requests that the service can handle at once", "pool")
+    reason = gauge("slots_reason", "1, with the reason for the adaptive limit", "pool", "reason", "bottleneck")
     in_flight = gauge("in_flight", "Requests that run now", "pool")
     waiting = gauge("waiting", "Requests that wait for their turn", "pool")
+    oldest = gauge("oldest_wait_seconds", "For how long the oldest waiting request has waited")
     would_wait = gauge("would_wait", "Requests that would wait, if limits were enforced", "pool")
     streams = gauge("streams", "Open streams and WebSockets", "pool")
     customer_in_flight = gauge("customer_in_flight", "Requests of a customer that run now", "customer")
@@ -358,7 +343,7 @@ def _gauges(snapshot: Snapshot | None, exported: Iterable[str]) -> tuple[Metric,
         waiting.add_metric(pool_label, pool.waiting)
         would_wait.add_metric(pool_label, pool.would_wait)
         streams.add_metric(pool_label, pool.streams)
-        # "other" is what is left of the totals: a snapshot need not list every customer.
+        # "other" is the remainder of the totals, because a snapshot may omit customers.
         running_by_customer[_OTHER] += pool.in_flight
         waiting_by_customer[_OTHER] += pool.waiting
         for customer in pool.customers:
@@ -371,27 +356,13 @@ def _gauges(snapshot: Snapshot | None, exported: Iterable[str]) -> tuple[Metric,
     for name, running in running_by_customer.items():
         customer_in_flight.add_metric((name,), running)
         customer_waiting.add_metric((name,), waiting_by_customer[name])
-    oldest = GaugeMetricFamily(
-        "ezthrottle_inbound_oldest_wait_seconds",
-        "For how long the oldest waiting request has waited",
-        None if snapshot is None else snapshot.oldest_s,
-    )
-    return (
-        slots,
-        capacity,
-        reason,
-        in_flight,
-        waiting,
-        oldest,
-        would_wait,
-        streams,
-        customer_in_flight,
-        customer_waiting,
-    )
+    if snapshot is not None:
+        oldest.add_metric((), snapshot.oldest_s)
+    return tuple(families)
 
 
 def _label(name: str) -> str:
-    """Make a label of any name: short, and never one (a lone surrogate, a NUL) that would spoil the whole scrape."""
+    """Truncate and escape a label value. A lone surrogate or a NUL would break the whole scrape."""
     name = name[:_MAX_LABEL_LENGTH]
     return name if name.isprintable() else name.encode("unicode_escape").decode("ascii")
 
@@ -401,7 +372,4 @@ def _flag(value: bool) -> str:
 
 
 def _copy(counters: _CustomerCounters) -> _CustomerCounters:
-    copy = _CustomerCounters()
-    copy.requests = dict(counters.requests)
-    copy.cost = counters.cost
-    return copy
+    return _CustomerCounters(dict(counters.requests), counters.cost)

@@ -223,23 +223,23 @@ def test_what_an_operator_should_know_is_logged_at_a_fitting_level(caplog: pytes
 
 def test_a_refusal_is_one_line_that_says_who_why_and_when(caplog: pytest.LogCaptureFixture):
     assert [
-        "refused customer 'acme' on '/v1/*': max_queue, place 101, come back after 2.5 s",
-        "would have refused (shadow mode) customer 'acme' on '/v1/*': quota, come back after 2.5 s",
+        "rejected customer 'acme' on '/v1/*': max_queue, position 101, retry after 2.5 s",
+        "would have rejected (shadow mode) customer 'acme' on '/v1/*': quota, retry after 2.5 s",
     ] == lines_of(caplog, LoggingHook(), refused(), refused(reason="quota", position=None, enforced=False))
 
 
 def test_a_change_of_sharing_is_one_line_that_says_what_follows(caplog: pytest.LogCaptureFixture):
     assert [
-        "sharing lost: Redis cannot be used (timeout); until it answers, this process uses 1/4 of the shared limits",
+        "sharing lost: Redis is unavailable (timeout); until it is back, this process uses 1/4 of the shared limits",
         "sharing resumed after 12.3 s, with 3 processes",
     ] == lines_of(caplog, LoggingHook(), *EVENTS[-2:])
 
 
 def test_who_is_held_back_is_one_line_with_the_evidence(caplog: pytest.LogCaptureFixture):
     assert [
-        "customers 'id:acme', 'ip:192.0.2.7' and 3 more are held back: for 62 s the pool 'default' has run only about "
-        "9 requests at once, as a request took 110 ms with 18 at once, and 55 ms with 9",
-        "nobody is held back in the pool 'default' any more, after 95 s",
+        "customers 'id:acme', 'ip:192.0.2.7' and 3 more are queued: for 62 s the pool 'default' has been limited to "
+        "about 9 requests at once, because a request took 110 ms with 18 at once, and 55 ms with 9",
+        "the concurrency limit of the pool 'default' was lifted after 95 s",
     ] == lines_of(caplog, LoggingHook(), *EVENTS[-4:-2])
 
 
@@ -315,13 +315,13 @@ def test_the_first_refusal_of_a_customer_is_logged_at_once_with_what_to_do(caplo
         log.count(refused(reason="quota"))
     log.count(refused(reason="predicted_wait", enforced=False))
     first, shadow = caplog.messages
-    assert first.startswith("refused 1 request of customer 'acme': quota 1. Its quota is used up: raise")
-    assert shadow.startswith("would have refused (enforce = false) 1 request of customer 'acme': predicted_wait 1. ")
+    assert first.startswith("rejected 1 request of customer 'acme': quota 1. Its quota is used up: raise")
+    assert shadow.startswith("would have rejected (enforce = false) 1 request of customer 'acme': predicted_wait 1. ")
 
 
 def test_a_refused_customer_has_one_line_a_minute_with_the_number_and_the_reasons(caplog: pytest.LogCaptureFixture):
     (line,) = report_of(caplog, refused(), *[refused(reason="quota")] * 3, refused())
-    assert line.startswith("refused 4 requests of customer 'acme': quota 3, max_queue 1. ")
+    assert line.startswith("rejected 4 requests of customer 'acme': quota 3, max_queue 1. ")
 
 
 def test_a_customer_that_is_refused_all_the_time_has_one_line_a_minute(caplog: pytest.LogCaptureFixture):
@@ -340,10 +340,10 @@ def test_of_many_refused_customers_the_busiest_are_named_and_the_others_counted(
     crowd = [refused(customer=f"c{number}") for number in range(5_000)]
     lines = report_of(caplog, *[refused(customer="busy")] * 9, *crowd, *[refused(customer="late")] * 7, named=2)
     assert 3 == len(lines)
-    assert ["refused 8 requests of customer 'busy'", "refused 7 requests of customer 'late'"] == [
+    assert ["rejected 8 requests of customer 'busy'", "rejected 7 requests of customer 'late'"] == [
         line.partition(":")[0] for line in lines[:2]
     ]
-    assert lines[2].startswith("refused 4999 requests of other customers: max_queue 4999. ")
+    assert lines[2].startswith("rejected 4999 requests of other customers: max_queue 4999. ")
 
 
 def test_a_forged_name_stays_on_one_line(caplog: pytest.LogCaptureFixture):
