@@ -1,4 +1,4 @@
-"""Each mistake and each warning of a config, with its id and its place."""
+"""Each error and each warning of a config, with its id and its place."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def each(id: str, key: str, *values: Any) -> list[tuple[dict[str, Any], str, str
     return cases
 
 
-# One mistake each: the keywords, the id and the key that must be reported, and nothing besides.
+# One error each: the keywords, the id and the key that must be reported, and nothing besides.
 MISTAKES: list[tuple[dict[str, Any], str, str]] = [
     *each("E003", "max_wait", -1, NAN, INFINITY, True, "1", "", None, [], 1e300),
     *each("E003", "max_queue", 0, 1.0, False, 10**400, -(10**400), "5"),
@@ -181,21 +181,21 @@ def mistakes_of(**options: Any) -> list[tuple[str, str, str]]:
 
 
 @pytest.mark.parametrize(("options", "id", "key"), MISTAKES)
-def test_a_mistake_is_reported_once_with_its_id_its_key_and_its_place(
+def test_an_error_is_reported_once_with_its_id_its_key_and_its_place(
     options: dict[str, Any], id: str, key: str
 ) -> None:
     assert [(id, key, "keyword")] == mistakes_of(**options)
 
 
 @pytest.mark.parametrize(("options", "id", "key"), DOUBTS)
-def test_a_doubt_is_told_once_and_stops_nothing(options: dict[str, Any], id: str, key: str) -> None:
+def test_a_warning_is_reported_once_and_stops_nothing(options: dict[str, Any], id: str, key: str) -> None:
     doubts = examine(environ={}, **options).warnings
     told = [(doubt.id, doubt.key, doubt.place) for doubt in doubts]
     assert [(id, key, "keyword")] == told
     load(environ={}, **options)
 
 
-def test_a_sound_config_raises_no_doubt() -> None:
+def test_a_sound_config_raises_no_warning() -> None:
     sound: dict[str, Any] = {
         "identify": "bearer",
         "trusted_proxies": ["10.0.0.0/8"],
@@ -228,7 +228,7 @@ def test_every_id_is_explained_and_every_explained_id_occurs() -> None:
     assert all(re.fullmatch(r"[EW]\d{3}", id) and text.endswith(".") for id, text in PROBLEMS.items())
 
 
-def test_all_mistakes_of_all_sources_are_reported_at_once(tmp_path: Path) -> None:
+def test_all_errors_of_all_sources_are_reported_at_once(tmp_path: Path) -> None:
     path = tmp_path / "ezthrottle.toml"
     path.write_text(
         '[inbound]\nmax_wiat = 3\n[inbound.tiers.pro]\nweight = "x"\n[inbound.customers.acme]\n'
@@ -252,7 +252,7 @@ def test_all_mistakes_of_all_sources_are_reported_at_once(tmp_path: Path) -> Non
     assert expected == str(caught.value).splitlines()
 
 
-def test_one_mistake_is_not_told_again_as_another_one() -> None:
+def test_one_error_is_not_reported_again_as_another_one() -> None:
     faulty = {
         "tiers": {"pro": {"weight": "x"}},
         "pools": {"exports": {"max_concurrent": "x"}},
@@ -309,7 +309,7 @@ def test_every_problem_of_a_reference_is_an_explained_one() -> None:
     assert ["E020"] == [problem.id for problem in caught.value.problems]
 
 
-def test_a_file_that_lies_there_and_is_not_read_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_that_lies_there_and_is_not_read_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     file = Path("ezthrottle.toml")
     told = [("W028", "ezthrottle.toml")]
@@ -335,7 +335,7 @@ def test_the_store_of_jobs_may_stand_in_a_variable() -> None:
 
 
 @pytest.mark.parametrize("name", ["https://api.example.com/v1", "api.example.com/v1"])
-def test_a_destination_that_no_call_matches_is_told_with_the_name_that_works(name: str) -> None:
+def test_a_destination_that_no_call_matches_is_reported_with_the_name_that_works(name: str) -> None:
     (doubt,) = examine_outbound({"destinations": {name: {"rps": 5}}}, environ={}).warnings
     assert "W016" == doubt.id
     assert 'name the host alone, "api.example.com"' in doubt.message

@@ -151,7 +151,7 @@ def test_a_file_that_is_missing_or_unreadable_is_one_clear_problem(tmp_path: Pat
     assert "E001 (config): must be a path or a mapping, got a number" == str(only_problem(5))
 
 
-def test_a_file_that_is_not_utf_8_or_far_too_large_is_refused(tmp_path: Path) -> None:
+def test_a_file_that_is_not_utf_8_or_far_too_large_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "ezthrottle.toml"
     path.write_bytes(b"[inbound]\nnamespace = '\xff'\n")
     assert "E001" == only_problem(path).id
@@ -159,7 +159,7 @@ def test_a_file_that_is_not_utf_8_or_far_too_large_is_refused(tmp_path: Path) ->
     assert "larger than 8,388,608 bytes" in only_problem(path).message
 
 
-def test_a_byte_order_mark_is_not_a_mistake(tmp_path: Path) -> None:
+def test_a_byte_order_mark_is_not_an_error(tmp_path: Path) -> None:
     path = tmp_path / "ezthrottle.toml"
     path.write_text("[inbound]\nmax_wait = 5\n", encoding="utf-8-sig")
     assert 5.0 == load(path, environ={}).max_wait
@@ -194,7 +194,7 @@ def test_only_inbound_and_outbound_stand_at_the_top(tmp_path: Path) -> None:
     assert "inbound" == only_problem({"inbound": 5}).key
 
 
-def test_a_secret_written_into_the_file_is_a_doubt_and_one_from_elsewhere_is_not(tmp_path: Path) -> None:
+def test_a_secret_written_into_the_file_is_a_warning_and_one_from_elsewhere_is_not(tmp_path: Path) -> None:
     path = tmp_path / "ezthrottle.toml"
     path.write_text('[inbound]\nsecret = "0123456789abcdef"\n')
     assert [("W007", f"{path}:2")] == [(doubt.id, doubt.place) for doubt in examine(path, environ={}).warnings]
@@ -211,7 +211,7 @@ def test_a_variable_that_is_not_ours_is_left_alone(name: str) -> None:
     assert ((), ()) == (found.problems, found.warnings)
 
 
-def test_a_variable_that_looks_like_a_misspelt_key_is_a_doubt() -> None:
+def test_a_variable_that_looks_like_a_misspelt_key_is_a_warning() -> None:
     (doubt,) = examine(environ={"EZTHROTTLE_MAX_CONCURENT": "8"}).warnings
     assert (
         'W013 inbound.max_concurent (environment EZTHROTTLE_MAX_CONCURENT): unknown key; did you mean "max_concurrent"?'
