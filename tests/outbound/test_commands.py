@@ -1,4 +1,4 @@
-"""``ezthrottle jobs`` and ``ezthrottle worker``, as somebody types them."""
+"""``ezthrottle jobs`` and ``ezthrottle worker``, run as a user would."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_jobs_from_a_file_are_accepted_done_and_shown(run: Run, destination: API
     lines = [json.dumps({"url": url, "method": "POST", "userId": "anna"}) for url in urls]
     accepted = run("jobs", "submit", "--file", "-", given="\n".join(lines))
     assert "3 jobs to do in jobs.db, but no engine is running" in run("status").stdout
-    assert (accepted.returncode, accepted.stdout) == (0, "3 jobs accepted; `ezthrottle worker` makes the calls\n")
+    assert (accepted.returncode, accepted.stdout) == (0, "3 jobs accepted; `ezthrottle worker` runs them\n")
     assert run("jobs", "list", "--status", "queued").stdout.count("queued") == 3
     worker = run("worker", "--drain", apart=True)
     assert "3 jobs to do" in worker.stdout
@@ -66,7 +66,7 @@ def test_jobs_from_a_file_are_accepted_done_and_shown(run: Run, destination: API
     assert run("jobs", "cancel", dead).stdout == "1 job cancelled\n"
 
 
-def test_mistakes_say_where_and_what_to_do(run: Run, destination: API, tmp_path: Path) -> None:
+def test_errors_say_where_and_what_to_do(run: Run, destination: API, tmp_path: Path) -> None:
     for command in (("list",), ("cancel", "0" * 32), ("retry", "0" * 32), ("release",)):
         assert "no job was submitted yet" in run("jobs", *command).stderr, "and none of them makes a store"
     assert run("jobs", "show", "nonsense").returncode == 2
@@ -81,14 +81,14 @@ def test_mistakes_say_where_and_what_to_do(run: Run, destination: API, tmp_path:
         assert (gone.returncode, "1 job not cancelled" in gone.stderr) == (2, True)
 
 
-def test_jobs_submit_stops_at_a_mistake_and_can_continue_there(run: Run, tmp_path: Path, destination: API) -> None:
+def test_jobs_submit_stops_at_an_error_and_can_continue_there(run: Run, tmp_path: Path, destination: API) -> None:
     good, large = {"url": f"{destination.url}/a", "retry_at": 2_000_000_000_000}, {"body": "x" * 9_000_000}
     lines = [json.dumps(good | more) for more in ({}, large, large)]
     (tmp_path / "jobs.ndjson").write_text("\n".join([*lines, "", "nonsense", lines[0]]))
     with EZThrottle(store=f"sqlite:///{tmp_path / 'jobs.db'}", allow_private=True):
         stopped = run("jobs", "submit", "--file", "jobs.ndjson", apart=True)
     assert (2, True) == (stopped.returncode, "line 5: not a JSON object" in stopped.stderr)
-    assert "3 jobs accepted, of the lines before it. To continue, add --from-line 5" in stopped.stderr
+    assert "3 jobs accepted before this line. To continue, add --from-line 5" in stopped.stderr
     (tmp_path / "jobs.ndjson").write_text("\n".join([*lines, "", lines[0], '{"url": "a.test"}']))
     stopped = run("jobs", "submit", "--file", "jobs.ndjson", "--from-line", "5")
     assert "line 6: url: must be an http" in stopped.stderr

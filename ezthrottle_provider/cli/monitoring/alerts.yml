@@ -8,23 +8,23 @@ groups:
           severity: critical
         annotations:
           summary: "The oldest request in the queue has waited for {{ $value | humanizeDuration }}"
-          description: "Open the live page, or run `ezthrottle status`: the first sentence says who waits, and why."
+          description: "Open the dashboard, or run `ezthrottle status`: the status message says who is queued, and why."
       - alert: EzthrottleRefusesVerifiedRequests
         expr: "sum by (job) (rate(ezthrottle_inbound_requests_total{outcome=\"refused\",tier!=\"unverified\"}[5m])) / sum by (job) (rate(ezthrottle_inbound_requests_total{tier!=\"unverified\"}[5m])) > 0.05"
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests of verified customers are refused"
-          description: "ezthrottle_inbound_refused_total has the reasons; the live page has the customers."
+          summary: "{{ $value | humanizePercentage }} of the requests of verified customers are rejected"
+          description: "ezthrottle_inbound_refused_total has the reasons; the dashboard has the customers."
       - alert: EzthrottleSlotsAreFull
         expr: "sum by (job, pool) (ezthrottle_inbound_waiting) > 0 and sum by (job, pool) (ezthrottle_inbound_in_flight) >= sum by (job, pool) (ezthrottle_inbound_slots)"
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "Requests have waited for 15 minutes, as the pool {{ $labels.pool }} runs as many as it may"
-          description: "If max_concurrent is set, raise it while the database and the CPU have room. Else make faster what requests share, or start more of it."
+          summary: "Requests have waited for 15 minutes, because the pool {{ $labels.pool }} is at its concurrency limit"
+          description: "If max_concurrent is set, raise it while the database and the CPU have spare capacity. Otherwise speed up or scale out the resource that the requests share."
       - alert: EzthrottleLimiterFails
         expr: "sum by (job, where) (increase(ezthrottle_inbound_limiter_failures_total[10m])) > 0"
         for: 0m
@@ -40,14 +40,14 @@ groups:
           severity: critical
         annotations:
           summary: "The function that verifies API keys fails"
-          description: "Callers count as last known, or as unverified. The log has the error."
+          description: "Callers keep their cached identity, or count as unverified. The log has the error."
       - alert: EzthrottleSharingLost
         expr: "min by (job, instance) (ezthrottle_inbound_sharing) == 0"
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "A process cannot reach Redis, and uses its part of the shared limits"
+          summary: "A process cannot reach Redis, and uses its share of the shared limits"
           description: "The log of the process and `ezthrottle status` name the cause. No request fails because of it."
       - alert: EzthrottleDestinationFails
         expr: "sum by (job, destination) (rate(ezthrottle_outbound_calls_total{answer=~\"5xx|none\"}[5m])) / sum by (job, destination) (rate(ezthrottle_outbound_calls_total[5m])) > 0.5"
@@ -55,5 +55,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.destination }} fail"
-          description: "The jobs are kept, and repeated where that is safe."
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.destination }} fail"
+          description: "The jobs are kept, and retried where that is safe."
