@@ -96,7 +96,7 @@ def refuses_connections(port: int) -> bool:
 needs_proc = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="finds processes in /proc")
 
 
-# The whole of it
+# A complete run
 
 
 @pytest.fixture(scope="module")
@@ -133,7 +133,7 @@ def test_without_a_terminal_there_are_lines_and_no_control_codes(played: tuple[d
     assert [1, 1, 1] == [output.count(f"Act {number} of 3") for number in (1, 2, 3)]
 
 
-# Its judgement, with numbers that nobody measured
+# The verdict, on synthetic measurements
 
 
 def result_of(p99_ms: float, importer: int = 0, scraper: int = 0) -> ActResult:
@@ -154,7 +154,7 @@ def acts(*, alone: float = 30, unguarded: float = 900, shared: float = 500, fair
     }
 
 
-def test_a_run_that_kept_the_promise_is_told_with_its_own_numbers() -> None:
+def test_a_run_that_kept_the_promise_is_reported_with_its_own_numbers() -> None:
     assert "" == failure_reason(acts())
     for number in ("30 ms", "900 ms", "500 ms", "40 ms", "0.3 times", "4.0 times"):
         assert number in summary(acts())
@@ -168,10 +168,10 @@ def test_a_run_that_did_not_keep_it_or_shows_nothing_says_so(figures: dict[str, 
 
 
 @pytest.mark.parametrize("status", [429, 0])
-def test_one_quiet_request_refused_or_lost_breaks_the_promise(status: int) -> None:
+def test_one_quiet_request_rejected_or_lost_breaks_the_promise(status: int) -> None:
     results = acts()
     results[FAIR].record(QUIET[0], status, 1.0)
-    assert "1 requests of quiet customers were refused or not answered" in failure_reason(results)
+    assert "1 requests of quiet customers were rejected or got no response" in failure_reason(results)
 
 
 def test_a_run_that_measured_nothing_kept_no_promise() -> None:
@@ -187,7 +187,7 @@ def test_a_busy_machine_is_named_as_the_likely_reason() -> None:
 # How it looks
 
 
-def test_the_live_picture_fits_a_terminal_of_80_columns_and_24_rows() -> None:
+def test_the_live_view_fits_a_terminal_of_80_columns_and_24_rows() -> None:
     results = acts()
     results[FAIR].rejected[SCRAPER] = 1234
     for act in ACTS:
@@ -199,7 +199,7 @@ def test_the_live_picture_fits_a_terminal_of_80_columns_and_24_rows() -> None:
     assert len(lines) < 24  # one is the cursor's
     assert max(map(len, lines)) <= 80
     assert "1 s left" in output.getvalue()
-    assert "1234 refused" in output.getvalue()
+    assert "1234 rejected" in output.getvalue()
     for role in ROLES:
         assert any(line.lstrip().startswith(f"{role.name} ({role.tier})") for line in lines)
 
