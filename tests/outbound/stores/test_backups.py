@@ -1,4 +1,4 @@
-"""Backups: whole although jobs are accepted meanwhile, and restored without doing anything twice or for anybody."""
+"""Backups: complete while jobs are submitted, and restored without repeating requests or losing the API keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is removed of a customer, and what is never shown of a URL."""
+"""Deleting a customer's data, and redacting URLs."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""Lists of jobs: whole for each tenant, and without holding the results, which may have gigabytes."""
+"""Lists of jobs: complete for each tenant, and without loading the results, which may be gigabytes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_the_list_of_a_tenant_has_its_jobs_however_many_others_came_since(client
 
     assert sorted(one.id for one in own) == listed("acme") == listed("acme", status="queued")
     assert [] == listed("acme", status="completed") == listed("acm")
-    assert len(listed("acme", most=2)) == 2
+    assert len(listed("acme", limit=2)) == 2
     assert len(listed("")) == 1
     assert store.cancel(own[0].id)
     assert [own[0].id] == listed("acme", status="failed")

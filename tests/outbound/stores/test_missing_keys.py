@@ -1,4 +1,4 @@
-"""Jobs whose encryption key is missing wait for it, and say so; the same key in another form opens them."""
+"""Jobs whose encryption key is missing wait for it and are logged; a variant of the key decrypts them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_jobs_wait_for_their_key_and_others_go_on(
     for job_id in plain:
         assert worker.wait(job_id, timeout=20).ok
     times = [call.at for call in destination.calls]
-    assert times[-1] - times[0] > 9 / 50 * 0.9  # what cannot be read changes no pace
+    assert times[-1] - times[0] > 9 / 50 * 0.9  # unreadable jobs do not change the rate
     until(lambda: caplog.records)
     assert ["queued"] * 3 == [worker.status(job_id).status for job_id in locked]
     assert 3 == worker.waiting
@@ -109,7 +109,7 @@ def test_jobs_that_are_put_off_come_back_soon_but_not_all_at_once() -> None:
         first.mark,
         second.mark,
         second.attempts,
-    )  # who was perhaps sent is not sent again
+    )  # a job that may have been sent is not sent again
     for _ in range(100_000):
         last = locked.defer(works[0], now_ms)
     assert now_ms + 1_000 < first.due < now_ms + 5_000

@@ -1,4 +1,4 @@
-"""Jobs with one order key are called one after another, and all others pass."""
+"""Jobs with one order key run one after another, without delaying other jobs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def submit(client: EZThrottle, destination: API, *paths: str, **fields: object) 
 
 
 def pass_by(client: EZThrottle, destination: API) -> None:
-    """Have a job of another key made: one that was free to go before it has been called by then."""
+    """Run a job with another key. Any job that was ready before it has been sent by then."""
     client.queue_and_wait(f"{destination.url}/other", order_key="another", priority=0, timeout=30)
 
 

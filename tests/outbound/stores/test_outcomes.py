@@ -1,4 +1,4 @@
-"""Jobs that are tied to others, in every state and with every event: the store against a table of what must happen."""
+"""Linked jobs in every state and with every event: the store is compared with a model."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from ezthrottle_provider.outbound.jobs.states import FinishedJob, JobOutcome, Pe
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 
 State = dict[str, str]
-"""By job: "" (not there), "todo", "waits" (for its fallback), or how it ended."""
+"""By job: "" (not there), "todo", "waits" (for its fallback), or its outcome."""
 
 ENDS = {"ok": JobOutcome(200), "fail": JobOutcome(404), "time": JobOutcome(reason="timed_out")}
 MOST_RETRIES = 2
 
 
 def enabled(state: State, retries: int) -> Iterator[tuple[str, str]]:
-    """Yield what may happen next: whom, and what."""
+    """Yield the possible next events, each with its job."""
     if state["job"] == "todo":
         yield from (("job", what) for what in ("ok", "fail", "cancel"))
         if retries < MOST_RETRIES:
@@ -34,7 +34,7 @@ def enabled(state: State, retries: int) -> Iterator[tuple[str, str]]:
 
 
 def after(state: State, who: str, what: str) -> State:
-    """Return what must be: the table."""
+    """Return the expected states, according to the model."""
     state = dict(state)
 
     def decide(how: str) -> None:

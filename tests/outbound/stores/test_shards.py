@@ -1,4 +1,4 @@
-"""A store on a Redis Cluster: its queues are on all nodes, and what follows from a job may have its turn on another.
+"""A store on a Redis Cluster: its queues are on all nodes, and a child job may be queued on another node.
 
 That all other promises hold there too is what the tests of ``OF_ALL_STORES`` say.
 """
@@ -20,7 +20,7 @@ from redis.crc import key_slot
 from ezthrottle_provider.errors import AdmissionError, IdempotencyError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.job import Job
-from ezthrottle_provider.outbound.jobs.states import DUE_BLOCKED, PendingJob
+from ezthrottle_provider.outbound.jobs.states import DUE_BLOCKED, PendingJob, RetryLater
 from ezthrottle_provider.outbound.stores.redis.batcher import Command
 from ezthrottle_provider.outbound.stores.redis.encoding import KEYS, SHARDS
 from ezthrottle_provider.outbound.stores.redis.shard import Shard
@@ -39,7 +39,7 @@ def kept_in(store_cluster: RedisServer) -> dict[str, Any]:
 
 @pytest.fixture
 def elsewhere(clients: Clients, destination: API) -> Iterator[API]:
-    """An API whose queues are in another part than those of ``destination``."""
+    """An API whose queues are in another shard than those of ``destination``."""
     store = store_of(clients(idle=True))
     with ExitStack() as stack:
         while True:
@@ -60,7 +60,7 @@ def part_of(store: RedisStore, api: API) -> Shard:
 
 
 def kept(client: EZThrottle, name: str) -> int:
-    """Count the rows of a kind in all parts."""
+    """Count the rows of a kind in all shards."""
     place = [key for key, _ in KEYS].index(name)
     with redis.RedisCluster.from_url(client.store_path) as cluster:
         return sum(cluster.hlen(part._encoding.keys[place]) for part in store_of(client).shards)
@@ -107,7 +107,7 @@ def test_what_follows_from_a_job_takes_its_turn_where_its_queue_is(
 def test_what_was_cancelled_is_not_called_when_its_turn_comes_in_another_part(
     clients: Clients, destination: API, elsewhere: API, monkeypatch: pytest.MonkeyPatch, told: bool
 ) -> None:
-    """Even when nobody could tell that part (``told``)."""
+    """Even if the other shard could not be notified (``told``)."""
     gate = threading.Event()
 
     async def answer(_: web.Request) -> web.Response:
@@ -139,7 +139,7 @@ def test_what_was_cancelled_is_not_called_when_its_turn_comes_in_another_part(
 def test_an_engine_may_die_while_the_end_of_a_call_is_kept_in_two_parts(
     clients: Clients, destination: API, elsewhere: API, lost: str, calls: int
 ) -> None:
-    """Before the job has ended its call is made again; once it has, what is left of its turn costs no call."""
+    """An unfinished job is sent again; the stale ticket of a finished job causes no request."""
     first = clients()
     dead = threading.Event()
     for part in store_of(first).shards:
@@ -214,14 +214,13 @@ def test_a_job_that_waits_for_those_who_stand_in_for_it_has_no_turn(clients: Cli
     raw = bytes.fromhex(client.submit_job(url=destination.url)["job_id"])
     [found] = part.reader.rows([raw])
     assert part.execute("job_row", raw)
-    assert part.execute(
-        *part.commands.reschedule(part.commands.pending_from_row(found), DUE_BLOCKED, 1, 0, "", (), holder="any")
-    )
+    pending, blocked = part.commands.pending_from_row(found), RetryLater(DUE_BLOCKED, 1, 0)
+    assert part.execute(*part.commands.reschedule(pending, blocked, b"", "any"))
     assert not part.execute("job_row", raw)
 
 
 def test_a_ticket_that_is_taken_while_somebody_has_it_gives_another_turn(clients: Clients, destination: API) -> None:
-    """A job is done once more (``retry``) before the ticket of its last turn is spent."""
+    """A job is retried before the ticket of its previous run has been removed."""
     client = clients(idle=True)
     part = part_of(store_of(client), destination)
     ticket = part.commands.encode_ticket(PendingJob(1, 2, 0, Job(url=destination.url), size=0, created_at=0))

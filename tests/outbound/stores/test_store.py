@@ -1,4 +1,4 @@
-"""The store: what it accepted is there, whatever happens beside it."""
+"""The SQLite store: accepted jobs are durable, whatever else fails."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ for number in range({COMMITS}):
 
 
 def synced(store: Path, synchronous: str) -> int:
-    """Return how often a process that submits jobs one by one has the disk keep them."""
+    """Return the number of fsync calls of a process that submits jobs one by one."""
     counts = store.with_suffix(".strace")
     command = ["strace", "-f", "-c", "-e", "trace=fdatasync,fsync", "-o", str(counts), sys.executable, "-c", SUBMITTER]
     done = subprocess.run([*command, str(store), synchronous], capture_output=True, text=True)
@@ -151,7 +151,7 @@ def synced(store: Path, synchronous: str) -> int:
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="there is no strace here to count what reaches the disk")
 def test_each_accepted_job_is_on_the_disk_and_not_in_the_page_cache(tmp_path: Path) -> None:
-    """What ``kill -9`` cannot show: the page cache survives it."""
+    """A test with ``kill -9`` cannot show this, because the page cache survives it."""
     assert synced(tmp_path / "full.db", "FULL") >= COMMITS
     assert synced(tmp_path / "off.db", "OFF") < COMMITS / 2  # the control
 
@@ -339,7 +339,7 @@ def test_who_closes_with_jobs_left_hears_where_they_are(
 
 
 def test_what_could_not_be_committed_is_neither_called_nor_half_there(tmp_path: Path) -> None:
-    """A disk that is full shows it when the transaction ends: then nobody may have heard of what was in it."""
+    """A full disk fails the commit, so no write of that transaction may have been reported as done."""
     store = SQLiteStore(tmp_path / "jobs.db")
     told: list[PendingJob] = []
     store.on_queued = lambda queue, work: told.append(work)
