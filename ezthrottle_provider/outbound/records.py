@@ -1,4 +1,4 @@
-"""The old import path of errors that stand in ``ezthrottle_provider.errors``; programs may still use it."""
+"""Old import path of errors that are now in ``ezthrottle_provider.errors``; kept for compatibility."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Results and errors of jobs under their old import path; they stand in ``outbound.jobs.results`` and ``errors``."""
+"""Old import path of names that are now in ``outbound.jobs.results`` and ``errors``; kept for compatibility."""
 
 from __future__ import annotations
 
@@ -6,10 +6,4 @@ from ezthrottle_provider.errors import JobFailedError, JobNotFoundError
 
 from .jobs.results import DestinationStatus, JobStatus, Result
 
-__all__ = [
-    "DestinationStatus",
-    "JobFailedError",
-    "JobNotFoundError",
-    "JobStatus",
-    "Result",
-]
+__all__ = ["DestinationStatus", "JobFailedError", "JobNotFoundError", "JobStatus", "Result"]

@@ -1,4 +1,4 @@
-"""Signatures of webhooks under their old import path; they stand in ``outbound.webhooks.signatures``."""
+"""Old import path of names that are now in ``outbound.webhooks.signatures``; kept for compatibility."""
 
 from __future__ import annotations
 
