@@ -31,7 +31,7 @@ from ezthrottle_provider import EZThrottle
 client = EZThrottle(**json.loads(sys.argv[1]))
 job = client.submit_job(url="http://127.0.0.1:1", retry_at=int(time.time() * 1000) + 3_600_000)["job_id"]
 threading.Thread(target=client.wait, args=(job,), daemon=True).start()
-while not client._host.engine.events.wanted:
+while not client._backend.engine.events.has_listeners:
     time.sleep(0.01)
 """
 
