@@ -207,12 +207,14 @@ def test_a_tenant_reaches_only_its_own_events_and_orders(tenants: Callable, dest
 
 
 def test_any_language_sends_one_with_a_post(tenants: Callable, destination: API) -> None:
-    host = tenants("acme")._host
+    remote = tenants("acme")._backend
     event = {"receivers": [{"url": destination.url, "secret": NEW}], "type": "paid", "data": 1}
-    headers = {**host._headers, "Idempotency-Key": "k"}
-    first, second = (httpx.post(f"{host.place}/events", json=event, headers=headers) for _ in range(2))
+    headers = {**remote._headers, "Idempotency-Key": "k"}
+    first, second = (httpx.post(f"{remote.location}/events", json=event, headers=headers) for _ in range(2))
     assert (201, True) == (first.status_code, second.json()["deliveries"][0]["duplicate"])
-    unsigned = httpx.post(f"{host.place}/events", json={**event, "receivers": [destination.url]}, headers=host._headers)
+    unsigned = httpx.post(
+        f"{remote.location}/events", json={**event, "receivers": [destination.url]}, headers=remote._headers
+    )
     assert (400, "receivers[0]") == (unsigned.status_code, unsigned.json()["place"])
 
 
