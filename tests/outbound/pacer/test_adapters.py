@@ -54,7 +54,7 @@ def test_a_wait_that_is_longer_than_the_timeout_is_an_error_at_once(
         with pytest.raises(httpx.PoolTimeout, match="no call for 60 s"):
             client.get(destination.url)
     assert time.monotonic() - began < 1
-    assert "asked for no call in the next 60 s" in caplog.text
+    assert "asked for no request in the next 60 s" in caplog.text
     assert len(destination.calls) == 1
 
 

@@ -1,0 +1,207 @@
+"""The pacer's link to Redis, through which all processes that use an API key share its rate, budgets and cooldowns.
+
+A sync thread reserves send times and costs in Redis, so the pacer's lock is never held during I/O. No request waits for
+a Redis that is unavailable, slow or replying nonsense: the process continues at its last share of the rate.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Final
+
+from ezthrottle_provider.sharing.budget_messages import BudgetReply, BudgetRequest, Verdict
+from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
+from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.connection.scripts import BUDGET, RESERVE
+from ezthrottle_provider.sharing.exchange.messages import RateReservation, ReserveReply, ReserveRequest
+from ezthrottle_provider.sharing.pause_messages import CooldownReply, cooldown_call, parse_cooldowns
+
+from .key_state import HORIZON_S, KeyState
+
+_log = logging.getLogger(__name__)
+
+THREAD_IDLE_S: Final = 5.0  # a background thread exits after this long without work
+_NAMES: Final = KeyNames("outbound")
+_PREFETCH_S: Final = 0.02  # more send times are requested this long before the last reserved one
+_REDIS_TIMEOUT_S: Final = 0.25  # a request waits no longer than this for a reply
+_REDIS_RETRY_S: Final = 2.0  # after a failure, no send times are requested for this long
+_COOLDOWN_POLL_S: Final = 0.05  # while the scope of a cooldown is unknown
+_SEND_TOLERANCE_S: Final = 0.005  # how late a reserved time may be used at high rates
+_MAX_KEYS_PER_SYNC: Final = 500
+
+
+def redis_connector(redis_url: str) -> Callable[[], RedisClient]:
+    """Return a factory of Redis clients for a pacer. Raises ``ConfigError`` for a bad URL, or without redis-py."""
+
+    def connect() -> RedisClient:
+        return RedisClient(redis_url, None, names=_NAMES)
+
+    connect()  # opens no connection
+    return connect
+
+
+class RedisLink:
+    """The Redis side of one ``Pacer``, under the pacer's lock. Without ``connect`` it does nothing."""
+
+    def __init__(self, connect: Callable[[], RedisClient] | None, lock: threading.RLock, only_budgets: bool) -> None:
+        self.enabled = connect is not None
+        self.connected = self.enabled  # the last sync succeeded; if not, the process is in local fallback
+        self.closed = False  # idle threads exit at once
+        self.changed = threading.Condition(lock)  # wakes the pacer's granter thread
+        self.sync_wanted = threading.Condition(lock)  # wakes the sync thread
+        self._connect = connect
+        self._only_budgets = only_budgets
+        self._keys_to_sync: dict[KeyState, None] = {}
+        self._thread_running = False
+        self._retry_at = -inf
+
+    def request_sync_locked(self, key: KeyState) -> None:
+        """Include a key in the next round trip to Redis."""
+        self._keys_to_sync[key] = None
+        if not self._thread_running:
+            threading.Thread(target=self._run, name="ezthrottle-pace", daemon=True).start()
+            self._thread_running = True
+        self.sync_wanted.notify()
+
+    def next_send_at_locked(self, key: KeyState, now: float) -> float:
+        """Return the key's next reserved send time, or when to check again. In local fallback, use the local rate."""
+        limiter, times = key.limiter, key.send_times
+        # A request that is later than this would come too close to the next one.
+        tolerance_s = min(1.0 / limiter.rps, max(0.5 / limiter.rps, _SEND_TOLERANCE_S))
+        while times and times[0] < now - tolerance_s:
+            times.popleft()
+        needs_more = len(key.waiting) > len(times) and (not times or times[-1] < now + _PREFETCH_S)
+        if needs_more and key.times_requested_at is None and now >= max(key.next_sync_at, self._retry_at):
+            key.times_requested_at = now
+            key.short_since = now if key.short_since is None else key.short_since
+            self.request_sync_locked(key)
+        if self.connected:
+            if times:
+                return max(times[0], limiter.next_start_at) if limiter.settings.strict else times[0]
+            at = key.next_sync_at if key.times_requested_at is None else key.times_requested_at + _REDIS_TIMEOUT_S
+            if at > now:
+                return at
+        return key.local_send_at
+
+    def request_budget_locked(self, key: KeyState, now: float, check_at: float) -> float:
+        """Ask Redis to reserve the costs of the key's waiters, if connected. Return when to check again."""
+        if not self.connected:
+            return check_at
+        if key.budget_sync_at is None and key.needing_reservation(now):
+            key.budget_sync_at = now
+            self.request_sync_locked(key)
+        return check_at if check_at > now else now + _REDIS_TIMEOUT_S
+
+    def claim_probe_locked(self, key: KeyState, now: float) -> float:
+        """Compete with other processes for the one probe of a cooldown. Return when to check again."""
+        candidate = key.choose_probe(now) if key.probe_candidate is None else None
+        if candidate is not None or now >= key.polled_at + _COOLDOWN_POLL_S:  # another process may have probed
+            key.probe_candidate, key.polled_at = candidate or key.probe_candidate, now
+            self.request_sync_locked(key)
+        return min(key.limiter.not_before, key.polled_at + _COOLDOWN_POLL_S)
+
+    def _run(self) -> None:
+        """Run the sync thread until no key has needed a sync for a while."""
+        assert self._connect is not None
+        client: RedisClient | None = None
+        while keys := self._wait_for_keys():
+            with self.changed:
+                trip = _RoundTrip(keys, with_cooldowns=not self._only_budgets)
+            failure = None
+            try:
+                client = client or self._connect()
+                trip.send(client)
+            except RedisUnavailableError as error:
+                failure = error.advice
+            except Exception as error:  # no request may fail because of Redis
+                failure = str(error) if isinstance(error, BadReplyError) else type(error).__name__
+            with self.changed:  # in one step: no send time may be used before the cooldowns are known
+                self._apply_locked(trip, failure)
+        if client is not None:
+            client.close()
+
+    def _wait_for_keys(self) -> list[KeyState]:
+        """Wait for keys to sync. An empty list means that the thread must exit."""
+        with self.changed:
+            self.sync_wanted.wait_for(lambda: self._keys_to_sync or self.closed, THREAD_IDLE_S)
+            keys = list(self._keys_to_sync)[:_MAX_KEYS_PER_SYNC]
+            for key in keys:
+                del self._keys_to_sync[key]
+            self._thread_running = bool(keys)
+            return keys
+
+    def _apply_locked(self, trip: _RoundTrip, failure: str | None) -> None:
+        now = time.monotonic()
+        trip.apply(now)
+        if failure is not None:
+            if self.connected:
+                _log.warning("Redis is unavailable, so this process keeps its last share of the rate: %s", failure)
+            self._retry_at = now + _REDIS_RETRY_S
+        elif not self.connected:
+            _log.info("Redis is available again: the rate is shared between processes")
+        self.connected = failure is None
+        for key, _ in trip.costs:
+            if key.budget_sync_at is not None:
+                self.request_sync_locked(key)
+        self.changed.notify()
+
+
+class _RoundTrip:
+    """One sync of several keys. Construct and ``apply`` it under the pacer's lock; ``send`` it outside."""
+
+    def __init__(self, keys: list[KeyState], *, with_cooldowns: bool) -> None:
+        now = time.monotonic()
+        self._keys = keys
+        counts = [0 if key.times_requested_at is None else key.send_times_wanted for key in keys]
+        self._rates = tuple(
+            RateReservation(key.name, max(1, round(1e6 / key.limiter.rps)), count)
+            for key, count in zip(keys, counts, strict=True)
+        )
+        self._wants_times = [count > 0 for count in counts]
+        self.costs = [(key, key.needing_reservation(now)) for key in keys if key.budget_sync_at is not None]
+        self._budgets = BudgetRequest(tuple(key.build_budget_request(now, waiters) for key, waiters in self.costs))
+        self._cooldowns = [key.build_cooldown_report(now) for key in keys] if with_cooldowns else []
+        # The replies keep these values if the round trip fails.
+        self._cooldown_replies: Sequence[CooldownReply | None] = [None] * len(self._cooldowns)
+        self._reserved: ReserveReply | None = None
+        self._verdicts: Sequence[Sequence[Verdict]] = ()
+
+    def send(self, client: RedisClient) -> None:
+        """Run all scripts in one round trip, and parse their replies."""
+        request = ReserveRequest(round(HORIZON_S * 1e6), self._rates)
+        calls: list[ScriptCall] = [(RESERVE, request.keys(_NAMES), request.arguments())]
+        if self.costs:
+            calls.append((BUDGET, self._budgets.keys(_NAMES), self._budgets.arguments()))
+        if self._cooldowns:
+            calls.append(cooldown_call(_NAMES, self._cooldowns))
+        replies = client.call(calls)
+        if self._cooldowns:
+            self._cooldown_replies = parse_cooldowns(replies[-1], len(self._cooldowns))
+        reserved = ReserveReply.parse(replies[0], request)
+        if self.costs:
+            self._verdicts = BudgetReply.parse(replies[1], self._budgets).verdicts
+        self._reserved = reserved  # last: no send times are used if any reply is bad
+
+    def apply(self, now: float) -> None:
+        """Pass the replies on to the keys."""
+        for key, update, reply in zip(self._keys, self._cooldowns, self._cooldown_replies, strict=False):
+            key.apply_cooldown_reply(now, update, reply)
+        for index, key in enumerate(self._keys):
+            if not self._wants_times[index]:
+                continue
+            key.times_requested_at = None
+            if self._reserved is None:
+                continue
+            if times := self._reserved.times[index]:
+                key.add_send_times([now + (at - self._reserved.at_us) / 1e6 for at in times], now)
+            else:
+                key.next_sync_at = now + key.sync_backoff_s(now)
+        for key, _ in self.costs:  # units that were refunded during the round trip need another one
+            key.budget_sync_at = now if key.unsent_unused and self._verdicts else None
+        for (key, waiters), verdicts in zip(self.costs, self._verdicts, strict=False):
+            key.apply_budget_reply(now, waiters, verdicts)
