@@ -360,7 +360,7 @@ def test_a_route_that_fails_one_engine_is_left_by_all(clients: Clients, destinat
 
     def withdrawn(registry: Any) -> bool:
         known = registry.destination(destination.url)
-        return known is None or known.routes.all[0].withdrawn
+        return known is None or known.routes.all[0].is_down
 
     until(lambda: all(map(withdrawn, registries)), within_s=0.1)
     for _ in range(6):

@@ -19,7 +19,7 @@ DAY_S = 2.0
 @pytest.fixture(autouse=True)
 def short_day(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (retries, work):
-        monkeypatch.setattr(module, "TRIED_FOR_MS", int(DAY_S * 1000))
+        monkeypatch.setattr(module, "DEFAULT_RETRY_PERIOD_MS", int(DAY_S * 1000))
 
 
 async def refuse(_: web.Request) -> web.Response:

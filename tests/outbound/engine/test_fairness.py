@@ -10,8 +10,7 @@ from math import inf
 import pytest
 
 from ezthrottle_provider.config.outbound import load_outbound
-from ezthrottle_provider.outbound.engine.queues import JobQueue
-from ezthrottle_provider.outbound.engine.registry import QueueRegistry
+from ezthrottle_provider.outbound.engine.scheduler import JobQueue, QueueRegistry
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import RATE_LIMITED, PendingJob
 from ezthrottle_provider.outbound.settings import Settings
@@ -34,7 +33,7 @@ class Plant:
     def submit(self, user: str, jobs: int, *, tier: str = "") -> None:
         if user not in self.queues:
             stored = StoredQueue(len(self.queues) + 1, QueueName("https://api.example.com:443", "", user), tier)
-            self.queues[user] = self.registry.open(stored, has_more=False)
+            self.queues[user] = self.registry.open(stored)
         queue = self.queues[user]
         came_ms = int(self.now * 1000)
         for _ in range(jobs):

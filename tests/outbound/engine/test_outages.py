@@ -98,7 +98,7 @@ def test_an_engine_that_cannot_read_its_store_goes_on_when_it_can(clients: Clien
 def test_retries_that_could_not_be_recorded_do_not_put_off_the_next(
     clients: Clients, destination: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ezthrottle_provider.outbound.engine.dispatcher.STORE_RETRY_S", 0.01)
+    monkeypatch.setattr("ezthrottle_provider.outbound.engine.sqlite_dispatcher.STORE_RETRY_S", 0.01)
     monkeypatch.setattr("ezthrottle_provider.outbound.retry.policy._FIRST_BACKOFF_S", 0.01)
     client = clients()
     store, send = store_of(client), HTTPTransport.send

@@ -1,0 +1,319 @@
+"""Fair scheduling of jobs: a destination has API keys, a key has users, and a user has a queue.
+
+The rate belongs to the key, since that is what an API counts. Its users share the rate by the weighted deficit round
+robin that also serves inbound customers (``scheduling.round_robin``), at a cost of one per request. The scheduler takes
+the time as an argument, and answers "who is next" with a job, a time, or never.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from heapq import heappop, heappush
+from math import inf
+from typing import Any, Final
+
+from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.jobs.job import TENANT_SEPARATOR
+from ezthrottle_provider.outbound.jobs.results import DestinationStatus
+from ezthrottle_provider.outbound.jobs.states import PendingJob
+from ezthrottle_provider.outbound.pacer.key_state import KeyState
+from ezthrottle_provider.outbound.ratelimit.cooldowns import Cooldowns, StallDetector
+from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter
+from ezthrottle_provider.outbound.retry.budget import RetryBudget
+from ezthrottle_provider.outbound.retry.failover import HedgePolicy, Routes
+from ezthrottle_provider.outbound.settings import DestinationSettings, Settings
+from ezthrottle_provider.outbound.stores.rows import DELIVERIES, StoredQueue
+from ezthrottle_provider.scheduling import Flow
+from ezthrottle_provider.scheduling.callers import Limits as Weight
+from ezthrottle_provider.scheduling.round_robin import RoundRobin
+
+from .queues import BufferedQueue, PrefetchBudget, ReadRows
+
+_MAX_EVICTION_STEPS: Final = 250  # each step checks four users
+_QUANTUM: Final = 1 / 8192  # less than one request's charge at a weight of 1,000
+# A request to a strict destination starts this much before its send time, and waits once it is ready. Otherwise the
+# time to prepare it would lower the rate.
+_HEAD_START_S: Final = 0.003
+_SHARED_USER: Final = "\0shared"  # cannot collide: user ids contain no control characters
+_KEEP_LEARNED_LIMITS_S: Final = 3600.0  # after a key's last job
+
+
+class JobQueue(BufferedQueue):
+    """One user's jobs for one API key at one destination."""
+
+    def __init__(self, number: int, key: KeyScheduler, flow: Flow, budget: PrefetchBudget, read: ReadRows) -> None:
+        super().__init__(number, read, budget, key.limiter, key.destination.retry_budget)
+        self.scheduler = key
+        self.flow = self.own_flow = flow  # ``flow`` changes if the destination asks for one shared queue
+        self.wake_at = inf  # its entry in the scheduler's heap of sleeping queues
+
+
+class Destination:
+    """The state that all keys at one origin share: routes, retry budget and total concurrency."""
+
+    def __init__(self, settings: DestinationSettings, *, paused: bool = False) -> None:
+        self.settings = settings
+        self.paused = paused  # by an operator
+        self.retry_budget = RetryBudget()
+        self.routes = Routes(settings.routes) if settings.routes else None
+        self.hedges = HedgePolicy() if settings.hedge else None
+        self.in_flight = 0
+        self.responses: Counter[int] = Counter()  # by status class (2 for 2xx); 0: no response
+        self.blocked: dict[KeyScheduler, None] = {}  # keys that wait only because of ``full``, in order
+        self.awaiting_retry_budget: dict[JobQueue, None] = {}  # in order of arrival
+        self.scheduler_count = 0
+
+    @property
+    def full(self) -> bool:
+        """Whether no request may start, whatever its key."""
+        limit = self.settings.max_concurrent_total
+        return self.paused or (limit is not None and self.in_flight >= limit)
+
+
+class KeyScheduler:
+    """Chooses the next job of one API key at one destination. Times are monotonic seconds."""
+
+    def __init__(self, name: tuple[str, str], destination: Destination, limiter: RateLimiter) -> None:
+        self.name = name  # (origin, key)
+        self.destination = destination
+        self.label = " ".join(name)
+        self.limiter = limiter
+        self.cooldowns = Cooldowns(limiter)
+        self.stalls = StallDetector(limiter)
+        self.in_flight = 0
+        self.queue_count = 0
+        self.round_robin: RoundRobin[Flow] = RoundRobin(_QUANTUM)
+        self.timer_at = inf  # when ``timer`` fires
+        self.timer: Any = None  # owned by the dispatcher
+        self.last_send_at = -inf  # of the last request with headers from a ``headers`` function
+        self.budget_state: KeyState | None = None  # None without budgets
+        # Hedged requests go before any queue. Each is called with the function that releases its slot.
+        self.waiting_hedges: deque[Callable[[Callable[[], object]], None]] = deque()
+        self._sleeping: list[tuple[float, int, JobQueue]] = []  # a heap of the queues that become ready later
+        self._serial = 0  # breaks ties in the heap
+
+    def flow(self, user: str, tier: str, weights: Mapping[str, Weight]) -> Flow:
+        """Return a user's flow in the round robin, with any debt from earlier jobs."""
+        round_robin = self.round_robin
+        flow = round_robin.children.get(user)
+        if flow is None:
+            flow = round_robin.children[user] = Flow(user, weights[tier], True, key=user, parent=round_robin, tier=tier)
+            flow.context = {}  # the user's queues that are ready now
+        return flow
+
+    def move(self, queue: JobQueue, flow: Flow, now: float) -> None:
+        """Move a queue to another flow. Call ``refresh`` afterwards."""
+        self.set_ready_at(queue, now, inf)
+        queue.flow = flow
+
+    def set_ready_at(self, queue: JobQueue, now: float, at: float) -> None:
+        """Record when a queue has a job ready; infinity if it knows of none."""
+        flow = queue.flow
+        ready: dict[JobQueue, None] = flow.context
+        if at <= now:
+            ready[queue] = None
+            if not flow.is_active:
+                self.round_robin.children[flow.id] = flow  # it may have been evicted while its queue was idle
+                flow.waiting = 1
+                self.round_robin.activate(flow)
+            return
+        if ready.pop(queue, queue) is None and not ready:
+            flow.waiting = 0
+            self.round_robin.dequeue(flow)
+            self.round_robin.note_end(flow, now)
+        if at < queue.wake_at:
+            queue.wake_at = at
+            self._serial += 1
+            heappush(self._sleeping, (at, self._serial, queue))
+
+    def refresh(self, queue: JobQueue, now: float, now_ms: float) -> None:
+        """Recompute when a queue is ready. ``now_ms`` is ``now`` in ms since the epoch."""
+        at_ms = queue.ready_at(now, now_ms)
+        self.set_ready_at(queue, now, now + (at_ms - now_ms) / 1000 if at_ms > now_ms else now)
+        retries, awaiting_budget = queue.scheduled.rows, self.destination.awaiting_retry_budget
+        if at_ms > now_ms and retries and retries[0].due <= now_ms:
+            awaiting_budget[queue] = None
+        elif awaiting_budget:
+            awaiting_budget.pop(queue, None)
+
+    def ready_at(self, now: float) -> float:
+        """Return when the limits allow another request; infinity if one must finish first."""
+        return self.limiter.ready_at(now, self.in_flight) - (_HEAD_START_S if self.limiter.settings.strict else 0.0)
+
+    def next_at(self, now: float) -> float:
+        """Return when the next request may start; infinity if that depends on another event."""
+        if self.round_robin.active_count or self.waiting_hedges:
+            return max(now, self.ready_at(now))
+        return max(self._sleeping[0][0], self.ready_at(now)) if self._sleeping else inf
+
+    def wake_due(self, now: float) -> None:
+        """Put the queues that have become ready into the round robin."""
+        while self._sleeping and self._sleeping[0][0] <= now:
+            at, _, queue = heappop(self._sleeping)
+            if queue.wake_at == at:
+                queue.wake_at = inf
+                self.set_ready_at(queue, now, now)
+
+    def pull(self, now: float, now_ms: float) -> tuple[JobQueue, PendingJob] | None:
+        """Take the next job that may start now, and charge its user. If None, ask again at ``next_at``.
+
+        Raises ``StoreError``, with nothing changed, if the store cannot be read.
+        """
+        self.wake_due(now)
+        round_robin = self.round_robin
+        while (flow := round_robin.first()) is not None and self.ready_at(now) <= now:
+            turn = 1.0 / flow.limits.weight
+            # Shortcut: a single user who is already one turn ahead need not be charged again.
+            if len(round_robin.children) > 1 or flow.virtual_service != round_robin.virtual_time + turn:
+                round_robin.virtual_time = max(round_robin.virtual_time, flow.virtual_service)
+                round_robin.charge(flow, turn)
+            ready: dict[JobQueue, None] = flow.context
+            queue = next(iter(ready))
+            if len(ready) > 1:  # queues that share a flow take turns within it
+                del ready[queue]
+                ready[queue] = None
+            try:
+                pending = queue.take(now, now_ms)
+            except StoreError:
+                round_robin.charge(flow, -turn)
+                raise
+            self.refresh(queue, now, now_ms)
+            if pending is not None:
+                return queue, pending
+            round_robin.charge(flow, -turn)
+        return None
+
+    def start(self, now: float, *, retry: bool) -> float:
+        """Record that a request starts, and return its send time: now or slightly later."""
+        self.in_flight += 1
+        self.destination.in_flight += 1
+        self.destination.retry_budget.start(now, retry=retry)
+        return self.limiter.take(now)
+
+    def finish(self) -> None:
+        """Record that a request has finished."""
+        self.in_flight -= 1
+        self.destination.in_flight -= 1
+
+    def evict_idle(self, now: float) -> None:
+        """Evict a bounded number of idle users whose debt has expired."""
+        for _ in range(_MAX_EVICTION_STEPS):
+            if self.round_robin.next_eviction_at > now:
+                break
+            self.round_robin.evict_idle(now)
+
+
+class QueueRegistry:
+    """An engine's queues, keys and destinations, created on demand and evicted when idle."""
+
+    def __init__(self, settings: Settings, read: ReadRows) -> None:
+        self.queues: dict[int, JobQueue] = {}
+        self.paused: frozenset[str] = frozenset()  # origins, also of destinations without jobs
+        self._settings = settings
+        self._read = read
+        self._budget = PrefetchBudget()
+        self._destinations: dict[str, Destination] = {}
+        self._schedulers: dict[tuple[str, str], KeyScheduler] = {}
+
+    def open(self, stored: StoredQueue) -> JobQueue:
+        """Create the ``JobQueue`` for a stored queue."""
+        origin, key, user = stored.name
+        scheduler = self.scheduler(origin, key, user)
+        flow = scheduler.flow(user.partition(TENANT_SEPARATOR)[0], stored.tier, self._settings.weights)
+        scheduler.queue_count += 1
+        queue = self.queues[stored.number] = JobQueue(stored.number, scheduler, flow, self._budget, self._read)
+        return queue
+
+    def set_separate_queue(self, queue: JobQueue, separate: bool, now: float) -> bool:
+        """Move a queue to its user's own flow or to the shared one. Return whether that is a change."""
+        scheduler = queue.scheduler
+        flow = queue.own_flow if separate else scheduler.flow(_SHARED_USER, "default", self._settings.weights)
+        if flow is queue.flow:
+            return False
+        scheduler.move(queue, flow, now)
+        return True
+
+    def release(self, queue: JobQueue, pending: PendingJob, now: float) -> None:
+        """Unload a finished job, and close its queue if that is now empty."""
+        queue.release(pending)
+        self.close_if_empty(queue, now)
+
+    def close_if_empty(self, queue: JobQueue, now: float) -> None:
+        """Drop a queue without jobs. Its user's debt and its key's learned limits remain for a while."""
+        if not queue.empty or queue.number not in self.queues:
+            return
+        queue.scheduler.set_ready_at(queue, now, inf)
+        queue.scheduler.queue_count -= 1
+        queue.scheduler.destination.awaiting_retry_budget.pop(queue, None)
+        del self.queues[queue.number]
+
+    def statuses(self, waiting: Mapping[str, int]) -> list[DestinationStatus]:
+        """Return the status of each destination, given the number of waiting jobs by origin. Thread-safe."""
+        rates: dict[str, float] = {}
+        budgets: dict[str, dict[str, tuple[float, float]]] = {}
+        now = time.monotonic()
+        for (origin, _), scheduler in list(self._schedulers.items()):
+            rates[origin] = rates.get(origin, 0.0) + scheduler.limiter.rps
+            if scheduler.budget_state is not None:
+                lowest = budgets.setdefault(origin, {})  # by unit: (remaining, amount) of the most depleted budget
+                for (unit, amount, _), left in scheduler.budget_state.budgets.left(now):
+                    lowest[unit] = min(lowest.get(unit, (inf, 1.0)), (left, amount), key=lambda one: one[0] / one[1])
+        return [
+            DestinationStatus(
+                destination=origin,
+                waiting=waiting.get(origin, 0),
+                in_flight=found.in_flight,
+                rps=rates.get(origin, 0.0),
+                calls={f"{digit}xx" if digit else "none": count for digit, count in found.responses.copy().items()},
+                routes={route.name: not route.is_down for route in (found.routes.all if found.routes else ())},
+                budgets=budgets.get(origin, {}),
+            )
+            for origin, found in list(self._destinations.items())
+            if origin  # the timer job of a workflow has no origin
+        ]
+
+    def evict_idle(self, now: float) -> None:
+        """Evict idle users, keys and destinations."""
+        for name, scheduler in list(self._schedulers.items()):
+            scheduler.evict_idle(now)
+            is_used = not scheduler.cooldowns.is_expired(now) or scheduler.queue_count or scheduler.in_flight
+            if is_used or not scheduler.limiter.is_evictable(now, _KEEP_LEARNED_LIMITS_S):
+                continue
+            del self._schedulers[name]
+            scheduler.destination.scheduler_count -= 1
+            if not scheduler.destination.scheduler_count:
+                del self._destinations[name[0]]
+
+    def destination(self, origin: str) -> Destination | None:
+        """Return the destination for an origin, if it is in use."""
+        return self._destinations.get(origin)
+
+    def health(self) -> float:
+        """Return the fraction of all routes that are up; 1 without routes."""
+        routes = [route for one in self._destinations.values() if one.routes for route in one.routes.all]
+        return sum(not route.is_down for route in routes) / len(routes) if routes else 1.0
+
+    def find(self, label: str) -> KeyScheduler | None:
+        """Return the scheduler with this label, if there is one."""
+        origin, _, key = label.partition(" ")
+        return self._schedulers.get((origin, key))
+
+    def is_registered(self, scheduler: KeyScheduler) -> bool:
+        """Return False if a scheduler has been evicted."""
+        return self._schedulers.get(scheduler.name) is scheduler
+
+    def scheduler(self, origin: str, key: str, user: str) -> KeyScheduler:
+        """Return the scheduler of an API key, or of one user of the key if the destination limits per user."""
+        settings = self._settings.for_origin(origin, key == DELIVERIES)
+        name = (origin, f"{key}/{user}" if settings.per_user else key)
+        scheduler = self._schedulers.get(name)
+        if scheduler is None:
+            destination = self._destinations.get(origin)
+            if destination is None:
+                destination = Destination(self._settings.for_origin(origin), paused=origin in self.paused)
+                self._destinations[origin] = destination
+            destination.scheduler_count += 1
+            scheduler = self._schedulers[name] = KeyScheduler(name, destination, RateLimiter(settings.rate))
+        return scheduler

@@ -1,0 +1,353 @@
+"""The dispatcher for a SQLite store, which has only one engine. It chooses the next job from queues in memory.
+
+Only the engine's thread touches the queues; other threads post messages to it. The path of a job: ``_on_stored`` ->
+``_refresh`` (its queue is ready) -> ``_dispatch`` (its key and user have their turn) -> the engine sends it ->
+``finish`` or ``reschedule`` -> ``_on_finished`` or ``_on_rescheduled`` (the result is durable).
+
+Invariant: a job stays in ``JobQueue.loaded`` until its result is durable, so that it cannot run twice.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from math import inf
+from typing import Final
+
+from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.http.models import TooLateError
+from ezthrottle_provider.outbound.jobs.job import KEY_MISSING
+from ezthrottle_provider.outbound.jobs.results import DestinationStatus
+from ezthrottle_provider.outbound.jobs.states import OUTAGE, FinishedJob, JobOutcome, Lane, PendingJob, RetryLater
+from ezthrottle_provider.outbound.settings import Settings
+from ezthrottle_provider.outbound.stores.interface import QueueStore
+from ezthrottle_provider.outbound.stores.rows import StoredQueue
+
+from .attempt import backlog_headers
+from .dispatcher import Dispatcher, EngineHooks
+from .outages import STORE_RETRY_S, OutageLog, UndecryptableJobs, UnsavedResults
+from .scheduler import Destination, JobQueue, KeyScheduler, QueueRegistry
+
+_MAX_UNSAVED: Final = 100  # results that are not durable yet; at this number no more jobs start
+_PEEK_USERS: Final = 16  # users sampled in the search for a probe
+_PEEK_LAST_JOBS: Final = 16
+_BYTES_PER_UNSAVED: Final = 2**20  # a result counts once more against ``_MAX_UNSAVED`` per this many bytes
+_SAVE_INTERVAL_S: Final = 0.003  # outcomes are batched: they arrive one by one, and a write costs as much as a request
+
+
+class SQLiteDispatcher(Dispatcher):
+    """Implements ``Dispatcher``. The handle of a job is its ``JobQueue``."""
+
+    def __init__(self, store: QueueStore, settings: Settings, engine: EngineHooks) -> None:
+        self.outage = OutageLog()
+        self._unsaved_results = UnsavedResults(engine.loop, self.outage)
+        self._undecryptable = UndecryptableJobs()
+        self._store = store
+        self._engine, self._loop, self._post = engine, engine.loop, engine.post
+        self._registry = QueueRegistry(settings, store.read)
+        self._stopped = False
+        self._unsaved = 0  # results that are not durable yet
+        self._waiting_for_saves: dict[KeyScheduler, None] = {}  # keys stopped by ``_MAX_UNSAVED``
+        self._requeued: set[int] = set()  # numbers of the jobs that wait for the store to recover
+        self._finished: list[tuple[JobQueue, FinishedJob]] = []  # for the next write
+        self._save_at = 0.0
+
+    def start(self) -> None:
+        waiting = self._store.queues()
+        self._store.on_queued = partial(self._post, self._on_stored)
+        self._store.on_released = partial(self._post, self._read_from_store)
+        if waiting:
+            self._post(self._load_queues, waiting)
+
+    def statuses(self) -> list[DestinationStatus]:
+        return self._registry.statuses(self._store.pending_by_origin())
+
+    def backlog_headers(self, queue: JobQueue) -> tuple[tuple[str, str], ...]:
+        total, depth = self._store.pending_counts(queue.number)
+        separate = queue.flow is queue.own_flow
+        return backlog_headers(total=total, depth=depth, limiter=queue.scheduler.limiter, separate=separate)
+
+    def evict_idle(self) -> None:
+        self._registry.evict_idle(time.monotonic())
+
+    def stop(self) -> None:
+        self._stopped = True
+
+    def close(self) -> None:
+        self._flush_finished()
+        self._unsaved_results.save_now()
+
+    # --- waiting jobs
+
+    def _load_queues(self, waiting: list[StoredQueue]) -> None:
+        for stored in waiting:
+            if stored.number not in self._registry.queues:
+                self._read_from_store([stored])
+
+    def _read_from_store(self, waiting: Sequence[StoredQueue]) -> None:
+        """Pick up stored jobs that were never offered: those of an earlier run, or released from hold."""
+        for stored in waiting:
+            queue = self._registry.queues.get(stored.number) or self._registry.open(stored)
+            queue.mark_has_more()
+            self._refresh(queue)
+
+    def _on_stored(self, stored: StoredQueue, pending: PendingJob) -> None:
+        queue = self._registry.queues.get(stored.number) or self._registry.open(stored)
+        queue.offer(pending)
+        self._refresh(queue)
+
+    def _refresh(self, queue: JobQueue) -> None:
+        """Recompute when a queue is ready, and schedule its key."""
+        queue.scheduler.refresh(queue, time.monotonic(), time.time() * 1000)
+        self.schedule(queue.scheduler)
+
+    def abort(self, job_id: str) -> None:
+        number = int(job_id[:16], 16)
+        self._requeued.discard(number)
+        queue = self._registry.queues.get(number >> 32)
+        if queue is not None:
+            queue.remove(number)
+            self._registry.close_if_empty(queue, time.monotonic())
+
+    def has_unsaved_run(self, job_id: str) -> bool:
+        number = int(job_id[:16], 16)
+        queue = self._registry.queues.get(number >> 32)
+        return queue is not None and number in queue.loaded
+
+    def charge(self, queue: JobQueue, turns: float) -> None:
+        queue.scheduler.round_robin.charge(queue.flow, turns / queue.flow.limits.weight)
+
+    async def reserve_send_time(self, queue: JobQueue) -> float:
+        return queue.scheduler.limiter.take(time.monotonic())
+
+    def set_separate_queue(self, queue: JobQueue, separate: bool) -> None:
+        if self._registry.set_separate_queue(queue, separate, time.monotonic()):
+            self._refresh(queue)
+
+    # --- choosing the next job
+
+    def schedule(self, scheduler: KeyScheduler) -> None:
+        now = time.monotonic()
+        at = scheduler.next_at(now)
+        if at > now:
+            self._schedule_at(scheduler, at)
+        else:
+            self._dispatch(scheduler)
+
+    def _schedule_at(self, scheduler: KeyScheduler, at: float) -> None:
+        if at < scheduler.timer_at:
+            if scheduler.timer is not None:
+                scheduler.timer.cancel()
+            scheduler.timer_at, scheduler.timer = at, self._loop.call_at(at, self._on_timer, scheduler)
+
+    def _on_timer(self, scheduler: KeyScheduler) -> None:
+        scheduler.timer_at, scheduler.timer = inf, None
+        self.schedule(scheduler)
+
+    def resume(self, queue: JobQueue) -> None:
+        """Serve keys blocked by the destination's limit, then retries that its retry budget allows, then this key."""
+        destination = queue.scheduler.destination
+        if destination.blocked or destination.awaiting_retry_budget:
+            self._dispatch_blocked(destination)
+            for retrying in tuple(islice(destination.awaiting_retry_budget, int(destination.retry_budget.tokens))):
+                self._refresh(retrying)
+        self.schedule(queue.scheduler)
+
+    def pause(self, origins: frozenset[str]) -> None:
+        """Pause exactly these destinations, and resume all others."""
+        changed, self._registry.paused = self._registry.paused ^ origins, origins
+        for origin in changed:
+            destination = self._registry.destination(origin)
+            if destination is not None:
+                destination.paused = origin in origins
+                self._dispatch_blocked(destination)
+
+    def _dispatch_blocked(self, destination: Destination) -> None:
+        while destination.blocked and not destination.full:
+            first = next(iter(destination.blocked))
+            del destination.blocked[first]
+            self._dispatch(first)
+
+    def _dispatch(self, scheduler: KeyScheduler) -> None:
+        """Start all jobs and hedges that a key may start now."""
+        destination = scheduler.destination
+        while not self._stopped:
+            if destination.full:
+                destination.blocked[scheduler] = None
+                return
+            if self._unsaved >= _MAX_UNSAVED:  # bounds how many jobs a crash would repeat
+                self._waiting_for_saves[scheduler] = None
+                return
+            now, now_ms = time.monotonic(), time.time() * 1000
+            if scheduler.waiting_hedges and scheduler.ready_at(now) <= now:
+                scheduler.start(now, retry=False)
+                scheduler.waiting_hedges.popleft()(scheduler.finish)
+                continue
+            try:
+                found = scheduler.pull(now, now_ms)
+            except StoreError as error:
+                self.outage.record_failure(error)
+                self._schedule_at(scheduler, now + STORE_RETRY_S)
+                return
+            if found is None:
+                self.schedule(scheduler)
+                return
+            queue, pending = found
+            if pending.job is KEY_MISSING:
+                self.charge(queue, -1.0)  # refund the user's turn
+                self.reschedule(queue, pending, self._undecryptable.defer(pending, now_ms))
+            elif reason := pending.skip_reason(int(now_ms)):
+                self.finish(queue, FinishedJob(pending, JobOutcome(reason=reason), pending.attempts))
+            else:
+                at = scheduler.start(now, retry=pending.mark == OUTAGE)
+                self._engine.start_job(queue, pending, at if at > now else None)
+
+    # --- cooldowns
+
+    def check_sendable(self, queue: JobQueue) -> None:
+        """Raise ``TooLateError`` if the key's cooldown began after the job was started."""
+        if time.monotonic() < queue.scheduler.limiter.not_before:
+            raise TooLateError
+
+    def publish_cooldowns(
+        self, queue: JobQueue, deadlines: Mapping[str, float], find_probe: Callable[[], None]
+    ) -> Mapping[str, float]:
+        find_probe()
+        return deadlines  # there are no other workers
+
+    def peek_waiting(self, queue: JobQueue, on_found: Callable[[Sequence[PendingJob]], None]) -> None:
+        found: list[PendingJob] = []
+        queue.scheduler.wake_due(time.monotonic())
+        queues = (each for flow in queue.scheduler.round_robin.upcoming(_PEEK_USERS) for each in flow.context)
+        with suppress(StoreError):  # the caller searches again later
+            for each in islice(queues, _PEEK_USERS):
+                found += each.peek_due(time.time() * 1000)
+                if each.ready.has_more:
+                    found += self._store.read(each.number, Lane.READY, each.loaded, _PEEK_LAST_JOBS, backwards=True)[0]
+        on_found(found)
+
+    def start_probe(self, queue: JobQueue, pending: PendingJob, on_done: Callable[[bool], None]) -> None:
+        scheduler, now, probe_queue = queue.scheduler, time.monotonic(), self._registry.queues[pending.queue]
+        is_full = scheduler.destination.full or scheduler.in_flight >= scheduler.limiter.concurrency_limit
+        may_start = not (self._stopped or is_full)
+        on_done(may_start)
+        if may_start:
+            probe_queue.take_out_of_turn(pending)
+            self._engine.start_job(probe_queue, pending, scheduler.start(now, retry=pending.mark == OUTAGE))
+            self._refresh(probe_queue)
+
+    def add_extra_slots(self, queue: JobQueue, delta: int) -> None:
+        if delta > 0:
+            self._loop.call_soon(self.schedule, queue.scheduler)
+
+    # --- saving results
+
+    def requeue(self, queue: JobQueue, pending: PendingJob) -> None:
+        """Put a job back: at once during a cooldown, otherwise (the store has failed) after a delay."""
+        queue.scheduler.destination.retry_budget.refund(retry=pending.mark == OUTAGE)
+        if time.monotonic() < queue.scheduler.limiter.not_before:  # save it again, to clear a mark as sent
+            self.reschedule(queue, pending, RetryLater(pending.due, pending.attempts, pending.mark))
+            return
+        self._unsaved += 1
+        self._requeued.add(pending.number)
+        self._loop.call_later(STORE_RETRY_S, self._offer_again, queue, pending)
+
+    def _offer_again(self, queue: JobQueue, pending: PendingJob) -> None:
+        queue.release(pending)
+        if pending.number in self._requeued:  # else it was cancelled
+            self._requeued.remove(pending.number)
+            queue.offer(pending)
+        self._refresh(queue)
+        self._registry.close_if_empty(queue, time.monotonic())
+        self._count_saved(1)
+
+    def reschedule(self, queue: JobQueue, pending: PendingJob, retry: RetryLater) -> None:
+        self._unsaved += 1
+        self._save_rescheduled(queue, pending, retry)
+
+    def _save_rescheduled(self, queue: JobQueue, pending: PendingJob, retry: RetryLater) -> None:
+        self._store.reschedule(pending, retry, partial(self._post, self._on_rescheduled, queue, pending, retry))
+
+    def _on_rescheduled(
+        self, queue: JobQueue, pending: PendingJob, retry: RetryLater, exists: bool, error: BaseException | None
+    ) -> None:
+        if error is not None:
+            self._unsaved_results.save_later(error, self._save_rescheduled, queue, pending, retry)
+            return
+        self.outage.record_success()
+        queue.release(pending)
+        if exists:
+            pending.due, pending.attempts, pending.mark = retry.due, retry.attempts, retry.mark
+            queue.offer(pending)
+        self._refresh(queue)
+        self._count_saved(1)
+
+    def report_direct_call(self, pending: PendingJob, result: FinishedJob | RetryLater) -> None:
+        queue = self._registry.queues.get(pending.queue)
+        if queue is None:  # the job was cancelled
+            return
+        queue.remove(pending.number)
+        if pending.number in queue.loaded:  # the engine has already started it, and will finish it
+            return
+        queue.loaded.add(pending.number)
+        if isinstance(result, FinishedJob):
+            self.finish(queue, result)
+        else:
+            self.reschedule(queue, pending, result)
+
+    def finish(self, queue: JobQueue, finished: FinishedJob) -> None:
+        if not self._finished:
+            self._loop.call_at(self._save_at, self._flush_finished)
+        self._finished.append((queue, finished))
+        self._unsaved += _unsaved_weight(finished)
+
+    def _flush_finished(self) -> None:
+        batch, self._finished = self._finished, []
+        if batch:
+            self._save_at = self._loop.time() + _SAVE_INTERVAL_S
+            self._save(batch)
+
+    def _save(self, batch: list[tuple[JobQueue, FinishedJob]]) -> None:
+        batch_ids = {finished.pending.id for _, finished in batch}
+
+        def on_done(saved: Sequence[tuple[str, JobOutcome]], error: BaseException | None) -> None:
+            self._post(self._on_finished, batch, [pair for pair in saved if pair[0] not in batch_ids], error)
+            # Emit from the store's thread: the engine's thread would wait for the GIL while a listener wakes up.
+            for job_id, outcome in saved if error is None else ():
+                if job_id in batch_ids:
+                    self._engine.events.emit_finished(job_id, outcome)
+
+        self._store.finish([finished for _, finished in batch], on_done)
+
+    def _on_finished(
+        self,
+        batch: list[tuple[JobQueue, FinishedJob]],
+        linked: Sequence[tuple[str, JobOutcome]],
+        error: BaseException | None,
+    ) -> None:
+        if error is not None and len(batch) > 1:  # one bad outcome may have failed the batch
+            for entry in batch:
+                self._save([entry])
+        elif error is not None:
+            self._unsaved_results.save_later(error, self._save, batch)
+        else:
+            self.outage.record_success()
+            for job_id, outcome in linked:
+                self._engine.abort_job(job_id, outcome)
+            for queue, finished in batch:
+                self._registry.release(queue, finished.pending, time.monotonic())
+            self._count_saved(sum(_unsaved_weight(finished) for _, finished in batch))
+
+    def _count_saved(self, results: int) -> None:
+        self._unsaved -= results
+        while self._waiting_for_saves and self._unsaved < _MAX_UNSAVED:
+            scheduler = next(iter(self._waiting_for_saves))
+            del self._waiting_for_saves[scheduler]
+            self.schedule(scheduler)
+
+
+def _unsaved_weight(finished: FinishedJob) -> int:
+    return 1 + len(finished.outcome.body) // _BYTES_PER_UNSAVED
