@@ -312,11 +312,11 @@ def test_a_job_that_was_given_back_is_done_although_the_answer_to_that_comes_lat
     batcher = store_of(client)._batcher
     post, turns = batcher.post, list[object]()
 
-    def slowly(words: Command, told: OnDone = lambda answer, error: None, *, soon: bool = True) -> None:
+    def slowly(words: Command, told: OnDone = lambda answer, error: None, *, urgent: bool = True) -> None:
         def late(answer: object, error: BaseException | None) -> None:
             threading.Timer(0.2, told, (answer, error)).start()
 
-        post(words, late if words[0] == "give_back" else told, soon=soon)
+        post(words, late if words[0] == "give_back" else told, urgent=urgent)
 
     def check(_: RedisDispatcher, place: object) -> None:
         turns.append(place)

@@ -61,11 +61,11 @@ def test_a_full_disk_refuses_new_jobs_and_loses_no_accepted_one(
         with pytest.raises(StoreError, match="disk"):
             client.submit_job(url=destination.url, body="x" * 100_000)
         with pytest.raises(StoreError, match="disk"):
-            store_of(client).check()
+            store_of(client).check_writable()
         answered.set()  # this result cannot be saved, nor can the next call be recorded
         until(lambda: "the store fails" in caplog.text)
         assert len(destination.calls) == 1
-    store_of(client).check()
+    store_of(client).check_writable()
     for job in jobs:
         assert client.wait(job["job_id"], timeout=10).status_code == 200
     assert sorted(f"/{n}" for n in range(20)) == sorted(destination.paths)

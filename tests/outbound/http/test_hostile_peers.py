@@ -104,7 +104,7 @@ def documented() -> set[str]:
 def test_every_reason_is_documented_and_no_other() -> None:
     given: set[str] = set()
     for path in set(Path(transport.__file__).parents[1].rglob("*.py")) - {Path(signatures.__file__)}:
-        given.update(re.findall(r'(?:Failure\(|_not_made\(|reason ?= ?)"([a-z_]+)"', path.read_text()))
+        given.update(re.findall(r'(?:Failure\(|_unsent\(|reason ?= ?)"([a-z_]+)"', path.read_text()))
     given |= set(re.findall(r'"([a-z_]+)"', inspect.getsource(PendingJob.skip_reason)))  # those that end without a call
     given -= {"too_late"}  # such a call gets another turn
     given |= {"receiver_gone", "receiver_paused"}

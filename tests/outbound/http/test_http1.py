@@ -11,8 +11,7 @@ import pytest
 from ezthrottle_provider.outbound.http.client import Deadlines, HTTPTransport
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request, TooLateError
 from ezthrottle_provider.outbound.http.ssrf import AddressGuard
-
-from .villains import Villain, answer, says, villain
+from tests.outbound.villains import Villain, answer, says, villain
 
 OK = answer("Content-Length: 2", body=b"ok")
 KEPT = RawResponse(200, (("Content-Length", "2"),), b"ok")

@@ -51,7 +51,7 @@ def test_a_wait_that_is_longer_than_the_timeout_is_an_error_at_once(
     with httpx.Client(transport=EZThrottleTransport(**FAST), timeout=5) as client:
         assert client.get(destination.url).status_code == 429
         began = time.monotonic()
-        with pytest.raises(httpx.PoolTimeout, match="no call for 60 s"):
+        with pytest.raises(httpx.PoolTimeout, match="no request for 60 s"):
             client.get(destination.url)
     assert time.monotonic() - began < 1
     assert "asked for no request in the next 60 s" in caplog.text

@@ -271,5 +271,5 @@ def test_what_a_failing_judge_says_stays_out_of_the_log(caplog: pytest.LogCaptur
         raise ValueError(body.decode())
 
     assert SERVED == classify_response(200, (), b"secret", judge=judge)
-    assert "ValueError at test_answers.py" in caplog.text
+    assert "ValueError at test_classify.py" in caplog.text
     assert "secret" not in caplog.text
