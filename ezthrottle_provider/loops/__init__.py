@@ -1,7 +1,7 @@
-"""What differs between the event loops of asyncio and of Trio. ``running_loop`` finds out which of them runs.
+"""The operations that differ between asyncio and Trio. ``running_loop`` detects which of them is running.
 
-The coroutines of modules that can be compiled are here too: mypyc's own pass an exception on in a way that Python 3.12
-and later warn of.
+The coroutines of modules that mypyc can compile are here too: compiled coroutines propagate exceptions in a way that
+makes Python 3.12 and later warn.
 """
 
 from __future__ import annotations
@@ -22,23 +22,14 @@ if TYPE_CHECKING:
     Loop: TypeAlias = asyncio.AbstractEventLoop | TrioLoop
     Future: TypeAlias = asyncio.Future[Any] | TrioFuture
 
-__all__ = [
-    "Signal",
-    "create_event",
-    "run_in_thread",
-    "running_loop",
-    "task_id",
-    "then",
-    "timeout",
-    "wait",
-]
+__all__ = ["Signal", "create_event", "run_in_thread", "running_loop", "task_id", "then", "timeout"]
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 
 
 def running_loop() -> Loop:
-    """Return the event loop of the present task. Raises ``RuntimeError`` where none runs."""
+    """Return the event loop of the current task. Raises ``RuntimeError`` if there is none."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -56,13 +47,13 @@ def create_event() -> asyncio.Event | trio.Event:
 
 
 def task_id() -> int:
-    """Return what tells the present task apart from all others that run."""
+    """Return an id of the current task that is unique among the running tasks."""
     loop = running_loop()
     return id(asyncio.current_task() if isinstance(loop, asyncio.AbstractEventLoop) else loop.current_task())
 
 
 class Signal:
-    """Something that a task waits for. ``wake`` may be called from any thread."""
+    """A one-time event that a task waits for. ``wake`` may be called from any thread."""
 
     def __init__(self) -> None:
         self._loop = running_loop()
@@ -73,7 +64,7 @@ class Signal:
         self._loop.call_soon_threadsafe(self._event.set)
 
     async def wait(self, timeout_s: float | None) -> bool:
-        """Return whether it came in time."""
+        """Wait for ``wake``; return False on a timeout."""
         try:
             async with nullcontext() if timeout_s is None else timeout(timeout_s):
                 await self._event.wait()
@@ -98,16 +89,5 @@ async def run_in_thread(function: Callable[[], object]) -> None:
 
 
 async def then(awaitable: Awaitable[_T], function: Callable[[_T], _R]) -> _R:
-    """Await something, and return what the function makes of its result."""
+    """Return ``function(await awaitable)``."""
     return function(await awaitable)
-
-
-async def wait(begin: Callable[[], Future | None], give_up: Callable[[], object]) -> None:
-    """Await the future that ``begin`` returns, if any; call ``give_up`` when this is cancelled or closed."""
-    future = begin()
-    if future is not None:
-        try:
-            await future
-        except BaseException:  # also where the interpreter closes it, as nobody will resume it
-            give_up()
-            raise
