@@ -67,7 +67,7 @@ class ScanningScheduler:
         self._busy = True
         return ticket
 
-    def pull(self, now):
+    def dispatch(self, now):
         least = min(self._waiting, key=lambda ticket: self._had.get(ticket.caller.customer, 0.0))
         self._waiting.remove(least)
         return [least]

@@ -62,7 +62,7 @@ def one_after_another(scheduler, crowd, now):
         ticket = scheduler.submit(now, caller)
         now += _SECONDS_PER_REQUEST
         scheduler.finish(now, ticket)
-        scheduler.pull(now)
+        scheduler.dispatch(now)
     return now
 
 
@@ -75,14 +75,14 @@ def in_crowds(scheduler, crowd, now, *, size):
         while running:
             now += _SECONDS_PER_REQUEST
             scheduler.finish(now, running.pop())
-            running += scheduler.pull(now)
+            running += scheduler.dispatch(now)
     return now
 
 
 def census(scheduler=None, now=0.0, *, steps=0):
     """Count our objects and all containers by type, after so many steps of housekeeping at some later time."""
     for _ in range(steps):
-        scheduler.housekeep(now)
+        scheduler.evict_idle(now)
     gc.collect()
     kinds = Counter(type(found) for found in gc.get_objects())
     ours = {kind: number for kind, number in kinds.items() if str(kind.__module__).startswith("ezthrottle_provider")}

@@ -18,7 +18,7 @@ def stranger(name, key="-"):
 
 
 class Desk:
-    """A scheduler whose every step is followed by ``pull``, as in the gate; the time is what the test says."""
+    """A scheduler whose every step is followed by ``dispatch``, as in the gate; the time is what the test says."""
 
     def __init__(self, slots=1, **options):
         self.scheduler = Scheduler(slots=slots, **options)

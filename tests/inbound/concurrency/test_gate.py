@@ -49,6 +49,16 @@ class House:
     def acquire(self, name="acme", **options):
         return self.gate.acquire(self.gate.clock(), caller(name, **options), POLICY)
 
+    async def wait(self, ticket, is_disconnected=None):
+        """Wait as the ASGI middleware does: abandon the ticket when the task is cancelled or closed."""
+        future = self.gate.future_for(ticket, is_disconnected)
+        if future is not None:
+            try:
+                await future
+            except BaseException:
+                self.gate.abandon(ticket)
+                raise
+
     @property
     def kinds(self):
         return [(type(event).__name__, event.customer) for event in self.seen.events]
@@ -95,7 +105,7 @@ def test_abandoning_what_was_refused_or_has_ended_changes_nothing():
 async def test_a_task_is_woken_when_its_turn_comes():
     house = House()
     first, second = house.acquire(), house.acquire()
-    waiting = asyncio.ensure_future(house.gate.wait(second))
+    waiting = asyncio.ensure_future(house.wait(second))
     await turns()
     assert not waiting.done()
     house.gate.release(first)
@@ -108,14 +118,14 @@ async def test_a_wait_whose_ticket_was_settled_on_the_way_returns_at_once():
     house = House()
     first, second = house.acquire(), house.acquire()
     house.gate.release(first)
-    await house.gate.wait(second)
+    await house.wait(second)
     assert State.GRANTED is second.state
 
 
 async def test_cancelling_a_wait_gives_the_place_back():
     house = House()
     _first, second = house.acquire(), house.acquire()
-    waiting = asyncio.ensure_future(house.gate.wait(second))
+    waiting = asyncio.ensure_future(house.wait(second))
     await turns()
     waiting.cancel()
     await turns()
@@ -127,7 +137,7 @@ async def test_cancelling_a_wait_gives_the_place_back():
 async def test_a_cancellation_that_comes_together_with_the_grant_gives_the_slot_back():
     house = House()
     first, second = house.acquire(), house.acquire()
-    waiting = asyncio.ensure_future(house.gate.wait(second))
+    waiting = asyncio.ensure_future(house.wait(second))
     await turns()
     house.gate.release(first)  # wakes it: its task is scheduled, but has not run
     waiting.cancel()
@@ -140,7 +150,7 @@ async def test_a_cancellation_that_comes_together_with_the_grant_gives_the_slot_
 async def test_a_wait_that_is_closed_without_a_cancellation_gives_the_place_back():
     house = House()
     _first, second = house.acquire(), house.acquire()
-    waiting = house.gate.wait(second)
+    waiting = house.wait(second)
     waiting.send(None)
     waiting.close()  # what the interpreter does with a coroutine that nobody will resume
     assert State.ABANDONED is second.state
@@ -151,7 +161,7 @@ def test_a_waiter_whose_loop_was_closed_neither_fails_nor_blocks_the_others():
     house = House()
     first, second = house.acquire(), house.acquire()
     loop = asyncio.new_event_loop()
-    waiting = loop.create_task(house.gate.wait(second))
+    waiting = loop.create_task(house.wait(second))
     waiting._log_destroy_pending = False  # asyncio would complain about what this test does on purpose
     loop.run_until_complete(turns())
     loop.close()  # a server that was torn down in the middle: nobody cancelled its tasks
@@ -162,7 +172,7 @@ def test_a_waiter_whose_loop_was_closed_neither_fails_nor_blocks_the_others():
 async def test_a_request_that_waits_too_long_is_refused_by_the_tick():
     house = House(max_wait=10.0, clock=MovingClock(100.0))
     _first, second = house.acquire(), house.acquire()
-    waiting = asyncio.ensure_future(house.gate.wait(second))
+    waiting = asyncio.ensure_future(house.wait(second))
     await turns()
     house.clock.advance(9.9)
     house.gate.tick()
@@ -178,7 +188,7 @@ async def test_a_request_leaves_its_queue_at_the_next_tick_after_its_client():
     house = House(clock=MovingClock(100.0))
     _first, second = house.acquire(), house.acquire()
     left = []
-    waiting = asyncio.ensure_future(house.gate.wait(second, lambda: bool(left)))
+    waiting = asyncio.ensure_future(house.wait(second, lambda: bool(left)))
     await turns()
     house.gate.tick()
     assert State.WAITING is second.state
@@ -293,7 +303,7 @@ def test_a_request_that_is_overruled_while_its_refusal_is_still_told_is_granted_
     house = House(max_wait=1.0)
     house.acquire("first")
     second, third = house.acquire("second"), house.acquire("third")
-    second.context = lambda: house.gate.force_grant(third)  # as a thread may that finds out before it is woken
+    second.waker = lambda: house.gate.force_grant(third)  # as a thread may that finds out before it is woken
     house.clock.advance(2.0)
     house.gate.poll()
     assert State.GRANTED is third.state

@@ -101,7 +101,7 @@ class _Churn:
                 policy.finish(self.now, request.ticket)
             else:
                 policy.finish(self.now, request.ticket, cost=request.cost)
-            self._pull()
+            self._dispatch()
             if random.random() < _CANCEL_CHANCE:
                 self._cancel(random.randrange(_CUSTOMERS))
             if random.random() < _TURN_CHANCE:
@@ -142,8 +142,8 @@ class _Churn:
         self.meter.grant()
         heappush(self._running, (self.now + request.service_s, self.meter.grants, request))
 
-    def _pull(self) -> None:
-        for ticket in self.policy.pull(self.now):
+    def _dispatch(self) -> None:
+        for ticket in self.policy.dispatch(self.now):
             assert ticket.state is State.GRANTED
             request = self._waiting[id(ticket)]
             self._depart(request)
@@ -158,7 +158,7 @@ class _Churn:
                 return
             self.policy.cancel(self.now, request.ticket)
             self._depart(request)
-            self._pull()
+            self._dispatch()
             self._fill(number)
 
     def _depart(self, request: _Request) -> None:

@@ -42,7 +42,7 @@ class NoLimit:
     def cancel(self, now: float, ticket: _Slip) -> None:
         raise AssertionError("nothing ever waits here")
 
-    def pull(self, now: float) -> list[_Slip]:
+    def dispatch(self, now: float) -> list[_Slip]:
         return []
 
     def next_due(self) -> float | None:
@@ -76,7 +76,7 @@ class SharedFifo:
     def cancel(self, now: float, ticket: _Slip) -> None:
         ticket.state = State.ABANDONED
 
-    def pull(self, now: float) -> list[_Slip]:
+    def dispatch(self, now: float) -> list[_Slip]:
         granted = []
         while self._free and self._queue:
             slip = self._queue.popleft()
@@ -133,7 +133,7 @@ class Ideal:
             self._backlog[caller.customer] = flow
         flow.waiting.append(slip)
         if self._free:
-            self._untold = [granted for granted in self.pull(now) if granted is not slip]
+            self._untold = [granted for granted in self.dispatch(now) if granted is not slip]
         return slip
 
     def finish(self, now: float, ticket: _Slip, cost: float | None = None) -> None:
@@ -148,7 +148,7 @@ class Ideal:
         if not flow.waiting:
             del self._backlog[ticket.caller.customer]
 
-    def pull(self, now: float) -> list[_Slip]:
+    def dispatch(self, now: float) -> list[_Slip]:
         self._now = now
         granted, self._untold = self._untold, []
         while self._free:

@@ -5,7 +5,7 @@ processors equally, as they would on a real machine; so *work* is what a request
 service is the work done for it, wherever it was admitted. A policy that never admits more than the slots never
 notices.
 
-An answer goes out before its client asks again: ``finish``, then ``pull``, then the next ``submit`` of that thread.
+An answer goes out before its client asks again: ``finish``, then ``dispatch``, then the next ``submit`` of that thread.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Policy(Protocol):
     def submit(self, now: float, caller: Caller, kind: RequestClass) -> Any: ...
     def finish(self, now: float, ticket: Any, cost: float | None = None) -> object: ...
     def cancel(self, now: float, ticket: Any) -> None: ...
-    def pull(self, now: float) -> Iterable[Any]: ...
+    def dispatch(self, now: float) -> Iterable[Any]: ...
     def next_due(self) -> float | None: ...
 
 
@@ -205,7 +205,7 @@ class Simulator:
                 self.now = when
                 stalled = 0
             if due is not None and due <= when:
-                self._pull()
+                self._dispatch()
                 stalled += 1
                 if stalled > _STALLED_AFTER:
                     raise AssertionError(f"the policy is due at {due} again and again, the time is {self.now}")
@@ -272,15 +272,15 @@ class Simulator:
             self.policy.finish(self.now, request.ticket)
         else:
             self.policy.finish(self.now, request.ticket, cost=request.charge)
-        self._pull()
+        self._dispatch()
         if isinstance(source, Client):
             if source.think is None:
                 self._ask(request.origin)
             else:
                 self.at(self.now + source.think(request.origin.random), self._ask, request.origin)
 
-    def _pull(self) -> None:
-        for ticket in self.policy.pull(self.now):
+    def _dispatch(self) -> None:
+        for ticket in self.policy.dispatch(self.now):
             request = self._waiting.pop(id(ticket))
             account = request.account
             account.waiting -= 1

@@ -296,11 +296,11 @@ class Verdict(NamedTuple):
 
 
 def _lost(visits) -> float:
-    return 100 * sum(visit.end is not Outcome.SERVED for visit in visits) / max(1, len(visits))
+    return 100 * sum(visit.outcome is not Outcome.SERVED for visit in visits) / max(1, len(visits))
 
 
 def measure_everybody(world, queue) -> tuple[float, float]:
-    visits = [visit for visit in world.run(queue).requests if visit.request.path != "/poll"]
+    visits = [visit for visit in world.run(queue).requests if visit.sent.path != "/poll"]
     return _lost(visits), Summary.of(visits).p95_s
 
 
