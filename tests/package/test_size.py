@@ -17,7 +17,7 @@ MAX_LINES = 55_000
 MAX_BRANCHES = 15
 SOURCE_SUFFIXES = frozenset({".py", ".lua", ".html", ".js", ".css"})
 # Plain tables of cases, which splitting would not make easier to read.
-TABLES: frozenset[str] = frozenset()
+TABLES = frozenset({"ezthrottle_provider.logs._format_event"})
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _BRANCHES = (ast.If, ast.IfExp, ast.For, ast.AsyncFor, ast.While, ast.ExceptHandler, ast.match_case)

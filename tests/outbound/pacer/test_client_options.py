@@ -223,7 +223,7 @@ def test_users_may_have_a_pace_of_their_own(destination: API, scope: str) -> Non
 def test_what_only_an_engine_does_is_said_to_have_no_effect(caplog: pytest.LogCaptureFixture) -> None:
     EZThrottleTransport(keep=5, rps=5, destinations={"api.example.com": {"hedge": True, "rps": 5}})
     [said] = [record.getMessage() for record in caplog.records]
-    assert said.startswith("destinations.api.example.com.hedge, keep: only an engine does this")
+    assert said.startswith("destinations.api.example.com.hedge, keep: only applies to jobs")
 
 
 def test_limits_that_are_meant_for_jobs_do_not_hold_by_themselves(
@@ -233,7 +233,7 @@ def test_limits_that_are_meant_for_jobs_do_not_hold_by_themselves(
         monkeypatch.setenv(f"EZTHROTTLE_OUTBOUND_{name}", value)
     assert 200 == fetch(destination.url)
     [warned] = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-    assert warned.startswith("allow_hosts is set for jobs; to have it hold for this HTTP client too")
+    assert warned.startswith("allow_hosts is set for jobs; to apply it to this HTTP client too")
 
 
 def test_there_is_no_option_of_which_nobody_knows_whether_it_works_here() -> None:

@@ -335,7 +335,7 @@ def test_who_closes_with_jobs_left_hears_where_they_are(
     client = clients()
     client.submit_job(url=destination.url, retry_at=2**42)
     client.close()
-    assert "1 jobs have not ended. They are kept in" in caplog.text
+    assert "1 unfinished jobs remain in" in caplog.text
 
 
 def test_what_could_not_be_committed_is_neither_called_nor_half_there(tmp_path: Path) -> None:
