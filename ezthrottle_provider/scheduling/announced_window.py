@@ -1,8 +1,9 @@
 """The concurrency that headers announce while no limit is known: a little more than was served without a slowdown.
 
-It works like TCP's congestion window, for clients that obey the headers. It grows while it is used and no route is
-slower than its baseline: quickly at first, slowly above the threshold. On a slowdown it is cut to below the capacity,
-so that the baseline is measured again and cannot creep up. An unused window decays (RFC 7661).
+It works like TCP's congestion window, for clients that obey the headers. Once per *step* (a few request latencies) it
+grows if it is used and no route is slower than its *baseline* (unloaded) latency: quickly at first, then slowly. On a
+slowdown it is cut to below the service's capacity, so that the baseline is measured again and cannot creep up. An
+unused window decays (RFC 7661).
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from typing import Final
 from .latency_baseline import RouteLatency
 from .surges import MEMORY_S
 
-INITIAL_WINDOW: Final = 4  # requests of all customers, as in RFC 3390: few services are slowed by so few
+INITIAL_WINDOW: Final = 4  # concurrent requests of all customers, as in RFC 3390; so few rarely slow a service
 _SLOW_START_GROWTH: Final = 1.5  # per step: from the initial window to 100 in eight steps
 _AVOIDANCE_GROWTH: Final = 1.05  # growth in a step above the threshold, so that a slowdown shows before it is large
-_DECREASE: Final = 0.4  # a slowdown shows at 1.5 times the capacity, and on average the window must stay below it
-_MIN_UTILIZATION: Final = 0.5  # a window that is used less is not the cause of a slowdown
+_DECREASE: Final = 0.4  # factor; a slowdown shows at 1.5 * capacity, yet the mean window must stay below capacity
+_MIN_UTILIZATION: Final = 0.5  # if less of the window is in use, the window is not the cause of a slowdown
 _RECOVERY_STEPS: Final = 2  # steps without a change after a decrease, until the latencies show its effect
-_MIN_SLOWDOWN: Final = log(1.2)  # latency / baseline; below the adaptive limit's threshold, so that this acts first
+_MIN_SLOWDOWN: Final = log(1.2)  # latency / baseline; lower than in ``latency_baseline``, so headers react first
 
 
 class AnnouncedWindow:
@@ -28,7 +29,7 @@ class AnnouncedWindow:
 
     def __init__(self, now: float) -> None:
         self.size = 0.0
-        self._threshold = inf  # where slow start ends
+        self._threshold = inf  # the size at which quick growth (slow start) ends
         self._step_began_at = now
         self._used = self._wanted = 0.0  # the peaks of running / weight and (running + 1) / weight in this step
 
