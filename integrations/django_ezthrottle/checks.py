@@ -42,9 +42,9 @@ _CACHE: Final = "django.middleware.cache.UpdateCacheMiddleware"
 
 def check_config(**options: Any) -> list[CheckMessage]:
     """Return the config errors that would stop the app from starting."""
-    was_disabled, _logger.disabled = _logger.disabled, True  # its warnings are logged when the server starts
+    was_disabled, _logger.disabled = _logger.disabled, True  # mute config warnings: the server logs them at startup
     try:
-        make_provider(usage_db="").close()  # without usage_db, so that a check creates no file
+        make_provider(usage_db="").close()  # no database for quota usage, so that a check creates no file
     except ConfigError as error:
         return [Error(*_message_and_hint(problem), id="ezthrottle.E001") for problem in error.problems]
     finally:
@@ -54,7 +54,7 @@ def check_config(**options: Any) -> list[CheckMessage]:
 
 def check_config_warnings(**options: Any) -> list[CheckMessage]:
     """Return the warnings of the config."""
-    arguments = provider_arguments()
+    arguments = provider_arguments()  # "framework" holds the config keys from Django's settings
     warnings = examine(arguments["config"], framework=arguments["framework"]).warnings
     return [Warning(*_message_and_hint(warning), id="ezthrottle.W004") for warning in warnings]
 

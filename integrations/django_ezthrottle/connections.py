@@ -1,6 +1,6 @@
-"""Closes the database connections of ``resolve``.
+"""Closes the database connections of ``resolve``, the user's function that looks up the customer of an API key.
 
-Django closes a thread's old connections at the end of each request, but ``resolve`` runs in threads that serve none.
+Django closes a thread's old connections at the end of each request, but ``resolve`` runs outside of any request.
 """
 
 from __future__ import annotations

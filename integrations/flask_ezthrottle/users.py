@@ -15,8 +15,8 @@ class SessionUser:
     """The user of the current request, read lazily.
 
     The id is taken from the session, without a query. Loading the user would take a database connection before the
-    request waits for its slot, and SQLAlchemy keeps it until the end: waiting requests would take the connections of
-    running ones. Only a user without a session (with a remember-me cookie, or a token) is loaded.
+    request waits for its slot, and SQLAlchemy keeps it until the request ends: waiting requests would leave no
+    connections for running ones. Only a user without a session (with a remember-me cookie, or a token) is loaded.
     """
 
     __slots__ = ()
