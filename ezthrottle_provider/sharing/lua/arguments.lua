@@ -1,6 +1,6 @@
---[[ Helpers that are prepended to the scripts of a sync: argument validation, and commands with many arguments.
+--[[ Helpers that connection/scripts.py prepends to other scripts: argument validation, and long commands.
 
-NAME is the name of the script. Every script validates all arguments before it writes anything.
+scripts.py also defines NAME, the script's name. Every script validates all arguments before it writes anything.
 --]]
 
 local MAX_INT = 9007199254740992 -- 2^53: no count or time is larger, and every float holds the integers below it
@@ -18,7 +18,7 @@ local function parse_int(text, min_value, max_value)
   return value and value >= min_value and value <= max_value and value or nil
 end
 
--- Run a command with the items of a list appended. The list may be empty, or longer than Lua can unpack.
+-- Run the command ``...`` for each 2000 ``words`` (Lua cannot unpack a long list); not at all if there are none.
 local function call_in_batches(words, ...)
   for from = 1, #words, 2000 do
     local command = {...}

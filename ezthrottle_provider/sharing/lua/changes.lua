@@ -1,11 +1,11 @@
---[[ changes: stores the operators' changes for all processes. Applies the given changes, if any, and returns all.
+--[[ changes: stores the pauses, limits and control messages that operators set at runtime (sharing/control_store.py).
 
 KEYS    changes  hash  name of a change -> "revision value"; 'revision' -> the latest revision
 ARGV    ttl_ms, then for each change its name and its value; an empty value deletes the change
-Returns the names and values, or 0 if there would be more than 1000
+Returns the names and values of all changes, or 0 if there would be more than 1000
 
 Each revision is higher than the previous one, and at least the time in ms, so that a process can tell which changes were
-made after it started. Older versions add 1 to the latest revision.
+made after it started. Older releases of this library add 1 to the latest revision.
 --]]
 local key, ttl = KEYS[1], tonumber(ARGV[1])
 for i = 2, #ARGV, 2 do

@@ -2,10 +2,10 @@
 
 KEYS    with one hash tag
     1 counted    hash    process -> the sequence number of its last applied message
-    2...         string  the counter of one account in one quota window; at most 1000, all distinct
+    2...         string  the counter of one customer or address in one quota period; at most 1000, all distinct
 ARGV    process number, then for each counter: amount left_ms. number is the message's sequence number.
 Returns for each counter: its total, and the milliseconds until it expires
-Errors  ERR count: invalid <argument, or key that holds something else>. Nothing was changed.
+Errors  ERR count: invalid <argument, or key that holds something else>. Nothing was changed. Helpers: arguments.lua.
 
 Invariants
     A message is applied once: if its number is not above the process's last one (a duplicate, or overtaken by a later

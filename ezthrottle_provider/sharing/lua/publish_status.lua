@@ -1,4 +1,4 @@
---[[ publish_status: stores the status of a process, and removes up to 200 expired ones.
+--[[ publish_status: stores a process's status (sharing/process_status.py), and removes up to 200 expired ones.
 
 KEYS
     1 status   hash    process -> its status

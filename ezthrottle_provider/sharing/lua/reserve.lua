@@ -1,5 +1,7 @@
 --[[ reserve: reserves send times of shared rate limits for one process; returns these times.
 
+A send time ("slot" in the code; no pool slot) is when one request may start. Helpers: arguments.lua.
+
 KEYS    for each of at most 1000 rate limits ("pace" in key names and errors), with one hash tag
     tat       string  the first time that is not reserved yet, in us (GCRA's theoretical arrival time)
     returned  zset    earlier times that were returned unused: the time as member and score
@@ -9,14 +11,15 @@ Returns now_us, then for each rate limit: the number of times, and the times, as
 Errors  ERR reserve: invalid <argument>. Nothing was changed.
 
 Invariants
-    Times are an interval apart (GCRA, ITU-T I.371). The next one is tat, or now if tat is more than MAX_LATE_US in the past:
-    at most one interval of at most MAX_LATE_US is saved up. A past time is granted as now, so it is late by at most that.
-    Hence any window of length T has at most T / interval + 2 used times; T / interval + 3 is promised.
+    Times are an interval apart (GCRA, ITU-T I.371). The next one is tat, but an idle limit saves up at most one
+    interval, and at most MAX_LATE_US: an older tat is moved forward. A time in the past is granted as now, so it is at
+    most that late. Hence any span of length T has at most T / interval + 2 used times; users are promised at most + 3.
     Only a future time can be returned. A past one may already have been used late; using it again would delay it by one
     more interval, and repeating that could gather any number of times in one moment.
-    A returned time goes to the next process that asks, until it is too late. Returning the last time before tat moves tat back.
-    Each time goes to one process. So a message must not be resent: the times that it returns would be reserved twice. If the
-    reply is lost, its times are lost.
+    A returned time goes to the next process that asks, unless that would make it later than allowed above.
+    Returning the last reserved time (tat - interval) moves tat back.
+    Each time goes to one process. So a message must not be resent: the times that it gives back would be granted
+    twice. If the reply is lost, its times are lost.
     Bounds: the 1000 earliest returned times are kept. Both keys expire ten seconds after they stop being useful. tat is at
     most a minute and an interval ahead, even if the server's clock was set back.
 --]]

@@ -1,7 +1,7 @@
---[[ watch: marks the namespace as watched, so that the processes publish detailed statuses for the next ten seconds.
+--[[ watch: called by a dashboard or command; makes the processes publish detailed statuses for the next ten seconds.
 
 KEYS    watched  string  when the watching began, in ms
-Returns for how many ms the namespace has been watched
+Returns for how many ms the processes have been watched
 --]]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
