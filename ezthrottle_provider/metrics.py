@@ -3,6 +3,8 @@
 Counters come from events, gauges from the provider's snapshot at the time of a scrape. The number of series is limited:
 only the customers with the largest recent cost have their own series, all others are ``customer="other"``, and every
 other label has a limited number of values. No label contains a raw key.
+
+*Sharing* is the sync of limits through Redis. In *shadow mode* limits are only observed, and every request runs.
 """
 
 from __future__ import annotations
@@ -43,12 +45,13 @@ __all__ = ["PrometheusHook", "SharingState"]
 
 _OTHER = "other"
 _OUTCOMES = ("served", "refused", "abandoned")
+# The usual values of ``LimiterFailed.where`` and of ``SharingLost.reason``.
 _FAILURE_STEPS = ("cost", "customer", "enter", "headers", "identify", "leave", "on_wait", "refusal")
 _OUTAGE_REASONS = ("timeout", "refused", "closed", "auth", "oom", "readonly")
 _WAIT_BUCKETS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 _MAX_LABEL_LENGTH = 64  # characters of an untrusted label value
 _MAX_LABEL_VALUES = 32  # distinct values of a label such as tier, reason, where or id
-_HALF_LIFE_S = 60.0  # of the recent cost
+_HALF_LIFE_S = 60.0  # of a customer's recent cost, which decays exponentially; see ``_TopCustomers``
 _DECAY_INTERVAL_S = 10.0  # how often the decay is applied to all candidates
 _CANDIDATES_PER_SERIES = 10  # customers tracked for each one that is exported
 
@@ -59,7 +62,7 @@ class SharingState(Protocol):
     alone: bool  # in local fallback, because Redis is unavailable
     processes: int
     exchanges: int  # round trips to Redis
-    calls: int  # script calls
+    calls: int  # Lua script calls; one round trip may carry several
 
 
 class PrometheusHook:
@@ -240,7 +243,7 @@ class _TopCustomers:
             self._recent = {name: value - floor for name, value in self._recent.items() if value > floor}
 
     def _update_top_locked(self) -> None:
-        """Replace a customer only with one that costs twice as much. A narrower margin would make series flap."""
+        """Replace an exported customer only with one that costs twice as much, so that series do not flap."""
         recent = self._recent
         cheapest_first = sorted(self._exported, key=lambda name: recent.get(name, 0.0))
         others = (name for name in recent if name not in self._exported and name != _OTHER)
@@ -257,7 +260,7 @@ class _SharingMetrics:
 
     def __init__(self, state: Callable[[], SharingState | None] | None) -> None:
         self._state = state
-        self.reported: tuple[bool, int] | None = None
+        self.reported: tuple[bool, int] | None = None  # (is connected, processes), from the last event
 
     def metrics(self, *, describe: bool = False) -> Iterable[Metric]:
         """Yield the metrics whose values are known. With ``describe``, also yield the others, without a value."""

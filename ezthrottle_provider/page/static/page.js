@@ -50,6 +50,7 @@
   const update = async () => {
     if (!document.hidden && !isSelecting()) {
       try {
+        // X-Part asks the server (../app.py) for only the inside of <main>.
         const response = await fetch(location.href, { headers: { "X-Part": "1", "If-None-Match": etag }, cache: "no-store" });
         if (response.ok) {
           replace(await response.text());
