@@ -10,16 +10,16 @@
     ├── AdmissionError       too many jobs wait; nothing was stored, try again later
     ├── JobFailedError       a job that was waited for has failed; `result` has the last response
     ├── JobNotFoundError     no job has this id, or its result has expired (also a LookupError)
-    ├── OverBudgetError      a call that costs more than a whole budget (also a ValueError)
-    ├── QuotaExceededError   a handler wants more than is left of a quota
-    ├── StoreError           the store cannot read or write
-    │   ├── StoreInUseError          another engine has this file open
-    │   └── ServerUnreachableError   the server does not respond
-    ├── AccessDeniedError    the server does not accept the API key
+    ├── OverBudgetError      a request that costs more than a whole budget (also a ValueError)
+    ├── QuotaExceededError   a handler takes more than is left of a quota
+    ├── StoreError           the job store cannot read or write
+    │   ├── StoreInUseError          another engine has the SQLite file open
+    │   └── ServerUnreachableError   the job server (`ezthrottle serve`) does not respond
+    ├── AccessDeniedError    the job server does not accept the API key
     ├── NoSecretError        no webhook secret is set (also a LookupError)
     └── SignatureError       a webhook without a valid signature (also a ValueError)
 
-Each case that a caller may handle differently is a class, and its details are attributes, not only text.
+Each case that a program may handle differently is a class, and its details are attributes, not only text.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class BodyTooLargeError(JobError):
 class IdempotencyError(JobError):
     """The idempotency key belongs to another request; ``job_id`` is that job.
 
-    ``job_id`` is empty when both requests are in one batch, of which nothing was accepted.
+    ``job_id`` is empty when both jobs were submitted in one call; then no job of that call was accepted.
     """
 
     def __init__(self, job_id: str) -> None:
@@ -133,6 +133,7 @@ class AdmissionError(EZThrottleError):
         self.current = current
 
 
+# Advice for the message of ``JobFailedError``, by the reason of the failure.
 _HINTS: Final = {
     "address_refused": ". Calls to private addresses, such as localhost, need `allow_private = true`",
     "host_refused": ". Its host is in deny_hosts, or missing in allow_hosts",
@@ -167,7 +168,7 @@ class OverBudgetError(EZThrottleError, ValueError):
 
 
 class QuotaExceededError(EZThrottleError):
-    """A handler wants more than is left of a quota. The middleware responds with ``refusal``, a 429 rejection."""
+    """A handler asks ``take_quota`` for more than is left. The middleware responds with ``refusal``, a 429."""
 
     def __init__(self, refusal: Any) -> None:
         super().__init__(f"too little is left of a quota; try again in {refusal.retry_after_s:.0f} s")

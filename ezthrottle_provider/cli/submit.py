@@ -53,7 +53,7 @@ def submit(*, config_path: str | None, store: str | None, file: Any, from_line: 
             if batch.error:
                 raise CommandError(_resume_message(batch.error, batch.last_line, accepted))
             progress.update(bar, completed=batch.file_offset)
-        has_engine = client.stands_by
+        has_engine = client.stands_by  # true if another process runs the engine; this idle client runs no jobs
     hint = "" if has_engine else "; `ezthrottle worker` runs them"
     Output().line(f"{pluralize(accepted, 'job')} accepted{hint}")
 
@@ -98,7 +98,7 @@ def _explain_invalid_line(line: bytes) -> str:
     try:
         text = line.decode("utf-8-sig").strip()
     except UnicodeDecodeError:
-        text = "\0"
+        text = "\0"  # reported like UTF-16 text, which has NUL bytes
     if "\0" in text:
         return "not UTF-8; save the file in that encoding"
     if text.startswith("["):
@@ -119,7 +119,7 @@ def _submit_batch(client: EZThrottle, batch: _Batch, accepted: int) -> int:
         return len(client.submit_many(batch.jobs)) if batch.jobs else 0
     except (AdmissionError, JobError) as error:
         if len(batch.jobs) == 1:
-            text = str(error).removeprefix("jobs[0].")
+            text = str(error).removeprefix("jobs[0].")  # the line number replaces the index in the batch
             raise CommandError(_resume_message(text, batch.lines[0], accepted)) from None
     except ServerUnreachableError as error:
         last = batch.lines[-1]

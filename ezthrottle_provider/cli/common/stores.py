@@ -52,7 +52,7 @@ def open_store_reader(config_path: str | None, store: str | None) -> closing[Rea
 def open_client(
     config_path: str | None, store: str | None = None, *, idle: bool = False, grace: float | None = None
 ) -> EZThrottle:
-    """Return a client for the store. An ``idle`` client sends no requests. Raises ``CommandError``."""
+    """Return a client for the store. An ``idle`` client can change jobs, but runs none. Raises ``CommandError``."""
     try:
         from ezthrottle_provider.outbound.client import EZThrottle
 
