@@ -3,6 +3,9 @@
 The rate belongs to the key, since that is what an API counts. Its users share the rate by the weighted deficit round
 robin that also serves inbound customers (``scheduling.round_robin``), at a cost of one per request. The scheduler takes
 the time as an argument, and answers "who is next" with a job, a time, or never.
+
+A user's debt is the service that it has had ahead of the others. A hedge is a second copy of a slow request. A strict
+destination tolerates no early request.
 """
 
 from __future__ import annotations
@@ -31,8 +34,8 @@ from ezthrottle_provider.scheduling.round_robin import RoundRobin
 
 from .queues import BufferedQueue, PrefetchBudget, ReadRows
 
-_MAX_EVICTION_STEPS: Final = 250  # each step checks four users
-_QUANTUM: Final = 1 / 8192  # less than one request's charge at a weight of 1,000
+_MAX_EVICTION_STEPS: Final = 250  # calls of ``RoundRobin.evict_idle``, each of which checks four users
+_QUANTUM: Final = 1 / 8192  # of the round robin: so small that a turn is one request, even at a weight of 1,000
 # A request to a strict destination starts this much before its send time, and waits once it is ready. Otherwise the
 # time to prepare it would lower the rate.
 _HEAD_START_S: Final = 0.003
@@ -47,7 +50,7 @@ class JobQueue(BufferedQueue):
         super().__init__(number, read, budget, key.limiter, key.destination.retry_budget)
         self.scheduler = key
         self.flow = self.own_flow = flow  # ``flow`` changes if the destination asks for one shared queue
-        self.wake_at = inf  # its entry in the scheduler's heap of sleeping queues
+        self.wake_at = inf  # the time of its valid entry in ``KeyScheduler._sleeping``; other entries are stale
 
 
 class Destination:
@@ -81,13 +84,13 @@ class KeyScheduler:
         self.label = " ".join(name)
         self.limiter = limiter
         self.cooldowns = Cooldowns(limiter)
-        self.stalls = StallDetector(limiter)
+        self.stalls = StallDetector(limiter)  # finds requests that take far longer than the others
         self.in_flight = 0
         self.queue_count = 0
         self.round_robin: RoundRobin[Flow] = RoundRobin(_QUANTUM)
         self.timer_at = inf  # when ``timer`` fires
         self.timer: Any = None  # owned by the dispatcher
-        self.last_send_at = -inf  # of the last request with headers from a ``headers`` function
+        self.last_send_at = -inf  # of the last request that had to fetch credentials (``hooks.Credentials``)
         self.budget_state: KeyState | None = None  # None without budgets
         # Hedged requests go before any queue. Each is called with the function that releases its slot.
         self.waiting_hedges: deque[Callable[[Callable[[], object]], None]] = deque()
@@ -119,7 +122,7 @@ class KeyScheduler:
                 flow.waiting = 1
                 self.round_robin.activate(flow)
             return
-        if ready.pop(queue, queue) is None and not ready:
+        if ready.pop(queue, queue) is None and not ready:  # it was the flow's last ready queue
             flow.waiting = 0
             self.round_robin.dequeue(flow)
             self.round_robin.note_end(flow, now)
@@ -133,7 +136,7 @@ class KeyScheduler:
         at_ms = queue.ready_at(now, now_ms)
         self.set_ready_at(queue, now, now + (at_ms - now_ms) / 1000 if at_ms > now_ms else now)
         retries, awaiting_budget = queue.scheduled.rows, self.destination.awaiting_retry_budget
-        if at_ms > now_ms and retries and retries[0].due <= now_ms:
+        if at_ms > now_ms and retries and retries[0].due <= now_ms:  # a retry is due, but the retry budget is empty
             awaiting_budget[queue] = None
         elif awaiting_budget:
             awaiting_budget.pop(queue, None)
@@ -221,6 +224,7 @@ class QueueRegistry:
         """Create the ``JobQueue`` for a stored queue."""
         origin, key, user = stored.name
         scheduler = self.scheduler(origin, key, user)
+        # On a server, a user's name starts with its tenant, and all users of a tenant share one flow.
         flow = scheduler.flow(user.partition(TENANT_SEPARATOR)[0], stored.tier, self._settings.weights)
         scheduler.queue_count += 1
         queue = self.queues[stored.number] = JobQueue(stored.number, scheduler, flow, self._budget, self._read)
@@ -271,7 +275,7 @@ class QueueRegistry:
                 budgets=budgets.get(origin, {}),
             )
             for origin, found in list(self._destinations.items())
-            if origin  # the timer job of a workflow has no origin
+            if origin  # a job that only enforces another job's time limit has no origin
         ]
 
     def evict_idle(self, now: float) -> None:
@@ -306,7 +310,7 @@ class QueueRegistry:
 
     def scheduler(self, origin: str, key: str, user: str) -> KeyScheduler:
         """Return the scheduler of an API key, or of one user of the key if the destination limits per user."""
-        settings = self._settings.for_origin(origin, key == DELIVERIES)
+        settings = self._settings.for_origin(origin, key == DELIVERIES)  # webhooks have that key, and own settings
         name = (origin, f"{key}/{user}" if settings.per_user else key)
         scheduler = self._schedulers.get(name)
         if scheduler is None:

@@ -5,6 +5,9 @@ Only the engine's thread touches the queues; other threads post messages to it. 
 ``finish`` or ``reschedule`` -> ``_on_finished`` or ``_on_rescheduled`` (the result is durable).
 
 Invariant: a job stays in ``JobQueue.loaded`` until its result is durable, so that it cannot run twice.
+
+A hedge is a second copy of a slow request. A probe is a job sent during a cooldown, to learn whether the cooldown
+concerns the whole API key. ``dispatcher.py`` describes the public methods.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from .scheduler import Destination, JobQueue, KeyScheduler, QueueRegistry
 
 _MAX_UNSAVED: Final = 100  # results that are not durable yet; at this number no more jobs start
 _PEEK_USERS: Final = 16  # users sampled in the search for a probe
-_PEEK_LAST_JOBS: Final = 16
+_PEEK_LAST_JOBS: Final = 16  # jobs sampled from the end of each of their queues
 _BYTES_PER_UNSAVED: Final = 2**20  # a result counts once more against ``_MAX_UNSAVED`` per this many bytes
 _SAVE_INTERVAL_S: Final = 0.003  # outcomes are batched: they arrive one by one, and a write costs as much as a request
 
@@ -88,7 +91,7 @@ class SQLiteDispatcher(Dispatcher):
                 self._read_from_store([stored])
 
     def _read_from_store(self, waiting: Sequence[StoredQueue]) -> None:
-        """Pick up stored jobs that were never offered: those of an earlier run, or released from hold."""
+        """Pick up jobs that ``_on_stored`` never saw: from before a restart, or released from a restored backup."""
         for stored in waiting:
             queue = self._registry.queues.get(stored.number) or self._registry.open(stored)
             queue.mark_has_more()
@@ -100,12 +103,11 @@ class SQLiteDispatcher(Dispatcher):
         self._refresh(queue)
 
     def _refresh(self, queue: JobQueue) -> None:
-        """Recompute when a queue is ready, and schedule its key."""
         queue.scheduler.refresh(queue, time.monotonic(), time.time() * 1000)
         self.schedule(queue.scheduler)
 
     def abort(self, job_id: str) -> None:
-        number = int(job_id[:16], 16)
+        number = int(job_id[:16], 16)  # the first half of an id is the job's number; its upper 32 bits are the queue's
         self._requeued.discard(number)
         queue = self._registry.queues.get(number >> 32)
         if queue is not None:
@@ -248,7 +250,7 @@ class SQLiteDispatcher(Dispatcher):
     def requeue(self, queue: JobQueue, pending: PendingJob) -> None:
         """Put a job back: at once during a cooldown, otherwise (the store has failed) after a delay."""
         queue.scheduler.destination.retry_budget.refund(retry=pending.mark == OUTAGE)
-        if time.monotonic() < queue.scheduler.limiter.not_before:  # save it again, to clear a mark as sent
+        if time.monotonic() < queue.scheduler.limiter.not_before:  # saving the job clears its ``MAYBE_SENT`` mark
             self.reschedule(queue, pending, RetryLater(pending.due, pending.attempts, pending.mark))
             return
         self._unsaved += 1
@@ -325,7 +327,7 @@ class SQLiteDispatcher(Dispatcher):
     def _on_finished(
         self,
         batch: list[tuple[JobQueue, FinishedJob]],
-        linked: Sequence[tuple[str, JobOutcome]],
+        linked: Sequence[tuple[str, JobOutcome]],  # other jobs that the batch has finished, such as a fallback's parent
         error: BaseException | None,
     ) -> None:
         if error is not None and len(batch) > 1:  # one bad outcome may have failed the batch

@@ -2,6 +2,9 @@
 
 A sync thread reserves send times and costs in Redis, so the pacer's lock is never held during I/O. No request waits for
 a Redis that is unavailable, slow or replying nonsense: the process continues at its last share of the rate.
+
+The pacer (``pacer.py``) makes threads and tasks wait until their requests may be sent. If a 429 does not say which
+requests it applies to (its scope), one process sends a dissimilar request, the probe, to find out.
 """
 
 from __future__ import annotations
@@ -51,8 +54,8 @@ class RedisLink:
     def __init__(self, connect: Callable[[], RedisClient] | None, lock: threading.RLock, only_budgets: bool) -> None:
         self.enabled = connect is not None
         self.connected = self.enabled  # the last sync succeeded; if not, the process is in local fallback
-        self.closed = False  # idle threads exit at once
-        self.changed = threading.Condition(lock)  # wakes the pacer's granter thread
+        self.closed = False  # if set, the sync and granter threads exit as soon as they are idle
+        self.changed = threading.Condition(lock)  # wakes the pacer's granter thread, which lets requests start
         self.sync_wanted = threading.Condition(lock)  # wakes the sync thread
         self._connect = connect
         self._only_budgets = only_budgets
@@ -78,7 +81,7 @@ class RedisLink:
         needs_more = len(key.waiting) > len(times) and (not times or times[-1] < now + _PREFETCH_S)
         if needs_more and key.times_requested_at is None and now >= max(key.next_sync_at, self._retry_at):
             key.times_requested_at = now
-            key.short_since = now if key.short_since is None else key.short_since
+            key.short_since = now if key.short_since is None else key.short_since  # since when it lacks send times
             self.request_sync_locked(key)
         if self.connected:
             if times:
@@ -163,13 +166,14 @@ class _RoundTrip:
             for key, count in zip(keys, counts, strict=True)
         )
         self._wants_times = [count > 0 for count in counts]
+        # For each key whose budgets need a sync: the waiters whose costs are to be reserved.
         self.costs = [(key, key.needing_reservation(now)) for key in keys if key.budget_sync_at is not None]
         self._budgets = BudgetRequest(tuple(key.build_budget_request(now, waiters) for key, waiters in self.costs))
         self._cooldowns = [key.build_cooldown_report(now) for key in keys] if with_cooldowns else []
         # The replies keep these values if the round trip fails.
         self._cooldown_replies: Sequence[CooldownReply | None] = [None] * len(self._cooldowns)
         self._reserved: ReserveReply | None = None
-        self._verdicts: Sequence[Sequence[Verdict]] = ()
+        self._verdicts: Sequence[Sequence[Verdict]] = ()  # by key and waiter: whether its cost was reserved
 
     def send(self, client: RedisClient) -> None:
         """Run all scripts in one round trip, and parse their replies."""
@@ -188,7 +192,6 @@ class _RoundTrip:
         self._reserved = reserved  # last: no send times are used if any reply is bad
 
     def apply(self, now: float) -> None:
-        """Pass the replies on to the keys."""
         for key, update, reply in zip(self._keys, self._cooldowns, self._cooldown_replies, strict=False):
             key.apply_cooldown_reply(now, update, reply)
         for index, key in enumerate(self._keys):
@@ -201,7 +204,7 @@ class _RoundTrip:
                 key.add_send_times([now + (at - self._reserved.at_us) / 1e6 for at in times], now)
             else:
                 key.next_sync_at = now + key.sync_backoff_s(now)
-        for key, _ in self.costs:  # units that were refunded during the round trip need another one
+        for key, _ in self.costs:  # units that were refunded during the round trip need another round trip
             key.budget_sync_at = now if key.unsent_unused and self._verdicts else None
         for (key, waiters), verdicts in zip(self.costs, self._verdicts, strict=False):
             key.apply_budget_reply(now, waiters, verdicts)
