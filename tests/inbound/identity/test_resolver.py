@@ -476,7 +476,7 @@ def test_what_a_thread_says_after_the_timeout_still_counts():
     lookup, woken = begin_blocking(resolver, "key")
     assert accounts.entered.acquire(timeout=10)
     clock.advance(1.0)
-    assert 0 == resolver._patience_s(lookup)
+    assert 0 == resolver._remaining_s(lookup)
     assert woken.is_set()
     assert LookupResult(None, 1.0 + RETRY_AFTER_S) == resolver.resolve_blocking("key", "a")
 
