@@ -1,7 +1,7 @@
 """The operations that differ between asyncio and Trio. ``running_loop`` detects which of them is running.
 
-``then`` is here because this module is never compiled with mypyc, while its user (``inbound/identity/directory.py``)
-may be: compiled coroutines propagate exceptions in a way that makes Python 3.12 and later warn.
+The helper ``then`` is here, not beside its caller in ``inbound/identity/directory.py``, because mypyc may compile that
+file but never this one. Compiled coroutines propagate exceptions in a way that makes Python 3.12 and later warn.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The concurrency that headers announce while no limit is known: a little more than was served without a slowdown.
+"""The concurrency that our response headers advertise to clients until the adaptive limit has found the capacity.
 
 It works like TCP's congestion window, for clients that obey the headers. Once per *step* (a few request latencies) it
-grows if it is used and no route is slower than its *baseline* (unloaded) latency: quickly at first, then slowly. On a
-slowdown it is cut to below the service's capacity, so that the baseline is measured again and cannot creep up. An
-unused window decays (RFC 7661).
+grows beyond what was used, quickly at first and then slowly. If a route is slower than its *baseline* (unloaded)
+latency, the window is instead cut to below the service's capacity, so that the baseline is measured again and cannot
+creep up. An unused window decays (RFC 7661).
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from typing import Final
 from .latency_baseline import RouteLatency
 from .surges import MEMORY_S
 
-INITIAL_WINDOW: Final = 4  # concurrent requests of all customers, as in RFC 3390; so few rarely slow a service
-_SLOW_START_GROWTH: Final = 1.5  # per step: from the initial window to 100 in eight steps
-_AVOIDANCE_GROWTH: Final = 1.05  # growth in a step above the threshold, so that a slowdown shows before it is large
-_DECREASE: Final = 0.4  # factor; a slowdown shows at 1.5 * capacity, yet the mean window must stay below capacity
+INITIAL_WINDOW: Final = 4  # ``pools.py`` announces at least this total, which rarely slows a service (as in RFC 3390)
+_SLOW_START_GROWTH: Final = 1.5  # the factor per step at first: from 4 to 100 requests in eight steps
+_AVOIDANCE_GROWTH: Final = 1.05  # the factor per step above ``_threshold``; small, to notice a slowdown early
+# A slowdown is detected only at about 1.5 * capacity. This factor then cuts the window to 0.6 * capacity, which keeps
+# the window below the capacity on average.
+_DECREASE: Final = 0.4
 _MIN_UTILIZATION: Final = 0.5  # if less of the window is in use, the window is not the cause of a slowdown
 _RECOVERY_STEPS: Final = 2  # steps without a change after a decrease, until the latencies show its effect
-_MIN_SLOWDOWN: Final = log(1.2)  # latency / baseline; lower than in ``latency_baseline``, so headers react first
+_MIN_SLOWDOWN: Final = log(1.2)  # of latency / baseline; this window shrinks before the adaptive limit queues (at 1.4)
 
 
 class AnnouncedWindow:
@@ -34,7 +36,7 @@ class AnnouncedWindow:
         self._used = self._wanted = 0.0  # the peaks of running / weight and (running + 1) / weight in this step
 
     def observe(self, running: int, weight: float) -> None:
-        """Note how many requests a customer has running."""
+        """Note how many requests a customer of this ``weight`` has running."""
         self._used = max(self._used, running / weight)
         self._wanted = max(self._wanted, (running + 1) / weight)
 
@@ -45,7 +47,7 @@ class AnnouncedWindow:
             return
         self._step_began_at, decay = now, exp(-elapsed_s / MEMORY_S)
         if not any(route.is_slower(_MIN_SLOWDOWN) for route in routes):
-            self._threshold /= decay  # the capacity may have grown
+            self._threshold /= decay  # raises the threshold slowly, since the capacity may have grown
             slow_start = min(self._used * _SLOW_START_GROWTH, self._threshold)
             grown = max(slow_start, self._used * _AVOIDANCE_GROWTH, self._wanted)
             self.size = max(self.size * decay, grown)
