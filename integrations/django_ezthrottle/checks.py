@@ -6,7 +6,7 @@ E002      ``identify`` is ``"user"``, but ``AuthenticationMiddleware`` is missin
 E003      ``identify`` is ``"user"``, but ``FairQueueMiddleware`` comes before ``AuthenticationMiddleware``
 W001      the app is installed, but its middleware is not, so no request queues
 W002      ``FairQueueMiddleware`` comes before ``CorsMiddleware``
-W003      ``FairQueueMiddleware`` comes after ``UpdateCacheMiddleware``, so one customer's headers are cached
+W003      ``FairQueueMiddleware`` comes after ``UpdateCacheMiddleware``, which caches a customer's rate-limit headers
 W004      a warning about the config, with ``check --deploy``
 ========  ==============================================================================================================
 """
@@ -53,7 +53,7 @@ def check_config(**options: Any) -> list[CheckMessage]:
 
 
 def check_config_warnings(**options: Any) -> list[CheckMessage]:
-    """Return the warnings of the config."""
+    """Return the warnings of the config. ``examine`` loads it without raising."""
     arguments = provider_arguments()  # "framework" holds the config keys from Django's settings
     warnings = examine(arguments["config"], framework=arguments["framework"]).warnings
     return [Warning(*_message_and_hint(warning), id="ezthrottle.W004") for warning in warnings]
@@ -79,7 +79,7 @@ def check_middleware(**options: Any) -> list[CheckMessage]:
     if cors is not None and queue < cors:
         hint = "Put it after CorsMiddleware; otherwise browsers cannot read its rejections."
         messages.append(Warning("FairQueueMiddleware comes before CorsMiddleware.", hint, id="ezthrottle.W002"))
-    if cache is not None and cache < queue and not by_user:  # with a session, responses are cached for each user
+    if cache is not None and cache < queue and not by_user:  # by user, Django caches per session cookie
         text = "FairQueueMiddleware comes after UpdateCacheMiddleware, so one customer's rate is cached for others."
         messages.append(Warning(text, "Put it before UpdateCacheMiddleware.", id="ezthrottle.W003"))
     return messages

@@ -37,7 +37,7 @@ class FairQueueThrottle(BaseThrottle):
     """
 
     def allow_request(self, request: Request, view: APIView) -> bool:
-        # An exempt view has no admission, and neither has a view that a test calls.
+        # The middleware sets ADMISSION, but not for an exempt view, nor if a test calls the view directly.
         if ADMISSION not in request.META and not is_middleware_installed():
             raise ImproperlyConfigured(
                 "FairQueueThrottle relies on the middleware, which is missing: "

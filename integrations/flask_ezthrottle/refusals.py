@@ -30,7 +30,7 @@ class ServiceFull(ServiceUnavailable):
 
 
 def to_exception(refusal: Refusal) -> HTTPException:
-    """Return the exception for a refusal. An error page of the app also gets its headers, such as Retry-After."""
+    """Return the exception for a refusal. The app's own error page gets the refusal's headers too (Retry-After)."""
     headers = refusal.text_headers()
     response = current_app.response_class([refusal.body], f"{refusal.status} {refusal.phrase}", headers)
     if refusal is CLIENT_DISCONNECTED:

@@ -23,12 +23,10 @@ class SessionUser:
 
     @property
     def is_authenticated(self) -> bool:
-        """Whether a user is logged in."""
         return _USER_ID in session or _load_user().is_authenticated is True
 
     @property
     def identity(self) -> str:
-        """The id of the user."""
         return str(session[_USER_ID] if _USER_ID in session else _load_user().get_id())
 
 
