@@ -10,8 +10,8 @@ Errors  ERR count: invalid <argument, or key that holds something else>. Nothing
 Invariants
     A message is applied once: if its number is not above the process's last one (a duplicate, or overtaken by a later
     one), it changes nothing and returns the current totals. The last numbers are kept for a day.
-    The first message with an amount sets the expiry of a counter. Amount 0 only reads, and creates no counter.
-    Bounds: the last numbers of 10,000 processes are kept; one more clears them all. No counter exceeds 2^53.
+    The first amount above 0 makes a counter expire after left_ms. Amount 0 only reads, and creates no counter.
+    Bounds: the last numbers of 10,000 processes are kept; a further process deletes them all. No counter exceeds 2^53.
 --]]
 
 local DAY_MS = 86400000

@@ -13,10 +13,10 @@ Errors  ERR reserve: invalid <argument>. Nothing was changed.
 Invariants
     Times are an interval apart (GCRA, ITU-T I.371). The next one is tat, but an idle limit saves up at most one
     interval, and at most MAX_LATE_US: an older tat is moved forward. A time in the past is granted as now, so it is at
-    most that late. Hence any span of length T has at most T / interval + 2 used times; users are promised at most + 3.
-    Only a future time can be returned. A past one may already have been used late; using it again would delay it by one
-    more interval, and repeating that could gather any number of times in one moment.
-    A returned time goes to the next process that asks, unless that would make it later than allowed above.
+    most that late. Hence any span of length T has at most T / interval + 2 used times (users are promised + 3).
+    Only a future time can be returned. A past one may be a late time that was granted as now; granting it again would
+    make it later still, and by repeating that, any number of requests could start at the same moment.
+    A returned time goes to the next process that asks, unless it is further in the past than tat may be.
     Returning the last reserved time (tat - interval) moves tat back.
     Each time goes to one process. So a message must not be resent: the times that it gives back would be granted
     twice. If the reply is lost, its times are lost.
