@@ -68,9 +68,9 @@ class SharingState(Protocol):
 class PrometheusHook:
     """A hook that counts events for Prometheus.
 
-    Metrics go to ``registry`` (default: a new one, so that no others are exposed by accident). Pass the provider's
-    methods of the same names as ``snapshot`` (needed for the gauges) and ``sharing`` (needed for the Redis state before
-    its first change). ``top_customers`` is the number of customers with their own series. Raises ``ValueError`` if the
+    Metrics go to ``registry`` (default: a new one, so that no others are exposed by accident). Pass
+    ``snapshot=provider.snapshot`` for the gauges. Without ``sharing=provider.sharing``, the Redis state is known only
+    after an outage. ``top_customers`` is the number of customers with their own series. Raises ``ValueError`` if the
     registry already has these metrics.
     """
 
@@ -97,14 +97,14 @@ class PrometheusHook:
         self._requests = counter("requests", "Requests by how they ended", "outcome", "tier")
         self._cost = counter("cost", "Cost charged, in the configured unit", "tier")
         self._rejected = counter("refused", "Rejected requests by the limit that they hit", "reason", "enforced")
-        self._slow_readers = counter("slow_readers", "Slow transfers that blocked other requests", "closed")
-        self._hints = counter("hints", "Hints that the deployment looks wrong", "id")
-        self._resolver_failures = counter("resolver_failures", "Calls of resolve that raised or timed out")
+        self._slow_readers = counter("slow_readers", "Transfers of slow clients, closed to make room", "closed")
+        self._hints = counter("hints", "Warnings that a setting does not suit the deployment", "id")
+        self._resolver_failures = counter("resolver_failures", "Failures of the app's identify or resolve")
         self._limiter_failures = counter("limiter_failures", "Failures of the limiter itself", "where")
         self._reloads = counter("config_reloads", "Reloads of the config", "ok")
         self._lost = counter("sharing_lost", "Times that sharing through Redis was lost", "reason")
         self._resumed = counter("sharing_resumed", "Times that sharing through Redis was resumed")
-        self._outage_seconds = counter("sharing_away_seconds", "Time without sharing, counted when it was resumed")
+        self._outage_seconds = counter("sharing_away_seconds", "Time without Redis, added when an outage ends")
         # Create the series at zero: Prometheus detects an increase only in a series that already exists.
         for where in _FAILURE_STEPS:
             self._limiter_failures.labels(self._where(where))
@@ -192,8 +192,8 @@ class _TopCustomers:
 
     Exponentially decayed cost is tracked for a bounded number of candidates with the Misra-Gries summary ("Finding
     repeated elements", 1982): when the table is full, the median is subtracted from every entry, and entries that reach
-    zero are dropped. So the error is at most 1/``_max_candidates`` of all recent cost, and a flood of one-time
-    customers cannot evict a customer that costs more than that.
+    zero are dropped. So a customer's cost is underestimated by at most 1/``_max_candidates`` of all recent cost, and a
+    flood of one-time customers cannot evict a customer whose cost exceeds that error.
 
     Exported customers are replaced only during a scrape. A new series starts at zero, earlier requests stay in "other",
     and a removed series is not added to "other". So no counter decreases or jumps. Use these counters for rates; totals
@@ -263,7 +263,7 @@ class _SharingMetrics:
         self.reported: tuple[bool, int] | None = None  # (is connected, processes), from the last event
 
     def metrics(self, *, describe: bool = False) -> Iterable[Metric]:
-        """Yield the metrics whose values are known. With ``describe``, also yield the others, without a value."""
+        """Yield the metrics whose values are known. With ``describe`` (for registration), yield all of them."""
         state = self._state() if self._state is not None and not describe else None
         values = self.reported if state is None else (not state.alone, state.processes)
         if values is not None or describe:
@@ -274,14 +274,12 @@ class _SharingMetrics:
         if state is not None or describe:
             text = "Round trips to Redis"
             yield CounterMetricFamily("ezthrottle_inbound_exchanges", text, None if state is None else state.exchanges)
-            text = "Script calls that the round trips carried"
+            text = "Lua script calls sent to Redis"
             yield CounterMetricFamily("ezthrottle_inbound_script_calls", text, None if state is None else state.calls)
 
 
 @dataclass(eq=False)
 class _ScrapeCollector(Collector):
-    """Collects the metrics that are computed at scrape time."""
-
     customers: _TopCustomers
     sharing: _SharingMetrics
     snapshot: Callable[[], Snapshot] | None
@@ -301,12 +299,12 @@ class _ScrapeCollector(Collector):
 def _customer_counters(by_customer: dict[str, _CustomerCounters]) -> tuple[Metric, ...]:
     requests = CounterMetricFamily(
         "ezthrottle_inbound_customer_requests",
-        "Requests of the customers with the largest recent cost, since they are among them",
+        "Requests of each top customer by recent cost, counted from when it entered the top",
         labels=("customer", "outcome"),
     )
     cost = CounterMetricFamily(
         "ezthrottle_inbound_customer_cost",
-        "Cost of the customers with the largest recent cost, since they are among them",
+        "Cost of each top customer by recent cost, counted from when it entered the top",
         labels=("customer",),
     )
     for name, counters in by_customer.items():
@@ -325,7 +323,7 @@ def _gauges(snapshot: Snapshot | None, exported: Iterable[str]) -> tuple[Metric,
 
     slots = gauge("slots", "Requests that may run at once; +Inf: no fixed or adaptive limit applies", "pool")
     capacity = gauge("capacity", "Estimated number of requests that the service can handle at once", "pool")
-    reason = gauge("slots_reason", "1, with the reason for the adaptive limit", "pool", "reason", "bottleneck")
+    reason = gauge("slots_reason", "Always 1; labels explain the adaptive limit", "pool", "reason", "bottleneck")
     in_flight = gauge("in_flight", "Requests that run now", "pool")
     waiting = gauge("waiting", "Requests that wait for their turn", "pool")
     oldest = gauge("oldest_wait_seconds", "For how long the oldest waiting request has waited")
@@ -337,11 +335,12 @@ def _gauges(snapshot: Snapshot | None, exported: Iterable[str]) -> tuple[Metric,
     waiting_by_customer = dict.fromkeys(exported, 0)
     for pool in snapshot.pools if snapshot is not None else ():
         pool_label = (_label(pool.name),)
+        # An automatic pool has no fixed concurrency limit, and an adaptive one only while ``capacity`` is set.
         slots.add_metric(pool_label, math.inf if pool.automatic and pool.capacity is None else pool.slots)
         if pool.capacity is not None:
             capacity.add_metric(pool_label, pool.capacity)
         if pool.reason:
-            reason.add_metric((*pool_label, pool.reason, pool.bottleneck), 1)
+            reason.add_metric((*pool_label, pool.reason, pool.bottleneck), 1)  # ``bottleneck`` is always ""
         in_flight.add_metric(pool_label, pool.in_flight)
         waiting.add_metric(pool_label, pool.waiting)
         would_wait.add_metric(pool_label, pool.would_wait)
