@@ -4,7 +4,7 @@
 
     EZThrottleError
     ├── ConfigError          a config that cannot be used; raised before any request is served (also a ValueError)
-    ├── JobError             a job that is not accepted as it is (also a ValueError)
+    ├── JobError             an invalid job (also a ValueError)
     │   ├── BodyTooLargeError    its body is too long
     │   └── IdempotencyError     its idempotency key belongs to another request
     ├── AdmissionError       too many jobs wait; nothing was stored, try again later
@@ -65,8 +65,8 @@ class Problem:
     """One error (``E...``) or warning (``W...``) of a config, with the location of the value.
 
     ``path`` leads from the root of the document to the value; it is empty for a whole file. ``place``, the source, is
-    ``"file:line"``, ``"file"``, ``"environment NAME"``, ``"keyword"`` or similar. Neither ``message`` nor ``path``
-    contains a secret. ``config.PROBLEMS`` explains the ids.
+    ``"file:line"``, ``"file"``, ``"environment NAME"``, ``"keyword"`` (an argument in code) or similar. Neither
+    ``message`` nor ``path`` contains a secret. ``config.PROBLEMS`` explains the ids.
     """
 
     id: str
@@ -95,7 +95,7 @@ class ConfigError(EZThrottleError, ValueError):
 
 
 class JobError(EZThrottleError, ValueError):
-    """A job cannot be accepted as it is; ``place`` names the field (``retry_policy.max_retries``)."""
+    """A job is invalid; ``place`` names the field (``retry_policy.max_retries``)."""
 
     def __init__(self, place: str, message: str) -> None:
         self.place = _short_line(place)
@@ -124,7 +124,7 @@ class IdempotencyError(JobError):
 
 
 class AdmissionError(EZThrottleError):
-    """Too many jobs wait: ``limit_reason`` names the limit, ``current`` of ``limit`` are used. None was stored."""
+    """Too many jobs wait: ``limit_reason`` names the limit, ``current`` of ``limit`` are used. No job was stored."""
 
     def __init__(self, limit_reason: str, *, limit: int, current: int) -> None:
         super().__init__(f"too many jobs wait ({limit_reason}: {current:,} of {limit:,}); none of these was accepted")
@@ -188,11 +188,11 @@ class StoreInUseError(StoreError):
 
 
 class ServerUnreachableError(StoreError):
-    """The server does not respond. It may have accepted a job; one with an ``idempotent_key`` can be sent again."""
+    """The job server does not respond, but may have stored the job. Resubmitting is safe with an ``idempotent_key``."""
 
 
 class AccessDeniedError(EZThrottleError):
-    """The server does not accept the API key."""
+    """The job server (``ezthrottle serve``) does not accept the API key."""
 
 
 class NoSecretError(EZThrottleError, LookupError):

@@ -98,7 +98,7 @@ def _explain_invalid_line(line: bytes) -> str:
     try:
         text = line.decode("utf-8-sig").strip()
     except UnicodeDecodeError:
-        text = "\0"  # reported like UTF-16 text, which has NUL bytes
+        text = "\0"  # to take the next branch, which detects UTF-16 by its NUL bytes
     if "\0" in text:
         return "not UTF-8; save the file in that encoding"
     if text.startswith("["):
@@ -113,7 +113,7 @@ def _explain_invalid_line(line: bytes) -> str:
 def _submit_batch(client: EZThrottle, batch: _Batch, accepted: int) -> int:
     """Submit a batch and return the number of its jobs. ``accepted`` counts the jobs of earlier batches.
 
-    If a job is rejected, submit the jobs before it and raise ``CommandError``.
+    A batch is all or nothing. If a job is rejected, submit the jobs before it and raise ``CommandError``.
     """
     try:
         return len(client.submit_many(batch.jobs)) if batch.jobs else 0

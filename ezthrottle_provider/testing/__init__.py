@@ -1,9 +1,9 @@
 """Fakes and real Redis servers for tests, of this library and of code that uses it.
 
-``FakeClock`` and ``RecordingHook`` replace a clock and a hook. ``redis_server``, ``redis_cluster`` and
-``redis_sentinel`` start real servers on loopback, without root. These end with the ``with`` block, and with the test
-process, even if that is killed. ``Proxy`` goes between a client and a server, and can delay, drop or refuse
-all traffic. The import loads no Redis client and starts nothing.
+``FakeClock`` is a manual clock, and ``RecordingHook`` collects the middleware's events. ``redis_server``,
+``redis_cluster`` and ``redis_sentinel`` start real servers on loopback, without root. They stop after the ``with``
+block, or when the test process exits or is killed. ``Proxy`` goes between a client and a server, and can delay, drop or
+refuse all traffic. The import loads no Redis client and starts nothing.
 """
 
 from __future__ import annotations
