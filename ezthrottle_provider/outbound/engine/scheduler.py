@@ -4,8 +4,8 @@ The rate belongs to the key, since that is what an API counts. Its users share t
 robin that also serves inbound customers (``scheduling.round_robin``), at a cost of one per request. The scheduler takes
 the time as an argument, and answers "who is next" with a job, a time, or never.
 
-A user's debt is the service that it has had ahead of the others. A hedge is a second copy of a slow request. A strict
-destination tolerates no early request.
+A user's debt is how far its requests are ahead of the other users'. A hedge is a second copy of a slow request. A
+strict destination tolerates no early request. A send time is the moment that the key's rate allots to a request.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from ezthrottle_provider.scheduling.round_robin import RoundRobin
 from .queues import BufferedQueue, PrefetchBudget, ReadRows
 
 _MAX_EVICTION_STEPS: Final = 250  # calls of ``RoundRobin.evict_idle``, each of which checks four users
-_QUANTUM: Final = 1 / 8192  # of the round robin: so small that a turn is one request, even at a weight of 1,000
-# A request to a strict destination starts this much before its send time, and waits once it is ready. Otherwise the
-# time to prepare it would lower the rate.
+_QUANTUM: Final = 1 / 8192  # credit per round; below a request's cost even at weight 1,000: a turn is one request
+# A request to a strict destination is prepared this much before its send time, and then waits for that time. Otherwise
+# the time to prepare it would lower the rate.
 _HEAD_START_S: Final = 0.003
-_SHARED_USER: Final = "\0shared"  # cannot collide: user ids contain no control characters
+_SHARED_USER: Final = "\0shared"  # names the flow for users without a turn of their own; no user id contains NUL
 _KEEP_LEARNED_LIMITS_S: Final = 3600.0  # after a key's last job
 
 
@@ -49,7 +49,7 @@ class JobQueue(BufferedQueue):
     def __init__(self, number: int, key: KeyScheduler, flow: Flow, budget: PrefetchBudget, read: ReadRows) -> None:
         super().__init__(number, read, budget, key.limiter, key.destination.retry_budget)
         self.scheduler = key
-        self.flow = self.own_flow = flow  # ``flow`` changes if the destination asks for one shared queue
+        self.flow = self.own_flow = flow  # ``flow`` is the shared one if a response header has asked for that
         self.wake_at = inf  # the time of its valid entry in ``KeyScheduler._sleeping``; other entries are stale
 
 
@@ -81,7 +81,7 @@ class KeyScheduler:
     def __init__(self, name: tuple[str, str], destination: Destination, limiter: RateLimiter) -> None:
         self.name = name  # (origin, key)
         self.destination = destination
-        self.label = " ".join(name)
+        self.label = " ".join(name)  # identifies the key in saved cooldowns, and in messages between workers
         self.limiter = limiter
         self.cooldowns = Cooldowns(limiter)
         self.stalls = StallDetector(limiter)  # finds requests that take far longer than the others
@@ -92,16 +92,16 @@ class KeyScheduler:
         self.timer: Any = None  # owned by the dispatcher
         self.last_send_at = -inf  # of the last request that had to fetch credentials (``hooks.Credentials``)
         self.budget_state: KeyState | None = None  # None without budgets
-        # Hedged requests go before any queue. Each is called with the function that releases its slot.
+        # Hedges go before any queue. Each entry sends one; its argument is the function that releases the hedge's slot.
         self.waiting_hedges: deque[Callable[[Callable[[], object]], None]] = deque()
         self._sleeping: list[tuple[float, int, JobQueue]] = []  # a heap of the queues that become ready later
         self._serial = 0  # breaks ties in the heap
 
     def flow(self, user: str, tier: str, weights: Mapping[str, Weight]) -> Flow:
-        """Return a user's flow in the round robin, with any debt from earlier jobs."""
+        """Return a user's flow in the round robin, with any debt from earlier jobs. ``weights`` is keyed by tier."""
         round_robin = self.round_robin
         flow = round_robin.children.get(user)
-        if flow is None:
+        if flow is None:  # the ``True`` below is ``verified``, which matters only for inbound callers
             flow = round_robin.children[user] = Flow(user, weights[tier], True, key=user, parent=round_robin, tier=tier)
             flow.context = {}  # the user's queues that are ready now
         return flow
@@ -168,7 +168,7 @@ class KeyScheduler:
         round_robin = self.round_robin
         while (flow := round_robin.first()) is not None and self.ready_at(now) <= now:
             turn = 1.0 / flow.limits.weight
-            # Shortcut: a single user who is already one turn ahead need not be charged again.
+            # Shortcut: charges only order the users, so a key's only user need not be charged more than one turn.
             if len(round_robin.children) > 1 or flow.virtual_service != round_robin.virtual_time + turn:
                 round_robin.virtual_time = max(round_robin.virtual_time, flow.virtual_service)
                 round_robin.charge(flow, turn)
@@ -189,14 +189,13 @@ class KeyScheduler:
         return None
 
     def start(self, now: float, *, retry: bool) -> float:
-        """Record that a request starts, and return its send time: now or slightly later."""
+        """Record a start, and return its send time: now or slightly later. A ``retry`` spends from the retry budget."""
         self.in_flight += 1
         self.destination.in_flight += 1
         self.destination.retry_budget.start(now, retry=retry)
         return self.limiter.take(now)
 
     def finish(self) -> None:
-        """Record that a request has finished."""
         self.in_flight -= 1
         self.destination.in_flight -= 1
 
@@ -221,10 +220,9 @@ class QueueRegistry:
         self._schedulers: dict[tuple[str, str], KeyScheduler] = {}
 
     def open(self, stored: StoredQueue) -> JobQueue:
-        """Create the ``JobQueue`` for a stored queue."""
         origin, key, user = stored.name
         scheduler = self.scheduler(origin, key, user)
-        # On a server, a user's name starts with its tenant, and all users of a tenant share one flow.
+        # In ``ezthrottle serve``, a user's name starts with its tenant, and all users of a tenant share one flow.
         flow = scheduler.flow(user.partition(TENANT_SEPARATOR)[0], stored.tier, self._settings.weights)
         scheduler.queue_count += 1
         queue = self.queues[stored.number] = JobQueue(stored.number, scheduler, flow, self._budget, self._read)
@@ -279,7 +277,6 @@ class QueueRegistry:
         ]
 
     def evict_idle(self, now: float) -> None:
-        """Evict idle users, keys and destinations."""
         for name, scheduler in list(self._schedulers.items()):
             scheduler.evict_idle(now)
             is_used = not scheduler.cooldowns.is_expired(now) or scheduler.queue_count or scheduler.in_flight
@@ -310,7 +307,7 @@ class QueueRegistry:
 
     def scheduler(self, origin: str, key: str, user: str) -> KeyScheduler:
         """Return the scheduler of an API key, or of one user of the key if the destination limits per user."""
-        settings = self._settings.for_origin(origin, key == DELIVERIES)  # webhooks have that key, and own settings
+        settings = self._settings.for_origin(origin, key == DELIVERIES)  # True selects the settings for webhooks
         name = (origin, f"{key}/{user}" if settings.per_user else key)
         scheduler = self._schedulers.get(name)
         if scheduler is None:

@@ -38,7 +38,7 @@ _MAX_UNSAVED: Final = 100  # results that are not durable yet; at this number no
 _PEEK_USERS: Final = 16  # users sampled in the search for a probe
 _PEEK_LAST_JOBS: Final = 16  # jobs sampled from the end of each of their queues
 _BYTES_PER_UNSAVED: Final = 2**20  # a result counts once more against ``_MAX_UNSAVED`` per this many bytes
-_SAVE_INTERVAL_S: Final = 0.003  # outcomes are batched: they arrive one by one, and a write costs as much as a request
+_SAVE_INTERVAL_S: Final = 0.003  # outcomes are collected this long for one write, as a write costs as much as a request
 
 
 class SQLiteDispatcher(Dispatcher):
@@ -91,7 +91,7 @@ class SQLiteDispatcher(Dispatcher):
                 self._read_from_store([stored])
 
     def _read_from_store(self, waiting: Sequence[StoredQueue]) -> None:
-        """Pick up jobs that ``_on_stored`` never saw: from before a restart, or released from a restored backup."""
+        """Pick up jobs that ``_on_stored`` never saw: from before a restart, or on hold since a backup was restored."""
         for stored in waiting:
             queue = self._registry.queues.get(stored.number) or self._registry.open(stored)
             queue.mark_has_more()
@@ -107,7 +107,7 @@ class SQLiteDispatcher(Dispatcher):
         self.schedule(queue.scheduler)
 
     def abort(self, job_id: str) -> None:
-        number = int(job_id[:16], 16)  # the first half of an id is the job's number; its upper 32 bits are the queue's
+        number = int(job_id[:16], 16)  # an id starts with the job's number, whose upper 32 bits are its queue's number
         self._requeued.discard(number)
         queue = self._registry.queues.get(number >> 32)
         if queue is not None:
@@ -248,9 +248,9 @@ class SQLiteDispatcher(Dispatcher):
     # --- saving results
 
     def requeue(self, queue: JobQueue, pending: PendingJob) -> None:
-        """Put a job back: at once during a cooldown, otherwise (the store has failed) after a delay."""
+        """Put an unsent job back: at once if a cooldown stopped it; else the store has failed, so after a delay."""
         queue.scheduler.destination.retry_budget.refund(retry=pending.mark == OUTAGE)
-        if time.monotonic() < queue.scheduler.limiter.not_before:  # saving the job clears its ``MAYBE_SENT`` mark
+        if time.monotonic() < queue.scheduler.limiter.not_before:  # saving undoes the store's note "may have been sent"
             self.reschedule(queue, pending, RetryLater(pending.due, pending.attempts, pending.mark))
             return
         self._unsaved += 1
@@ -327,7 +327,7 @@ class SQLiteDispatcher(Dispatcher):
     def _on_finished(
         self,
         batch: list[tuple[JobQueue, FinishedJob]],
-        linked: Sequence[tuple[str, JobOutcome]],  # other jobs that the batch has finished, such as a fallback's parent
+        linked: Sequence[tuple[str, JobOutcome]],  # other jobs that these outcomes finish, such as a race's losers
         error: BaseException | None,
     ) -> None:
         if error is not None and len(batch) > 1:  # one bad outcome may have failed the batch

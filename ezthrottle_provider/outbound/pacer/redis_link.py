@@ -1,10 +1,9 @@
 """The pacer's link to Redis, through which all processes that use an API key share its rate, budgets and cooldowns.
 
-A sync thread reserves send times and costs in Redis, so the pacer's lock is never held during I/O. No request waits for
-a Redis that is unavailable, slow or replying nonsense: the process continues at its last share of the rate.
-
-The pacer (``pacer.py``) makes threads and tasks wait until their requests may be sent. If a 429 does not say which
-requests it applies to (its scope), one process sends a dissimilar request, the probe, to find out.
+A sync thread reserves send times (moments at which the rate allows one request) and costs in Redis, so the pacer's lock
+is never held during I/O. No request waits for a Redis that is unavailable, slow or replying nonsense: the process
+continues at its last share of the rate. If a 429 does not name its scope, one process sends a request unlike the
+rejected one, the probe, to find out whether the whole key is limited.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _NAMES: Final = KeyNames("outbound")
 _PREFETCH_S: Final = 0.02  # more send times are requested this long before the last reserved one
 _REDIS_TIMEOUT_S: Final = 0.25  # a request waits no longer than this for a reply
 _REDIS_RETRY_S: Final = 2.0  # after a failure, no send times are requested for this long
-_COOLDOWN_POLL_S: Final = 0.05  # while the scope of a cooldown is unknown
+_COOLDOWN_POLL_S: Final = 0.05  # how often Redis is asked for news while the scope of a cooldown is unknown
 _SEND_TOLERANCE_S: Final = 0.005  # how late a reserved time may be used at high rates
 _MAX_KEYS_PER_SYNC: Final = 500
 
@@ -49,7 +48,10 @@ def redis_connector(redis_url: str) -> Callable[[], RedisClient]:
 
 
 class RedisLink:
-    """The Redis side of one ``Pacer``, under the pacer's lock. Without ``connect`` it does nothing."""
+    """The Redis side of one ``Pacer``, under the pacer's lock. Without ``connect`` it does nothing.
+
+    ``only_budgets``: share no cooldowns. The job engine sets it, as it shares rate and cooldowns through its store.
+    """
 
     def __init__(self, connect: Callable[[], RedisClient] | None, lock: threading.RLock, only_budgets: bool) -> None:
         self.enabled = connect is not None
@@ -74,7 +76,7 @@ class RedisLink:
     def next_send_at_locked(self, key: KeyState, now: float) -> float:
         """Return the key's next reserved send time, or when to check again. In local fallback, use the local rate."""
         limiter, times = key.limiter, key.send_times
-        # A request that is later than this would come too close to the next one.
+        # Drop send times missed by more than this: a request sent so late would come too close to the next one.
         tolerance_s = min(1.0 / limiter.rps, max(0.5 / limiter.rps, _SEND_TOLERANCE_S))
         while times and times[0] < now - tolerance_s:
             times.popleft()
@@ -92,7 +94,7 @@ class RedisLink:
         return key.local_send_at
 
     def request_budget_locked(self, key: KeyState, now: float, check_at: float) -> float:
-        """Ask Redis to reserve the costs of the key's waiters, if connected. Return when to check again."""
+        """Ask Redis to reserve the costs of the key's waiters. Return when to check again: usually ``check_at``."""
         if not self.connected:
             return check_at
         if key.budget_sync_at is None and key.needing_reservation(now):
@@ -123,7 +125,7 @@ class RedisLink:
                 failure = error.advice
             except Exception as error:  # no request may fail because of Redis
                 failure = str(error) if isinstance(error, BadReplyError) else type(error).__name__
-            with self.changed:  # in one step: no send time may be used before the cooldowns are known
+            with self.changed:  # apply all replies under one lock, so no send time is used during a new cooldown
                 self._apply_locked(trip, failure)
         if client is not None:
             client.close()
