@@ -105,7 +105,9 @@ def test_a_script_that_shares_a_redis_ends_with_an_open_response(store_server: R
 def test_pytest_ends_after_a_test_that_failed_with_an_open_response(tmp_path: Path) -> None:
     test = "\n\ndef test_home():\n    answer = app.test_client().get('/')\n    assert 404 == answer.status_code\n"
     (tmp_path / "test_shop.py").write_text(FLASK + "FairQueue(app, trust_keys=True)" + test)
-    done = end("-m", "pytest", "-q", "-p", "no:cacheprovider", "--disable-plugin-autoload", "test_shop.py", folder=tmp_path)
+    done = end(
+        "-m", "pytest", "-q", "-p", "no:cacheprovider", "--disable-plugin-autoload", "test_shop.py", folder=tmp_path
+    )
     assert 1 == done.returncode, done.stderr
     assert "1 failed" in done.stdout
 
