@@ -186,7 +186,7 @@ HARMS: dict[str, Harm] = {
     "emptied": lambda kept: b"",
     "cut": lambda kept: kept[: len(kept) // 2],
     "cut within its head": lambda kept: kept[:9],
-    "changed": lambda kept: kept[:20] + b"\xff" + kept[21:],
+    "changed": lambda kept: kept[:20] + (b"\xfe" if kept[20] == 0xFF else b"\xff") + kept[21:],  # may be ciphertext
 }
 
 
