@@ -1,0 +1,213 @@
+"""Quotas that the strategies of ``limits`` count: in Redis for all processes, or in memory while there is none.
+
+The storages are our own. That of ``limits`` for memory has no bound, and a thread that walks all keys every 10 ms.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from limits import RateLimitItemPerSecond
+from limits.storage import Storage
+from limits.strategies import STRATEGIES
+
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.rolling_windows import SharedWindows
+
+_MAX_WINDOWS: Final = {"customers": 100_000, "addresses": 10_000}  # apart, so that random addresses evict no customer
+_MARGIN_S: Final = 0.002  # a hit still counts at the very end of its window, and Redis rounds to milliseconds
+
+# The previous window's count and seconds left, then the current one's. A moving window has only a current one, whose
+# seconds are those of its oldest hit.
+_Counts = tuple[int, float, int, float]
+
+
+class Rate(NamedTuple):
+    """A quota of ``amount`` requests in ``length_s`` seconds."""
+
+    strategy: str  # "moving-window" or "sliding-window-counter"
+    amount: int
+    length_s: int
+    label: str  # names the quota within an account; without a slash, and without the amount, which may change
+
+
+class Standing(NamedTuple):
+    """What is left of a ``Rate``."""
+
+    allowed: bool
+    remaining: int
+    reset_s: float  # until ``remaining`` grows, or the window's length if nothing is used; always above 0
+
+
+class _WindowStorage(Storage):
+    """A storage of ``limits`` that holds one window of one account, and so ignores the keys it is given."""
+
+    base_exceptions = ()
+
+    def _unused(self, *_: Any, **__: Any) -> Any:
+        raise NotImplementedError
+
+    incr = get = get_expiry = check = reset = clear = get_sliding_window = _unused
+
+    def hit(self, rate: Rate) -> bool:
+        return STRATEGIES[rate.strategy](self).hit(RateLimitItemPerSecond(rate.amount, rate.length_s))
+
+
+class _RedisWindow(_WindowStorage):
+    """A window for one hit. ``reply`` keeps the counts that came with the decision, which saves a round trip."""
+
+    def __init__(self, run: Callable[[], list[int] | None]) -> None:
+        self._run = run
+        self.reply: list[int] | None = None
+
+    def acquire_entry(self, *_: Any, **__: Any) -> bool:
+        self.reply = self._run()
+        return bool(self.reply and self.reply[0])
+
+    acquire_sliding_window_entry = acquire_entry
+
+
+class _MemoryWindow(_WindowStorage):
+    """Follows the rules of the Lua scripts of ``limits``. Call ``advance`` before each use."""
+
+    def __init__(self) -> None:
+        self._hits: list[float] = []  # moving window: when each hit expires, oldest first
+        self._previous = self._current = 0  # sliding window counter
+        self._now = self._ends_at = 0.0
+
+    def advance(self, now: float, length_s: int) -> None:
+        self._now = now
+        del self._hits[: bisect_left(self._hits, now)]
+        if now >= self._ends_at + length_s or not (self._previous or self._current):
+            self._previous, self._current, self._ends_at = 0, 0, now + length_s
+        elif now > self._ends_at:
+            self._previous, self._current, self._ends_at = self._current, 0, self._ends_at + length_s
+
+    def counts(self, rate: Rate) -> _Counts:
+        if count := min(len(self._hits), rate.amount):
+            return 0, 0.0, count, self._hits[-count] - self._now
+        left_s = min(self._ends_at - self._now, rate.length_s)  # more if the clock was set back
+        return self._previous, left_s, self._current, left_s + rate.length_s
+
+    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if has_room := len(self._hits) < limit:
+            self._hits.append(self._now + expiry)
+        return has_room
+
+    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        has_room = int(self._previous * min(self._ends_at - self._now, expiry) / expiry) + self._current < limit
+        self._current += has_room
+        return has_room
+
+    def release(self) -> None:
+        del self._hits[-1:]
+        if self._current:
+            self._current -= 1
+        elif self._previous:
+            self._previous -= 1
+
+
+class RollingWindows:
+    """The windows of all accounts. Thread-safe; a forked child starts with empty memory and its own connections.
+
+    ``clock`` times the windows in memory; those in Redis follow the server's clock.
+    """
+
+    def __init__(
+        self,
+        clock: Callable[[], float],
+        connect: Callable[[], RedisClient] | None = None,
+        names: KeyNames | None = None,
+    ) -> None:
+        self._clock, self._connect, self._names = clock, connect, names
+        self._reset()
+        if hasattr(os, "register_at_fork"):
+            reference = weakref.WeakMethod(self._reset)
+            os.register_at_fork(after_in_child=lambda: reset() if (reset := reference()) else None)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._tables = {kind: OrderedDict[tuple[str, str, str], _MemoryWindow]() for kind in _MAX_WINDOWS}
+        self._shared = SharedWindows(self._connect, self._names) if self._connect and self._names else None
+
+    @property
+    def may_block(self) -> bool:
+        """Whether the next ``hit`` or ``peek`` would wait for Redis."""
+        return self._shared is not None and self._shared.is_available
+
+    def hit(self, account: str, rate: Rate) -> Standing:
+        """Count a request if the quota has room for it. Never raises."""
+        in_redis = _RedisWindow(partial(self._run_in_redis, "hit", account, rate))
+        allowed = in_redis.hit(rate)
+        with self._lock:
+            window = self._window_locked(account, rate)
+            if in_redis.reply is None:
+                allowed = window.hit(rate)
+                return _standing(rate, window.counts(rate), allowed)
+            if allowed:
+                window.hit(rate)  # so that it still counts if Redis goes away
+        return _standing(rate, _counts_of(in_redis.reply), allowed)
+
+    def peek(self, account: str, rate: Rate) -> Standing:
+        """Return whether a request would be allowed, and count nothing. Never raises."""
+        if reply := self._run_in_redis("peek", account, rate):
+            return _standing(rate, _counts_of(reply))
+        with self._lock:
+            return _standing(rate, self._window_locked(account, rate).counts(rate))
+
+    def release(self, account: str, rate: Rate) -> None:
+        """Take the latest hit back, without waiting for Redis. Later calls in this process see the result."""
+        with self._lock:
+            self._window_locked(account, rate).release()
+        self._run_in_redis("release", account, rate)
+
+    def forget(self, matches: Callable[[str], bool]) -> None:
+        """Drop the windows of the matching accounts from memory."""
+        with self._lock:
+            for table in self._tables.values():
+                for key in [key for key in table if matches(key[0])]:
+                    del table[key]
+
+    def close(self) -> None:
+        """Stop using Redis."""
+        if self._shared is not None:
+            self._shared.close()
+
+    def _run_in_redis(self, action: str, account: str, rate: Rate) -> list[int] | None:
+        return None if self._shared is None else self._shared.run(action, account, *rate)
+
+    def _window_locked(self, account: str, rate: Rate) -> _MemoryWindow:
+        kind = "addresses" if account.startswith("ip:") else "customers"
+        table, key = self._tables[kind], (account, rate.label, rate.strategy)
+        window = table[key] = table.pop(key) if key in table else _MemoryWindow()  # the most recently used is last
+        if len(table) > _MAX_WINDOWS[kind]:
+            table.popitem(last=False)
+        window.advance(self._clock(), rate.length_s)
+        return window
+
+
+def _counts_of(reply: list[int]) -> _Counts:
+    return reply[1], reply[2] / 1000, reply[3], reply[4] / 1000
+
+
+def _standing(rate: Rate, counts: _Counts, allowed: bool | None = None) -> Standing:
+    # Not ``get_window_stats`` of ``limits``: for a sliding window counter, its reset time is too early or 0.
+    previous, previous_s, current, current_s = counts
+    used = min(rate.amount, int(previous * previous_s / rate.length_s) + current)
+    if not used:
+        reset_s: float = rate.length_s
+    elif rate.strategy == "moving-window":
+        reset_s = current_s + _MARGIN_S
+    elif current < used:  # the previous window's weight falls steadily
+        reset_s = previous_s - (used - current) * rate.length_s / previous + _MARGIN_S
+    else:  # the current window must first become the previous one
+        reset_s = current_s - used * rate.length_s / current + _MARGIN_S
+    return Standing(used < rate.amount if allowed is None else allowed, rate.amount - used, max(reset_s, _MARGIN_S))

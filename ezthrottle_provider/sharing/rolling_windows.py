@@ -1,0 +1,115 @@
+"""Rolling windows in Redis: runs the Lua scripts of ``limits`` over our connections, in one round trip per request."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from limits.storage import RedisStorage
+
+from .connection.client import RedisClient, ScriptCall
+from .connection.errors import BadReplyError, RedisUnavailableError
+from .connection.key_names import KeyNames
+from .connection.scripts import Script, read_lua
+
+_CONNECTIONS: Final = 8
+_MAX_RELEASES: Final = 10_000  # unsent, per connection
+_PROBE_INTERVAL_S: Final = 0.5
+_FUNCTIONS: Final = {
+    "acquire_moving": RedisStorage.SCRIPT_ACQUIRE_MOVING_WINDOW,
+    "read_moving": RedisStorage.SCRIPT_MOVING_WINDOW,
+    "acquire_sliding": RedisStorage.SCRIPT_ACQUIRE_SLIDING_WINDOW,
+    "read_sliding": RedisStorage.SCRIPT_SLIDING_WINDOW,
+}
+_PRELUDE: Final = "".join(
+    f"local function {name}(KEYS, ARGV)\n{lua.decode()}\nend\n" for name, lua in _FUNCTIONS.items()
+)
+_SCRIPT: Final = Script("rolling_window", _PRELUDE + read_lua("rolling_window"))
+
+_log = logging.getLogger(__name__)
+
+
+class SharedWindows:
+    """Thread-safe. An account always uses the same connection, so that its hits cannot overtake its releases.
+
+    After a failure ``is_available`` is False, and no call waits until a background thread has reached Redis again.
+    """
+
+    def __init__(self, connect: Callable[[], RedisClient], names: KeyNames) -> None:
+        self.is_available = True
+        self._connect, self._names = connect, names
+        self._clients: dict[int, RedisClient] = {}
+        self._locks = [threading.Lock() for _ in range(_CONNECTIONS)]
+        self._releases = [deque[ScriptCall](maxlen=_MAX_RELEASES) for _ in range(_CONNECTIONS)]
+        self._wake, self._closed, self._started = threading.Event(), threading.Event(), threading.Lock()
+
+    def run(self, action: str, account: str, strategy: str, amount: int, length_s: int, label: str) -> list[int] | None:
+        """Return the reply of ``lua/rolling_window.lua``; None if there is none. A "release" is only queued."""
+        if not self.is_available:
+            return None
+        key = self._names.key(f"quota:{account}/{label} {strategy}").encode(errors="backslashreplace").decode()
+        call = (_SCRIPT, (f"{key} previous", key), (action, strategy, str(amount), str(length_s)))
+        index = hash(account) % _CONNECTIONS
+        if action == "release":
+            self._releases[index].append(call)
+            self._wake_thread()
+            return None
+        with self._locks[index]:  # the call that held it may have failed meanwhile
+            return self._send_locked(index, call) if self.is_available else None
+
+    def close(self) -> None:
+        """Send the queued releases, close the connections and stop the thread."""
+        self._closed.set()
+        self._wake.set()
+        self._send_releases()
+        self.is_available = False
+        for index, lock in enumerate(self._locks):
+            with lock:
+                if client := self._clients.pop(index, None):
+                    client.close()
+
+    def _send_locked(self, index: int, *calls: ScriptCall) -> list[int] | None:
+        releases = [self._releases[index].popleft() for _ in range(len(self._releases[index]))]
+        try:
+            if index not in self._clients:
+                self._clients[index] = self._connect()
+            reply = self._clients[index].call([*releases, *calls])[-1]
+            return [max(0, int(number or 0)) for number in reply] if calls else None  # a missing key's TTL is negative
+        except BadReplyError:  # another program has written to this key; the other accounts are not affected
+            return None
+        except Exception as error:  # whatever went wrong, the request is counted in memory and does not fail
+            if self.is_available:
+                cause = error.advice if isinstance(error, RedisUnavailableError) else type(error).__name__
+                _log.warning("quotas with a strategy are counted per process until Redis can be used: %s", cause)
+            self.is_available = False
+            self._wake_thread()
+            return None
+
+    def _send_releases(self) -> None:
+        for index, lock in enumerate(self._locks):
+            if self._releases[index]:
+                with lock:
+                    if self.is_available and self._releases[index]:
+                        self._send_locked(index)
+                    elif not self.is_available:
+                        self._releases[index].clear()  # later they would take back newer hits
+
+    def _wake_thread(self) -> None:
+        self._wake.set()
+        if self._started.acquire(blocking=False):
+            threading.Thread(target=self._work, name="ezthrottle-windows", daemon=True).start()
+
+    def _work(self) -> None:
+        # The probe writes, since a server that is full or read-only still answers reads.
+        probe = (_SCRIPT, (self._names.key("probe"),) * 2, ("hit", "moving-window", "100", "1"))
+        while not self._closed.is_set():
+            if self.is_available:
+                self._wake.wait()
+            self._wake.clear()
+            self._send_releases()
+            if not self.is_available and not self._closed.wait(_PROBE_INTERVAL_S):
+                with self._locks[0]:
+                    self.is_available = self._send_locked(0, probe) is not None and not self._closed.is_set()
