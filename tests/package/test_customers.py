@@ -43,7 +43,9 @@ def test_a_customer_is_a_value_with_named_options():
     customer = Customer("acme", tier="pro", weight=2, priority=9)
 
     assert customer == Customer("acme", tier="pro", weight=2, priority=9)
-    assert "Customer(id='acme', tier='pro', weight=2, priority=9, timezone='', billing_day=None)" == repr(customer)
+    assert "Customer(id='acme', tier='pro', weight=2, priority=9, timezone='', billing_day=None, quota=())" == repr(
+        customer
+    )
     with pytest.raises(AttributeError):
         customer.tier = "free"
     with pytest.raises(TypeError):

@@ -57,7 +57,7 @@ LAYERS = """
     monitor config logs
     api_keys
     customers
-    instrumentation
+    instrumentation quota_notation
     loops scheduling headers
     errors
 """

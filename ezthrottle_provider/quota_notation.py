@@ -1,0 +1,95 @@
+"""How quotas are written: the notation of the package ``limits``, plus units, as in ``10/minute;5000 tokens/day``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:
+    from limits import RateLimitItem
+
+Quotas: TypeAlias = "str | RateLimitItem | Sequence[str | RateLimitItem]"
+Strategy = Literal["fixed-window", "moving-window", "sliding-window-counter"]
+
+EXPECTED: Final = 'a number per second, minute, hour, day, month or year, such as "1000000/month" or "5000 tokens/day"'
+UNIT: Final = r"[a-z][a-z0-9_-]{0,31}"
+_PERIODS_S = {"second": 1, "minute": 60, "hour": 3_600, "day": 86_400, "month": 30 * 86_400, "year": 365 * 86_400}
+_MAX_AMOUNT: Final = 10**15
+_MAX_WINDOW_S: Final = 1000 * _PERIODS_S["year"]  # its end must be a valid date
+_MAX_QUOTAS: Final = 10
+_MAX_LENGTH: Final = 60  # characters of one quota
+_SEPARATOR: Final = re.compile("[,;|]")
+_QUOTA: Final = re.compile(
+    rf"""\s*(?P<amount>[0-9]+)
+    (?:\s+(?!per\b)(?P<unit>{UNIT})(?=\s*/|\s+per\b))?
+    \s*(?:/|(?i:per))
+    \s*(?P<multiple>[0-9]+)?
+    \s*(?ai:(?P<period>{"|".join(_PERIODS_S)})s?)\s*""",
+    re.VERBOSE,
+)
+
+
+class ParsedQuota(NamedTuple):
+    """A quota or budget as it is written: ``5000 tokens/2 hours`` is ``(5000, "tokens", 2, "hour")``."""
+
+    amount: int
+    unit: str
+    multiple: int  # the number of periods in one window
+    period: str
+
+    @property
+    def length_s(self) -> int:
+        """The length of the window, counting a month as 30 days and a year as 365."""
+        return self.multiple * _PERIODS_S[self.period]
+
+    @property
+    def takes_strategy(self) -> bool:
+        """Whether ``strategy`` applies. Calendar periods and units other than requests always have fixed windows."""
+        return self.unit == "requests" and self.period in ("second", "minute", "hour")
+
+
+def parse_quota(text: str) -> ParsedQuota | None:
+    """Parse ``60/minute``, ``60 per minute`` or ``5000 tokens/2 hours``. Return None if the text is invalid."""
+    return _parse(text) if len(text) <= _MAX_LENGTH else None
+
+
+@lru_cache(maxsize=1024)  # an app may create a ``Customer`` with a quota for each request
+def _parse(text: str) -> ParsedQuota | None:
+    if (match := _QUOTA.fullmatch(text)) is None:
+        return None
+    multiple = max(1, int(match["multiple"] or 1))
+    quota = ParsedQuota(int(match["amount"]), match["unit"] or "requests", multiple, match["period"].lower())
+    return quota if 1 <= quota.amount <= _MAX_AMOUNT and quota.length_s <= _MAX_WINDOW_S else None
+
+
+def split_quotas(value: object, got: Callable[[object], str] = lambda invalid: "") -> tuple[str, ...]:
+    """Return one text for each quota in ``Quotas``; of those with the same unit and period, only the lowest.
+
+    Raises ``ValueError``. Its message quotes nothing but what ``got`` returns for the invalid part.
+    """
+    lowest: dict[object, tuple[int, str]] = {}
+    entries: Sequence[Any] = value if isinstance(value, list | tuple) else [value]
+    for position, entry in enumerate(entries, 1):
+        if hasattr(entry, "GRANULARITY") and not isinstance(entry, type):  # a RateLimitItem; limits is slow to import
+            entry = f"{entry.amount}/{entry.multiples} {entry.GRANULARITY.name}"
+        texts = _SEPARATOR.split(entry) if isinstance(entry, str) else [""]
+        for text in map(str.strip, texts) if len(texts) > 1 else texts:
+            if (quota := parse_quota(text)) is None:
+                raise ValueError(f"{f'item {position} ' if entries is value else ''}must be {EXPECTED}{got(entry)}")
+            lowest[quota[1:]] = min((quota.amount, text), lowest.get(quota[1:], (quota.amount, text)))
+    if not 1 <= len(lowest) <= _MAX_QUOTAS:
+        raise ValueError(f"must be a list of 1 to {_MAX_QUOTAS} quotas, got {len(lowest)}")
+    return tuple([text for _, text in lowest.values()])
+
+
+def unused_strategy(strategy: str | None, quotas: Quotas | None) -> str:
+    """Return why a strategy other than the default applies to none of these valid quotas, or an empty string."""
+    if strategy in (None, "fixed-window"):
+        return ""
+    if not quotas:
+        return "has no effect without a quota"
+    if any(quota and quota.takes_strategy for quota in map(parse_quota, split_quotas(quotas))):
+        return ""
+    return 'has no effect: it applies only to requests per seconds, minutes or hours; write a day as "24 hours"'
