@@ -168,7 +168,7 @@ class OverBudgetError(EZThrottleError, ValueError):
 
 
 class QuotaExceededError(EZThrottleError):
-    """A handler asks ``take_quota`` for more than is left. The middleware responds with ``refusal``, a 429."""
+    """``set_customer`` or ``take_quota`` finds too little left. The middleware responds with ``refusal``, a 429."""
 
     def __init__(self, refusal: Any) -> None:
         super().__init__(f"too little is left of a quota; try again in {refusal.retry_after_s:.0f} s")

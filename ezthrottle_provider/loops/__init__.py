@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     Loop: TypeAlias = asyncio.AbstractEventLoop | TrioLoop
     Future: TypeAlias = asyncio.Future[Any] | TrioFuture
 
-__all__ = ["Signal", "create_event", "run_in_thread", "running_loop", "task_id", "then", "timeout"]
+__all__ = ["Signal", "create_event", "is_in_loop", "run_in_thread", "running_loop", "task_id", "then", "timeout"]
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -38,6 +38,15 @@ def running_loop() -> Loop:
     from .trio_loop import current_loop
 
     return current_loop()
+
+
+def is_in_loop() -> bool:
+    """Return whether an event loop runs in this thread, which must then not block."""
+    try:
+        running_loop()
+    except (RuntimeError, ImportError):
+        return False
+    return True
 
 
 def create_event() -> asyncio.Event | trio.Event:

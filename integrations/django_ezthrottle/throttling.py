@@ -29,9 +29,7 @@ class FairQueueThrottle(BaseThrottle):
 
     The middleware rejects a request before its view runs: neither ``throttled()`` nor your exception handler is called,
     and the body is problem+json unless ``on_refusal`` is set. ``throttle_scope`` and ``DEFAULT_THROTTLE_RATES`` have no
-    effect: set ``tiers`` and ``routes`` in ``EZTHROTTLE``, or use ``@policy``. REST framework checks tokens inside the
-    view, after admission. So leave ``identify`` unset: the queue then learns a token's user from the first response,
-    and uses it from the second request on. ``identify = "user"`` only sees users with a session.
+    effect: set ``tiers`` and ``routes`` in ``EZTHROTTLE``, or use ``@policy``.
 
     Raises ``ImproperlyConfigured`` if the middleware is missing, since then no request would be limited.
     """

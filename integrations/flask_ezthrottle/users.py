@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, Final
 
 from flask import session
@@ -19,13 +20,11 @@ class SessionUser:
     connections for running ones. Only a user without a session (with a remember-me cookie, or a token) is loaded.
     """
 
-    __slots__ = ()
-
-    @property
+    @cached_property  # a user who logs in with this request has not sent it as that user
     def is_authenticated(self) -> bool:
         return _USER_ID in session or _load_user().is_authenticated is True
 
-    @property
+    @cached_property
     def identity(self) -> str:
         return str(session[_USER_ID] if _USER_ID in session else _load_user().get_id())
 

@@ -54,7 +54,7 @@ def quotas(quota, *, clock=None, usage_db="", tier="pro", **options):
 
 def spent(subject, who, requests=1):
     """What became of some requests; None for each that was admitted."""
-    return [subject.consume(who) for _ in range(requests)]
+    return [subject.charge(who).wait_s or None for _ in range(requests)]
 
 
 def admitted(subject, who, requests):
@@ -404,7 +404,7 @@ def test_a_hundred_thousand_addresses_that_come_once_leave_little_behind_and_pus
     gc.collect()
     before = len(gc.get_objects())
     for number in range(100_000):
-        subject.consume(visitor(number))
+        subject.charge(visitor(number))
 
     gc.collect()
     assert len(gc.get_objects()) - before < 11_000
@@ -487,7 +487,7 @@ SERVE = """
     quotas = Quotas({"pro": Tier(quota="100/year")}, usage_db=path)
 
     def serve(requests):
-        return sum(quotas.consume(acme) is None for _ in range(requests))
+        return sum(not quotas.charge(acme).wait_s for _ in range(requests))
 """
 
 

@@ -1,0 +1,42 @@
+"""Charges a request to its user at the moment when a view authenticates it, so that a quota can still reject it.
+
+Django, REST framework and django-ninja all authenticate inside the view, and offer no common hook. But each stores the
+user in an attribute of the request. So while the view runs, the request belongs to a subclass that watches for that.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+from django.http import HttpRequest
+
+from ezthrottle_provider.customers import name_of_user
+from ezthrottle_provider.inbound.middleware.steps import run_blocking
+from ezthrottle_provider.inbound.scope import USER_ATTRIBUTES, User, loaded_user, ticket_of
+from ezthrottle_provider.loops import is_in_loop
+
+__all__ = ["stop_watching", "watch_user"]
+
+
+def watch_user(request: HttpRequest) -> None:
+    """From now on, authenticating a user whose quota is used up raises ``QuotaExceededError``."""
+    request.__class__ = _watching_class(request.__class__)  # type: ignore[arg-type]
+
+
+def stop_watching(request: HttpRequest) -> None:
+    if type(request).__setattr__ is _set_and_charge:
+        request.__class__ = type(request).__bases__[0]
+
+
+@cache
+def _watching_class(base: type) -> type:
+    return type(base.__name__, (base,), {"__setattr__": _set_and_charge, "__module__": base.__module__})
+
+
+def _set_and_charge(request: Any, name: str, value: Any) -> None:
+    type(request).__bases__[0].__setattr__(request, name, value)  # type: ignore[call-arg]
+    if name in USER_ATTRIBUTES and (user := name_of_user(loaded_user(request))) is not None:
+        meter = getattr(ticket_of(request), "meter", None)
+        if meter is not None:
+            run_blocking(meter.name(User(user), may_wait=not is_in_loop()))
