@@ -23,8 +23,8 @@ from typing import Any, Final
 
 from ezthrottle_provider.errors import QuotaExceededError
 from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.quotas.charging import NO_SHORTAGE, Shortage
 from ezthrottle_provider.inbound.quotas.counters import Presumption
-from ezthrottle_provider.inbound.quotas.enforcement import NO_SHORTAGE, Shortage
 from ezthrottle_provider.inbound.quotas.store import is_customer
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
@@ -135,29 +135,20 @@ class Meter:
 
     def settle(self, status: int) -> Steps[Refusal | None]:
         """Make the charges final, as the response begins. Return the refusal to send in its place, if any."""
-        quotas = self._provider.quotas
-        may_replace = status >= 400 or self._scope.get("method") in _SAFE_METHODS
+        quotas, route, method = self._provider.quotas, self._policy.quota, self._scope.get("method")
+        may_replace = status >= 400 or method in _SAFE_METHODS
         if self.refusal is not None:
             self.close()
             is_error = status >= 500 if self._may_be_caught else may_replace and status != self.refusal.status
             return self.refusal if is_error else None
-        wait_s = 0.0
-        reported = reported_customer(self._scope)
-        if reported is not None and reported != self._reported and not (self._is_named and isinstance(reported, User)):
-            wait_s = yield from self._move(reported, is_named=not isinstance(reported, User), may_wait=True)
-        if self._is_deferred:
-            wait_s = (yield from self._in_thread(partial(quotas.count_rates, self.ticket))).wait_s
-        wait_s = wait_s or self._probation_s
-        if self._presumption is not None and is_customer(self.caller) and status < 400:
-            self._provider.auto_identify.record_naming(self._policy.route, is_named=False)
         refusal = None
-        may_replace |= "method" in self._scope and bool(wait_s) and quotas.is_exact(self.caller, self._policy.quota)
-        if wait_s and may_replace and self._is_selected():
-            quotas.cancel(self.ticket, failed=self._presumption)
-            self._presumption, self._is_charged = None, False
-            refusal = self._reject(wait_s, in_handler=True)
-        elif wait_s and not self.ticket.quota_charges:  # it was named too late to be rejected, so it counts
-            quotas.charge(self.caller, self.ticket, self._policy.quota, enforces=False)
+        if wait_s := (yield from self._catch_up(status)):
+            if self._is_selected() and (may_replace or (method and quotas.is_exact(self.caller, route))):
+                quotas.cancel(self.ticket, failed=self._presumption)
+                self._presumption, self._is_charged = None, False
+                refusal = self._reject(wait_s, in_handler=True)
+            elif not self._is_charged:  # it was named too late to be rejected, so it counts
+                quotas.charge(self.caller, self.ticket, route, enforces=False)
         self.close()
         return refusal
 
@@ -170,6 +161,18 @@ class Meter:
         if presumption is not None:
             has_failed = bool(self._probation_s) or not is_customer(self.caller)
             self._provider.quotas.confirm(self.ticket, failed=presumption if has_failed else None)
+
+    def _catch_up(self, status: int) -> Steps[float]:
+        """Apply what is known only now, at the response. Return the wait if the request is above a quota."""
+        wait_s, reported = 0.0, reported_customer(self._scope)
+        is_named = not isinstance(reported, User)
+        if reported is not None and reported != self._reported and (is_named or not self._is_named):
+            wait_s = yield from self._move(reported, is_named=is_named, may_wait=True)
+        if self._is_deferred:
+            wait_s = (yield from self._in_thread(partial(self._provider.quotas.count_rates, self.ticket))).wait_s
+        if self._presumption is not None and is_customer(self.caller) and status < 400:
+            self._provider.auto_identify.record_naming(self._policy.route, is_named=False)
+        return wait_s or self._probation_s
 
     def _move(self, reported: Any, *, is_named: bool, may_wait: bool) -> Steps[float]:
         """Charge whom the app has named instead of the current caller. Return the wait if its quota is used up."""

@@ -266,23 +266,23 @@ def test_units_that_are_given_back_can_be_used_again():
     subject = quotas(["3/hour", "5/day"])
     assert 3 == admitted(subject, caller(), 5)
 
-    subject.credit("id:acme", {"requests": 2})
+    subject.credit(caller(), {"requests": 2})
     assert [2, 4] == [policy.remaining for policy in subject.policies(caller())]
     assert 2 == admitted(subject, caller(), 5)
-    subject.credit("id:nobody", {"requests": 2})
+    subject.credit(caller("id:nobody"), {"requests": 2})
     assert 3 == admitted(subject, caller("id:nobody"), 5)  # it had used nothing
 
 
 def test_a_credit_in_a_unit_without_a_quota_is_a_mistake():
     with pytest.raises(ValueError, match="no quota in tokens"):
-        quotas("3/hour").credit("id:acme", {"tokens": 2})
+        quotas("3/hour").credit(caller(), {"tokens": 2})
 
 
 def test_a_credit_reaches_other_processes_and_restarts_through_the_file(tmp_path):
     path = tmp_path / "usage.db"
     a, b = (quotas("5/month", usage_db=path) for _ in range(2))
     assert [5, 5] == [admitted(subject, caller(), 9) for subject in (a, b)]
-    a.credit("id:acme", {"requests": 2})
+    a.credit(caller(), {"requests": 2})
     a.close()
     b.close()
 
@@ -291,7 +291,7 @@ def test_a_credit_reaches_other_processes_and_restarts_through_the_file(tmp_path
     b.close()
     again = quotas("5/month", usage_db=path)
     assert 0 == admitted(again, caller(), 9)
-    again.credit("id:acme", {"requests": 10})
+    again.credit(caller(), {"requests": 10})
     assert 3 == admitted(again, caller(), 9)  # 14 were used, 12 given back
     again.close()
 
@@ -415,12 +415,12 @@ def test_a_hundred_thousand_addresses_that_come_once_leave_little_behind_and_pus
 # The file: restarts, processes, forks
 
 
-def test_a_restart_forgets_nothing_of_a_day_and_longer(tmp_path):
+def test_a_restart_forgets_no_count_of_a_customer(tmp_path):
     clock = FakeClock(NOON)
     tiers = {
         name: Tier(quota=quota) for name, quota in {"a": "5/hour", "b": "5/day", "c": "5/month", "d": "5/year"}.items()
     }
-    for expected in ([3, 3, 3, 3], [3, 2, 2, 2], [3, 0, 0, 0]):
+    for expected in ([3, 3, 3, 3], [2, 2, 2, 2], [0, 0, 0, 0]):
         subject = Quotas(tiers, usage_db=str(tmp_path / "usage.db"), clock=clock)
         assert expected == [admitted(subject, caller(f"id:{tier}", tier), 3) for tier in tiers]
         subject.close()

@@ -1,0 +1,313 @@
+"""Charges a request to the quotas of its caller before it runs, or says why not.
+
+The charges of a caller who is only presumed are *holds*; ``middleware/metering.py`` has their rules. A hold counts as
+an estimate in this process only, because the totals in Redis may only grow. A *rolling* window (moving or sliding) is
+counted by ``strategies.py``: a request *hits* it at once, and a hold that is cancelled takes its hit back.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from ezthrottle_provider.inbound.routes import RouteQuota
+from ezthrottle_provider.scheduling import Caller, Ticket
+
+from .counters import Charge, Charges, ConfiguredQuotas, Presumption, Quota, RouteUnits
+from .store import QuotaStore, Transaction, is_customer
+
+if TYPE_CHECKING:
+    from .strategies import RollingWindows, Standing
+
+_MAX_HOLD_WAIT_S: Final = 2.0  # no request waits for older holds: authentication does not take so long
+_ACCOUNT_LOCKS: Final = 64
+_ANY_ADDRESS: Final = "ip:*"  # the row of the usage report for all addresses; never a real address
+
+
+class Shortage(NamedTuple):
+    """The result of an attempt to charge a request."""
+
+    wait_s: float  # until the caller may retry; 0 if no quota rejects the request
+    is_temporary: bool = False  # it may end when the holds of other requests do
+    gets_probation: bool = False  # the request may run, to let the app name its customer
+
+
+NO_SHORTAGE: Final = Shortage(0.0)
+
+
+class Charging:
+    """The part of ``Quotas`` that decides whether a request may run. Thread-safe."""
+
+    def __init__(self, store: QuotaStore, configured: ConfiguredQuotas) -> None:
+        self.active = False  # requests to all routes are counted
+        self.redis: tuple[Any, ...] = ()  # the arguments with which ``RollingWindows`` reaches Redis
+        self._store = store
+        self._configured = configured
+        self._route_units = RouteUnits()
+        self._account_locks = [threading.Lock() for _ in range(_ACCOUNT_LOCKS)]
+
+    @cached_property
+    def _rolling(self) -> RollingWindows:
+        from .strategies import RollingWindows  # imports ``limits``, which most apps do not need
+
+        with self._store.lock:  # so that all threads get the same one
+            rolling: RollingWindows = vars(self).setdefault("_rolling", RollingWindows(self._store.clock, *self.redis))
+        return rolling
+
+    def check(
+        self,
+        caller: Caller,
+        route: RouteQuota | None = None,
+        route_label: str | None = None,
+        presumption: Presumption | None = None,
+    ) -> float | None:
+        """Return the seconds until the caller may retry, or None unless a quota is certain to reject its request.
+
+        ``route`` has the quotas of the request's route. With ``route_label``, the route's name, quotas in units that
+        the route never uses are ignored. Charges nothing.
+        """
+        quotas = self._configured.for_request(caller, route)
+        if not quotas:
+            return None
+        waits: dict[Quota, float] = {}
+        with Transaction(self._store, self._configured, caller) as account:
+            for quota in quotas:
+                window, counter = account.find(quota)
+                if quota.rejects and counter is not None:
+                    if wait_s := self._wait_s(account, quota, route_label):
+                        waits[quota] = wait_s
+                    if not quota.is_rolling:
+                        account.queue_sync(window, counter, 0)  # 0 units: only fetches the total of all processes
+            if not waits:
+                return None
+            shortage = self._shortage(account, waits, presumption)
+        self._store.writer.start()  # its thread polls ``usage_db``, so it notices a credit from an operator
+        return None if shortage.is_temporary or shortage.gets_probation else shortage.wait_s
+
+    def is_exact(self, caller: Caller, route: RouteQuota | None) -> bool:
+        """Return whether a request has a quota with a rolling window, which must never be exceeded."""
+        return any(quota.is_rolling for quota in self._configured.for_request(caller, route))
+
+    def may_block(self, caller: Caller, route: RouteQuota | None) -> bool:
+        """Return whether ``charge`` would wait for Redis."""
+        return bool(self.redis) and self.is_exact(caller, route) and self._rolling.may_block
+
+    def charge(
+        self,
+        caller: Caller,
+        ticket: Ticket | None = None,
+        route: RouteQuota | None = None,
+        presumption: Presumption | None = None,
+        *,
+        enforces: bool = True,
+        defers: bool = False,
+    ) -> Shortage:
+        """Before a request runs, charge it to all of the caller's quotas; if it is rejected, charge none of them.
+
+        A quota that allows overage never rejects, nor does any without ``enforces``; the request is recorded as over
+        quota. With a ``presumption`` the charges are holds, which need ``confirm`` or ``cancel``. With ``defers``,
+        rolling windows are left to ``count_rates``. The charges are stored in ``ticket.quota_charges``.
+        """
+        quotas = self._configured.for_request(caller, route)
+        if not self._configured.has_rolling or defers or not any(quota.is_rolling for quota in quotas):
+            return self._charge_all(caller, ticket, quotas, presumption, {}, enforces=enforces)
+        # Under the lock, each hit of this process has its hold, so that a rejected request knows whether to wait.
+        with self._account_locks[hash(caller.account) % _ACCOUNT_LOCKS]:
+            had_holds = self._has_holds(caller, quotas)
+            hits = {quota: self._rolling.hit(caller.account, quota.rate) for quota in quotas if quota.is_rolling}
+            shortage = self._charge_all(caller, ticket, quotas, presumption, hits, enforces=enforces)
+        if shortage.wait_s and not shortage.gets_probation:
+            self._release(caller, [quota for quota, standing in hits.items() if standing.allowed])
+            if had_holds and not is_customer(caller) and not self._has_holds(caller, quotas):
+                return shortage._replace(is_temporary=True)  # a hold ended during the round trip
+        return shortage
+
+    def count_rates(self, ticket: Ticket) -> Shortage:
+        """Count a request in the rolling windows that ``charge`` has deferred. May wait for Redis."""
+        caller, wait_s = ticket.caller, 0.0
+        for charge in [charge for charge in ticket.quota_charges if charge.quota.is_rolling]:
+            standing = self._rolling.hit(caller.account, charge.quota.rate)
+            with Transaction(self._store, self._configured, caller) as account:
+                self._record_standing(account, charge.quota, standing)
+            charge.is_hit = standing.allowed
+            wait_s = max(wait_s, standing.reset_s * (charge.quota.rejects and not standing.allowed))
+        return Shortage(wait_s)
+
+    def confirm(self, ticket: Ticket, *, failed: Presumption | None = None) -> None:
+        """Turn the holds of a request into charges. ``failed`` gets no probation until the periods end."""
+        with Transaction(self._store, self._configured, ticket.caller) as account:
+            charges = ticket.quota_charges
+            if not isinstance(charges, Charges) or not charges.is_held:
+                return
+            self._end_holds(charges, failed)
+            for charge in charges:
+                if not (charge.quota.is_post_paid or charge.quota.is_rolling):
+                    account.add(charge.quota, *account.find_or_create(charge.quota), 1)
+        self.count_request(ticket.caller, over_quota=charges.over_quota)
+
+    def cancel(self, ticket: Ticket, *, failed: Presumption | None = None) -> None:
+        """Take back the holds or charges of a request, but not what its handler has taken."""
+        with Transaction(self._store, self._configured, ticket.caller) as account:
+            charges, ticket.quota_charges = ticket.quota_charges, []
+            if not isinstance(charges, Charges):
+                return
+            is_held = charges.is_held
+            for charge in charges:
+                if charge.quota.is_post_paid:
+                    charge.counter.estimated -= charge.estimated
+                elif not (is_held or charge.quota.is_rolling):
+                    self._store.refund_locked(account.name, account.find(charge.quota)[0], 1)
+        self._release(ticket.caller, [charge.quota for charge in charges if charge.is_hit])
+        if is_held:  # last, so that the requests that wait for the holds find the room
+            with self._store.lock:
+                self._end_holds(charges, failed)
+        else:
+            self.count_request(ticket.caller, over_quota=charges.over_quota, number=-1)
+
+    def count_request(self, caller: Caller, *, over_quota: bool, number: int = 1) -> None:
+        """Add a request to the usage report. Addresses share one row, because a caller can use any number of them."""
+        if self.active:
+            row = caller.account if is_customer(caller) else _ANY_ADDRESS
+            self._store.writer.count_request(row, caller.tier, over_quota=over_quota, number=number)
+
+    def _charge_all(
+        self,
+        caller: Caller,
+        ticket: Ticket | None,
+        quotas: Sequence[Quota],
+        presumption: Presumption | None,
+        hits: Mapping[Quota, Standing],
+        *,
+        enforces: bool,
+    ) -> Shortage:
+        """Do the work of ``charge`` under the lock. ``hits`` are the decisions of the rolling windows."""
+        route_label = None if ticket is None else ticket.request_class.route
+        charges, shortage = Charges(), NO_SHORTAGE
+        if quotas:
+            with Transaction(self._store, self._configured, caller) as account:
+                waits = {
+                    quota: wait_s
+                    for quota in quotas
+                    if (
+                        wait_s := self._record_standing(account, quota, hits[quota])
+                        if quota in hits
+                        else self._wait_s(account, quota, route_label)
+                    )
+                }
+                if waits:
+                    charges.over_quota = True
+                    if enforces and (waits := {quota: wait_s for quota, wait_s in waits.items() if quota.rejects}):
+                        shortage = self._shortage(account, waits, presumption)
+                        if not shortage.gets_probation:
+                            return shortage
+                for quota in quotas:
+                    charges.append(self._charge(account, quota, route_label, hits.get(quota), presumption is not None))
+        if ticket is not None:
+            ticket.quota_charges = charges
+        if presumption is None:
+            self.count_request(caller, over_quota=charges.over_quota)
+        else:
+            charges.is_held = True
+        return shortage
+
+    def _shortage(
+        self, account: Transaction, waits: Mapping[Quota, float], presumption: Presumption | None
+    ) -> Shortage:
+        """Apply rules 2 and 3 of ``middleware/metering.py`` to a request whose quotas ask for these ``waits``."""
+        wait_s = max(waits.values())
+        if presumption is None:
+            return Shortage(wait_s)
+        counters = [account.find_or_create(quota)[1] for quota in waits]
+        has_failed = any(presumption.credential in counter.no_probation for counter in counters)
+        has_holds = any(counter.holds for counter in counters)
+        may_run = bool(presumption.credential) and not has_failed
+        if account.is_customer:  # one at a time, unless ``set_customer`` is known to stop them all
+            return Shortage(wait_s, gets_probation=may_run and (presumption.is_likely or not has_holds))
+        # A route's quota protects what anonymous callers do there, such as logins; a rolling window is exact.
+        may_run = may_run and not any(quota.route or quota.is_rolling for quota in waits)
+        if not has_holds:
+            return Shortage(wait_s, gets_probation=may_run)
+        is_recent = self._store.now - max(counter.held_at for counter in counters) < _MAX_HOLD_WAIT_S
+        return Shortage(wait_s, is_temporary=is_recent and (may_run or _holds_may_end_it(account, waits, presumption)))
+
+    def _wait_s(self, account: Transaction, quota: Quota, route_label: str | None) -> float:
+        """Return the seconds for which a quota is known to block requests to a route; 0 if it is not."""
+        window, counter = account.find(quota)
+        if counter is None or not self._route_units.is_blocked(quota, route_label, counter):
+            return 0.0
+        # Another process may have taken hits back: those of an address, or those whose status does not count.
+        if quota.is_rolling and (quota.statuses or not account.is_customer or counter.frees_at <= self._store.now):
+            return 0.0
+        return account.table.wait_s(window, counter)
+
+    def _charge(
+        self, account: Transaction, quota: Quota, route_label: str | None, hit: Standing | None, is_held: bool
+    ) -> Charge:
+        """Count one request. For a hold or a post-paid quota, count an estimate instead."""
+        window, counter = account.find_or_create(quota)
+        counter.admitted += 1
+        charge = Charge(quota, counter)
+        if is_held:
+            counter.holds, counter.held_at = counter.holds + 1, self._store.now
+        if quota.is_post_paid:
+            charge.estimated = quota.estimate(counter) if self._route_units.may_use(quota, route_label) else 0
+        else:
+            charge.cost = 1
+            if quota.is_rolling:
+                charge.is_hit = hit is not None and hit.allowed
+                if hit is None:  # deferred: count it here, so that this process lets no more than the quota run
+                    is_current = counter.frees_at > self._store.now
+                    counter.used = counter.used * is_current + 1
+                    counter.frees_at = counter.frees_at if is_current else self._store.now + window.length_s
+                return charge
+            if not is_held:
+                account.add(quota, window, counter, 1)
+                return charge
+            charge.estimated = 1
+        counter.estimated += charge.estimated
+        account.is_urgent |= account.queue_sync(window, counter, 0)
+        return charge
+
+    def _end_holds(self, charges: Charges, failed: Presumption | None) -> None:
+        charges.is_held = False
+        for charge in charges:
+            counter = charge.counter
+            counter.holds -= 1
+            if not charge.quota.is_post_paid:
+                counter.estimated -= charge.estimated
+                charge.estimated = 0
+            if failed is not None and failed.credential not in counter.no_probation:
+                counter.no_probation += (failed.credential,)
+
+    def _has_holds(self, caller: Caller, quotas: Iterable[Quota]) -> bool:
+        with Transaction(self._store, self._configured, caller) as account:
+            return any((counter := account.find(quota)[1]) is not None and counter.holds for quota in quotas)
+
+    def _record_standing(self, account: Transaction, quota: Quota, standing: Standing) -> float:
+        """Keep the result of a hit in a rolling window. Return the seconds to wait, or 0 if the hit was allowed."""
+        window, counter = account.find_or_create(quota)
+        counter.used = quota.amount - standing.remaining
+        counter.frees_at = self._store.now + standing.reset_s
+        counter.ends = self._store.now + max(window.length_s, standing.reset_s)
+        account.check_threshold(quota, window, counter, 1)
+        return 0.0 if standing.allowed else standing.reset_s
+
+    def _release(self, caller: Caller, quotas: Iterable[Quota]) -> None:
+        """Take one hit back from the rolling window of each quota."""
+        for quota in quotas:
+            self._rolling.release(caller.account, quota.rate)
+            with Transaction(self._store, self._configured, caller) as account:
+                counter = account.find_or_create(quota)[1]
+                counter.used = max(0, counter.used - 1)
+
+
+def _holds_may_end_it(account: Transaction, exhausted: Iterable[Quota], presumption: Presumption) -> bool:
+    """Return whether an address would have room without its holds, and these may well be customers' requests."""
+    for quota in exhausted:
+        window, counter = account.find_or_create(quota)
+        is_anonymous = presumption.credential in counter.no_probation and (quota.route or not presumption.is_likely)
+        if is_anonymous or not (quota.is_rolling or window.left(counter) > 0):
+            return False
+    return True
