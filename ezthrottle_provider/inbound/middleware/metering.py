@@ -129,9 +129,11 @@ class Meter:
             self.refusal, self._may_be_caught = refusal, True
             raise QuotaExceededError(refusal)
 
-    def is_open(self) -> bool:
-        """Return whether ``settle`` has anything to do."""
-        return not self._is_over and (self._provider.learns_customers or self.refusal is not None)
+    def needs_settling(self) -> bool:
+        """Note that the response begins, and return whether ``settle`` has anything to do."""
+        is_certain = (self._is_named and not self._is_deferred) or not self._provider.learns_customers
+        self._is_over |= is_certain and self.refusal is None and not self.would_reject
+        return not self._is_over
 
     def settle(self, status: int) -> Steps[Refusal | None]:
         """Make the charges final, as the response begins. Return the refusal to send in its place, if any."""

@@ -78,7 +78,7 @@ class Charging:
                 if quota.rejects and counter is not None:
                     if wait_s := self._wait_s(account, quota, route_label):
                         waits[quota] = wait_s
-                    if not quota.is_rolling:
+                    if self._store.sync is not None and not quota.is_rolling:
                         account.queue_sync(window, counter, 0)  # 0 units: only fetches the total of all processes
             if not waits:
                 return None
@@ -235,7 +235,9 @@ class Charging:
     def _wait_s(self, account: Transaction, quota: Quota, route_label: str | None) -> float:
         """Return the seconds for which a quota is known to block requests to a route; 0 if it is not."""
         window, counter = account.find(quota)
-        if counter is None or not self._route_units.is_blocked(quota, route_label, counter):
+        if counter is None or window.left(counter) > counter.estimated:
+            return 0.0
+        if not self._route_units.is_blocked(quota, route_label, counter):
             return 0.0
         # Another process may have taken hits back: those of an address, or those whose status does not count.
         if quota.is_rolling and (quota.statuses or not account.is_customer or counter.frees_at <= self._store.now):
@@ -247,6 +249,7 @@ class Charging:
     ) -> Charge:
         """Count one request. For a hold or a post-paid quota, count an estimate instead."""
         window, counter = account.find_or_create(quota)
+        account.table.expire_one()
         counter.admitted += 1
         charge = Charge(quota, counter)
         if is_held:
