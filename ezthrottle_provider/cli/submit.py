@@ -142,8 +142,7 @@ def _resume_message(reason: str, line: int, accepted: int) -> str:
 class _DeferredInterrupt:
     """Defers Ctrl-C until the batch is done, so that the line to continue from is known. A second Ctrl-C exits."""
 
-    def __init__(self) -> None:
-        self.received = False
+    received = False
 
     def __enter__(self) -> Self:
         self._previous_handler = signal.signal(signal.SIGINT, self._on_signal)

@@ -27,7 +27,11 @@ from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCal
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError, reason_of
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
-from ezthrottle_provider.sharing.connection.server_connection import ConnectionSettings, ServerConnection
+from ezthrottle_provider.sharing.connection.server_connection import (
+    AdaptiveTimeout,
+    ConnectionSettings,
+    ServerConnection,
+)
 from ezthrottle_provider.testing import (
     OwnServer,
     Proxy,
@@ -299,7 +303,9 @@ def test_control_a_connection_that_is_kept_mixes_answers_up(
     with Proxy(*server.address) as proxy:
         host, port = proxy.address
         pool = redis.ConnectionPool(host=host, port=port)
-        wire = kind(ConnectionSettings(pool, timeout_s=TIMEOUT_S, connect_timeout_s=TIMEOUT_S))
+        wire = kind(
+            ConnectionSettings(pool, timeout_s=TIMEOUT_S, connect_timeout_s=TIMEOUT_S, adaptive=AdaptiveTimeout())
+        )
         wire.receive(1, wire.send([("ECHO", "first")]))
         proxy.latency_s = 2 * TIMEOUT_S
         until = wire.send([("ECHO", "late")])
