@@ -244,8 +244,12 @@ class Meter:
         if not is_customer(self.caller):
             return Presumption(provider.directory.credential_kind(scope) if is_http else "", identify.has_customers)
         is_named_here = identify.is_named_on(self._policy.route)
-        if is_named_here is False or not (identify.has_naming or identify.is_new(self.caller)):
+        if is_named_here is False:
             return None
+        if not identify.has_naming:  # this request may be the first to call ``set_customer``
+            is_harmless = scope.get("method") in _SAFE_METHODS or identify.is_new(self.caller)
+            if not is_harmless or provider.quotas.is_exact(self.caller, self._policy.quota):
+                return None
         return Presumption("account" if is_http else "", bool(is_named_here))
 
     def _is_selected(self) -> bool:

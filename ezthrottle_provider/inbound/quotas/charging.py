@@ -225,8 +225,8 @@ class Charging:
         may_run = bool(presumption.credential) and not has_failed
         if account.is_customer:  # one at a time, unless ``set_customer`` is known to stop them all
             return Shortage(wait_s, gets_probation=may_run and (presumption.is_likely or not has_holds))
-        # A route's quota protects what anonymous callers do there, such as logins; a rolling window is exact.
-        may_run = may_run and not any(quota.route or quota.is_rolling for quota in waits)
+        # A route's quota protects what anonymous callers do there, such as logins.
+        may_run = may_run and not any(quota.route for quota in waits)
         if not has_holds:
             return Shortage(wait_s, gets_probation=may_run)
         is_recent = self._store.now - max(counter.held_at for counter in counters) < _MAX_HOLD_WAIT_S

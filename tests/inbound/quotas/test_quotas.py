@@ -390,6 +390,7 @@ def test_counts_of_past_periods_are_gone_after_as_many_requests_as_there_were_co
     clock.advance(31 * DAY_S)
     for _ in range(1000):
         count(table, quota, "id:0")
+        table.expire_one()
 
     assert 1 == len(table)
 
