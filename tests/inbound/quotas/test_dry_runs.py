@@ -1,0 +1,84 @@
+"""A dry run and a partial rollout predict what enforcement does."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+
+import pytest
+from werkzeug.test import Client
+
+from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_customer, take_quota
+from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.testing import FakeClock, RecordingHook
+
+pytestmark = pytest.mark.unit
+
+TIERS = {"default": {"quota": ["4/minute", "25/hour", "12 exports/10 minutes"]}, "unverified": {"quota": "3/minute"}}
+
+
+def rejected_requests(seed, through, *, enforce):
+    """Send seeded traffic. Return the numbers of the requests that were reported, and of those that got a 429."""
+
+    def app(environ, start_response):
+        if through == "set_customer" and "HTTP_X_API_KEY" in environ:
+            set_customer(environ, environ["HTTP_X_API_KEY"])
+        if environ["PATH_INFO"] == "/export":
+            take_quota(environ, {"exports": int(environ["QUERY_STRING"])})
+        start_response("200 OK", [])
+        return [b""]
+
+    clock, seen, rng = FakeClock(), RecordingHook(), random.Random(seed)
+    options = {"resolve": Customer} if through == "resolve" else {}
+    provider = Provider(clock=clock, enforce=enforce, tiers=TIERS, **options)
+    provider.hooks.add(seen)
+    client, reported, rejected = Client(WSGIFairQueue(app, provider=provider)), [], []
+    for number in range(200):
+        clock.advance(rng.expovariate(1 / 5))
+        key, url = rng.choice(["ada", "ada", "bob", None]), rng.choice(["/items", f"/export?{rng.randint(1, 5)}"])
+        if client.get(url, headers={"x-api-key": key} if key else {}, buffered=True).status_code == 429:
+            rejected.append(number)
+        reported += [number] * len(seen.of(Refused))
+        seen.events.clear()
+    provider.close()
+    return reported, rejected
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("through", ["resolve", "set_customer"])
+def test_a_dry_run_reports_exactly_the_rejections_of_enforcement(through, seed):
+    reported, rejected = rejected_requests(seed, through, enforce=True)
+    assert 20 < len(rejected) < 180
+    assert rejected == reported
+    assert (rejected, []) == rejected_requests(seed, through, enforce=False)
+
+
+@pytest.mark.parametrize("through", ["trust_keys", "set_customer", "user"])
+async def test_a_share_picks_the_same_customers_after_a_restart(through):
+    import httpx
+
+    from ezthrottle_provider import ASGIFairQueue
+
+    async def app(scope, receive, send):
+        if through == "set_customer":
+            set_customer(scope, scope["path"][1:])
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body"})
+
+    async def start():
+        options = {"trust_keys": {"trust_keys": True}, "user": {"identify": "user"}}.get(through, {})
+        queue = ASGIFairQueue(app, enforce="20%", tiers={"default": {"quota": "1/hour"}}, **options)
+
+        async def authenticated(scope, receive, send):
+            if through == "user":
+                scope["user"] = SimpleNamespace(is_authenticated=True, pk=scope["path"][1:])
+            await queue(scope, receive, send)
+
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(authenticated), base_url="http://api") as client:
+            answers = [(n, await client.get(f"/{n}", headers={"x-api-key": f"key-{n}"})) for n in [*range(80)] * 2]
+        queue.provider.close()
+        return {n for n, answer in answers if answer.status_code == 429}
+
+    picked = await start()
+    assert 6 <= len(picked) <= 28
+    assert picked == await start()

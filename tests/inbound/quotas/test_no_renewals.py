@@ -1,0 +1,109 @@
+"""Neither a change of time zone nor a new worker gives a customer its quota again."""
+
+from __future__ import annotations
+
+import socket
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+
+import httpx
+import pytest
+from werkzeug.test import Client
+
+from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_customer
+
+SECRET = "0123456789abcdef" * 4
+APP = """
+import os
+from ezthrottle_provider import WSGIFairQueue, set_customer
+
+def api(environ, start_response):
+    set_customer(environ, "acme")
+    start_response("200 OK", [("x-worker", str(os.getpid()))])
+    return [b""]
+
+app = WSGIFairQueue(api, **{options!r})
+"""
+
+
+def zones():
+    """Return two time zones that have UTC's date."""
+    return ("Etc/GMT-1", "Etc/GMT-2") if datetime.now(UTC).hour < 12 else ("Etc/GMT+1", "Etc/GMT+2")
+
+
+def served(provider, zone, times):
+    def app(environ, start_response):
+        set_customer(environ, Customer("acme", timezone=zone))
+        start_response("200 OK", [])
+        return [b""]
+
+    client = Client(WSGIFairQueue(app, provider=provider))
+    provider.usage("acme")
+    return [client.get("/", buffered=True).status_code for _ in range(times)].count(200)
+
+
+@pytest.fixture
+def store(request, tmp_path):
+    """The options that keep counts in the store that the test's parameter names."""
+    if request.param == "redis":
+        server = request.getfixturevalue("store_server")
+        return {"redis_url": server.url, "namespace": server.fresh_namespace(), "secret": SECRET}
+    return {"usage_db": str(tmp_path / "usage.db"), "secret": SECRET} if request.param == "usage_db" else {}
+
+
+@pytest.mark.parametrize("period", ["day", "month"])
+@pytest.mark.parametrize("store", ["memory", "usage_db", "redis"], indirect=True)
+def test_a_customer_that_changes_its_time_zone_keeps_its_count(store, period):
+    with closing(Provider(tiers={"default": {"quota": f"5/{period}"}}, **store)) as provider:
+        first, second = zones()
+        assert [2, 2, 1, 0] == [served(provider, zone, 2) for zone in (first, "", second, first)]
+
+
+@pytest.mark.parametrize("store", ["usage_db", "redis"], indirect=True)
+def test_a_restart_with_another_time_zone_keeps_the_counts(store):
+    used = []
+    for zone in (zones()[0], "", zones()[1]):
+        options = {"timezone": zone} if zone else {}
+        with closing(Provider(tiers={"default": {"quota": "5/day"}}, **options, **store)) as provider:
+            served(provider, "", 1)
+            used.append(provider.usage("acme")[0].used)
+    assert [1, 2, 3] == used
+
+
+def test_a_count_that_the_last_release_stored_under_the_name_of_its_zone_holds(tmp_path):
+    zone, now = zones()[0], datetime.now(UTC)
+    options = {"tiers": {"default": {"quota": "5/day"}}, "usage_db": str(tmp_path / "usage.db"), "secret": SECRET}
+    with closing(Provider(**options)) as provider:
+        served(provider, "", 1)  # creates the file
+    label = f"1 day from {now:%Y-%m-%d} {zone.replace('/', '%2F').replace('+', '%2B')}"
+    with closing(sqlite3.connect(options["usage_db"])) as file, file:
+        file.execute("UPDATE ezthrottle_quotas SET period = ?, ends = ?, used = 4", (label, (now + timedelta(1)).timestamp()))
+    with closing(Provider(timezone=zone, **options)) as provider:
+        assert 1 == served(provider, "", 5)
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("flags", [[], ["--preload"]], ids=["plain", "preload"])
+@pytest.mark.parametrize("period", ["hour", "month"])
+@pytest.mark.parametrize("store", ["memory", "usage_db", "redis"], indirect=True)
+def test_counts_survive_the_recycling_of_a_worker_if_they_are_stored(store, period, flags, tmp_path):
+    options = {"tiers": {"default": {"quota": f"10/{period}"}}, **store}
+    (tmp_path / "app.py").write_text(APP.format(options=options))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = f"gunicorn --chdir {tmp_path} --bind fd://{listener.fileno()} --max-requests 4".split()
+        server = subprocess.Popen([sys.executable, "-m", *command, *flags, "app:app"], pass_fds=[listener.fileno()])
+        try:
+            with httpx.Client(base_url=f"http://127.0.0.1:{listener.getsockname()[1]}", timeout=30) as client:
+                answers = [client.get("/") for _ in range(20)]
+        finally:
+            server.terminate()
+            server.wait(30)
+    workers = [answer.headers["x-worker"] for answer in answers if answer.status_code == 200]
+    assert len(set(workers)) >= 3
+    if "redis_url" in store:  # a new worker admits requests until its first exchange with Redis
+        assert 10 <= len(workers) <= 14
+    else:
+        assert (10 if store else 20) == len(workers)
