@@ -5,10 +5,11 @@ from __future__ import annotations
 import random
 from types import SimpleNamespace
 
+import httpx
 import pytest
 from werkzeug.test import Client
 
-from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_customer, take_quota
+from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue, set_customer, take_quota
 from ezthrottle_provider.instrumentation import Refused
 from ezthrottle_provider.testing import FakeClock, RecordingHook
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.unit
 TIERS = {"default": {"quota": ["4/minute", "25/hour", "12 exports/10 minutes"]}, "unverified": {"quota": "3/minute"}}
 
 
-def rejected_requests(seed, through, *, enforce):
+def rejected_requests(strategy, through, *, enforce):
     """Send seeded traffic. Return the numbers of the requests that were reported, and of those that got a 429."""
 
     def app(environ, start_response):
@@ -28,9 +29,10 @@ def rejected_requests(seed, through, *, enforce):
         start_response("200 OK", [])
         return [b""]
 
-    clock, seen, rng = FakeClock(), RecordingHook(), random.Random(seed)
+    clock, seen, rng = FakeClock(), RecordingHook(), random.Random(strategy)
     options = {"resolve": Customer} if through == "resolve" else {}
-    provider = Provider(clock=clock, enforce=enforce, tiers=TIERS, **options)
+    tiers = {name: {**tier, "strategy": strategy} for name, tier in TIERS.items()}
+    provider = Provider(clock=clock, enforce=enforce, tiers=tiers, **options)
     provider.hooks.add(seen)
     client, reported, rejected = Client(WSGIFairQueue(app, provider=provider)), [], []
     for number in range(200):
@@ -44,21 +46,17 @@ def rejected_requests(seed, through, *, enforce):
     return reported, rejected
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("strategy", ["fixed-window", "moving-window"])
 @pytest.mark.parametrize("through", ["resolve", "set_customer"])
-def test_a_dry_run_reports_exactly_the_rejections_of_enforcement(through, seed):
-    reported, rejected = rejected_requests(seed, through, enforce=True)
+def test_a_dry_run_reports_exactly_the_rejections_of_enforcement(through, strategy):
+    reported, rejected = rejected_requests(strategy, through, enforce=True)
     assert 20 < len(rejected) < 180
     assert rejected == reported
-    assert (rejected, []) == rejected_requests(seed, through, enforce=False)
+    assert (rejected, []) == rejected_requests(strategy, through, enforce=False)
 
 
 @pytest.mark.parametrize("through", ["trust_keys", "set_customer", "user"])
 async def test_a_share_picks_the_same_customers_after_a_restart(through):
-    import httpx
-
-    from ezthrottle_provider import ASGIFairQueue
-
     async def app(scope, receive, send):
         if through == "set_customer":
             set_customer(scope, scope["path"][1:])

@@ -8,12 +8,15 @@ import subprocess
 import sys
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from urllib.parse import quote
 
 import httpx
 import pytest
+import redis
 from werkzeug.test import Client
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_customer
+from tests.helpers import until
 
 SECRET = "0123456789abcdef" * 4
 APP = """
@@ -41,7 +44,6 @@ def served(provider, zone, times):
         return [b""]
 
     client = Client(WSGIFairQueue(app, provider=provider))
-    provider.usage("acme")
     return [client.get("/", buffered=True).status_code for _ in range(times)].count(200)
 
 
@@ -68,9 +70,9 @@ def test_a_restart_with_another_time_zone_keeps_the_counts(store):
     for zone in (zones()[0], "", zones()[1]):
         options = {"timezone": zone} if zone else {}
         with closing(Provider(tiers={"default": {"quota": "5/day"}}, **options, **store)) as provider:
-            served(provider, "", 1)
             used.append(provider.usage("acme")[0].used)
-    assert [1, 2, 3] == used
+            served(provider, "", 1)
+    assert [0, 1, 2] == used
 
 
 def test_a_count_that_the_last_release_stored_under_the_name_of_its_zone_holds(tmp_path):
@@ -78,11 +80,24 @@ def test_a_count_that_the_last_release_stored_under_the_name_of_its_zone_holds(t
     options = {"tiers": {"default": {"quota": "5/day"}}, "usage_db": str(tmp_path / "usage.db"), "secret": SECRET}
     with closing(Provider(**options)) as provider:
         served(provider, "", 1)  # creates the file
-    label = f"1 day from {now:%Y-%m-%d} {zone.replace('/', '%2F').replace('+', '%2B')}"
+    label = f"1 day from {now:%Y-%m-%d} {quote(zone, safe='')}"
     with closing(sqlite3.connect(options["usage_db"])) as file, file:
-        file.execute("UPDATE ezthrottle_quotas SET period = ?, ends = ?, used = 4", (label, (now + timedelta(1)).timestamp()))
+        file.execute(
+            "UPDATE ezthrottle_quotas SET period = ?, ends = ?, used = 4", (label, (now + timedelta(1)).timestamp())
+        )
     with closing(Provider(timezone=zone, **options)) as provider:
         assert 1 == served(provider, "", 5)
+
+
+@pytest.mark.parametrize("store", ["redis"], indirect=True)
+def test_a_count_that_the_last_release_left_in_redis_under_the_name_of_its_zone_holds(store):
+    zone = zones()[0]
+    label = f"1 day from {datetime.now(UTC):%Y-%m-%d} {quote(zone, safe='')}"
+    with redis.Redis.from_url(store["redis_url"]) as client:
+        client.set(f"ez:{{{store['namespace']}}}:quota:id:acme/{label}", 5_000, ex=3_600)
+    with closing(Provider(timezone=zone, tiers={"default": {"quota": "5000/day"}}, **store)) as provider:
+        assert 0 == provider.usage("acme")[0].left
+        until(lambda: not served(provider, "", 1), within_s=10)  # from its first exchange with Redis on
 
 
 @pytest.mark.promise
@@ -104,6 +119,7 @@ def test_counts_survive_the_recycling_of_a_worker_if_they_are_stored(store, peri
     workers = [answer.headers["x-worker"] for answer in answers if answer.status_code == 200]
     assert len(set(workers)) >= 3
     if "redis_url" in store:  # a new worker admits requests until its first exchange with Redis
-        assert 10 <= len(workers) <= 14
+        with closing(Provider(**options)) as provider:
+            assert 10 <= len(workers) == provider.usage("acme")[0].used
     else:
         assert (10 if store else 20) == len(workers)
