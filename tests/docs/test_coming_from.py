@@ -20,6 +20,7 @@ from django.test import Client, override_settings
 from django.urls import path
 from rest_framework import settings as rest_settings
 from rest_framework import throttling as rest_throttling
+from rest_framework.authentication import BaseAuthentication
 
 from ezthrottle_provider.config import reference
 from ezthrottle_provider.testing import FakeClock
@@ -54,12 +55,12 @@ def paced(headers):
 # The code
 
 
-async def test_a_limit_of_slowapi_that_protected_a_service_becomes_a_fair_queue():
+async def test_a_limit_of_slowapi_becomes_a_quota_of_its_route():
     theirs, ours = run("slowapi")
     rejected = [await Exchange("/report").through(theirs["app"]) for _ in range(6)]
     served = [await Exchange("/report").through(ours["app"]) for _ in range(6)]
-    assert ([*FIVE, 429], [*FIVE, 200]) == tuple([one.status for one in answers] for answers in (rejected, served))
-    assert [False] * 6 + [True] * 6 == [paced(one.headers) for one in (*rejected, *served)]
+    assert ([*FIVE, 429], [*FIVE, 429]) == tuple([one.status for one in answers] for answers in (rejected, served))
+    assert [False] * 6 + [True] * 5 == [paced(one.headers) for one in (*rejected, *served[:5])]
 
 
 def test_a_limit_of_flask_limiter_becomes_a_quota():
@@ -90,6 +91,19 @@ def test_a_throttle_of_rest_framework_becomes_a_quota():
     theirs, ours = run("DRF throttling")
     assert ([*FIVE, 429], {False}) == ask_django(theirs)
     assert ([*FIVE, 429], {True}) == ask_django(ours)
+
+
+def test_the_recipe_for_rest_framework_counts_each_user_of_a_token_by_itself(monkeypatch):
+    class ByToken(BaseAuthentication):
+        def authenticate(self, request):
+            return SimpleNamespace(is_authenticated=True, pk=request.headers["authorization"]), None
+
+    for names in run("DRF throttling"):
+        monkeypatch.setattr(names["report"].cls, "authentication_classes", [ByToken])
+        own = {"EZTHROTTLE": names["EZTHROTTLE"], "MIDDLEWARE": [OURS]} if "EZTHROTTLE" in names else {"MIDDLEWARE": []}
+        with override_settings(ROOT_URLCONF=(path("report", names["report"]),), **own):
+            answers = [Client().get("/report", headers={"authorization": user}) for user in "aaaaaabbbbbb"]
+        assert [*FIVE, 429, *FIVE, 429] == [answer.status_code for answer in answers]
 
 
 # The tables

@@ -183,6 +183,20 @@ def test_the_flask_example_streams_and_refuses_in_its_own_words(free_port: int) 
         assert "max_wait" == json.loads(answers[429])["error"]
 
 
+@pytest.mark.parametrize(
+    ("module", "by"), [("fastapi_api", UVICORN), ("flask_api", GUNICORN), ("django_api", GUNICORN)]
+)
+def test_a_metered_example_sells_each_customer_its_words(module: str, by: str, free_port: int) -> None:
+    with served("metered", free_port, by=by.replace("app:app", f"{module}:app")) as connection:
+
+        def shout(name: str) -> list[int]:
+            return [ask(connection, "/shout?text=a+b+c+d+e", bearer(name))[0] for _ in range(4)]
+
+        assert [200, 200, 429, 429] == shout("bob")
+        assert [200, 200, 200, 429] == shout("cleo")
+        assert ([200] * 4, [401] * 4) == (shout("ada"), shout("nobody"))
+
+
 def test_the_wsgi_example_knows_its_customers_by_the_gateways_word(free_port: int) -> None:
     with served("wsgi_app", free_port, by=GUNICORN) as connection:
         shares = []
