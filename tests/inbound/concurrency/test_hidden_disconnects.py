@@ -15,11 +15,11 @@ from random import Random
 import pytest
 
 from ezthrottle_provider.inbound.concurrency.gate import Gate
-from ezthrottle_provider.replay.simulation.model import Process
 from tests.scenarios import (
     Arrivals,
     ClosedLoop,
     Outcome,
+    Process,
     SentRequest,
     Service,
     SimulatedRequest,
