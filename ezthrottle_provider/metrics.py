@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterable
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -84,7 +85,7 @@ class PrometheusHook:
     ) -> None:
         self.registry = CollectorRegistry() if registry is None else registry
         self._customers = _TopCustomers(top_customers)
-        self._sharing = _SharingMetrics(sharing)
+        self._collector = _ScrapeCollector(self._customers, sharing, snapshot)
         self._tier, self._reason, self._where, self._hint, self._outage_reason = (_BoundedLabel() for _ in range(5))
 
         def counter(name: str, text: str, *labels: str) -> Counter:
@@ -117,7 +118,7 @@ class PrometheusHook:
             self._requests.labels(outcome, "default")
         self._waits = histogram("wait_seconds", "How long admitted requests waited for their turn")
         self._would_wait = histogram("would_wait_seconds", "How long requests would have waited, in shadow mode")
-        self.registry.register(_ScrapeCollector(self._customers, self._sharing, snapshot))
+        self.registry.register(self._collector)
 
     def __call__(self, event: Event, /) -> None:
         """Count ``event``."""
@@ -151,11 +152,11 @@ class PrometheusHook:
                 self._reloads.labels(_flag(event.ok)).inc()
             case SharingLost():
                 self._lost.labels(self._outage_reason(event.reason)).inc()
-                self._sharing.reported = (False, event.processes)
+                self._collector.last_sharing = (False, event.processes)
             case SharingResumed():
                 self._resumed.inc()
                 self._outage_seconds.inc(max(0.0, event.away_s))
-                self._sharing.reported = (True, event.processes)
+                self._collector.last_sharing = (True, event.processes)
 
     def render(self) -> tuple[bytes, str]:
         """Return the body and the Content-Type of a scrape, for your own ``/metrics`` route."""
@@ -228,7 +229,7 @@ class _TopCustomers:
         """Update the set of exported customers. Return copies of all counters, with "other" last."""
         with self._lock:
             self._update_top_locked()
-            return {name: _copy(counters) for name, counters in self._exported.items()} | {_OTHER: _copy(self._other)}
+            return deepcopy(self._exported | {_OTHER: self._other})
 
     def _track_cost_locked(self, customer: str, cost: float, at: float) -> None:
         if at - self._decayed_at >= _DECAY_INTERVAL_S:
@@ -255,17 +256,28 @@ class _TopCustomers:
             self._exported[winner] = _CustomerCounters()
 
 
-class _SharingMetrics:
-    """The metrics of the Redis connection, from the provider's state or else from the last event."""
+@dataclass(eq=False)
+class _ScrapeCollector(Collector):
+    customers: _TopCustomers
+    sharing: Callable[[], SharingState | None] | None
+    snapshot: Callable[[], Snapshot] | None
+    last_sharing: tuple[bool, int] | None = None  # (is connected, processes) from the last event, without ``sharing``
 
-    def __init__(self, state: Callable[[], SharingState | None] | None) -> None:
-        self._state = state
-        self.reported: tuple[bool, int] | None = None  # (is connected, processes), from the last event
+    def describe(self) -> Iterable[Metric]:
+        """List the metrics, so that registration detects duplicates without taking a snapshot."""
+        return (*_customer_counters({}), *_gauges(None, ()), *self._sharing_metrics(describe=True))
 
-    def metrics(self, *, describe: bool = False) -> Iterable[Metric]:
-        """Yield the metrics whose values are known. With ``describe`` (for registration), yield all of them."""
-        state = self._state() if self._state is not None and not describe else None
-        values = self.reported if state is None else (not state.alone, state.processes)
+    def collect(self) -> Iterable[Metric]:
+        by_customer = self.customers.scrape()
+        yield from _customer_counters(by_customer)
+        yield from self._sharing_metrics()
+        if self.snapshot is not None:
+            yield from _gauges(self.snapshot(), by_customer)
+
+    def _sharing_metrics(self, *, describe: bool = False) -> Iterable[Metric]:
+        """Yield the known metrics of the Redis connection. With ``describe`` (for registration), yield all of them."""
+        state = self.sharing() if self.sharing is not None and not describe else None
+        values = self.last_sharing if state is None else (not state.alone, state.processes)
         if values is not None or describe:
             name = "ezthrottle_inbound_sharing"
             is_connected, processes = values or (None, None)
@@ -276,24 +288,6 @@ class _SharingMetrics:
             yield CounterMetricFamily("ezthrottle_inbound_exchanges", text, None if state is None else state.exchanges)
             text = "Lua script calls sent to Redis"
             yield CounterMetricFamily("ezthrottle_inbound_script_calls", text, None if state is None else state.calls)
-
-
-@dataclass(eq=False)
-class _ScrapeCollector(Collector):
-    customers: _TopCustomers
-    sharing: _SharingMetrics
-    snapshot: Callable[[], Snapshot] | None
-
-    def describe(self) -> Iterable[Metric]:
-        """List the metrics, so that registration detects duplicates without taking a snapshot."""
-        return (*_customer_counters({}), *_gauges(None, ()), *self.sharing.metrics(describe=True))
-
-    def collect(self) -> Iterable[Metric]:
-        by_customer = self.customers.scrape()
-        yield from _customer_counters(by_customer)
-        yield from self.sharing.metrics()
-        if self.snapshot is not None:
-            yield from _gauges(self.snapshot(), by_customer)
 
 
 def _customer_counters(by_customer: dict[str, _CustomerCounters]) -> tuple[Metric, ...]:
@@ -371,7 +365,3 @@ def _label(name: str) -> str:
 
 def _flag(value: bool) -> str:
     return "true" if value else "false"
-
-
-def _copy(counters: _CustomerCounters) -> _CustomerCounters:
-    return _CustomerCounters(dict(counters.requests), counters.cost)

@@ -20,9 +20,10 @@ if TYPE_CHECKING:
     from .trio_loop import TrioFuture, TrioLoop
 
     Loop: TypeAlias = asyncio.AbstractEventLoop | TrioLoop
+    Timer: TypeAlias = asyncio.TimerHandle | trio.CancelScope
     Future: TypeAlias = asyncio.Future[Any] | TrioFuture
 
-__all__ = ["Signal", "create_event", "is_in_loop", "run_in_thread", "running_loop", "task_id", "then", "timeout"]
+__all__ = ["Signal", "is_in_loop", "run_in_thread", "running_loop", "task_id", "then", "timeout"]
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -49,12 +50,6 @@ def is_in_loop() -> bool:
     return True
 
 
-def create_event() -> asyncio.Event | trio.Event:
-    """Return an event of the running loop."""
-    loop = running_loop()
-    return asyncio.Event() if isinstance(loop, asyncio.AbstractEventLoop) else loop.create_event()
-
-
 def task_id() -> int:
     """Return an id of the current task that is unique among the running tasks."""
     loop = running_loop()
@@ -65,8 +60,8 @@ class Signal:
     """A one-time event that a task waits for. ``wake`` may be called from any thread."""
 
     def __init__(self) -> None:
-        self._loop = running_loop()
-        self._event = create_event()
+        loop = self._loop = running_loop()
+        self._event = asyncio.Event() if isinstance(loop, asyncio.AbstractEventLoop) else loop.create_event()
 
     def wake(self) -> None:
         """End the wait. Raises ``RuntimeError`` when the event loop is closed."""
