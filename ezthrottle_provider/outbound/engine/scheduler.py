@@ -106,11 +106,6 @@ class KeyScheduler:
             flow.context = {}  # the user's queues that are ready now
         return flow
 
-    def move(self, queue: JobQueue, flow: Flow, now: float) -> None:
-        """Move a queue to another flow. Call ``refresh`` afterwards."""
-        self.set_ready_at(queue, now, inf)
-        queue.flow = flow
-
     def set_ready_at(self, queue: JobQueue, now: float, at: float) -> None:
         """Record when a queue has a job ready; infinity if it knows of none."""
         flow = queue.flow
@@ -216,7 +211,7 @@ class QueueRegistry:
         self._settings = settings
         self._read = read
         self._budget = PrefetchBudget()
-        self._destinations: dict[str, Destination] = {}
+        self.destinations: dict[str, Destination] = {}  # those in use, by origin
         self._schedulers: dict[tuple[str, str], KeyScheduler] = {}
 
     def open(self, stored: StoredQueue) -> JobQueue:
@@ -229,12 +224,13 @@ class QueueRegistry:
         return queue
 
     def set_separate_queue(self, queue: JobQueue, separate: bool, now: float) -> bool:
-        """Move a queue to its user's own flow or to the shared one. Return whether that is a change."""
+        """Move a queue to its user's own flow or the shared one. Return whether it moved; if so, ``refresh`` it."""
         scheduler = queue.scheduler
         flow = queue.own_flow if separate else scheduler.flow(_SHARED_USER, "default", self._settings.weights)
         if flow is queue.flow:
             return False
-        scheduler.move(queue, flow, now)
+        scheduler.set_ready_at(queue, now, inf)
+        queue.flow = flow
         return True
 
     def release(self, queue: JobQueue, pending: PendingJob, now: float) -> None:
@@ -272,7 +268,7 @@ class QueueRegistry:
                 routes={route.name: not route.is_down for route in (found.routes.all if found.routes else ())},
                 budgets=budgets.get(origin, {}),
             )
-            for origin, found in list(self._destinations.items())
+            for origin, found in list(self.destinations.items())
             if origin  # a job that only enforces another job's time limit has no origin
         ]
 
@@ -285,15 +281,11 @@ class QueueRegistry:
             del self._schedulers[name]
             scheduler.destination.scheduler_count -= 1
             if not scheduler.destination.scheduler_count:
-                del self._destinations[name[0]]
-
-    def destination(self, origin: str) -> Destination | None:
-        """Return the destination for an origin, if it is in use."""
-        return self._destinations.get(origin)
+                del self.destinations[name[0]]
 
     def health(self) -> float:
         """Return the fraction of all routes that are up; 1 without routes."""
-        routes = [route for one in self._destinations.values() if one.routes for route in one.routes.all]
+        routes = [route for one in self.destinations.values() if one.routes for route in one.routes.all]
         return sum(not route.is_down for route in routes) / len(routes) if routes else 1.0
 
     def find(self, label: str) -> KeyScheduler | None:
@@ -301,20 +293,16 @@ class QueueRegistry:
         origin, _, key = label.partition(" ")
         return self._schedulers.get((origin, key))
 
-    def is_registered(self, scheduler: KeyScheduler) -> bool:
-        """Return False if a scheduler has been evicted."""
-        return self._schedulers.get(scheduler.name) is scheduler
-
     def scheduler(self, origin: str, key: str, user: str) -> KeyScheduler:
         """Return the scheduler of an API key, or of one user of the key if the destination limits per user."""
         settings = self._settings.for_origin(origin, key == DELIVERIES)  # True selects the settings for webhooks
         name = (origin, f"{key}/{user}" if settings.per_user else key)
         scheduler = self._schedulers.get(name)
         if scheduler is None:
-            destination = self._destinations.get(origin)
+            destination = self.destinations.get(origin)
             if destination is None:
                 destination = Destination(self._settings.for_origin(origin), paused=origin in self.paused)
-                self._destinations[origin] = destination
+                self.destinations[origin] = destination
             destination.scheduler_count += 1
             scheduler = self._schedulers[name] = KeyScheduler(name, destination, RateLimiter(settings.rate))
         return scheduler

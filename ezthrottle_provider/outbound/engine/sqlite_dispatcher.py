@@ -26,8 +26,8 @@ from ezthrottle_provider.outbound.jobs.job import KEY_MISSING
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 from ezthrottle_provider.outbound.jobs.states import OUTAGE, FinishedJob, JobOutcome, Lane, PendingJob, RetryLater
 from ezthrottle_provider.outbound.settings import Settings
-from ezthrottle_provider.outbound.stores.interface import QueueStore
 from ezthrottle_provider.outbound.stores.rows import StoredQueue
+from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 
 from .attempt import backlog_headers
 from .dispatcher import Dispatcher, EngineHooks
@@ -44,7 +44,7 @@ _SAVE_INTERVAL_S: Final = 0.003  # outcomes are collected this long for one writ
 class SQLiteDispatcher(Dispatcher):
     """Implements ``Dispatcher``. The handle of a job is its ``JobQueue``."""
 
-    def __init__(self, store: QueueStore, settings: Settings, engine: EngineHooks) -> None:
+    def __init__(self, store: SQLiteStore, settings: Settings, engine: EngineHooks) -> None:
         self.outage = OutageLog()
         self._unsaved_results = UnsavedResults(engine.loop, self.outage)
         self._undecryptable = UndecryptableJobs()
@@ -86,9 +86,7 @@ class SQLiteDispatcher(Dispatcher):
     # --- waiting jobs
 
     def _load_queues(self, waiting: list[StoredQueue]) -> None:
-        for stored in waiting:
-            if stored.number not in self._registry.queues:
-                self._read_from_store([stored])
+        self._read_from_store([stored for stored in waiting if stored.number not in self._registry.queues])
 
     def _read_from_store(self, waiting: Sequence[StoredQueue]) -> None:
         """Pick up jobs that ``_on_stored`` never saw: from before a restart, or on hold since a backup was restored."""
@@ -162,7 +160,7 @@ class SQLiteDispatcher(Dispatcher):
         """Pause exactly these destinations, and resume all others."""
         changed, self._registry.paused = self._registry.paused ^ origins, origins
         for origin in changed:
-            destination = self._registry.destination(origin)
+            destination = self._registry.destinations.get(origin)
             if destination is not None:
                 destination.paused = origin in origins
                 self._dispatch_blocked(destination)

@@ -200,8 +200,8 @@ def test_what_a_dead_engine_had_goes_on_and_its_own_end_of_it_does_not_count(
     destination.always = late
     job = first.submit_job(url=destination.url, headers=KEY)
     until(lambda: destination.calls)
-    store_of(first)._batcher.post = lambda *_, **__: None  # type: ignore[method-assign]
-    store_of(first)._batcher.set_worker(False)  # it says nothing more, as if it had stopped
+    store_of(first).batcher.post = lambda *_, **__: None  # type: ignore[method-assign]
+    store_of(first).batcher.set_worker(False)  # it says nothing more, as if it had stopped
     destination.always = None
     second = clients()
     assert second.wait(job["job_id"], timeout=60).status_code == 200
@@ -309,7 +309,7 @@ def test_a_job_that_was_given_back_is_done_although_the_answer_to_that_comes_lat
     clients: Clients, destination: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = clients(rps=100)
-    batcher = store_of(client)._batcher
+    batcher = store_of(client).batcher
     post, turns = batcher.post, list[object]()
 
     def slowly(words: Command, told: OnDone = lambda answer, error: None, *, urgent: bool = True) -> None:
@@ -359,7 +359,7 @@ def test_a_route_that_fails_one_engine_is_left_by_all(clients: Clients, destinat
     registries = [client._backend.engine._dispatcher._registry for client in (first, second)]  # type: ignore[union-attr]
 
     def withdrawn(registry: Any) -> bool:
-        known = registry.destination(destination.url)
+        known = registry.destinations.get(destination.url)
         return known is None or known.routes.all[0].is_down
 
     until(lambda: all(map(withdrawn, registries)), within_s=0.1)

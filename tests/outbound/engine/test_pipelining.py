@@ -159,8 +159,8 @@ def test_what_a_dead_worker_was_given_to_follow_is_not_lost(clients: Clients, de
     followed = followers_of(first)
     given = first.submit_many(jobs(destination, 60))
     until(lambda: len(followed) > 5)
-    store_of(first)._batcher.post = lambda *_, **__: None  # type: ignore[method-assign]
-    store_of(first)._batcher.set_worker(False)  # it says nothing more, as if it had stopped
+    store_of(first).batcher.post = lambda *_, **__: None  # type: ignore[method-assign]
+    store_of(first).batcher.set_worker(False)  # it says nothing more, as if it had stopped
     second = clients(**LIMITED)
     for job in given:
         assert second.wait(job["job_id"], timeout=10).status_code == 200

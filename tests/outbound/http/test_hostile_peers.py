@@ -289,7 +289,7 @@ def test_a_pace_that_makes_no_sense_changes_none(attack: Attack, value: str) -> 
 
 
 def test_a_wait_beyond_reason_is_no_wait() -> None:
-    assert parse_rate_limit_headers([("Retry-After", "99999999")], now=1e9) == RateLimitInfo(ignored=1)
+    assert parse_rate_limit_headers([("Retry-After", "99999999")], now=1e9) == RateLimitInfo()
     assert (
         parse_rate_limit_headers([("X-RateLimit-Remaining", "1" * 15), ("X-RateLimit-Reset", "1")], now=1e9).rps is None
     )

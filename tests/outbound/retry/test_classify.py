@@ -210,7 +210,7 @@ def info(headers: dict[str, str], status: int | None = None) -> RateLimitInfo:
 )
 def test_every_form_of_come_back_in_half_a_minute_is_understood(headers: dict[str, str]) -> None:
     found = info(headers, 429)
-    assert (30.0, 0) == (found.wait_s, found.ignored)
+    assert 30.0 == found.wait_s
 
 
 def test_repeated_lines_of_a_field_are_one() -> None:

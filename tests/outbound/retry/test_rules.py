@@ -256,9 +256,9 @@ def test_one_call_goes_first_and_then_as_many_as_the_pace_needs() -> None:
             RateLimitInfo(wait_s=0.12, budgets=(Remaining("tokens", 0.0),)),
         ),
         ({"Retry-After": "5", "X-RateLimit-Remaining": "0", "X-RateLimit-Reset": "9"}, RateLimitInfo(wait_s=5)),
-        ({"X-EZTHROTTLE-RPS": "0", "X-EZTHROTTLE-MAX-CONCURRENT": "-1"}, RateLimitInfo(ignored=2)),
-        ({"X-EZTHROTTLE-RPS": "1e309", "RateLimit": "§%&", "X-RateLimit-Remaining": "x"}, RateLimitInfo(ignored=2)),
-        ({"X-RateLimit-Remaining": "x", "X-RateLimit-Reset": "9"}, RateLimitInfo(ignored=1)),
+        ({"X-EZTHROTTLE-RPS": "0", "X-EZTHROTTLE-MAX-CONCURRENT": "-1"}, RateLimitInfo()),
+        ({"X-EZTHROTTLE-RPS": "1e309", "RateLimit": "§%&", "X-RateLimit-Remaining": "x"}, RateLimitInfo()),
+        ({"X-RateLimit-Remaining": "x", "X-RateLimit-Reset": "9"}, RateLimitInfo()),
         ({"Content-Type": "text/plain"}, RateLimitInfo()),
     ],
 )
@@ -268,7 +268,6 @@ def test_every_family_of_headers_is_read_and_garbage_ignored(headers: dict[str, 
         rps=pytest.approx(expected.rps) if expected.rps else expected.rps,
         max_concurrent=expected.max_concurrent,
         wait_s=pytest.approx(expected.wait_s) if expected.wait_s else expected.wait_s,
-        ignored=expected.ignored,
         budgets=expected.budgets,
     )
 

@@ -144,22 +144,22 @@ def test_an_engine_may_die_while_the_end_of_a_call_is_kept_in_two_parts(
     dead = threading.Event()
     for part in store_of(first).shards:
 
-        def tell(command: Command, *told: Any, tell: Any = part._batcher.post, **options: Any) -> None:
+        def tell(command: Command, *told: Any, tell: Any = part.batcher.post, **options: Any) -> None:
             if command[0] == lost and elsewhere.calls:
                 dead.set()
             if not dead.is_set():
                 tell(command, *told, **options)
 
-        part._batcher.post = tell  # type: ignore[method-assign]
+        part.batcher.post = tell  # type: ignore[method-assign]
     first.submit_job(url=destination.url, on_success={"url": elsewhere.url})
     assert dead.wait(5)
     for part in store_of(first).shards:
-        part._batcher.set_worker(False)  # it says nothing more
+        part.batcher.set_worker(False)  # it says nothing more
     second = clients()
     until(lambda: not (second.waiting or kept(second, "tickets")))
     assert (len(destination.calls), len(elsewhere.calls)) == (1, calls)
     for part in store_of(first).shards:
-        del part._batcher.post  # so that it can be closed
+        del part.batcher.post  # so that it can be closed
 
 
 def test_calls_go_on_once_each_while_their_queue_moves_to_another_node(clients: Clients, destination: API) -> None:

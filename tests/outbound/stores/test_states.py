@@ -122,9 +122,11 @@ class RedisDriver(Driver):
     def __init__(self, store: RedisStore) -> None:
         super().__init__(store)
         self._leases: dict[str, tuple[Shard, bytes, PendingJob]] = {}
-        store.stop_receiving()
+        for shard in store.shards:
+            shard.stop_receiving()
         store.start_worker(self._on_message)
-        store.stop_receiving()
+        for shard in store.shards:
+            shard.stop_receiving()
 
     def take(self, job_id: str) -> PendingJob:
         give_up_at = time.monotonic() + 30
