@@ -1,0 +1,225 @@
+"""``strategy = "moving-window"`` in apps: on a tier, a route and a view, in memory and over three workers."""
+
+from __future__ import annotations
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from ezthrottle_provider.loops import is_in_loop
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.rolling_windows import SharedWindows
+from tests.helpers import until
+from tests.integrations.deployments import ADDRESS, Deployment, in_process, in_servers
+
+MOVING = {"quota": "10/minute", "strategy": "moving-window"}
+PLACES = {
+    "tier": ("/work", {"tiers": {"default": MOVING}}),
+    "route": ("/work", {"routes": [{"path": "/work", **MOVING}]}),
+    "view": ("/view", {}),
+}
+FASTAPI = ["fastapi/named/asgi", "fastapi/named-async/asgi"]
+OTHERS = ["flask/named/wsgi", "drf/named/wsgi", "drf/found/asgi", "ninja/found/wsgi", "ninja/named/asgi"]
+IN_LOOP = ["fastapi/named-in-loop/asgi", "ninja/found/asgi"]  # they name the customer where nothing may block
+CELLS = [
+    (app, place)
+    for app in (*FASTAPI, *OTHERS, *IN_LOOP)
+    for place in PLACES
+    if place != "view" or not app.startswith("fastapi")  # its dependency takes no quota
+]
+
+
+@pytest.fixture(scope="module")
+def local():
+    with in_process() as hosts:
+        yield hosts
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with in_servers() as hosts:
+        yield hosts
+
+
+@pytest.fixture(params=["in memory", "in Redis"])
+def redis(request):
+    return request.getfixturevalue("store_server") if request.param == "in Redis" else None
+
+
+def send(site, number, url="/work", *, kind="bearer token", user=1, method="GET"):
+    return [site.send(url, site.credential(kind, user), method).status_code for _ in range(number)]
+
+
+def served_at(site, url, gaps_s):
+    """Send a request after each gap; return the times of those that are served."""
+    clock, times = site.workers[0].clock, []
+    for gap_s in gaps_s:
+        clock.advance(gap_s)
+        response = site.send(url, site.credential("new token", 1))
+        if response.status_code == 200:
+            times.append(clock())
+        else:
+            assert (429, True) == (response.status_code, 1 <= int(response.headers["retry-after"]) <= 61)
+    assert len(times) == site.runs
+    return times
+
+
+def most_in_a_minute(times):
+    return max(sum(start <= time < start + 60 for time in times) for start in times)
+
+
+AROUND_THE_EDGE = [0, 59, *[0] * 11, 1.1, *[0] * 11]
+
+
+@pytest.mark.parametrize(("app", "place"), CELLS)
+def test_no_sixty_seconds_have_more_than_ten_requests(local, app, place):
+    url, options = PLACES[place]
+    gaps_s = [*AROUND_THE_EDGE, *random.Random(47).choices([0, 0.1, 1, 7, 20], k=25)]
+    with Deployment(local, app, has_fake_clock=True, **options) as site:
+        times = served_at(site, url, gaps_s)
+    assert (10, True) == (most_in_a_minute(times), len(times) > 20)
+
+
+def test_a_fixed_window_lets_nineteen_through(local):
+    with Deployment(local, FASTAPI[0], has_fake_clock=True, tiers={"default": {"quota": "10/minute"}}) as site:
+        assert 19 == most_in_a_minute(served_at(site, "/work", AROUND_THE_EDGE))
+
+
+@pytest.mark.parametrize("strategy", ["moving-window", "sliding-window-counter"])
+@pytest.mark.parametrize("after_s", [0, 30.5, 59.9999, 60])
+def test_retry_after_is_never_zero_and_long_enough(local, strategy, after_s):
+    with Deployment(
+        local, FASTAPI[0], has_fake_clock=True, tiers={"default": {**MOVING, "strategy": strategy}}
+    ) as site:
+        assert [200] * 10 == send(site, 10)
+        site.workers[0].clock.advance(after_s)
+        responses = (site.send("/work", site.credential("bearer token", 1)) for _ in range(11))
+        wait_s = int(next(one for one in responses if one.status_code == 429).headers["retry-after"])
+        site.workers[0].clock.advance(wait_s)
+        assert (True, [200]) == (wait_s >= 1, send(site, 1))
+
+
+@pytest.mark.parametrize(
+    ("hosts", "app", "place"),
+    [
+        *(("local", app, "tier") for app in (*FASTAPI, IN_LOOP[0])),
+        *(pytest.param("servers", *cell, marks=pytest.mark.promise) for cell in CELLS),
+    ],
+)
+def test_three_workers_serve_exactly_ten_of_a_burst(request, store_server, hosts, app, place):
+    url, options = PLACES[place]
+    with (
+        Deployment(request.getfixturevalue(hosts), app, store_server, **options) as site,
+        ThreadPoolExecutor(8) as pool,
+    ):
+        bursts = [pool.submit(send, site, 5, url, kind="new token", method="POST") for _ in range(8)]
+        statuses = sorted(status for burst in bursts for status in burst.result())
+        assert [200] * 10 + [429] * 30 == statuses
+        if app in IN_LOOP:  # Redis is asked after the handler, and the log says so
+            assert site.runs <= 10 * site.size
+            assert all("W041" in dict(state["warnings"]) for state in site.control())
+        else:
+            assert 10 == site.runs
+
+
+@pytest.mark.parametrize("app", [*FASTAPI, IN_LOOP[0], "flask/named/wsgi"])
+def test_no_request_fails_when_redis_is_killed_and_each_worker_keeps_the_quota(local, own_server, app):
+    with Deployment(local, app, own_server, tiers={"default": MOVING}) as site:
+        assert [200] * 6 == send(site, 6)
+        own_server.kill()
+        statuses = send(site, 36)
+        assert ({200, 429}, True) == (set(statuses), 4 <= statuses.count(200) <= 10 * site.size - 6)
+        assert [200] == send(site, 1, user=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("app", [*FASTAPI, *IN_LOOP])
+def test_the_event_loop_never_waits_for_a_redis_that_hangs(local, own_server, monkeypatch, app):
+    waits = []  # for each call to Redis: whether it is made in the event loop
+    original = RedisClient.call
+    monkeypatch.setattr(RedisClient, "call", lambda *args, **kw: waits.append(is_in_loop()) or original(*args, **kw))
+    with Deployment(local, app, own_server, tiers={"default": MOVING}) as site:
+        assert [200] * 3 == send(site, 3)
+        own_server.pause()
+        try:
+            with ThreadPoolExecutor(6) as pool:
+                assert [[200]] * 6 == list(pool.map(lambda user: send(site, 1, user=user), range(1, 7)))
+        finally:
+            own_server.resume()
+    assert {False} == set(waits)
+
+
+@pytest.mark.parametrize("app", ["fastapi/named/asgi", "flask/named/wsgi", "drf/found/wsgi"])
+def test_only_responses_with_one_of_the_quota_statuses_count(local, redis, app):
+    routes = [{"path": "/work", **MOVING, "quota_statuses": [401]}]
+    with Deployment(local, app, redis, routes=routes) as site:
+        assert [200] * 15 == send(site, 15, kind="new token", method="POST")
+        if redis is not None:  # hits are taken back in the background
+            until(lambda: not hits_in(redis), within_s=5)
+        assert [401] * 10 + [429] * 5 == [site.send("/work", method="POST").status_code for _ in range(15)]
+
+
+def hits_in(redis):
+    return sum(redis.ask("LLEN", text(key)) for key in redis.ask("KEYS", "*moving-window"))
+
+
+def text(reply):
+    return reply.decode() if isinstance(reply, bytes) else reply
+
+
+@pytest.mark.parametrize("app", ["fastapi/named/asgi", "flask/named/wsgi"])
+def test_customers_leave_the_moving_window_of_their_address_whole(local, redis, app):
+    with Deployment(local, app, redis, tiers={"unverified": {**MOVING, "quota": "2/minute"}}) as site:
+        with ThreadPoolExecutor(10) as pool:
+            assert [[200]] * 20 == list(pool.map(lambda user: send(site, 1, user=user), range(1, 21)))
+        until(lambda: [[0]] * site.size == [state["used"] for state in site.control(account=ADDRESS)], within_s=5)
+        assert [200, 200, 429, 429] == [site.send("/public").status_code for _ in range(4)]
+
+
+@pytest.mark.parametrize("app", ["fastapi/named/asgi", "flask/named/wsgi"])
+def test_a_new_customer_is_served_after_anonymous_callers_have_filled_the_window(local, redis, app):
+    with Deployment(local, app, redis, tiers={"unverified": {**MOVING, "quota": "2/minute"}}) as site:
+        assert [200, 200, 429] == [site.send("/public").status_code for _ in range(3)]
+        assert [200] * 4 == send(site, 4, kind="new token")
+        invented = [site.credential("new token", 2, is_valid=False) for _ in range(6)]
+        assert [429] * 6 == [site.send("/public", headers).status_code for headers in invented]
+
+
+def test_first_requests_on_one_worker_do_not_fill_the_window_of_a_route_for_another(local, store_server):
+    routes = [{"path": "/work", **MOVING, "quota": "2/minute"}]
+    with Deployment(local, "flask/named/wsgi", store_server, routes=routes) as site, ThreadPoolExecutor(10) as pool:
+        assert [[200]] * 20 == list(pool.map(lambda user: send(site, 1, user=user), range(1, 21)))
+
+
+@pytest.mark.parametrize("app", ["drf/found/wsgi", "ninja/found/wsgi"])
+def test_a_worker_does_no_work_for_a_user_who_has_filled_the_window_elsewhere(local, store_server, app):
+    with Deployment(local, app, store_server, tiers={"default": {**MOVING, "quota": "2/minute"}}) as site:
+        assert ([200, 200, 429], 2) == (send(site, 3, method="POST"), site.runs)
+
+
+def test_usage_credit_and_reset_apply_to_all_workers(local, redis):
+    with Deployment(local, FASTAPI[0], redis, tiers={"default": MOVING}) as site:
+        provider = site.workers[0].provider
+        assert [200] * 10 + [429] * 3 == send(site, 13)
+        [usage] = provider.usage(1)
+        assert (10, 10, 0, True) == (usage.amount, usage.used, usage.left, 0 < usage.reset_s <= 61)
+        provider.credit("1", 3)
+        assert [3] == [usage.left for usage in provider.usage(1)]
+        assert [200] * 3 + [429] * 3 == send(site, 6)
+        for worker in site.workers:
+            worker.provider.reset_quotas()
+        assert [0] == [usage.used for usage in provider.usage(1)]
+        assert [200] * 10 + [429] == send(site, 11)
+
+
+def test_only_a_route_with_a_strategy_makes_a_round_trip(local, store_server, monkeypatch):
+    calls = []
+    original = SharedWindows.run
+    monkeypatch.setattr(SharedWindows, "run", lambda *args: calls.append(args[1]) or original(*args))
+    options = {"tiers": {"default": {"quota": "1000/hour"}}}
+    with Deployment(local, "flask/named/wsgi", store_server, **options) as site:
+        assert [200] * 3 == send(site, 3, "/view")
+        calls.clear()
+        assert ([200] * 9, []) == (send(site, 9), calls)
+        assert ([200] * 6, ["hit"] * 6) == (send(site, 6, "/view"), calls)

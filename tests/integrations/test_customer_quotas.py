@@ -1,0 +1,119 @@
+"""An app names its customers, or its framework does: quotas hold with any framework, credential and worker count."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+
+from tests.helpers import until
+from tests.integrations.deployments import ADDRESS, CREDENTIALS, STABLE, Deployment, in_process, in_servers
+
+APPS = [
+    "fastapi/named/asgi",
+    "fastapi/named-in-loop/asgi",
+    "flask/named/wsgi",
+    *(f"{name}/{how}/{on}" for name in ("drf", "ninja") for how in ("named", "found") for on in ("wsgi", "asgi")),
+    "django/found/wsgi",  # Django's own users have sessions, and so only cookies
+    "django/found/asgi",
+]
+PLACES = {"one worker": (), "three providers": pytest.mark.promise, "three servers": pytest.mark.promise}
+CELLS = [
+    pytest.param((app, kind, where), id=f"{app}, {kind}, {where}", marks=marks)
+    for where, marks in PLACES.items()
+    for app in APPS
+    for kind in CREDENTIALS
+    if "cookie" in kind or not app.startswith("django/")
+]
+TIERS = {"default": {"quota": "5/hour"}, "unverified": {"quota": "2/hour"}}
+SLACK = 2 * 3  # with Redis: two requests for each process (``quotas/store.py``)
+
+
+@pytest.fixture(scope="module")
+def local():
+    with in_process() as hosts:
+        yield hosts
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with in_servers() as hosts:
+        yield hosts
+
+
+@pytest.fixture(params=CELLS)
+def cell(request):
+    return request.param
+
+
+@pytest.fixture
+def kind(cell):
+    return cell[1]
+
+
+@pytest.fixture
+def deploy(cell, request):
+    app, _, where = cell
+    hosts = request.getfixturevalue("servers" if where == "three servers" else "local")
+    return partial(Deployment, hosts, app, None if where == "one worker" else request.getfixturevalue("store_server"))
+
+
+def send_in_turn(site, account, requests):
+    """Return the statuses. Each counted request reaches Redis before the next, so a busy machine adds no slack."""
+    statuses = []
+    for request in requests:
+        statuses.append(site.send(*request).status_code)
+        if site.size > 1 and statuses[-1] != 429:
+            counted = len(statuses) - statuses.count(429)
+            until(lambda: all(state["used"] >= [counted] for state in site.control(account=account)), within_s=10)  # noqa: B023
+    return statuses
+
+
+def assert_holds(site, quota, statuses, status=200):
+    assert [status] * quota == statuses[:quota]
+    assert {status, 429} == set(statuses)
+    assert statuses.count(status) <= quota + SLACK * (site.size > 1)
+
+
+def test_a_quota_of_five_serves_five_and_no_other_request_does_any_work(deploy, kind):
+    with deploy(tiers=TIERS) as site:
+        statuses = send_in_turn(site, "id:1", [("/work", site.credential(kind, 1)) for _ in range(15)])
+        assert_holds(site, 5, statuses)
+        assert statuses.count(200) == site.runs
+        assert 200 == site.send("/work", site.credential(kind, 2)).status_code
+
+
+def test_customers_neither_meet_nor_use_the_anonymous_quota_of_their_address(deploy, kind):
+    with deploy(tiers=TIERS) as site, ThreadPoolExecutor(10) as pool:
+        slow = [
+            pool.submit(site.send, "/work", {**site.credential(kind, user), "x-hold": "1"}) for user in range(1, 11)
+        ]
+        try:
+            until(lambda: site.runs == 10 or any(one.done() for one in slow), within_s=10)
+        finally:
+            site.control("release")
+        assert [200] * 10 == [one.result().status_code for one in slow]
+        assert [200] * 6 == [site.send("/work", site.credential(kind, user)).status_code for user in range(8, 14)]
+        statuses = send_in_turn(site, ADDRESS, [("/public",)] * 10)
+        assert_holds(site, 2, statuses)
+
+
+@pytest.mark.parametrize(("url", "status"), [("/work", 401), ("/public", 200)])
+def test_invented_credentials_get_only_the_anonymous_quota(deploy, kind, url, status):
+    with deploy(tiers=TIERS) as site:
+        invented = [(url, site.credential(kind, user, is_valid=False)) for user in range(1, 13)]
+        statuses = send_in_turn(site, ADDRESS, invented)
+        assert_holds(site, 2, statuses, status)
+        assert site.runs <= (statuses.count(200) + site.size if status == 200 else 0)  # one probation for each worker
+
+
+def test_a_flood_queues_as_its_account_or_the_log_says_once_why_not(deploy, kind):
+    with deploy(tiers={"default": {"quota": "100/hour"}}) as site:
+        assert {200} == {site.send("/work", site.credential(kind, 1)).status_code for _ in range(20 * site.size)}
+        for state in site.control():
+            causes = [text for id_, text in state["warnings"] if id_ == "W038"]
+            if kind in STABLE:
+                assert (["id:1"] * 19, []) == (state["queued_as"][1:], causes)
+            else:
+                assert [True] == [("no key" if kind == "own header" else "changes") in cause for cause in causes]
