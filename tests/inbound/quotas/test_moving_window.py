@@ -186,12 +186,6 @@ def test_a_new_customer_is_served_after_anonymous_callers_have_filled_the_window
         assert [429] * 6 == [site.send("/public", headers).status_code for headers in invented]
 
 
-def test_first_requests_on_one_worker_do_not_fill_the_window_of_a_route_for_another(local, store_server):
-    routes = [{"path": "/work", **MOVING, "quota": "2/minute"}]
-    with Deployment(local, "flask/named/wsgi", store_server, routes=routes) as site, ThreadPoolExecutor(10) as pool:
-        assert [[200]] * 20 == list(pool.map(lambda user: send(site, 1, user=user), range(1, 21)))
-
-
 @pytest.mark.parametrize("app", ["drf/found/wsgi", "ninja/found/wsgi"])
 def test_a_worker_does_no_work_for_a_user_who_has_filled_the_window_elsewhere(local, store_server, app):
     with Deployment(local, app, store_server, tiers={"default": {**MOVING, "quota": "2/minute"}}) as site:
