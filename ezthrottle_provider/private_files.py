@@ -1,0 +1,48 @@
+"""Creates the files of a store so that its owner can still use them after root has run a command."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import suppress
+from pathlib import Path
+
+_user = getattr(os, "geteuid", lambda: None)  # Windows has no root
+
+
+def open_private(path: Path, flags: int, *, like: Path) -> int:
+    """Like ``os.open``, but only the owner can read a new file. Raises ``OSError``.
+
+    Root gives a new file to the owner of ``like``, and follows no link of another user, which may lead to any file.
+    """
+    if _user() != 0:
+        return os.open(path, flags, 0o600)
+    if flags & os.O_CREAT:
+        owner = owner_of(like)
+        with suppress(FileExistsError):
+            give(file := os.open(path, flags | os.O_EXCL, 0o600), owner)
+            return file
+    is_foreign = path.lstat().st_uid != 0
+    if is_foreign and path.is_symlink():
+        raise PermissionError(errno.EPERM, f"{path} is another user's symbolic link: run this as that user")
+    return os.open(path, flags | os.O_NOFOLLOW if is_foreign else flags, 0o600)
+
+
+def make_folder(path: Path) -> None:
+    """Create a folder and its parents. Root gives each to the owner of the folder above it."""
+    for folder in reversed([one for one in (path, *path.parents) if not one.exists()]):
+        folder.mkdir(exist_ok=True)
+        give(folder, owner_of(folder.parent))
+
+
+def owner_of(path: Path) -> tuple[int, int]:
+    """Return the user and group of a file or, if there is none, of the nearest folder above it."""
+    found = next(one for one in (path, *path.absolute().parents) if one.exists()).stat()
+    return found.st_uid, found.st_gid
+
+
+def give(file: Path | int, owner: tuple[int, int]) -> None:
+    """As root, change the owner of a file that this process has just created."""
+    if _user() == 0:
+        with suppress(OSError):  # root may lack this right in a container, and the file system may have no owners
+            os.chown(file, *owner, follow_symlinks=isinstance(file, int))
