@@ -107,7 +107,7 @@ def test_calls_to_one_destination_do_not_wait_for_each_other(
         return web.Response(text="all are here")
 
     destination.always = meet
-    server = servers(rps=0.1)
+    server = servers(destinations={"127.0.0.1": {"max_concurrent": 5}})
     with ThreadPoolExecutor(5) as pool:
         keys = [job(destination, receiver, str(number)) for number in range(5)]
         answers = list(pool.map(lambda asked: server.post("/proxy", json=asked).text, keys))

@@ -1,0 +1,98 @@
+"""The limits of destinations and of tenants hold on every way into the engine, from the first request on."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import httpx
+import pytest
+from aiohttp import web
+
+from ezthrottle_provider.config.outbound import load_outbound
+from ezthrottle_provider.outbound.client import EZThrottle
+from ezthrottle_provider.outbound.steps import Step, StepType
+from ezthrottle_provider.server.app import make_app
+from ezthrottle_provider.server.key_storage import key_storage_of
+from ezthrottle_provider.server.keys import Keyring
+from tests.helpers import until
+from tests.outbound.apis import API
+from tests.server.conftest import Servers, serving
+from tests.server.test_self_hosted import events, job
+
+BUDGET = {"127.0.0.1": {"budget": ["2/hour"], "rps": 1000}}
+
+
+def test_the_proxy_keeps_a_budget_on_all_servers_together(
+    servers: Servers, destination: API, receiver: API, kept_in: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pair = [servers(destinations=BUDGET)]
+    pair.append(servers(destinations=BUDGET) if "namespace" in kept_in else pair[0])
+    for number, server in enumerate(pair):
+        assert server.post("/proxy", json=job(destination, receiver, str(number), webhook_url="")).json()["ok"]
+    monkeypatch.setattr("ezthrottle_provider.server.proxy_api._POLL_S", 0.05)
+    for number, server in enumerate(pair, 2):
+        with server.stream("POST", "/proxy", json=job(destination, receiver, str(number))) as response:
+            assert "domain_degraded" == next(events(response))[1]["reason"]
+    assert 2 == len(destination.calls)
+
+
+def test_the_proxy_keeps_max_concurrent(servers: Servers, destination: API, receiver: API) -> None:
+    async def slowly(_: web.Request) -> web.Response:
+        await asyncio.sleep(0.1)
+        return web.Response()
+
+    destination.always = slowly
+    server = servers(destinations={"127.0.0.1": {"max_concurrent": 1}})
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda key: server.post("/proxy", json=job(destination, receiver, key)), "abc"))
+    assert destination.calls[2].at - destination.calls[0].at >= 0.2
+
+
+def test_the_proxy_waits_for_a_slow_answer_and_relays_even_a_500(
+    servers: Servers, destination: API, receiver: API, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def slowly(_: web.Request) -> web.Response:
+        await asyncio.sleep(1.0)
+        return web.Response(status=500, text="broken")
+
+    monkeypatch.setattr("ezthrottle_provider.server.proxy_api._POLL_S", 0.25)
+    destination.always = slowly
+    answer = servers().post("/proxy", json=job(destination, receiver))
+    assert (500, "broken", 1) == (answer.status_code, answer.text, len(destination.calls))
+
+
+def test_frugal_steps_keep_a_budget(destination: API, kept_in: dict[str, Any]) -> None:
+    with EZThrottle(**kept_in, allow_private=True, destinations=BUDGET) as client:
+        step = Step(client).url(destination.url).type(StepType.FRUGAL)
+        for done in (step.execute(), step.execute()):
+            assert 200 == done.get("status_code") or 200 == client.wait(done["job_id"], 10).status_code
+        waiting = step.local_timeout(0.05).execute()
+        assert ("queued", 2) == (waiting["status"], len(destination.calls))
+        client.cancel(waiting["job_id"])
+
+
+def test_a_new_tier_counts_at_once_and_unreadable_keys_are_not_accepted(
+    kept_in: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ezthrottle_provider.server.keys._REFRESH_INTERVAL_S", 0.0)
+    storage = key_storage_of(load_outbound(None, **kept_in))
+    key = Keyring(storage).create("acme", tier="small")[1]
+    with_key = storage.read() or b""
+    storage.change(lambda _: b"[]")
+    inbound = {"inbound": {"tiers": {"small": {"quota": "1/day"}, "large": {"quota": "100/day"}}}}
+    with serving(make_app(Keyring(storage, own="mine"), inbound=inbound, **kept_in)) as url:
+
+        def status(key: str = key, path: str = "/jobs/none") -> int:
+            return httpx.get(url + path, headers={"X-API-Key": key}).status_code
+
+        assert 401 == status()
+        storage.change(lambda _: with_key)
+        assert [404, 429] == [status(), status()]
+        storage.change(lambda _: with_key.replace(b"small", b"large"))
+        assert 404 == status()
+        storage.change(lambda _: b"damaged")
+        assert [503, 503, 404] == [status(), status("", "/ready"), status("mine")]
+        storage.change(lambda _: with_key.replace(b"small", b"large"))
+        until(lambda: [404, 200] == [status(), status("", "/ready")])
