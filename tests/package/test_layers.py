@@ -57,7 +57,7 @@ LAYERS = """
     monitor config logs
     api_keys
     customers
-    instrumentation quota_notation
+    instrumentation quota_notation private_files
     loops scheduling headers
     errors
 """
@@ -70,7 +70,6 @@ SUBDIVIDED = ("inbound", "outbound")
 KNOWN_CYCLES = frozenset(
     {
         ("outbound.stores.redis.workflows", "outbound.stores.redis.shard"),  # for a type
-        ("server.key_storage", "server.keys"),  # inside a function
     }
 )
 

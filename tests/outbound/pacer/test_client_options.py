@@ -139,12 +139,13 @@ def test_a_proxy_may_be_private_and_where_it_leads_may_not(
     resolve = socket.getaddrinfo
 
     def find(host: Any, *arguments: Any, **more: Any) -> Any:
-        return resolve(PUBLIC if host == "api.example.com" else host, *arguments, **more)
+        hosts = {"api.example.com": [PUBLIC], "mixed.example.com": [PUBLIC, "127.0.0.1"]}.get(host, [host])
+        return [address for one in hosts for address in resolve(one, *arguments, **more)]
 
     monkeypatch.setattr(socket, "getaddrinfo", find)
     options = {"allow_private": False, "proxy": destination.url}
     assert 200 == fetch("http://api.example.com/", **options)
-    for host in ("127.0.0.1:9", "localhost:9", "only-the-proxy-knows.invalid"):
+    for host in ("127.0.0.1:9", "localhost:9", "only-the-proxy-knows.invalid", "mixed.example.com"):
         with pytest.raises(REFUSED, match="forbids calls to the address of"):
             fetch(f"http://{host}/", **options)
     assert ["api.example.com"] == [call.headers["Host"] for call in destination.calls]
