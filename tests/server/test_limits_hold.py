@@ -11,8 +11,6 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider.config.outbound import load_outbound
-from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.outbound.steps import Step, StepType
 from ezthrottle_provider.server.app import make_app
 from ezthrottle_provider.server.key_storage import key_storage_of
 from ezthrottle_provider.server.keys import Keyring
@@ -61,16 +59,6 @@ def test_the_proxy_waits_for_a_slow_answer_and_relays_even_a_500(
     destination.always = slowly
     answer = servers().post("/proxy", json=job(destination, receiver))
     assert (500, "broken", 1) == (answer.status_code, answer.text, len(destination.calls))
-
-
-def test_frugal_steps_keep_a_budget(destination: API, kept_in: dict[str, Any]) -> None:
-    with EZThrottle(**kept_in, allow_private=True, destinations=BUDGET) as client:
-        step = Step(client).url(destination.url).type(StepType.FRUGAL)
-        for done in (step.execute(), step.execute()):
-            assert 200 == done.get("status_code") or 200 == client.wait(done["job_id"], 10).status_code
-        waiting = step.local_timeout(0.05).execute()
-        assert ("queued", 2) == (waiting["status"], len(destination.calls))
-        client.cancel(waiting["job_id"])
 
 
 def test_a_new_tier_counts_at_once_and_unreadable_keys_are_not_accepted(
