@@ -17,7 +17,6 @@ from ezthrottle_provider.outbound.jobs.states import (
     DUE_ON_HOLD,
     DUE_OTHER_SHARD,
     MIN_DUE_TIME,
-    TRANSITIONS,
     FinishedJob,
     JobLink,
     JobOutcome,
@@ -34,6 +33,25 @@ from ezthrottle_provider.outbound.stores.redis.store import RedisStore
 from ezthrottle_provider.outbound.stores.sqlite.backup import back_up
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 from tests.outbound.conftest import Clients
+
+# Any unfinished job can finish: by its own outcome, a cancellation or a linked job. A webhook job also finishes early
+# if a waiting client has received the result. Any unfinished job can become ON_HOLD, but only its copy in a backup.
+ENDED = {JobState.COMPLETED, JobState.FAILED}
+WAITING = {JobState.READY, JobState.SCHEDULED}
+
+TRANSITIONS: dict[JobState | None, set[JobState | None]] = {
+    None: {*WAITING, JobState.BLOCKED},  # submit
+    JobState.READY: {JobState.RUNNING, JobState.ON_HOLD, *ENDED},
+    # A job stays SCHEDULED while its submitter sends the first attempt itself, so it may move on like a RUNNING job.
+    JobState.SCHEDULED: {JobState.RUNNING, JobState.READY, JobState.BLOCKED, JobState.ON_HOLD, *ENDED},
+    JobState.BLOCKED: {*WAITING, JobState.ON_HOLD, *ENDED},  # the job ahead of it has finished
+    JobState.ON_HOLD: {*WAITING, *ENDED},  # release
+    # Queued again (a retry, a missed send time, a dead worker), or BLOCKED until its fallback or race has finished.
+    JobState.RUNNING: {*WAITING, JobState.BLOCKED, JobState.ON_HOLD, *ENDED},
+    JobState.COMPLETED: {JobState.READY, JobState.BLOCKED, None},  # ``retry``, or deletion
+    JobState.FAILED: {JobState.READY, JobState.BLOCKED, None},
+}
+"""The states that may follow each state. None is a job that is not in the store."""
 
 Move = tuple[JobState | None, JobState | None]
 
