@@ -91,6 +91,7 @@ async def test_no_method_for_event_loops_blocks_the_loop() -> None:
         **dict.fromkeys(("receiver", "resend_events"), ("https://hooks.example.com",)),
         "send_event": ("https://hooks.example.com", "order.paid"),
         "forget": ("acme",),
+        "cancel_many": (["0" * 32],),
     }
     # ``call`` asks no server.
     names = {name for name in vars(AsyncEZThrottle) if not name.startswith("_")} - {"close", "events", "call"}
