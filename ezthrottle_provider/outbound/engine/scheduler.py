@@ -30,17 +30,18 @@ from ezthrottle_provider.outbound.settings import DestinationSettings, Settings
 from ezthrottle_provider.outbound.stores.rows import DELIVERIES, StoredQueue
 from ezthrottle_provider.scheduling import Flow
 from ezthrottle_provider.scheduling.callers import Limits as Weight
-from ezthrottle_provider.scheduling.round_robin import RoundRobin
+from ezthrottle_provider.scheduling.round_robin import EVICTION_STEPS, RoundRobin
 
 from .queues import BufferedQueue, PrefetchBudget, ReadRows
 
-_MAX_EVICTION_STEPS: Final = 250  # calls of ``RoundRobin.evict_idle``, each of which checks four users
 _QUANTUM: Final = 1 / 8192  # credit per round; below a request's cost even at weight 1,000: a turn is one request
 # A request to a strict destination is prepared this much before its send time, and then waits for that time. Otherwise
 # the time to prepare it would lower the rate.
 _HEAD_START_S: Final = 0.003
 _SHARED_USER: Final = "\0shared"  # names the flow for users without a turn of their own; no user id contains NUL
 _KEEP_LEARNED_LIMITS_S: Final = 3600.0  # after a key's last job
+
+_Name = tuple[str, str]  # of a scheduler: (origin, key)
 
 
 class JobQueue(BufferedQueue):
@@ -78,8 +79,8 @@ class Destination:
 class KeyScheduler:
     """Chooses the next job of one API key at one destination. Times are monotonic seconds."""
 
-    def __init__(self, name: tuple[str, str], destination: Destination, limiter: RateLimiter) -> None:
-        self.name = name  # (origin, key)
+    def __init__(self, name: _Name, destination: Destination, limiter: RateLimiter, changed: set[_Name]) -> None:
+        self.name = name
         self.destination = destination
         self.label = " ".join(name)  # identifies the key in saved cooldowns, and in messages between workers
         self.limiter = limiter
@@ -95,7 +96,7 @@ class KeyScheduler:
         # Hedges go before any queue. Each entry sends one; its argument is the function that releases the hedge's slot.
         self.waiting_hedges: deque[Callable[[Callable[[], object]], None]] = deque()
         self._sleeping: list[tuple[float, int, JobQueue]] = []  # a heap of the queues that become ready later
-        self._serial = 0  # breaks ties in the heap
+        self._changed = changed  # the keys that ``QueueRegistry.evict_idle`` checks next
 
     def flow(self, user: str, tier: str, weights: Mapping[str, Weight]) -> Flow:
         """Return a user's flow in the round robin, with any debt from earlier jobs. ``weights`` is keyed by tier."""
@@ -123,8 +124,7 @@ class KeyScheduler:
             self.round_robin.note_end(flow, now)
         if at < queue.wake_at:
             queue.wake_at = at
-            self._serial += 1
-            heappush(self._sleeping, (at, self._serial, queue))
+            heappush(self._sleeping, (at, id(queue), queue))  # the id breaks ties
 
     def refresh(self, queue: JobQueue, now: float, now_ms: float) -> None:
         """Recompute when a queue is ready. ``now_ms`` is ``now`` in ms since the epoch."""
@@ -193,13 +193,19 @@ class KeyScheduler:
     def finish(self) -> None:
         self.in_flight -= 1
         self.destination.in_flight -= 1
+        self._changed.add(self.name)
 
-    def evict_idle(self, now: float) -> None:
-        """Evict a bounded number of idle users whose debt has expired."""
-        for _ in range(_MAX_EVICTION_STEPS):
-            if self.round_robin.next_eviction_at > now:
-                break
-            self.round_robin.evict_idle(now)
+    def evict_idle_users(self, now: float) -> None:
+        """Evict the idle users without debt. While no job is ready or running, no one is owed a turn: all debt ends."""
+        round_robin, flows = self.round_robin, self.round_robin.children.values()
+        if flows and not (round_robin.active_count or self.in_flight):
+            round_robin.virtual_time = max(round_robin.virtual_time, *(flow.virtual_service for flow in flows))
+        for _ in range(0, len(flows) + 1, EVICTION_STEPS):  # once over all users
+            round_robin.evict_idle(now)
+        if round_robin.recent.first is not None:  # these have not been idle for long enough
+            self._changed.add(self.name)
+        if not self.queue_count:
+            self._sleeping.clear()  # the queues of cancelled jobs
 
 
 class QueueRegistry:
@@ -212,7 +218,10 @@ class QueueRegistry:
         self._read = read
         self._budget = PrefetchBudget()
         self.destinations: dict[str, Destination] = {}  # those in use, by origin
-        self._schedulers: dict[tuple[str, str], KeyScheduler] = {}
+        self.schedulers: dict[_Name, KeyScheduler] = {}
+        self._changed: set[_Name] = set()  # keys that may have become idle since the last ``evict_idle``
+        self._expiries: list[tuple[float, _Name]] = []  # a heap of when idle keys may be evicted
+        self._expiring: set[_Name] = set()  # the keys in that heap
 
     def open(self, stored: StoredQueue) -> JobQueue:
         origin, key, user = stored.name
@@ -233,11 +242,6 @@ class QueueRegistry:
         queue.flow = flow
         return True
 
-    def release(self, queue: JobQueue, pending: PendingJob, now: float) -> None:
-        """Unload a finished job, and close its queue if that is now empty."""
-        queue.release(pending)
-        self.close_if_empty(queue, now)
-
     def close_if_empty(self, queue: JobQueue, now: float) -> None:
         """Drop a queue without jobs. Its user's debt and its key's learned limits remain for a while."""
         if not queue.empty or queue.number not in self.queues:
@@ -245,6 +249,8 @@ class QueueRegistry:
         queue.scheduler.set_ready_at(queue, now, inf)
         queue.scheduler.queue_count -= 1
         queue.scheduler.destination.awaiting_retry_budget.pop(queue, None)
+        queue.scheduler.round_robin.note_end(queue.own_flow, now)  # also a user whose job never became ready
+        self._changed.add(queue.scheduler.name)
         del self.queues[queue.number]
 
     def statuses(self, waiting: Mapping[str, int]) -> list[DestinationStatus]:
@@ -252,7 +258,7 @@ class QueueRegistry:
         rates: dict[str, float] = {}
         budgets: dict[str, dict[str, tuple[float, float]]] = {}
         now = time.monotonic()
-        for (origin, _), scheduler in list(self._schedulers.items()):
+        for (origin, _), scheduler in list(self.schedulers.items()):
             rates[origin] = rates.get(origin, 0.0) + scheduler.limiter.rps
             if scheduler.budget_state is not None:
                 lowest = budgets.setdefault(origin, {})  # by unit: (remaining, amount) of the most depleted budget
@@ -273,12 +279,25 @@ class QueueRegistry:
         ]
 
     def evict_idle(self, now: float) -> None:
-        for name, scheduler in list(self._schedulers.items()):
-            scheduler.evict_idle(now)
-            is_used = not scheduler.cooldowns.is_expired(now) or scheduler.queue_count or scheduler.in_flight
-            if is_used or not scheduler.limiter.is_evictable(now, _KEEP_LEARNED_LIMITS_S):
+        """Evict idle users, keys and destinations. Only keys that were used or have expired cost any work."""
+        while self._expiries and self._expiries[0][0] <= now:
+            self._expiring.remove(name := heappop(self._expiries)[1])
+            self._changed.add(name)
+        changed = [self.schedulers[name] for name in self._changed if name in self.schedulers]
+        self._changed.clear()
+        for scheduler in changed:
+            scheduler.evict_idle_users(now)
+            name, limiter = scheduler.name, scheduler.limiter
+            at = max(scheduler.cooldowns.expires_at(now), limiter.expires_at(_KEEP_LEARNED_LIMITS_S))
+            if scheduler.queue_count or scheduler.in_flight or name in self._changed or name in self._expiring:
+                continue  # it will be checked again
+            if at > now:
+                self._expiring.add(name)
+                heappush(self._expiries, (at, name))
                 continue
-            del self._schedulers[name]
+            del self.schedulers[name]
+            if scheduler.timer is not None:  # for a cancelled job; it would keep the key in memory until it is due
+                scheduler.timer.cancel()
             scheduler.destination.scheduler_count -= 1
             if not scheduler.destination.scheduler_count:
                 del self.destinations[name[0]]
@@ -291,18 +310,20 @@ class QueueRegistry:
     def find(self, label: str) -> KeyScheduler | None:
         """Return the scheduler with this label, if there is one."""
         origin, _, key = label.partition(" ")
-        return self._schedulers.get((origin, key))
+        return self.schedulers.get((origin, key))
 
     def scheduler(self, origin: str, key: str, user: str) -> KeyScheduler:
         """Return the scheduler of an API key, or of one user of the key if the destination limits per user."""
         settings = self._settings.for_origin(origin, key == DELIVERIES)  # True selects the settings for webhooks
         name = (origin, f"{key}/{user}" if settings.per_user else key)
-        scheduler = self._schedulers.get(name)
+        scheduler = self.schedulers.get(name)
         if scheduler is None:
             destination = self.destinations.get(origin)
             if destination is None:
                 destination = Destination(self._settings.for_origin(origin), paused=origin in self.paused)
                 self.destinations[origin] = destination
             destination.scheduler_count += 1
-            scheduler = self._schedulers[name] = KeyScheduler(name, destination, RateLimiter(settings.rate))
+            scheduler = KeyScheduler(name, destination, RateLimiter(settings.rate), self._changed)
+            self.schedulers[name] = scheduler
+            self._changed.add(name)
         return scheduler

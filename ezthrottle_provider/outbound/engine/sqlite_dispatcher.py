@@ -338,7 +338,8 @@ class SQLiteDispatcher(Dispatcher):
             for job_id, outcome in linked:
                 self._engine.abort_job(job_id, outcome)
             for queue, finished in batch:
-                self._registry.release(queue, finished.pending, time.monotonic())
+                queue.release(finished.pending)
+                self._registry.close_if_empty(queue, time.monotonic())
             self._count_saved(sum(_unsaved_weight(finished) for _, finished in batch))
 
     def _count_saved(self, results: int) -> None:

@@ -109,7 +109,15 @@ def test_notes_are_bounded_and_end() -> None:
     for number in range(1_100):
         refuse(pauses, 1.0, (f"r{number}",), "recipient")
     assert (True, 601.0) == (len(pauses.deadlines) <= 1_000, limits.not_before)
-    assert pauses.is_expired(800.0)
+    assert 601.0 <= pauses.expires_at(2.0) < 800.0
+    assert pauses.expires_at(800.0) < 0.0
+
+
+@pytest.mark.parametrize(("at", "key_waits"), [(100.0, False), (3_000.0, True)])
+def test_a_scope_that_was_limited_long_ago_explains_no_new_429(at: float, key_waits: bool) -> None:
+    pauses, limits = refused(about="recipient", wait_s=1.0)
+    refuse(pauses, at, ANNA)
+    assert key_waits == (limits.not_before > at)
 
 
 @given(st.lists(st.tuples(st.sampled_from([ANNA, ANNA_TOO, BEN, OTHER_SHOP]), st.sampled_from([0, 1, 30]))))
