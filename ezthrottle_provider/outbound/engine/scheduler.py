@@ -105,6 +105,7 @@ class KeyScheduler:
         if flow is None:  # the ``True`` below is ``verified``, which matters only for inbound callers
             flow = round_robin.children[user] = Flow(user, weights[tier], True, key=user, parent=round_robin, tier=tier)
             flow.context = {}  # the user's queues that are ready now
+            del flow.customer  # unused here, and a reference cycle: an idle process never collects those
         return flow
 
     def set_ready_at(self, queue: JobQueue, now: float, at: float) -> None:

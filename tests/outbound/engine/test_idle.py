@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import cProfile
+import gc
 import pstats
+import weakref
 from collections.abc import Callable
 from functools import partial
 
@@ -91,6 +93,17 @@ def test_the_users_of_a_burst_are_evicted_at_once_although_their_key_is_kept(reg
     assert 2_001 == len(scheduler.round_robin.children), "control: they were active a moment ago"
     registry.evict_idle(12.0)
     assert ({}, []) == (scheduler.round_robin.children, scheduler._sleeping)
+
+
+def test_an_evicted_key_is_freed_without_the_garbage_collector(registry: QueueRegistry) -> None:
+    gc.disable()
+    try:
+        call(registry, 1, "key")
+        [round_robin] = [weakref.ref(scheduler.round_robin) for scheduler in registry.schedulers.values()]
+        registry.evict_idle(4_000.0)
+        assert round_robin() is None
+    finally:
+        gc.enable()
 
 
 def test_a_user_keeps_its_debt_while_another_waits(registry: QueueRegistry) -> None:
