@@ -16,6 +16,7 @@ import pytest
 
 from ezthrottle_provider.errors import AdmissionError, StoreError, StoreInUseError
 from ezthrottle_provider.outbound.client import EZThrottle
+from ezthrottle_provider.outbound.jobs.deliveries import parse_event
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import (
     OUTAGE,
@@ -224,7 +225,7 @@ def test_what_ended_long_ago_is_forgotten_and_no_id_is_used_again(tmp_path: Path
     store.close()
 
 
-def test_an_idle_store_does_not_read_its_results_at_every_sweep(tmp_path: Path) -> None:
+def test_results_are_not_read_until_they_expire(tmp_path: Path) -> None:
     now = [1_000_000.0]
     with closing(SQLiteStore(tmp_path / "jobs.db", retention_s=86_400, clock=lambda: now[0])) as store:
         waiting: list[PendingJob] = []
@@ -239,10 +240,32 @@ def test_an_idle_store_does_not_read_its_results_at_every_sweep(tmp_path: Path) 
             while store.purge():
                 pass
 
-        assert steps_of(lambda: sweep_after(10), store._file.writer) > len(waiting), "control: the first reads all"
-        assert steps_of(lambda: [sweep_after(10) for _ in range(30)], store._file.writer) < len(waiting)
-        sweep_after(86_400)
+        assert steps_of(lambda: [sweep_after(8_000) for _ in range(10)], store._file.writer) < len(waiting)
+        assert steps_of(lambda: sweep_after(8_000), store._file.writer) > len(waiting), "control: they have expired"
         assert [] == store.reader.list_records()
+
+
+def test_missed_events_are_checked_rarely_and_hide_no_expired_job(tmp_path: Path) -> None:
+    now = [2_000_000.0]
+    with closing(SQLiteStore(tmp_path / "jobs.db", retention_s=86_400, clock=lambda: now[0])) as store:
+        waiting: list[PendingJob] = []
+        store.on_queued = lambda queue, work: waiting.append(work)
+        event = {"type": "tick", "data": 1, "receivers": [f"https://example.com/{number}" for number in range(600)]}
+        *_, missed, plain = store.submit([*parse_event(event, "", now[0]), job()])
+        ended = threading.Event()
+        failures = [FinishedJob(work, JobOutcome(reason="timeout"), 1) for work in waiting]
+        store.finish(failures, lambda found, error: ended.set())
+        assert ended.wait(60)
+
+        def kept_after(seconds: float) -> list[bool]:
+            now[0] += seconds
+            while store.purge():
+                pass
+            return [store.reader.find(one.id) is not None for one in (missed, plain)]
+
+        assert [True, False] == kept_after(86_401)
+        assert steps_of(lambda: kept_after(10), store._file.writer) < len(waiting)
+        assert [False, False] == kept_after(14 * 86_400)
 
 
 @pytest.mark.parametrize("priority", [0, 5, 9])
