@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.errors import ServerUnreachableError
+from ezthrottle_provider.errors import ServerUnreachableError, StoreInUseError
 from ezthrottle_provider.outbound.backends.shared_sqlite import StorePeer
 from tests.helpers import until
 from tests.outbound.apis import API
@@ -183,3 +183,61 @@ def test_the_workers_of_a_web_server_share_one_file(tmp_path: Path, destination:
     finally:
         server.terminate()
         server.wait(20)
+
+
+def test_a_client_that_is_made_while_the_owner_does_not_answer_starts_by_itself(
+    clients: Clients, destination: API
+) -> None:
+    owner = clients(idle=True)
+    owner.submit_job(url=destination.url)
+    successor = clients()
+    owner.close()
+    until(lambda: destination.calls)
+    assert not successor.stands_by
+
+
+def test_a_second_client_is_told_which_of_its_settings_do_not_apply(
+    clients: Clients, destination: API, caplog: pytest.LogCaptureFixture
+) -> None:
+    same = {"encryption_key": "k" * 32, "destinations": {"a.example": {"judge": lambda answer: None}}}
+    for options in (same, same, {"idle": True, "rps": 2, "grace": 25}):
+        clients(**options)
+    assert [] == caplog.messages
+    other = clients(encryption_key="k" * 32, rps=1, destinations={"a.example": {"budget": ["5/hour"]}})
+    assert other.queue_and_wait(destination.url, timeout=60).ok
+    assert [True] == ["its own rps, destinations," in message for message in caplog.messages]
+
+
+@pytest.mark.parametrize(
+    "protection",
+    [
+        {"encryption_key": "k" * 32},
+        {"webhook_secret": "s" * 32},
+        {"allow_hosts": ["a.example"]},
+        {"deny_hosts": ["a.example"]},
+        {"allow_private": False},
+    ],
+    ids=lambda options: next(iter(options)),
+)
+def test_no_job_goes_to_an_owner_without_its_protection_and_the_client_works_once_that_has_left(
+    clients: Clients, destination: API, protection: dict[str, object], caplog: pytest.LogCaptureFixture
+) -> None:
+    owner, second = clients(), clients(**protection)
+    peer = second._backend
+    assert isinstance(peer, StorePeer)
+    peer.retry_timeout_s = 0.0
+    with pytest.raises(StoreInUseError, match=next(iter(protection))):
+        second.submit_job(url=destination.url)
+    assert ([], False) == (owner.list(), "kkkk" in caplog.text or "ssss" in caplog.text)
+    peer.retry_timeout_s = 60.0
+    owner.close()
+    assert "queued" == second.submit_job(url=destination.url)["status"]
+
+
+def test_the_settings_of_each_new_owner_are_compared(clients: Clients, destination: API) -> None:
+    first, peer = clients(encryption_key="k" * 32), clients(encryption_key="k" * 32, idle=True)
+    first.close()
+    clients()
+    peer._backend.retry_timeout_s = 0.5  # type: ignore[union-attr]
+    with pytest.raises(StoreInUseError, match="encryption_key"):
+        peer.submit_job(url=destination.url)

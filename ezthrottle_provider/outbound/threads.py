@@ -1,0 +1,62 @@
+"""Threads for blocking calls that keep working while Python exits.
+
+Python shuts down every ``ThreadPoolExecutor``, and so ``asyncio.to_thread`` and DNS lookups, when the main thread ends.
+Other threads and ``atexit`` handlers run after that, and the engine finishes its requests in such a handler.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any
+
+
+class DaemonPool(ThreadPoolExecutor):  # asyncio accepts no other class as a loop's default executor
+    """An executor with up to ``size`` daemon threads, which only ``shutdown`` stops."""
+
+    def __init__(self, size: int, name: str) -> None:
+        self._size, self._name = size, name
+        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None stops the threads
+        self._idle = threading.Semaphore(0)
+        self._workers: list[threading.Thread] = []
+        self._lock = threading.Lock()
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Call a function in a thread; in the caller's if the pool has none, and Python starts none (3.12 at exit)."""
+        future: Future[Any] = Future()
+
+        def call() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function(*args, **kwargs))
+                except BaseException as error:  # the future raises it
+                    future.set_exception(error)
+
+        with self._lock, suppress(RuntimeError):
+            if not self._idle.acquire(blocking=False) and len(self._workers) < self._size:
+                worker = threading.Thread(target=self._work, name=self._name, daemon=True)
+                worker.start()
+                self._workers.append(worker)
+            if self._workers:
+                self._calls.put(call)
+                return future
+        call()
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Stop the threads after the submitted calls. To skip such a call, cancel its future."""
+        with self._lock:
+            workers, self._workers, self._size = self._workers, [], 0
+            self._calls.put(None)
+        for worker in workers if wait else ():
+            worker.join()
+
+    def _work(self) -> None:
+        while call := self._calls.get():
+            call()
+            del call  # or an idle thread would keep the result in memory
+            self._idle.release()
+        self._calls.put(None)  # for the next thread
