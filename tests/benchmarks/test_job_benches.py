@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests import bench_job_growth, bench_lists, chaos_jobs, chaos_servers, chaos_store
+from loadtests import bench_job_growth, bench_lists, chaos_jobs, chaos_reloads, chaos_servers, chaos_store
 from loadtests.harness.peers.destination import Destination
 from loadtests.harness.peers.legs import Legs, best
 from loadtests.harness.reports import Report
@@ -63,3 +63,7 @@ def test_nothing_is_lost(run: Callable[[], Report]) -> None:
 @pytest.mark.timed
 def test_a_list_costs_no_more_in_a_large_store() -> None:
     assert bench_lists.measure(bench_lists.QUICK).show() == 0
+
+
+def test_reloads_of_gunicorn_harm_no_request_and_no_job() -> None:
+    assert 0 == chaos_reloads.measure(chaos_reloads.QUICK).show()

@@ -76,7 +76,8 @@ def test_errors_say_where_and_what_to_do(run: Run, destination: API, tmp_path: P
         assert "1 job cancelled" in run("jobs", "cancel", later, apart=True).stdout
         worker = run("worker", "--drain", apart=True)
         assert "this one takes over when it exits" in worker.stdout
-        assert (worker.stdout.endswith("no jobs left\n"), worker.stderr) == (True, "")
+        assert worker.stdout.endswith("no jobs left\n")
+        assert ["keeps its own rps" in line for line in worker.stderr.splitlines()] == [True]
         gone = run("jobs", "cancel", "0" * 32, apart=True)
         assert (gone.returncode, "1 job not cancelled" in gone.stderr) == (2, True)
 

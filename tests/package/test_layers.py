@@ -49,7 +49,7 @@ LAYERS = """
     outbound.retry
     outbound.ratelimit
     outbound.jobs
-    outbound.http
+    outbound.http outbound.threads
     outbound
     sharing
     sharing.exchange

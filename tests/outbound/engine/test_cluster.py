@@ -482,7 +482,7 @@ def test_a_race_runs_in_all_its_regions_and_one_wins(clients: Clients, destinati
 
 def test_a_store_that_is_not_there_says_so(clients: Clients, closed_url: str) -> None:
     with pytest.raises(StoreError, match=r"cannot be reached \(refused\)"):
-        clients(store=closed_url.replace("http:", "redis:"))
+        clients(store=closed_url.replace("http:", "redis:")).list()
 
 
 def test_what_jobs_hold_lies_open_in_redis_only_if_that_is_wished(kept_in: dict[str, Any]) -> None:

@@ -320,7 +320,7 @@ def test_where_processes_cannot_share_a_file_the_second_hears_what_to_do(
 ) -> None:
     monkeypatch.setitem(sys.modules, "uvicorn", None)
     with pytest.raises(StoreInUseError, match=r"ezthrottle-provider\[server\].*ezthrottle serve"):
-        clients()
+        clients().list()
 
 
 def test_the_store_is_for_its_owner_alone(client: EZThrottle, destination: API, tmp_path: Path) -> None:
