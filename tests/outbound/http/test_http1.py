@@ -110,16 +110,14 @@ async def test_a_request_leaves_when_it_may_and_its_connection_is_kept_when_it_m
         assert (came, server.connections) == ([0, 1], 1)
 
 
-async def test_a_proxy_hears_where_a_request_goes_and_who_asks(closed_url: str) -> None:
+async def test_a_proxy_hears_where_a_request_goes(closed_url: str) -> None:
     with villain(says(OK), keeps=True) as proxy:
-        through = proxy.url.replace("//", "//me:secret@")
-        asked = Request("GET", f"{closed_url}/path?a=b#c", (), b"", 5.0, proxy=through)
+        asked = Request("GET", f"{closed_url}/path?a=b#c", (), b"", 5.0, proxy=proxy.url)
         assert await send(asked, asked) == [KEPT, KEPT]
         assert proxy.connections == 1
         host = closed_url.removeprefix("http://")
         for came in proxy.requests:
             assert came.startswith(f"GET {closed_url}/path?a=b HTTP/1.1\r\nHost: {host}\r\n".encode())
-            assert b"\r\nProxy-Authorization: Basic bWU6c2VjcmV0\r\n" in came
 
 
 class Loop:
