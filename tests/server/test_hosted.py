@@ -16,7 +16,7 @@ import pytest
 from ezthrottle_provider import EZThrottle, verify_webhook_signature
 from ezthrottle_provider.server.keys import Keyring
 from tests.helpers import until
-from tests.outbound.apis import API
+from tests.outbound.apis import API, answering
 from tests.server.conftest import Servers
 from tests.server.test_self_hosted import ended
 
@@ -175,6 +175,39 @@ def test_jobs_as_node_and_go_write_them(servers: Servers, destination: API, rece
         assert (201, "queued") == (status, said["status"])
         assert 200 == ended(server, said["job_id"])["response_status"]
     until(lambda: {"/a", "/b", "/c"} == set(receiver.paths))
+
+
+def go_step(url: str, **more: Any) -> dict[str, Any]:
+    """A step as the Go client writes it: it races by default, also without regions."""
+    defaults = {"method": "GET", "webhook_quorum": 1, "region_policy": "fallback", "execution_mode": "race"}
+    return {"url": url, **defaults, **more}
+
+
+def test_each_job_of_a_workflow_loses_the_regions_that_the_server_lacks(servers: Servers, destination: API) -> None:
+    def step(name: str, **more: Any) -> dict[str, Any]:
+        return go_step(f"{destination.url}/{name}", regions=["iad", "lax"], **more)
+
+    destination.always = answering(first=400, refused=400)
+    spare = step("spare", trigger={"type": "on_error", "codes": [400]})
+    workflow = step("first", fallback_job=spare, on_success=step("refused", on_failure=step("alert")))
+    inner(forward(servers(), "/api/v1/jobs", body=workflow))
+    until(lambda: "/alert" in destination.paths)
+    assert ["/first", "/spare", "/refused", "/alert"] == destination.paths
+
+
+def test_a_race_in_one_region_is_none_and_may_take_another_route(
+    servers: Servers, destination: API, closed_url: str
+) -> None:
+    server = servers(destinations={"127.0.0.1": {"routes": [{"name": "iad", "url": closed_url}, {"name": "fra"}]}})
+    _, said = inner(forward(server, "/api/v1/jobs", body=go_step(destination.url, regions=["iad"])))
+    assert 200 == ended(server, said["job_id"])["response_status"]
+
+
+def test_the_empty_method_of_the_go_client_is_get(servers: Servers, destination: API) -> None:
+    request = {"url": destination.url, "method": ""}
+    assert 201 == inner(forward(servers(), "/api/v1/jobs", body={**request, "on_success": request}))[0]
+    until(lambda: len(destination.calls) == 2)
+    assert ["GET", "GET"] == [call.method for call in destination.calls]
 
 
 def test_a_region_with_a_worker_counts_as_one_with_a_route(

@@ -1,0 +1,53 @@
+"""One proxy for all destinations: nothing goes around it without a warning."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from ezthrottle_provider import Step, StepType
+from ezthrottle_provider.config.outbound import examine_outbound
+from tests.helpers import until
+from tests.outbound.apis import API, api
+from tests.outbound.conftest import Clients
+
+PROXY = {"name": "egress", "proxy": "http://proxy.example:3128"}
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "127.0.*"])
+def test_an_entry_without_routes_keeps_the_proxy_for_jobs_webhooks_and_frugal_steps(
+    clients: Clients, destination: API, host: str
+) -> None:
+    with api() as proxy:
+        destinations = {host: {"rps": 1000}, "*": {"routes": [{**PROXY, "proxy": proxy.url}]}}
+        owner, peer = clients(destinations=destinations), clients(destinations=destinations)
+        owner.submit_job(url=f"{destination.url}/job", webhook_url=f"{destination.url}/hook")
+        until(lambda: len(proxy.calls + destination.calls) == 2)
+        for client in (owner, peer):
+            assert Step(client).url(f"{destination.url}/frugal").type(StepType.FRUGAL).execute()["executed_locally"]
+        assert (["/job", "/hook", "/frugal", "/frugal"], []) == (proxy.paths, destination.paths)
+
+
+def test_a_host_with_a_direct_route_is_exempt(
+    clients: Clients, destination: API, closed_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    exempt = {"routes": [{"name": "direct"}]}
+    client = clients(destinations={"127.0.0.1": exempt, "*": {"routes": [{**PROXY, "proxy": closed_url}]}})
+    assert client.queue_and_wait(destination.url, timeout=5).ok
+    assert 'bypasses the proxy of "*"' in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("pattern", "routes", "expected"),
+    [
+        ("*", [], []),
+        ("*", [{**PROXY, "proxy": "http://another.example"}], []),
+        ("*", [{"name": "direct"}], ["W042"]),
+        ("*.example.com", [PROXY, {"name": "fra", "url": "https://eu.example.com"}], ["W042"]),
+        ("*.example.org", [{"name": "direct"}], []),
+    ],
+)
+def test_a_route_around_the_proxy_gets_a_warning(pattern: str, routes: list[Any], expected: list[str]) -> None:
+    destinations = {"api.example.com": {"routes": routes}, pattern: {"routes": [PROXY]}}
+    assert expected == [one.id for one in examine_outbound(environ={}, destinations=destinations).warnings]
