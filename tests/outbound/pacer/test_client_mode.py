@@ -343,7 +343,7 @@ def test_a_forked_child_goes_on_with_calls_of_its_own(destination: API) -> None:
         calls[2].result()
         child = os.fork()
         if not child:  # the others wait in the parent, and so does the thread that hands out turns
-            with httpx.HTTPTransport() as transport._inner:
+            with httpx.HTTPTransport() as transport._transports[None]:
                 codes = {transport.handle_request(httpx.Request("GET", destination.url)).status_code for _ in range(3)}
             os._exit(0 if codes == {200} else 1)
         until(lambda: os.waitpid(child, os.WNOHANG) == (child, 0))

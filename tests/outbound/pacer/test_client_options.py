@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import logging
 import socket
 from collections.abc import Callable
@@ -15,6 +16,7 @@ import httpx2
 import pytest
 import requests
 import trio
+import urllib3
 from aiohttp import web
 from urllib3 import Timeout
 
@@ -22,7 +24,7 @@ from ezthrottle_provider.config.outbound import DestinationEntry, OutboundConfig
 from ezthrottle_provider.config.schema import options_of
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound import adapters as known
-from ezthrottle_provider.requests import EZThrottleAdapter, _cap_timeout
+from ezthrottle_provider.requests import EZThrottleAdapter, _split_timeout
 from tests.outbound.apis import API, api
 
 PUBLIC = "93.184.215.14"
@@ -163,6 +165,49 @@ def test_a_transport_of_ones_own_is_guarded_too(destination: API) -> None:
     assert [] == destination.calls
 
 
+def hide_the_hook(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make httpcore and urllib3 behave like versions that have renamed the hooks of the guard, or dropped them."""
+    for library in ("httpcore", "httpcore2"):
+        trace = importlib.import_module(f"{library}._trace").Trace
+
+        def init(
+            self: Any, name: str, logger: Any, request: Any = None, *more: Any, real: Any = trace.__init__
+        ) -> None:
+            real(self, name.replace("connect_tcp", "dial"), logger, request if how == "renamed" else None, *more)
+
+        monkeypatch.setattr(trace, "__init__", init)
+    plain = urllib3.connection.HTTPConnection
+    if how == "renamed":
+        monkeypatch.setattr(plain, "connect", lambda self: setattr(self, "sock", plain._new_conn(self)))
+    else:
+        ignored = property(lambda _: urllib3.poolmanager.pool_classes_by_scheme, lambda *_: None)
+        monkeypatch.setattr(urllib3.PoolManager, "pool_classes_by_scheme", ignored, raising=False)
+
+
+@pytest.mark.parametrize("how", ["renamed", "dropped"])
+def test_the_guard_fails_closed_without_its_hook(
+    fetch: Fetch, destination: API, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    hide_the_hook(how, monkeypatch)
+    with pytest.raises(REFUSED, match=r"forbids calls to|cannot check"):
+        fetch(named(destination.url), allow_private=False)
+    assert [] == destination.calls
+    with pytest.raises(REFUSED, match="cannot check the connections of"):
+        fetch(destination.url, deny_hosts=["api.example.com"])
+    assert 200 == fetch(destination.url)  # the control: without a guard, no hook is needed
+
+
+def test_a_transport_that_has_hidden_a_connection_makes_no_more(
+    destination: API, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide_the_hook("dropped", monkeypatch)
+    with httpx.Client(transport=EZThrottleTransport(deny_hosts=["api.example.com"])) as client:
+        for _ in range(2):
+            with pytest.raises(httpx.ConnectError, match="cannot check"):
+                client.get(destination.url)
+    assert 1 == len(destination.calls)
+
+
 def test_who_watches_connections_still_does(destination: API) -> None:
     heard: list[str] = []
     with httpx.Client(transport=EZThrottleTransport(deny_hosts=["api.example.com"])) as client:
@@ -185,10 +230,18 @@ def test_no_call_waits_for_longer_than_the_shorter_timeout(
         fetch(destination.url, **options)
 
 
-@pytest.mark.parametrize("given", [None, 60, (60, None), (0.2, 60), Timeout(60), Timeout(connect=0.2, read=60)])
-def test_requests_takes_timeouts_in_many_forms(given: Any) -> None:
-    connect, read = _cap_timeout(given, 0.3)
-    assert (connect in (0.2, 0.3), 0.3) == (True, read)
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        (None, [None, None]),
+        (60, [60, 60]),
+        ((60, None), [60, None]),
+        (Timeout(60), [60, 60]),
+        (Timeout(connect=0.2, read=60), [0.2, 60]),
+    ],
+)
+def test_requests_takes_timeouts_in_many_forms(given: Any, expected: list[float | None]) -> None:
+    assert expected == _split_timeout(given)
 
 
 def test_destinations_limit_all_keys_together(destination: API) -> None:
