@@ -23,7 +23,6 @@ from typing import Final
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.http.models import TooLateError
 from ezthrottle_provider.outbound.jobs.job import KEY_MISSING
-from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 from ezthrottle_provider.outbound.jobs.states import OUTAGE, FinishedJob, JobOutcome, Lane, PendingJob, RetryLater
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.outbound.stores.rows import StoredQueue
@@ -31,7 +30,7 @@ from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 
 from .attempt import backlog_headers
 from .dispatcher import Dispatcher, EngineHooks
-from .outages import STORE_RETRY_S, OutageLog, UndecryptableJobs, UnsavedResults
+from .outages import STORE_RETRY_S, UndecryptableJobs
 from .scheduler import Destination, JobQueue, KeyScheduler, QueueRegistry
 
 _MAX_UNSAVED: Final = 100  # results that are not durable yet; at this number no more jobs start
@@ -45,12 +44,10 @@ class SQLiteDispatcher(Dispatcher):
     """Implements ``Dispatcher``. The handle of a job is its ``JobQueue``."""
 
     def __init__(self, store: SQLiteStore, settings: Settings, engine: EngineHooks) -> None:
-        self.outage = OutageLog()
-        self._unsaved_results = UnsavedResults(engine.loop, self.outage)
         self._undecryptable = UndecryptableJobs()
         self._store = store
         self._engine, self._loop, self._post = engine, engine.loop, engine.post
-        self._registry = QueueRegistry(settings, store.read)
+        self.registry = QueueRegistry(settings, store.read)
         self._stopped = False
         self._unsaved = 0  # results that are not durable yet
         self._waiting_for_saves: dict[KeyScheduler, None] = {}  # keys stopped by ``_MAX_UNSAVED``
@@ -62,41 +59,30 @@ class SQLiteDispatcher(Dispatcher):
         waiting = self._store.queues()
         self._store.on_queued = partial(self._post, self._on_stored)
         self._store.on_released = partial(self._post, self._read_from_store)
-        if waiting:
-            self._post(self._load_queues, waiting)
-
-    def statuses(self) -> list[DestinationStatus]:
-        return self._registry.statuses(self._store.pending_by_origin())
+        self._post(self._read_from_store, waiting)
 
     def backlog_headers(self, queue: JobQueue) -> tuple[tuple[str, str], ...]:
         total, depth = self._store.pending_counts(queue.number)
         separate = queue.flow is queue.own_flow
         return backlog_headers(total=total, depth=depth, limiter=queue.scheduler.limiter, separate=separate)
 
-    def evict_idle(self) -> None:
-        self._registry.evict_idle(time.monotonic())
-
     def stop(self) -> None:
         self._stopped = True
 
     def close(self) -> None:
         self._flush_finished()
-        self._unsaved_results.save_now()
 
     # --- waiting jobs
-
-    def _load_queues(self, waiting: list[StoredQueue]) -> None:
-        self._read_from_store([stored for stored in waiting if stored.number not in self._registry.queues])
 
     def _read_from_store(self, waiting: Sequence[StoredQueue]) -> None:
         """Pick up jobs that ``_on_stored`` never saw: from before a restart, or on hold since a backup was restored."""
         for stored in waiting:
-            queue = self._registry.queues.get(stored.number) or self._registry.open(stored)
+            queue = self.registry.queues.get(stored.number) or self.registry.open(stored)
             queue.mark_has_more()
             self._refresh(queue)
 
     def _on_stored(self, stored: StoredQueue, pending: PendingJob) -> None:
-        queue = self._registry.queues.get(stored.number) or self._registry.open(stored)
+        queue = self.registry.queues.get(stored.number) or self.registry.open(stored)
         queue.offer(pending)
         self._refresh(queue)
 
@@ -107,14 +93,14 @@ class SQLiteDispatcher(Dispatcher):
     def abort(self, job_id: str) -> None:
         number = int(job_id[:16], 16)  # an id starts with the job's number, whose upper 32 bits are its queue's number
         self._requeued.discard(number)
-        queue = self._registry.queues.get(number >> 32)
+        queue = self.registry.queues.get(number >> 32)
         if queue is not None:
             queue.remove(number)
-            self._registry.close_if_empty(queue, time.monotonic())
+            self.registry.close_if_empty(queue, time.monotonic())
 
     def has_unsaved_run(self, job_id: str) -> bool:
         number = int(job_id[:16], 16)
-        queue = self._registry.queues.get(number >> 32)
+        queue = self.registry.queues.get(number >> 32)
         return queue is not None and number in queue.loaded
 
     def charge(self, queue: JobQueue, turns: float) -> None:
@@ -124,7 +110,7 @@ class SQLiteDispatcher(Dispatcher):
         return queue.scheduler.limiter.take(time.monotonic())
 
     def set_separate_queue(self, queue: JobQueue, separate: bool) -> None:
-        if self._registry.set_separate_queue(queue, separate, time.monotonic()):
+        if self.registry.set_separate_queue(queue, separate, time.monotonic()):
             self._refresh(queue)
 
     # --- choosing the next job
@@ -158,9 +144,9 @@ class SQLiteDispatcher(Dispatcher):
 
     def pause(self, origins: frozenset[str]) -> None:
         """Pause exactly these destinations, and resume all others."""
-        changed, self._registry.paused = self._registry.paused ^ origins, origins
+        changed, self.registry.paused = self.registry.paused ^ origins, origins
         for origin in changed:
-            destination = self._registry.destinations.get(origin)
+            destination = self.registry.destinations.get(origin)
             if destination is not None:
                 destination.paused = origin in origins
                 self._dispatch_blocked(destination)
@@ -189,7 +175,7 @@ class SQLiteDispatcher(Dispatcher):
             try:
                 found = scheduler.pull(now, now_ms)
             except StoreError as error:
-                self.outage.record_failure(error)
+                self._engine.outage.record_failure(error)
                 self._schedule_at(scheduler, now + STORE_RETRY_S)
                 return
             if found is None:
@@ -230,7 +216,7 @@ class SQLiteDispatcher(Dispatcher):
         on_found(found)
 
     def start_probe(self, queue: JobQueue, pending: PendingJob, on_done: Callable[[bool], None]) -> None:
-        scheduler, now, probe_queue = queue.scheduler, time.monotonic(), self._registry.queues[pending.queue]
+        scheduler, now, probe_queue = queue.scheduler, time.monotonic(), self.registry.queues[pending.queue]
         is_full = scheduler.destination.full or scheduler.in_flight >= scheduler.limiter.concurrency_limit
         may_start = not (self._stopped or is_full)
         on_done(may_start)
@@ -261,7 +247,7 @@ class SQLiteDispatcher(Dispatcher):
             self._requeued.remove(pending.number)
             queue.offer(pending)
         self._refresh(queue)
-        self._registry.close_if_empty(queue, time.monotonic())
+        self.registry.close_if_empty(queue, time.monotonic())
         self._count_saved(1)
 
     def reschedule(self, queue: JobQueue, pending: PendingJob, retry: RetryLater) -> None:
@@ -275,9 +261,9 @@ class SQLiteDispatcher(Dispatcher):
         self, queue: JobQueue, pending: PendingJob, retry: RetryLater, exists: bool, error: BaseException | None
     ) -> None:
         if error is not None:
-            self._unsaved_results.save_later(error, self._save_rescheduled, queue, pending, retry)
+            self._engine.unsaved_results.save_later(error, self._save_rescheduled, queue, pending, retry)
             return
-        self.outage.record_success()
+        self._engine.outage.record_success()
         queue.release(pending)
         if exists:
             pending.due, pending.attempts, pending.mark = retry.due, retry.attempts, retry.mark
@@ -286,7 +272,7 @@ class SQLiteDispatcher(Dispatcher):
         self._count_saved(1)
 
     def report_direct_call(self, pending: PendingJob, result: FinishedJob | RetryLater) -> None:
-        queue = self._registry.queues.get(pending.queue)
+        queue = self.registry.queues.get(pending.queue)
         if queue is None:  # the job was cancelled
             return
         queue.remove(pending.number)
@@ -332,14 +318,14 @@ class SQLiteDispatcher(Dispatcher):
             for entry in batch:
                 self._save([entry])
         elif error is not None:
-            self._unsaved_results.save_later(error, self._save, batch)
+            self._engine.unsaved_results.save_later(error, self._save, batch)
         else:
-            self.outage.record_success()
+            self._engine.outage.record_success()
             for job_id, outcome in linked:
                 self._engine.abort_job(job_id, outcome)
             for queue, finished in batch:
                 queue.release(finished.pending)
-                self._registry.close_if_empty(queue, time.monotonic())
+                self.registry.close_if_empty(queue, time.monotonic())
             self._count_saved(sum(_unsaved_weight(finished) for _, finished in batch))
 
     def _count_saved(self, results: int) -> None:

@@ -356,7 +356,7 @@ def test_a_route_that_fails_one_engine_is_left_by_all(clients: Clients, destinat
     for _ in range(6):
         first.queue_and_wait(f"{destination.url}/x", headers=KEY, timeout=5)
     failed = destination.paths.count("/down/x")
-    registries = [client._backend.engine._dispatcher._registry for client in (first, second)]  # type: ignore[union-attr]
+    registries = [client._backend.engine._dispatcher.registry for client in (first, second)]  # type: ignore[union-attr]
 
     def withdrawn(registry: Any) -> bool:
         known = registry.destinations.get(destination.url)
