@@ -7,7 +7,6 @@ import time
 import pytest
 from aiohttp import web
 
-from ezthrottle_provider.outbound.jobs import states as work
 from ezthrottle_provider.outbound.retry import policy as retries
 from tests.helpers import until
 from tests.outbound.apis import API
@@ -18,8 +17,7 @@ DAY_S = 2.0
 
 @pytest.fixture(autouse=True)
 def short_day(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (retries, work):
-        monkeypatch.setattr(module, "DEFAULT_RETRY_PERIOD_MS", int(DAY_S * 1000))
+    monkeypatch.setattr(retries, "DEFAULT_RETRY_PERIOD_MS", int(DAY_S * 1000))
 
 
 async def refuse(_: web.Request) -> web.Response:
@@ -49,7 +47,7 @@ def test_a_webhook_that_was_given_up_can_be_sent_again(clients: Clients, destina
         return await refuse(request) if request.path == "/hook" else web.Response()
 
     destination.always = answer
-    client = clients()
+    client = clients(webhook_schedule=[0.3])
     job_id = client.submit_job(url=destination.url, webhook_url=f"{destination.url}/hook")["job_id"]
     until(lambda: client.list("failed"))
     destination.always = None

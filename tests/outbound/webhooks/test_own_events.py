@@ -16,21 +16,15 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from ezthrottle_provider import AsyncEZThrottle, EZThrottle
 from ezthrottle_provider.errors import IdempotencyError, JobError, JobNotFoundError
 from ezthrottle_provider.outbound.jobs.deliveries import parse_event
-from ezthrottle_provider.outbound.retry import policy as retries
 from ezthrottle_provider.server.app import make_app
 from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
 from tests.helpers import until
 from tests.outbound.apis import API, answering, api
-from tests.outbound.conftest import Clients
+from tests.outbound.conftest import SOON, Clients
 from tests.server.conftest import serving
 
 OURS, NEW, OLD = ("whsec_" + base64.b64encode(letter * 32).decode() for letter in (b"a", b"b", b"c"))
-
-
-@pytest.fixture(autouse=True)
-def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retries, "_MAX_BACKOFF_S", 0.05)
 
 
 @pytest.fixture
@@ -38,7 +32,7 @@ def tenants(kept_in: dict, tmp_path: Path, destination: API) -> Iterator[Callabl
     """Makes the client of a tenant of one server."""
     keyring, made = Keyring(FileKeyStorage(tmp_path / "keys")), []
     keys = {name: keyring.create(name)[1] for name in ("acme", "other")}
-    with serving(make_app(keyring, **kept_in, allow_private=True, rps=1000, grace=1)) as url:
+    with serving(make_app(keyring, **kept_in, allow_private=True, rps=1000, grace=1, webhook_schedule=SOON)) as url:
         yield lambda name: made.append(EZThrottle(keys[name], url=url)) or made[-1]
         for client in made:
             client.close()
@@ -127,6 +121,40 @@ def test_what_a_receiver_has_missed_is_sent_again_from_a_time_on(sender: EZThrot
     assert (0, 1) == (sender.resend_events(url, since), sender.resend_events(url))
 
 
+def test_missed_events_are_resent_with_the_secret_and_the_headers_that_are_given(
+    sender: EZThrottle, destination: API
+) -> None:
+    url = f"{destination.url}/hook"
+    destination.always = answering(hook=410)
+    old = {"url": url, "secret": OLD, "headers": {"X-Old": "1"}}
+    missed = [sender.send_event(old, "step", idempotent_key=key)[0] for key in (None, "k")]
+    created = [sender.status(one["job_id"]).created_at for one in missed]
+    for given, header in (({"secret": NEW}, "X-Old"), ({"headers": {"X-New": "1"}}, "X-New"), ({}, "X-New")):
+        assert ["receiver_gone"] * 2 == wait(sender, missed)
+        destination.calls.clear()
+        assert 2 == sender.resend_events({"url": url, **given})
+        wait(sender, missed)
+        headers = dict(destination.calls[0].headers)
+        Webhook(NEW).verify(destination.calls[0].body, headers)
+        with pytest.raises(WebhookVerificationError):
+            Webhook(OLD).verify(destination.calls[0].body, headers)
+        assert ({header}, "application/json") == ({"X-Old", "X-New"} & {*headers}, headers["Content-Type"])
+    assert created == [sender.status(one["job_id"]).created_at for one in missed]
+    assert sender.send_event(old, "step", idempotent_key="k")[0]["duplicate"]
+
+
+def test_a_stopped_receiver_gets_nothing_of_what_waits_for_it(sender: EZThrottle, destination: API) -> None:
+    destination.always = answering(deleted=404, other=404)
+    url, other = f"{destination.url}/deleted", f"{destination.url}/other"
+    stopped, kept = sender.send_event([url, other], "step")
+    until(lambda: "/deleted" in destination.paths)
+    sender.stop_events(url)
+    assert (["receiver_gone"], "gone") == (wait(sender, [stopped]), sender.receiver(url).state)
+    calls, destination.always = destination.paths.count("/deleted"), None
+    assert ["", "receiver_gone"] == wait(sender, [kept, *sender.send_event(url, "step")])
+    assert (calls, 2) == (destination.paths.count("/deleted"), sender.resend_events(url))
+
+
 def test_a_receiver_that_has_failed_for_long_is_paused_and_the_app_is_told(clients: Clients, destination: API) -> None:
     destination.always = answering(down=404)
     told, url = [], f"{destination.url}/down"
@@ -197,6 +225,8 @@ def test_a_tenant_reaches_only_its_own_events_and_orders(tenants: Callable, dest
     acme, other, receiver = tenants("acme"), tenants("other"), {"url": f"{destination.url}/gone", "secret": NEW}
     [receipt] = acme.send_event(receiver, "step")
     wait(acme, [receipt])
+    other.stop_events(f"{destination.url}/else")
+    assert "active" == acme.receiver(f"{destination.url}/else").state
     assert ("active", 0) == (other.receiver(receiver).state, other.resend_events(receiver))
     bad = acme.queue_and_wait(f"{destination.url}/bad", order_key="o", order_stops=True, timeout=30).job_id
     assert other.queue_and_wait(destination.url, order_key="o", timeout=30).ok
@@ -209,11 +239,11 @@ def test_a_tenant_reaches_only_its_own_events_and_orders(tenants: Callable, dest
 def test_any_language_sends_one_with_a_post(tenants: Callable, destination: API) -> None:
     remote = tenants("acme")._backend
     event = {"receivers": [{"url": destination.url, "secret": NEW}], "type": "paid", "data": 1}
-    headers = {**remote._headers, "Idempotency-Key": "k"}
+    headers = {**remote._session.headers, "Idempotency-Key": "k"}
     first, second = (httpx.post(f"{remote.location}/events", json=event, headers=headers) for _ in range(2))
     assert (201, True) == (first.status_code, second.json()["deliveries"][0]["duplicate"])
     unsigned = httpx.post(
-        f"{remote.location}/events", json={**event, "receivers": [destination.url]}, headers=remote._headers
+        f"{remote.location}/events", json={**event, "receivers": [destination.url]}, headers=remote._session.headers
     )
     assert (400, "receivers[0]") == (unsigned.status_code, unsigned.json()["place"])
 
