@@ -88,7 +88,7 @@ async def test_no_method_for_event_loops_blocks_the_loop() -> None:
         **dict.fromkeys(("queue_request", "queue_and_wait"), ("https://api.example.com",)),
         **dict.fromkeys(("create_webhook_secret", "rotate_webhook_secret"), ("long enough for a secret",)),
         "submit_many": ([{"url": "https://api.example.com"}],),
-        **dict.fromkeys(("receiver", "resend_events"), ("https://hooks.example.com",)),
+        **dict.fromkeys(("receiver", "resend_events", "stop_events"), ("https://hooks.example.com",)),
         "send_event": ("https://hooks.example.com", "order.paid"),
         "forget": ("acme",),
         "cancel_many": (["0" * 32],),
