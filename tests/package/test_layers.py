@@ -57,7 +57,7 @@ LAYERS = """
     monitor config logs
     api_keys
     customers
-    instrumentation quota_notation private_files
+    instrumentation quota_notation private_files token_usage
     loops scheduling headers
     errors
 """

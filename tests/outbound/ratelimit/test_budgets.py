@@ -20,7 +20,7 @@ from ezthrottle_provider.errors import ConfigError, OverBudgetError
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound.ratelimit.budgets import BudgetAmount, BudgetReservation, Budgets, Remaining
 from ezthrottle_provider.outbound.ratelimit.headers import parse_rate_limit_headers
-from ezthrottle_provider.outbound.ratelimit.llm_tokens import Estimator, HeadAndTail, read_usage
+from ezthrottle_provider.outbound.ratelimit.llm_tokens import Estimator, cost_of_usage
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.sharing.budget_messages import (
     BudgetReply,
@@ -33,6 +33,7 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import BUDGET
 from ezthrottle_provider.testing import RedisServer
+from ezthrottle_provider.token_usage import UsageReader
 from tests.outbound.apis import API
 
 MINUTE = BudgetAmount("tokens", 60_000, 60.0)  # 1,000 a second
@@ -203,7 +204,8 @@ def test_a_call_in_anthropics_format_reserves_what_will_be_used_and_nothing_from
     asked = {"max_tokens": 4_096, "system": "x" * 38_000, "messages": [{"role": "user", "content": "x" * 2_000}]}
     answer = b'{"usage": {"input_tokens": 500, "cache_read_input_tokens": 9500, "output_tokens": 200}}'
     for _ in range(20):
-        estimator.learn(estimator.estimate("/v1/messages", json.dumps(asked).encode()), read_usage(answer))
+        used = cost_of_usage(UsageReader().finish(answer))
+        estimator.learn(estimator.estimate("/v1/messages", json.dumps(asked).encode()), used)
     cost = estimator.estimate("/v1/messages", json.dumps(asked).encode())
     assert (500, 200) == pytest.approx((cost["input-tokens"], cost["output-tokens"]), rel=0.05)
     assert (
@@ -257,27 +259,18 @@ def test_the_estimate_follows_what_answers_have_used() -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "tokens"),
+    ("path", "asked"),
     [
-        (b'{"usage": {"prompt_tokens": 5, "completion_tokens": 7, "total_tokens": 12}}', 12),
-        (b'{"usage": {"input_tokens": 5, "cache_read_input_tokens": 3, "output_tokens": 7}}', 15),
-        (b'{"usageMetadata": {"promptTokenCount": 5, "candidatesTokenCount": 7, "thoughtsTokenCount": 1}}', 13),
-        (
-            b'data: {"message": {"usage": {"input_tokens": 5, "output_tokens": 1}}}\n\n'
-            b'data: {"usage": {"output_tokens": 4}}\n\ndata: {"usage": {"output_tokens": 9}}\n\n',
-            14,
-        ),
-        (b'data: {"usage": null}\n\ndata: {"choices": [], "usage": {"prompt_tokens": 5, "completion_tokens": 2}}', 7),
-        (b'{"ok": true}', None),
-        (b'{"usage": {"prompt_tokens": "5"', None),
+        ("/v1beta/models/m:generateContent", {"systemInstruction": {"parts": [{"text": "x" * 4_000}]}}),
+        ("/v1beta/models/m:streamGenerateContent", {"system_instruction": {"parts": [{"text": "x" * 4_000}]}}),
+        ("/api/generate", {"system": "x" * 2_000, "prompt": "x" * 2_000}),
+        ("/api/chat", {"messages": [{"role": "user", "images": ["x" * 400_000]}]}),
+        ("/completion", {"prompt": "x" * 4_000, "max_tokens": -1, "n": "many"}),
     ],
 )
-def test_what_a_call_has_cost_stands_in_its_answer(body: bytes, tokens: float | None) -> None:
-    ends = HeadAndTail()
-    for place in range(0, len(body), 10):
-        ends.add(body[place : place + 10])
-    used = read_usage(ends.text)
-    assert tokens == (None if used is None else used["tokens"])
+def test_every_part_of_a_prompt_is_counted(path: str, asked: dict[str, object]) -> None:
+    cost = Estimator().estimate(path, json.dumps(asked).encode())
+    assert (1_000, 300) == pytest.approx((cost["input-tokens"], cost["output-tokens"]), rel=0.01)
 
 
 def model(limit: float = 6_000) -> tuple[dict[str, float], object]:
