@@ -1,24 +1,5 @@
 """The exceptions of this library, with one base class.
 
-::
-
-    EZThrottleError
-    ├── ConfigError          a config that cannot be used; raised before any request is served (also a ValueError)
-    ├── JobError             an invalid job (also a ValueError)
-    │   ├── BodyTooLargeError    its body is too long
-    │   └── IdempotencyError     its idempotency key belongs to another request
-    ├── AdmissionError       too many jobs wait; nothing was stored, try again later
-    ├── JobFailedError       a job that was waited for has failed; `result` has the last response
-    ├── JobNotFoundError     no job has this id, or its result has expired (also a LookupError)
-    ├── OverBudgetError      a request that costs more than a whole budget (also a ValueError)
-    ├── QuotaExceededError   a handler takes more than is left of a quota
-    ├── StoreError           the job store cannot read or write
-    │   ├── StoreInUseError          another engine has the SQLite file open
-    │   └── ServerUnreachableError   the job server (`ezthrottle serve`) does not respond
-    ├── AccessDeniedError    the job server does not accept the API key
-    ├── NoSecretError        no webhook secret is set (also a LookupError)
-    └── SignatureError       a webhook without a valid signature (also a ValueError)
-
 Each case that a program may handle differently is a class, and its details are attributes, not only text.
 """
 
@@ -36,6 +17,7 @@ __all__ = [
     "AdmissionError",
     "BodyTooLargeError",
     "ConfigError",
+    "CredentialsRevokedError",
     "EZThrottleError",
     "IdempotencyError",
     "JobError",
@@ -148,6 +130,10 @@ class JobFailedError(EZThrottleError):
         hint = _HINTS.get(result.reason, "")
         super().__init__(f"job {result.job_id} failed: {result.reason or 'http_error'} ({response}){hint}")
         self.result = result
+
+
+class CredentialsRevokedError(EZThrottleError):
+    """Raise it in a ``headers`` function if waiting will bring no credentials: the job fails, and is not retried."""
 
 
 class JobNotFoundError(EZThrottleError, LookupError):

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle, Step, StepType
-from ezthrottle_provider.errors import ConfigError, JobError
+from ezthrottle_provider.errors import ConfigError, CredentialsRevokedError, JobError
 from ezthrottle_provider.outbound.retry import policy as retries
 from tests.helpers import until
 from tests.outbound.apis import API, answering, api
@@ -115,6 +115,43 @@ def test_a_job_waits_while_the_function_fails(
     assert client.queue_and_wait(destination.url, method="POST", timeout=30, timeout_ms=10_000).ok
     assert ["good"] == [call.headers["Authorization"] for call in destination.calls]
     assert 1 == caplog.text.count("its jobs wait") and "a secret" not in caplog.text
+
+
+@pytest.mark.parametrize("calls", [0, 1], ids=["at once", "after a 401"])
+def test_a_revoked_grant_ends_a_job_until_it_is_retried(clients: Clients, destination: API, calls: int) -> None:
+    grant = "old" * calls
+
+    def headers(call) -> dict[str, str]:
+        if not grant or call.refused:
+            raise CredentialsRevokedError
+        return {"Authorization": grant}
+
+    destination.answers.extend([web.Response(status=401) for _ in range(calls)])
+    client = with_function(clients, headers, rps=100)
+    result = client.queue_and_wait(destination.url, method="POST", timeout=30)
+    assert ("credentials_revoked", calls) == (result.reason, len(destination.calls))
+    grant = "new"
+    assert client.retry(result.job_id) and client.wait(result.job_id, 30).ok
+
+
+@pytest.mark.parametrize("is_revoked", [True, False], ids=["revoked", "control"])
+def test_users_with_a_revoked_grant_leave_their_turns_to_the_others(
+    clients: Clients, destination: API, is_revoked: bool
+) -> None:
+    turns = {}  # by URL: a job that misses its send time is started again
+
+    async def headers(call) -> dict[str, str]:
+        turns[call.url] = call.user
+        if is_revoked and call.user != "ada":
+            raise CredentialsRevokedError
+        return {}
+
+    client = with_function(clients, headers, rps=200, max_concurrent=1)
+    users = enumerate(["bo", "cy", "di", "ada"] * 15)
+    jobs = client.submit_many([{"url": f"{destination.url}/{number}", "user_id": user} for number, user in users])
+    for job in jobs:
+        client.wait(job["job_id"], 30)
+    assert is_revoked == (list(turns.values())[:30].count("ada") == 15)
 
 
 def test_a_slow_function_only_delays_its_calls(clients: Clients, destination: API) -> None:
