@@ -45,7 +45,8 @@ class _Api(BaseHTTPRequestHandler):
     def answer(self) -> None:
         """Answer any request with what it asked for."""
         sent = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        body = json.dumps({"ok": True, "method": self.command, "path": self.path, "bytes": len(sent)}).encode()
+        echo = {"ok": True, "method": self.command, "path": self.path, "bytes": len(sent)}
+        body = json.dumps({"access_token": "token"} if self.path == "/token" else echo).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
