@@ -323,7 +323,7 @@ def test_a_call_that_came_too_soon_stops_its_key_for_some_intervals_and_twice_as
     now = 0.0
     for _ in range(4):
         for _ in range(2):  # the second left before that was known
-            pauses.record_rate_limited(now, ("u1",), "key", took_s=0.001, retry_after_s=None, backoff_s=0.1)
+            pauses.record_rate_limited(now, ("u1",), "key", took_s=0.0, retry_after_s=None, backoff_s=0.1)
         rests.append(round(limits.not_before - now, 3))
         now = limits.not_before
     assert rests == [0.02, 0.04, 0.08, 0.1]
