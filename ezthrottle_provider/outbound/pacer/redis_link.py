@@ -12,6 +12,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -39,10 +40,7 @@ _MAX_KEYS_PER_SYNC: Final = 500
 
 def redis_connector(redis_url: str) -> Callable[[], RedisClient]:
     """Return a factory of Redis clients for a pacer. Raises ``ConfigError`` for a bad URL, or without redis-py."""
-
-    def connect() -> RedisClient:
-        return RedisClient(redis_url, None, names=_NAMES)
-
+    connect = partial(RedisClient, redis_url, None, names=_NAMES)
     connect()  # opens no connection
     return connect
 
@@ -66,8 +64,8 @@ class RedisLink:
         self._retry_at = -inf
 
     def request_sync_locked(self, key: KeyState) -> None:
-        """Include a key in the next round trip to Redis."""
-        self._keys_to_sync[key] = None
+        """Include a key, and its account, in the next round trip to Redis."""
+        self._keys_to_sync[key] = self._keys_to_sync[key.account or key] = None
         if not self._thread_running:
             threading.Thread(target=self._run, name="ezthrottle-pace", daemon=True).start()
             self._thread_running = True

@@ -119,6 +119,8 @@ REFUSALS = [
     ("x", "api.x.com", 429, None, {"x-rate-limit-remaining": "0", "x-rate-limit-reset": str(NOW + 80)}, "key", 80),
     ("okta", "a.okta.com", 429, None, {"X-Rate-Limit-Remaining": "0", "X-Rate-Limit-Reset": str(NOW + 9)}, "key", 9),
     ("twilio", "verify.twilio.com", 429, {"code": 60_203, "status": 429}, {}, "recipient", None),
+    ("aws", "a.amazonaws.com", 400, {"__type": "LimitExceededException", "message": "Rate exceeded"}, {}, "key", None),
+    ("discord", "discord.com", 429, {"retry_after": 2.5}, {"X-RateLimit-Scope": "global"}, "account", 2.5),
     ("sendgrid", "api.sendgrid.com", 429, None, {}, "key", None),
     ("hubspot", "api.hubapi.com", 477, None, {"Retry-After": "600"}, "key", 600),
     ("salesforce", "a.my.salesforce.com", 403, [{"errorCode": "REQUEST_LIMIT_EXCEEDED"}], {}, "key", None),
@@ -152,6 +154,8 @@ def test_each_row_has_a_source_and_an_answer_here() -> None:
         ("api.github.com", 200, {"data": {"viewer": 1}, "errors": [{"type": "RATE_LIMIT"}]}),
         ("api.github.com", 403, {"message": "Resource not accessible by integration"}),
         ("api.example.com", 477, None),
+        ("verify.twilio.com", 429, {"code": 60_202, "status": 429}),
+        ("a.amazonaws.com", 400, {"__type": "LimitExceededException", "message": "Attempt limit exceeded"}),
     ],
 )
 def test_what_only_looks_like_one_is_a_result(url: str, status: int, body: object) -> None:
@@ -170,11 +174,33 @@ def test_calls_go_at_their_pace_while_plenty_is_left_of_a_long_window(left: int,
     assert rps == pace(lesson("api.github.com", 200, None, headers), 20.0)
 
 
-def test_requests_of_a_day_are_no_reason_to_go_faster() -> None:
-    told = {"limit": "14400", "remaining": "14399", "reset": "6s"}
+@pytest.mark.parametrize(
+    ("limit", "reset", "is_daily"),
+    [(14_400, "6s", True), (500_000, "172.8ms", True), (14_400, "4ms", False), (14_400, "1", False)],
+)
+def test_requests_of_a_day_are_no_reason_to_go_faster(limit: int, reset: str, is_daily: bool) -> None:
+    told = {"limit": str(limit), "remaining": str(limit - 1), "reset": reset}
     headers = {f"x-ratelimit-{name}-requests": value for name, value in told.items()}
-    assert 0.5 == pace(lesson("api.groq.com", 200, None, headers), 0.5)
-    assert 200 < pace(lesson("api.openai.com", 200, None, headers), 0.5)  # the control: there they are a minute's
+    assert is_daily == (10.0 == pace(lesson("api.example.com", 200, None, headers), 10.0))
+
+
+@pytest.mark.parametrize("family", ["X-RateLimit", "X-Rate-Limit"])
+@pytest.mark.parametrize(("reset", "wait_s"), [(60, 60), (3_600, 3_600), (240_000, 240), ((NOW + 9) * 1000, 9)])
+def test_the_unit_of_a_reset_is_told_by_its_size(family: str, reset: int, wait_s: int) -> None:
+    headers = {f"{family}-Remaining": "0", f"{family}-Reset": str(reset)}
+    assert wait_s == lesson("api.example.com", 429, None, headers).info.wait_s
+
+
+def test_the_seconds_of_a_month_are_no_reason_to_go_faster() -> None:
+    headers = {"X-RateLimit-Remaining": "900000", "X-RateLimit-Reset": "2000000"}
+    assert 2.0 == pace(lesson("api.example.com", 200, None, headers), 2.0)
+
+
+@pytest.mark.parametrize(("entry", "count"), [({}, 2), ({"max_rps": 5}, 1), ({"budget": ["5/minute"]}, 1)])
+def test_the_parts_of_a_known_api_do_not_multiply_a_configured_bound(entry: dict, count: int) -> None:
+    settings = Settings(load_outbound(destinations={"discord.com": entry}))
+    urls = [f"https://discord.com/api/v10/channels/{number}/messages" for number in (1, 2)]
+    assert count == len({settings.limit_key_of(Job(url=url, headers=(("Authorization", "Bot k"),))) for url in urls})
 
 
 def test_amazon_names_its_pace_even_where_that_is_one_call_a_minute() -> None:
