@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import httpx
 import pytest
@@ -118,6 +119,33 @@ def test_it_holds_up_only_its_own_calls_of_another_client(send: Send, shop: Shop
     time.sleep(0.1)
     send(shop.jobs(kind, "bad", "bad", *OTHERS, "bad", "bad", *OTHERS))
     shop.settles_at(served=20, refused=1)
+
+
+def to_channels(shop: Shop, *numbers: int) -> list[dict]:
+    return [{**shop.jobs("model", "any")[0], "url": f"{shop.api.url}/api/channels/{n}/messages"} for n in numbers]
+
+
+def test_a_global_limit_stops_all_channels_of_a_bot_in_all_workers_and_no_other_bot(clients: Clients, shop: Shop):
+    shop.bad, shop.headers["X-RateLimit-Global"] = "channels/1/", "true"
+    options = {"apis": {"bot": {"hosts": ["127.0.0.1"], "like": "discord"}}}
+    first, _ = clients(**options), clients(**options)
+    first.submit_many(to_channels(shop, 1))
+    shop.settles_at(served=0, refused=1)
+    first.submit_many(to_channels(shop, *range(2, 10)))
+    shop.key = "another"
+    first.submit_many(to_channels(shop, 2))
+    shop.settles_at(served=1, refused=1)
+
+
+def test_and_in_all_clients(send: Send, shop: Shop, tmp_path: Path) -> None:
+    shop.bad, shop.headers["X-RateLimit-Global"] = "channels/1/", "true"
+    (config := tmp_path / "bot.toml").write_text('[outbound.apis.bot]\nhosts = ["127.0.0.1"]\nlike = "discord"')
+    send(to_channels(shop, 1), config=config)
+    shop.settles_at(served=0, refused=1)
+    send(to_channels(shop, *range(2, 10)))
+    shop.key = "another"
+    send(to_channels(shop, 2))
+    shop.settles_at(served=1, refused=1)
 
 
 def test_where_the_whole_key_is_refused_one_other_job_tries(clients: Clients, shop: Shop) -> None:
