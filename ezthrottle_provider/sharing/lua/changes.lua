@@ -2,18 +2,22 @@
 
 KEYS    changes  hash  name of a change -> "revision value"; 'revision' -> the latest revision
 ARGV    ttl_ms, then for each change its name and its value; an empty value deletes the change
-Returns the names and values of all changes, or 0 if there would be more than 1000
+Returns the names and values of all changes. A new one is skipped if there are 1000 of its kind (pauses, limits or
+        control messages), unless it is the switch or a deletion of a customer's data, which must always get through.
 
 Each revision is higher than the previous one, and at least the time in ms, so that a process can tell which changes were
 made after it started. Older releases of this library add 1 to the latest revision.
 --]]
-local key, ttl = KEYS[1], tonumber(ARGV[1])
+local key, ttl, counts = KEYS[1], tonumber(ARGV[1]), {}  -- counts: kind -> its number of changes
+for _, name in ipairs(#ARGV > 1 and redis.call('HKEYS', key) or {}) do
+  local kind = name:match('^[^/]*')
+  counts[kind] = (counts[kind] or 0) + 1
+end
 for i = 2, #ARGV, 2 do
-  local name, value = ARGV[i], ARGV[i + 1]
-  if value == '' then
-    redis.call('HDEL', key, name)
-  else
-    if redis.call('HLEN', key) > 1000 and redis.call('HEXISTS', key, name) == 0 then return 0 end
+  local name, value, kind = ARGV[i], ARGV[i + 1], ARGV[i]:match('^[^/]*')
+  counts[kind] = (counts[kind] or 0) - redis.call('HDEL', key, name)
+  if value ~= '' and (counts[kind] < 1000 or name == 'notice/switch' or name:find('^notice/forget/')) then
+    counts[kind] = counts[kind] + 1
     local time = redis.call('TIME')
     local now = time[1] * 1000 + math.floor(time[2] / 1000)
     local revision = string.format('%.0f', math.max(now, (redis.call('HGET', key, 'revision') or 0) + 1))
