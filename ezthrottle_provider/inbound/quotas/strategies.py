@@ -171,10 +171,10 @@ class RollingWindows:
 
     def forget(self, matches: Callable[[str], bool]) -> None:
         """Drop the windows of the matching accounts from memory."""
-        with self._lock:
-            for table in self._tables.values():
-                for key in [key for key in table if matches(key[0])]:
-                    del table[key]
+        for table in self._tables.values():
+            for key in [key for key in list(table) if matches(key[0])]:  # without the lock, which requests need
+                with self._lock:
+                    table.pop(key, None)
 
     def close(self) -> None:
         """Stop using Redis."""
