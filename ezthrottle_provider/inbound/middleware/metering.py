@@ -26,7 +26,7 @@ from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.quotas.charging import NO_SHORTAGE, Shortage
 from ezthrottle_provider.inbound.quotas.counters import Presumption
 from ezthrottle_provider.inbound.quotas.store import is_customer
-from ezthrottle_provider.inbound.refusals import Refusal
+from ezthrottle_provider.inbound.refusals import PAUSED_RETRY_AFTER_S, Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope, User, reported_customer
 from ezthrottle_provider.scheduling import Caller, Ticket
@@ -201,13 +201,15 @@ class Meter:
         return caller
 
     def _charge(self, *, may_wait: bool = True) -> Steps[Shortage]:
-        """Charge the caller, unless a quota is used up and gives no probation."""
+        """Charge the caller, unless it is paused, or a quota is used up and gives no probation."""
         provider, ticket, caller, route = self._provider, self.ticket, self.caller, self._policy.quota
         quotas, presumption = provider.quotas, self._presume()
         ticket.caller, ticket.quota_charges = caller, []
         self._presumption, self._is_charged = None, False
         if self.would_reject:
             return NO_SHORTAGE
+        if limit_checks.is_paused(provider, caller) and not self._is_over and self._is_selected():
+            return Shortage(PAUSED_RETRY_AFTER_S)
         needs_redis = quotas.may_block(caller, route)
         is_deferred = self._is_deferred = needs_redis and not may_wait
         if is_deferred:
@@ -261,6 +263,7 @@ class Meter:
         """Report a rejection. Return its refusal, or None in a dry run, which reports each request only once."""
         if self.would_reject:
             return None
-        refusal = limit_checks.reject(self._provider, self.caller, self._policy, "quota", wait_s, bare=in_handler)
+        reason = "paused" if limit_checks.is_paused(self._provider, self.caller) else "quota"
+        refusal = limit_checks.reject(self._provider, self.caller, self._policy, reason, wait_s, bare=in_handler)
         self.would_reject = not refusal.enforced
         return refusal if refusal.enforced else None

@@ -256,7 +256,7 @@ def test_a_forgotten_customer_is_gone_and_others_stay(shares, store_server, tmp_
 
     assert 0 == result.exit_code, result.output
     ask("anna-1")
-    assert [0] == [one.used for one in running.usage(42)]
+    until(lambda: [0] == [one.used for one in running.usage(42)])  # a thread deletes it
     assert running.usage(41)[0].used >= 3
     running.close()
     assert {"id:41"} == {row.customer for row in read_usage("usage.db")} - {"ip:*"}

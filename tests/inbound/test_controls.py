@@ -1,0 +1,202 @@
+"""Operators' changes get through however many there are, and cost requests nothing however many customers there are."""
+
+import sqlite3
+import sys
+import threading
+from contextlib import closing
+from uuid import uuid4
+
+import pytest
+import redis
+from click.testing import CliRunner
+from flask import Flask, request
+
+from ezthrottle_provider import Customer, Provider, set_customer
+from ezthrottle_provider.cli import main
+from ezthrottle_provider.inbound.quotas.usage_db import UsageWriter, forget_usage, has_usage
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import CREDIT, KeyNames
+from ezthrottle_provider.sharing.control_messages import FORGET, PLAN, ControlMessages, account_digest
+from ezthrottle_provider.sharing.control_store import ControlStore
+from flask_ezthrottle import FairQueue
+from tests.helpers import until
+
+
+@pytest.fixture(autouse=True)
+def _own_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def names(store_server):
+    return KeyNames(store_server.fresh_namespace())
+
+
+@pytest.fixture
+def client(store_server, names):
+    with closing(RedisClient(store_server.url + "?socket_timeout=1", None, names=names)) as client:
+        yield client
+
+
+def stored(server, names):
+    with redis.Redis.from_url(server.url, decode_responses=True) as connection:
+        return connection.hgetall(names.key("changes"))
+
+
+def scope_with(key):
+    return {"type": "http", "headers": [(b"x-api-key", key.encode())], "client": ("192.0.2.1", 1)}
+
+
+def caller_with(provider, key):
+    return provider.identify(scope_with(key)) or provider.resolve_blocking(scope_with(key))
+
+
+def test_a_full_store_skips_only_what_has_no_room(store_server, names, client, caplog):
+    store = ControlStore(names)
+    for number in range(1_002):
+        store.pause(f"id:{number}", True)
+    store.limit("acme", {"rps": 1})
+    store.pause("id:acme", False)
+    store.sync(client)
+    store.pause("id:0", False)
+    store.pause("id:late", True)
+    store.sync(client)
+
+    found = stored(store_server, names)
+    assert 1_000 == sum(name.startswith("pause/") for name in found)
+    assert {"limits/acme", "pause/id:late"} == found.keys() & {"limits/acme", "pause/id:late", "pause/id:0"}
+    assert ["Redis has no room for 2 pauses"] == [message[:30] for message in caplog.messages]
+
+
+def test_off_and_forget_get_through_a_full_store(store_server, names, client):
+    full = {f"pause/id:{number}": "1 1" for number in range(1_000)}
+    full |= {f"notice/plan/{number}": "1 9e9 {}" for number in range(1_000)}
+    with redis.Redis.from_url(store_server.url) as connection:
+        connection.hset(names.key("changes"), mapping=full)
+    sender, receiver = ControlStore(names), ControlStore(names)
+    sender.messages.publish("switch", "off")
+    sender.messages.publish(FORGET + "abc", "1")
+
+    sender.sync(client)
+    receiver.sync(client)
+
+    assert receiver.messages.is_off
+    assert FORGET + "abc" in receiver.messages.entries
+
+
+def test_many_changes_of_plans_do_not_displace_a_deletion():
+    messages = ControlMessages()
+    for name in (FORGET + "abc", *(f"{PLAN}{number}" for number in range(200))):
+        messages.publish(name, "1")
+    assert FORGET + "abc" in messages.entries
+
+
+def test_changes_arrive_again_after_a_malformed_reply(store_server, caplog):
+    namespace = store_server.fresh_namespace()
+    key = KeyNames(namespace).key("changes")
+    provider = Provider(redis_url=store_server.url, namespace=namespace, secret="s" * 32)
+    with redis.Redis.from_url(store_server.url) as connection, closing(provider):
+        connection.hset(key, "pause/id:acme", "malformed")
+        provider.start_blocking()
+        until(lambda: "cannot read the operators' changes" in caplog.text)
+        assert not provider.off()
+        connection.hset(key, "pause/id:acme", "1 1")
+        until(lambda: {"id:acme"} == provider.paused)
+
+
+@pytest.mark.parametrize("name", ["acme", "ip:192.0.2.7"])
+def test_forget_restores_the_configured_limits_of_one_customer(name):
+    provider = Provider(resolve=Customer, customers={name: {"rps": 9}})
+    for customer in (name, "other"):
+        provider.limit(customer, rps=1)
+        provider.pause(customer)
+
+    CliRunner().invoke(main, ["forget", name])
+    provider.controls.poll(provider.gate.clock() + 1)
+
+    until(lambda: {"id:other"} == provider.paused)
+    assert ["other"] == list(provider.limit_overrides)
+    assert {name: 9, "other": 1} == {id_: entry.rps for id_, entry in provider.config.customers.items()}
+
+
+def lines_run_by(function):
+    """Return how many lines a function runs in this thread."""
+    events, previous = [], sys.gettrace()
+
+    def trace(frame, event, argument):
+        events.append(event)
+        return trace
+
+    sys.settrace(trace)
+    try:
+        function()
+    finally:
+        sys.settrace(previous)
+    return events.count("line")
+
+
+def test_neither_a_change_of_plan_nor_forget_goes_through_all_callers():
+    plans = {}
+    provider = Provider(resolve=lambda key: Customer(key, tier=plans.get(key, "")), tiers={"pro": {"weight": 2}})
+    for number in range(1_000):
+        caller_with(provider, str(number))
+    kept, plans["7"] = caller_with(provider, "8"), "pro"
+    message = FORGET + account_digest("id:9", provider.config)
+
+    assert lines_run_by(lambda: provider.change(Customer("7", tier="pro"))) < 500
+    assert lines_run_by(lambda: provider.controls.messages.publish(message, "1")) < 500
+    assert lines_run_by(lambda: provider.directory.forget(lambda account: False)) > 1_000, "the control"
+
+    until(lambda: "ezthrottle-forget" not in [thread.name for thread in threading.enumerate()])
+    assert "pro" == caller_with(provider, "7").tier
+    assert kept is caller_with(provider, "8")
+    assert (None, False) == (provider.identify(scope_with("9")), provider.directory.is_known("id:9"))
+
+
+def test_forget_searches_without_the_locks_that_requests_need():
+    provider = Provider(resolve=Customer, tiers={"default": {"quota": "9/day"}})
+    provider.quotas.charge(caller_with(provider, "acme"))
+    store, held = provider.quotas._store, []
+
+    def matches(account):
+        held.append(any(lock.locked() for lock in (store.lock, store.writer._lock, provider.directory._lock)))
+        return True
+
+    provider.quotas.forget(matches)
+    provider.directory.forget(matches)
+
+    assert {False} == set(held)
+    assert [0] == [quota.used for quota in provider.usage("acme")]
+
+
+def test_credits_are_usage_and_a_file_may_lack_their_table():
+    writer = UsageWriter("usage.db")
+    writer.add_quota_use("id:acme", "1 day" + CREDIT, 9e9, 5)
+    writer.close()
+    assert (True, False) == (has_usage("usage.db", "id:acme"), has_usage("usage.db", "id:other"))
+    with closing(sqlite3.connect("usage.db")) as db:
+        db.execute("DROP TABLE ezthrottle_credits")
+    assert (False, 0) == (has_usage("usage.db", "id:acme"), forget_usage("usage.db", "id:acme"))
+
+
+@pytest.mark.parametrize("options", [{}, {"tiers": {"default": {"quota": "9/day"}}}, {"enforce": False}])
+def test_a_paused_customer_is_rejected_when_the_app_names_it(options):
+    app, provider, served = Flask(__name__), Provider(**options), []
+    FairQueue(app, provider=provider)
+
+    @app.post("/<name>")
+    def handler(name):
+        set_customer(request, name)
+        served.append(name)
+        return ""
+
+    def ask(name):
+        with app.test_client().post(f"/{name}", headers={"authorization": f"Bearer {uuid4()}"}) as response:
+            return response.status_code, "paused" in response.text
+
+    provider.pause("acme")
+    assert [(429, True) if provider.enforce else (200, False), (200, False)] == [ask("acme"), ask("other")]
+    assert provider.enforce != ("acme" in served)
+    provider.off()
+    assert (200, False) == ask("acme")
