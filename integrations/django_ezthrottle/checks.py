@@ -23,6 +23,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.utils.module_loading import import_string
 
 from ezthrottle_provider.config import examine
+from ezthrottle_provider.config.checks import depends_on_app
 from ezthrottle_provider.errors import ConfigError, Problem
 
 from .conf import SETTING, make_provider, provider_arguments
@@ -53,9 +54,10 @@ def check_config(**options: Any) -> list[CheckMessage]:
 
 
 def check_config_warnings(**options: Any) -> list[CheckMessage]:
-    """Return the warnings of the config. ``examine`` loads it without raising."""
+    """Return the warnings of the config, except those that only the running app can judge."""
     arguments = provider_arguments()  # "framework" holds the config keys from Django's settings
-    warnings = examine(arguments["config"], framework=arguments["framework"]).warnings
+    found = examine(arguments["config"], framework=arguments["framework"])
+    warnings = [one for one in found.warnings if not (found.config and depends_on_app(one, found.config))]
     return [Warning(*_message_and_hint(warning), id="ezthrottle.W004") for warning in warnings]
 
 

@@ -80,7 +80,7 @@ def test_with_a_redis_djangos_own_secret_is_enough():
 def test_a_check_does_not_log_what_the_server_will_log(caplog):
     assert [] == found(identify="bearer")
     assert [] == caplog.records
-    assert ["ezthrottle.W004"] == found(identify="bearer", deploy=True)
+    assert [] == found(identify="bearer", deploy=True)  # the app may call set_customer
 
 
 def test_a_check_writes_no_file(tmp_path):
