@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import uvicorn
 from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
@@ -28,6 +29,13 @@ def test_under_asgi_it_is_mounted_and_does_not_queue() -> None:
     assert "x-ezthrottle-rps" not in answer.headers
     assert 'href="/-/queue/page.css"' in answer.text
     assert "text/css; charset=utf-8" == client.get("/-/queue/page.css").headers["content-type"]
+
+
+def test_it_runs_by_itself_as_uvicorn_loads_it() -> None:
+    config = uvicorn.Config(Provider().page(), log_config=None)
+    config.load()
+    with TestClient(config.loaded_app, base_url="http://127.0.0.1", client=("127.0.0.1", 50000)) as client:
+        assert 200 == client.get("/").status_code
 
 
 def test_under_wsgi_it_is_mounted(tmp_path: Path) -> None:
