@@ -43,9 +43,8 @@ def test_a_customer_is_a_value_with_named_options():
     customer = Customer("acme", tier="pro", weight=2, priority=9)
 
     assert customer == Customer("acme", tier="pro", weight=2, priority=9)
-    assert "Customer(id='acme', tier='pro', weight=2, priority=9, timezone='', billing_day=None, quota=())" == repr(
-        customer
-    )
+    fields = "id='acme', tier='pro', weight=2, priority=9, timezone='', billing_day=None, quota=(), name=''"
+    assert f"Customer({fields})" == repr(customer)
     with pytest.raises(AttributeError):
         customer.tier = "free"
     with pytest.raises(TypeError):

@@ -70,7 +70,9 @@ class Site:
         self.hush()
         for connection in self._sockets:
             connection.close()
-        time.sleep(0.1)
+        deadline = time.monotonic() + 10.0
+        while asyncio.all_tasks(self._loop) and time.monotonic() < deadline:  # the callers close their sessions
+            time.sleep(0.05)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()

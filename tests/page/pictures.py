@@ -1,52 +1,96 @@
-"""Takes the pictures of the manual, from a staged incident: ``python -m tests.page.pictures``."""
+"""Takes the pictures of the manual in Chromium: ``python -m tests.page.pictures``, about two minutes.
+
+Four uvicorn workers share a Redis, with no limit set. They serve a shop's API, until a scraper floods it.
+"""
 
 from __future__ import annotations
 
-from pathlib import Path
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+import time
+from contextlib import closing
+from typing import Any
+from uuid import NAMESPACE_DNS, uuid5
 
-from tests.monitor.worlds import World
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Mount, Route
+
+from ezthrottle_provider import ASGIFairQueue, Customer, Provider
+from ezthrottle_provider.testing import redis_server
+from tests.helpers import ROOT
 from tests.page.browsers import browser
-from tests.page.serving import served
+from tests.page.crowds import Site
 
-DOCS = Path(__file__).parents[2] / "docs"
 PICTURES = {
-    "page.png": (1400, 900, "light"),
-    "page-dark.png": (1400, 900, "dark"),
+    "page.png": (1400, 960, "light"),
+    "page-dark.png": (1400, 960, "dark"),
     "page-narrow.png": (400, 900, "light"),
     "page-narrow-dark.png": (400, 900, "dark"),
 }
+CUSTOMERS = {"Acme": 0.5, "Bluebird Travel": 0.7, "Corner Shop": 1.5, "Delta Mobile": 1.0}  # seconds between calls
+START_S, CALM_S, FLOOD_S = 8.0, 50.0, 40.0
 
 
-def staged() -> World:
-    """Ten minutes of a shop's API: a busy morning, and a scraper for the last two and a half."""
-    world = World(slots=8)
-    for name, pause_s, connections in (("acme", 0.25, 2), ("bluebird", 0.3, 2), ("corner-shop", 0.6, 1)):
-        world.client(name, pause_s=pause_s, connections=connections, route="/orders")
-        world.client(name, pause_s=2 * pause_s, connections=connections, route="/reports")
-    world.run(200.0)
-    world.client("delta-mobile", pause_s=0.5, connections=3, route="/search")
-    world.run(130.0)
-    world.provider.limit("delta-mobile", rps=20)
-    world.run(100.0)
-    world.client("scraper-7", pause_s=0.05, connections=60, route="/search")
-    world.run(150.0)
-    return world
+def shop() -> ASGIFairQueue:
+    """Return the app of one worker. Its database has four connections, of which the queue knows nothing."""
+    database = asyncio.Semaphore(4)
+
+    async def query(request: Request) -> Response:
+        async with database:
+            await asyncio.sleep(0.12 if request.url.path == "/reports" else 0.08)
+        return Response()
+
+    provider = Provider(
+        resolve=lambda key: Customer(uuid5(NAMESPACE_DNS, key), name=key),
+        redis_url=os.environ["SHOP_REDIS"],
+        namespace="shop",
+        secret="a secret that only tests have",
+    )
+    routes = [Route(path, query) for path in ("/orders", "/reports", "/search")]
+    return ASGIFairQueue(Starlette(routes=[Mount("/-/queue", provider.page(actions=True)), *routes]), provider=provider)
+
+
+def stage(site: Site) -> None:
+    time.sleep(START_S)  # a connection stays with its worker, so all workers must be there
+    for name, pause_s in CUSTOMERS.items():
+        for path in ("/orders", "/reports", "/search"):
+            site.call(name, pause_s=pause_s, connections=4, path=path)
+    time.sleep(CALM_S)
+    site.call("Price Scraper", pause_s=0.05, connections=120, path="/search")
+    time.sleep(FLOOD_S)
+
+
+def take_pictures(chromium: Any, url: str) -> None:
+    page = chromium.new_page(device_scale_factor=1.5)
+    page.goto(url)
+    page.wait_for_selector("#live:visible")
+    page.evaluate("() => { window.fetch = () => new Promise(() => {}); }")  # all pictures show the same moment
+    for name, (width, height, scheme) in PICTURES.items():
+        page.set_viewport_size({"width": width, "height": height})
+        page.emulate_media(color_scheme=scheme)
+        page.screenshot(path=ROOT / "docs" / name, animations="disabled")
+        print(f"docs/{name}: {page.inner_text('h1')}")
 
 
 def main() -> None:
-    world = staged()
-    with served(world.provider.page(actions=True)) as url, browser() as started:
-        for name, (width, height, scheme) in PICTURES.items():
-            context = started.new_context(
-                viewport={"width": width, "height": height},
-                color_scheme=scheme,
-                device_scale_factor=1 if width > 1000 else 1.5,
-                java_script_enabled=False,
-            )
-            page = context.new_page()
-            page.goto(url)
-            page.screenshot(path=DOCS / name)
-            print(f"docs/{name}: {page.inner_text('h1')}")
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    uvicorn = f"-m uvicorn tests.page.pictures:shop --factory --port {port} --workers 4 --log-level warning".split()
+    with (
+        redis_server() as redis,
+        subprocess.Popen([sys.executable, *uvicorn], cwd=ROOT, env={**os.environ, "SHOP_REDIS": redis.url}) as server,
+    ):
+        try:
+            with browser() as chromium, closing(Site(port)) as site:
+                stage(site)
+                take_pictures(chromium, site.page)
+        finally:
+            server.terminate()  # it stops its workers
 
 
 if __name__ == "__main__":

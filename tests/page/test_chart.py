@@ -1,0 +1,32 @@
+"""The chart has the last hour of all processes, whenever they have started."""
+
+from __future__ import annotations
+
+import re
+
+from ezthrottle_provider.monitor.history import ChartPoint
+from ezthrottle_provider.page.chart import Chart
+from tests.monitor.worlds import World
+from tests.page.test_access import ask
+
+
+def test_the_page_opens_with_the_last_hour_and_a_y_axis() -> None:
+    world = World(slots=2)
+    world.service = lambda route, running: 10_000.0
+    world.client("anna", pause_s=0.1, connections=30)
+    world.run(1.0)
+    for _ in range(1850):
+        world.clock.advance(2.0)
+        world.provider.monitor.take_sample()
+    view = world.provider.page_source().view()
+    assert {30} == set(Chart(view.charts, view.slots, view.wall_time).stacked)
+    body = ask(world.provider.page()).body.decode()
+    assert "an hour ago" in body
+    assert ["30", "15", "0"] == re.findall(r"<span>(\d+)</span>", body)
+
+
+def test_a_column_adds_up_the_peaks_of_an_old_and_a_new_process() -> None:
+    old = [ChartPoint(3000, 1, 0, 0), ChartPoint(5970, 4, 10, 5)]
+    new = [ChartPoint(5970, 1, 7, 1), ChartPoint(5972, 3, 2, 1)]
+    chart = Chart([old, new, []], None, 6000.0)
+    assert (7, 17, 7, 24) == (chart.running[-1], chart.waiting[-1], chart.rejected[-1], chart.top)

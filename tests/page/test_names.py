@@ -1,0 +1,66 @@
+"""``Customer.name`` is shown instead of the id. It is text, and no part of a plan."""
+
+from __future__ import annotations
+
+import json
+import pickle
+
+import pytest
+
+from ezthrottle_provider import Customer, Provider
+from ezthrottle_provider.monitor.formatting import with_names
+from tests.monitor.worlds import World
+from tests.page.test_access import HOSTILE, ask
+
+ID = "0b0f6a52-6f0e-4d0c-9a39-3f4c1f6c8e11"
+
+
+def test_the_page_shows_the_name_as_text_and_the_id_only_on_the_page_of_the_customer() -> None:
+    world = World(slots=2)
+    world.provider.directory.remember(Customer(ID, name=HOSTILE))
+    world.client("anna", pause_s=0.1)
+    world.client(ID, pause_s=0.0, connections=30)
+    world.run(20.0)
+    world.provider.limit(ID, weight=2)
+    page = world.provider.page(actions=True)
+    overview, details = (ask(page, path, query={"name": f"id:{ID}"}).body.decode() for path in ("/", "/customer"))
+    for body in (overview, details):
+        assert "&lt;script&gt;alert(1)" in body
+        assert "<script>alert" not in body
+    assert ID not in overview.replace(f"id%3A{ID}", "").replace(f"id:{ID}", "")  # links and form fields
+    assert f"<dd>{ID}</dd>" in details
+
+
+def test_a_number_in_a_message_is_not_taken_for_an_id() -> None:
+    assert "42 requests of Acme wait" == with_names(f"42 requests of {ID} wait", lambda account: "Acme")
+
+
+@pytest.mark.parametrize(("name", "kept"), [(None, ""), ("A\nB\ud800", "A B"), ("x" * 999, "x" * 60)])
+def test_no_name_makes_a_customer_invalid(name: str | None, kept: str) -> None:
+    assert kept == Customer("7", name=name).name
+
+
+def test_a_plan_neither_carries_a_name_nor_removes_one() -> None:
+    provider = Provider()
+    provider.directory.remember(Customer("7", name="Acme"))
+    provider.change(Customer("7", weight=2, name="Acme"))
+    sent = json.loads(provider.controls.messages.entries["plan/7"][1])
+    assert {"id", "tier", "weight", "priority", "timezone", "billing_day"} == sent.keys()
+    assert Customer("7", weight=2, name="Acme") == provider.directory.accounts["7"]
+
+
+@pytest.mark.parametrize(
+    ("more", "expected"),
+    [
+        (b"", {}),
+        (b"V\naI3\na", {"billing_day": 3}),
+        (b"V\naNa(V9/day\nta", {"quota": "9/day"}),
+    ],
+)
+def test_a_pickle_of_an_older_release_loads_whole(more: bytes, expected: dict) -> None:
+    start = b"\x80\x02cezthrottle_provider.customers\nCustomer\n)\x81]Vacme\naVpro\naNaI5\na"
+    assert Customer("acme", tier="pro", **expected) == pickle.loads(start + more + b"b.")
+
+
+def test_a_pickle_keeps_the_name() -> None:
+    assert "Acme" == pickle.loads(pickle.dumps(Customer("7", name="Acme"))).name
