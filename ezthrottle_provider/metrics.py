@@ -9,41 +9,38 @@ other label has a limited number of values. No label contains a raw key.
 
 from __future__ import annotations
 
+import json
 import math
 import threading
-from collections.abc import Callable, Iterable
-from copy import deepcopy
-from dataclasses import dataclass, field
-from typing import Protocol
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
+from hashlib import blake2b
+from types import SimpleNamespace
+from typing import Any, Protocol
 
 try:
-    from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
+    from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Histogram, generate_latest
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-    from prometheus_client.exposition import CONTENT_TYPE_LATEST
     from prometheus_client.registry import Collector
 except ImportError as error:
     raise ImportError(
         'ezthrottle_provider.metrics needs prometheus-client. Run: pip install "ezthrottle-provider[metrics]"'
     ) from error
 
-from .instrumentation import (
-    Abandoned,
-    ConfigReloaded,
-    Event,
-    Finished,
-    Granted,
-    Hinted,
-    LimiterFailed,
-    Refused,
-    ResolverFailed,
-    SharingLost,
-    SharingResumed,
-    SlowReader,
-    Snapshot,
-)
+from . import instrumentation as events
+from .inbound.provider import Provider
+from .instrumentation import Event, Snapshot
+from .loops import run_in_thread
+from .sharing.control_messages import ControlFile
+from .worker_totals import Values, WorkerTotals
 
-__all__ = ["PrometheusHook", "SharingState"]
+__all__ = ["MetricsApp", "PrometheusHook", "SharingState"]
 
+_PREFIX = "ezthrottle_inbound_"
 _OTHER = "other"
 _OUTCOMES = ("served", "refused", "abandoned")
 # The usual values of ``LimiterFailed.where`` and of ``SharingLost.reason``.
@@ -55,6 +52,31 @@ _MAX_LABEL_VALUES = 32  # distinct values of a label such as tier, reason, where
 _HALF_LIFE_S = 60.0  # of a customer's recent cost, which decays exponentially; see ``_TopCustomers``
 _DECAY_INTERVAL_S = 10.0  # how often the decay is applied to all candidates
 _CANDIDATES_PER_SERIES = 10  # customers tracked for each one that is exported
+_REPORT_INTERVAL_S = 1.0  # how often a worker adds its metrics to those of the others
+# How the gauges of several workers are combined, by the last word of their name. All others are summed.
+_COMBINE: dict[str, Any] = {"seconds": max, "reason": max, "processes": max, "sharing": min}
+
+# The metrics that are read at the time of a scrape, each with its help text and its labels.
+_SCRAPED = {
+    "customer_requests_total": ("Requests of a top customer, since it entered the top", "customer", "outcome"),
+    "customer_cost_total": ("Cost of a top customer, since it entered the top", "customer"),
+    "customer_in_flight": ("Requests of a customer that run now", "customer"),
+    "customer_waiting": ("Requests of a customer that wait for their turn", "customer"),
+    "sharing": ("1 while shared through Redis, 0 in local fallback",),
+    "sharing_processes": ("Last known number of processes that share Redis",),
+    "exchanges_total": ("Round trips to Redis",),
+    "script_calls_total": ("Lua script calls sent to Redis",),
+    "slots": ("Requests that may run at once; +Inf: no fixed or adaptive limit applies", "pool"),
+    "capacity": ("Estimated number of requests that the service can handle at once", "pool"),
+    "slots_reason": ("Always 1; labels explain the adaptive limit", "pool", "reason", "bottleneck"),
+    "in_flight": ("Requests that run now", "pool"),
+    "waiting": ("Requests that wait for their turn", "pool"),
+    "would_wait": ("Requests that would wait, if limits were enforced", "pool"),
+    "streams": ("Open streams and WebSockets", "pool"),
+    "oldest_wait_seconds": ("For how long the oldest waiting request has waited",),
+    "within_share_wait_seconds": ("The longest current wait for a slot of a verified customer within its share",),
+}
+_Row = tuple[str, float, *tuple[str, ...]]  # a name in ``_SCRAPED``, a value, and the values of the labels
 
 
 class SharingState(Protocol):
@@ -67,7 +89,7 @@ class SharingState(Protocol):
 
 
 class PrometheusHook:
-    """A hook that counts events for Prometheus.
+    """A hook that counts the events of one process for Prometheus.
 
     Metrics go to ``registry`` (default: a new one, so that no others are exposed by accident). Pass
     ``snapshot=provider.snapshot`` for the gauges. Without ``sharing=provider.sharing``, the Redis state is known only
@@ -89,15 +111,15 @@ class PrometheusHook:
         self._tier, self._reason, self._where, self._hint, self._outage_reason = (_BoundedLabel() for _ in range(5))
 
         def counter(name: str, text: str, *labels: str) -> Counter:
-            return Counter(f"ezthrottle_inbound_{name}", text, labels, registry=self.registry)
+            return Counter(_PREFIX + name, text, labels, registry=self.registry)
 
         def histogram(name: str, text: str) -> Histogram:
-            name = f"ezthrottle_inbound_{name}"
-            return Histogram(name, text, ("tier",), buckets=_WAIT_BUCKETS_S, registry=self.registry)
+            return Histogram(_PREFIX + name, text, ("tier",), buckets=_WAIT_BUCKETS_S, registry=self.registry)
 
         self._requests = counter("requests", "Requests by how they ended", "outcome", "tier")
         self._cost = counter("cost", "Cost charged, in the configured unit", "tier")
         self._rejected = counter("refused", "Rejected requests by the limit that they hit", "reason", "enforced")
+        self._within_share = counter("refused_within_share", "Rejections of verified customers within their share")
         self._slow_readers = counter("slow_readers", "Transfers of slow clients, closed to make room", "closed")
         self._hints = counter("hints", "Warnings that a setting does not suit the deployment", "id")
         self._resolver_failures = counter("resolver_failures", "Failures of the app's identify or resolve")
@@ -108,12 +130,12 @@ class PrometheusHook:
         self._outage_seconds = counter("sharing_away_seconds", "Time without Redis, added when an outage ends")
         # Create the series at zero: Prometheus detects an increase only in a series that already exists.
         for where in _FAILURE_STEPS:
-            self._limiter_failures.labels(self._where(where))
+            self._limiter_failures.labels(self._where[where])
         for reason in _OUTAGE_REASONS:
-            self._lost.labels(self._outage_reason(reason))
-        for flag in (True, False):
-            self._reloads.labels(_flag(flag))
-            self._slow_readers.labels(_flag(flag))
+            self._lost.labels(self._outage_reason[reason])
+        for flag in ("true", "false"):
+            self._reloads.labels(flag)
+            self._slow_readers.labels(flag)
         for outcome in _OUTCOMES:
             self._requests.labels(outcome, "default")
         self._waits = histogram("wait_seconds", "How long admitted requests waited for their turn")
@@ -123,37 +145,38 @@ class PrometheusHook:
     def __call__(self, event: Event, /) -> None:
         """Count ``event``."""
         match event:
-            case Granted():
+            case events.Granted():
                 waits = self._waits if event.enforced else self._would_wait
-                waits.labels(self._tier(event.tier)).observe(event.wait_s)
-            case Finished():
+                waits.labels(self._tier[event.tier]).observe(event.wait_s)
+            case events.Finished():
                 # The cost function is user code, and one NaN would corrupt a counter permanently.
                 cost = event.cost if 0 < event.cost < math.inf else 0.0
-                self._requests.labels("served", self._tier(event.tier)).inc()
-                self._cost.labels(self._tier(event.tier)).inc(cost)
+                self._requests.labels("served", self._tier[event.tier]).inc()
+                self._cost.labels(self._tier[event.tier]).inc(cost)
                 self._customers.count(event.customer, "served", cost=cost, at=event.at)
-            case Refused():
-                self._rejected.labels(self._reason(event.reason), _flag(event.enforced)).inc()
+            case events.Refused():
+                self._rejected.labels(self._reason[event.reason], str(event.enforced).lower()).inc()
                 if event.enforced:  # in shadow mode the request runs, and is counted under another outcome
-                    self._requests.labels("refused", self._tier(event.tier)).inc()
+                    self._requests.labels("refused", self._tier[event.tier]).inc()
                     self._customers.count(event.customer, "refused", at=event.at)
-            case Abandoned():
-                self._requests.labels("abandoned", self._tier(event.tier)).inc()
+                    self._within_share.inc(event.within_share)
+            case events.Abandoned():
+                self._requests.labels("abandoned", self._tier[event.tier]).inc()
                 self._customers.count(event.customer, "abandoned", at=event.at)
-            case SlowReader():
-                self._slow_readers.labels(_flag(event.closed)).inc()
-            case Hinted():
-                self._hints.labels(self._hint(event.id)).inc()
-            case ResolverFailed():
+            case events.SlowReader():
+                self._slow_readers.labels(str(event.closed).lower()).inc()
+            case events.Hinted():
+                self._hints.labels(self._hint[event.id]).inc()
+            case events.ResolverFailed():
                 self._resolver_failures.inc()
-            case LimiterFailed():
-                self._limiter_failures.labels(self._where(event.where)).inc()
-            case ConfigReloaded():
-                self._reloads.labels(_flag(event.ok)).inc()
-            case SharingLost():
-                self._lost.labels(self._outage_reason(event.reason)).inc()
+            case events.LimiterFailed():
+                self._limiter_failures.labels(self._where[event.where]).inc()
+            case events.ConfigReloaded():
+                self._reloads.labels(str(event.ok).lower()).inc()
+            case events.SharingLost():
+                self._lost.labels(self._outage_reason[event.reason]).inc()
                 self._collector.last_sharing = (False, event.processes)
-            case SharingResumed():
+            case events.SharingResumed():
                 self._resumed.inc()
                 self._outage_seconds.inc(max(0.0, event.away_s))
                 self._collector.last_sharing = (True, event.processes)
@@ -163,29 +186,82 @@ class PrometheusHook:
         return generate_latest(self.registry), CONTENT_TYPE_LATEST
 
 
-class _BoundedLabel:
+class MetricsApp:
+    """An ASGI and WSGI app that serves the metrics of all workers on this machine with the provider's ``namespace``.
+
+    Create one for a provider. The other workers' values are up to a second old. It has no access control.
+    """
+
+    def __init__(self, provider: Provider, *, top_customers: int = 20) -> None:
+        self._hook = PrometheusHook(snapshot=provider.snapshot, sharing=provider.sharing, top_customers=top_customers)
+        self._totals = WorkerTotals(ControlFile(provider.config).path.with_suffix(".metrics"))
+        self._lock = threading.Lock()
+        self._reporter: threading.Thread | None = None
+        provider.hooks.add(self._count)
+        provider.on_close.append(self._stop)
+
+    def __call__(self, *args: Any) -> Any:
+        """Serve a scrape: three arguments are an ASGI call, two a WSGI call."""
+        if len(args) == 3:
+            return self._asgi(args[2])
+        args[1]("200 OK", [("content-type", CONTENT_TYPE_LATEST)])
+        return [self.render()[0]]
+
+    async def _asgi(self, send: Callable[..., Any]) -> None:
+        bodies, headers = [], [(b"content-type", CONTENT_TYPE_LATEST.encode())]
+        await run_in_thread(lambda: bodies.append(self.render()[0]))
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        await send({"type": "http.response.body", "body": bodies[0]})
+
+    def render(self) -> tuple[bytes, str]:
+        """Return the body and the Content-Type of a scrape. Blocks briefly. Raises ``OSError``."""
+        own, values, workers = self._exchange()
+        for series in {series for gauges in workers for series in gauges}:
+            combine = _COMBINE.get(json.loads(series)[0].rpartition("_")[2], sum)
+            values[series] = combine(gauges[series] for gauges in workers if series in gauges)
+        families = {one.name: Metric(one.name, one.documentation, one.type) for one in own}
+        for series, value in values.items():
+            family, name, labels = json.loads(series)
+            if family in families:  # during a deploy, other workers may have other metrics
+                families[family].add_sample(name, labels, value)
+        return generate_latest(SimpleNamespace(collect=families.values)), CONTENT_TYPE_LATEST
+
+    def _exchange(self, *, is_last: bool = False) -> tuple[list[Metric], Values, list[Values]]:
+        counters: Values = {}
+        gauges: Values = {}
+        with self._lock:
+            families = list(self._hook.registry.collect())
+            for one in families:
+                for name, labels, value, *_ in one.samples:
+                    if not name.endswith("_created"):  # a time, which cannot be added up
+                        (gauges if one.type == "gauge" else counters)[json.dumps((one.name, name, labels))] = value
+            return families, *self._totals.exchange(counters, {} if is_last else gauges, now=time.time())
+
+    def _count(self, event: Event) -> None:
+        self._hook(event)
+        # Only a request starts the thread, so that a server which loads the app before it forks has none.
+        if isinstance(event, events.RequestEvent) and not (self._reporter and self._reporter.is_alive()):
+            self._reporter = thread = threading.Thread(target=self._report, name="ezthrottle-metrics", daemon=True)
+            thread.start()
+
+    def _report(self) -> None:
+        while self._reporter is threading.current_thread():
+            with suppress(OSError):  # a scrape raises it; the counts are added once the file can be written
+                self._exchange()
+            time.sleep(_REPORT_INTERVAL_S)
+
+    def _stop(self) -> None:
+        reporter, self._reporter = self._reporter, None
+        if reporter and reporter.is_alive():  # not in a forked child, whose counts are its parent's
+            with suppress(OSError):
+                self._exchange(is_last=True)
+
+
+class _BoundedLabel(dict[str, str]):
     """Limits the cardinality of a label. Values beyond the limit become "other"."""
 
-    __slots__ = ("_labels",)
-
-    def __init__(self) -> None:
-        self._labels: dict[str, str] = {}
-
-    def __call__(self, name: str) -> str:
-        label = self._labels.get(name)
-        if label is None:
-            if len(self._labels) >= _MAX_LABEL_VALUES:
-                return _OTHER
-            label = self._labels[name] = _label(name)
-        return label
-
-
-@dataclass(slots=True)
-class _CustomerCounters:
-    """The counters of one customer since it got its own series."""
-
-    requests: dict[str, int] = field(default_factory=lambda: dict.fromkeys(_OUTCOMES, 0))
-    cost: float = 0.0
+    def __missing__(self, name: str) -> str:
+        return self.setdefault(name, _label(name)) if len(self) < _MAX_LABEL_VALUES else _OTHER
 
 
 class _TopCustomers:
@@ -205,8 +281,8 @@ class _TopCustomers:
         self._top = top
         self._max_candidates = max(top * _CANDIDATES_PER_SERIES, 1)
         self._lock = threading.Lock()
-        self._exported: dict[str, _CustomerCounters] = {}
-        self._other = _CustomerCounters()
+        self._exported: dict[str, dict[str, float]] = {}  # by customer: its requests by outcome, and its "cost"
+        self._other: dict[str, float] = defaultdict(float)
         self._recent: dict[str, float] = {}
         self._recent_total = 0.0
         self._decayed_at = -math.inf
@@ -214,22 +290,28 @@ class _TopCustomers:
     def count(self, customer: str, outcome: str, *, at: float, cost: float = 0.0) -> None:
         customer = _label(customer)
         with self._lock:
-            counters = self._exported.get(customer)
-            if counters is None:
-                counters = self._other
-                # A customer named "other" must not create a duplicate series.
-                if cost > 0 and len(self._exported) < self._top and customer != _OTHER:
-                    counters = self._exported[customer] = _CustomerCounters()
-            counters.requests[outcome] += 1
-            counters.cost += cost
+            # A customer named "other" must not create a duplicate series.
+            if cost > 0 and len(self._exported) < self._top and customer not in self._exported and customer != _OTHER:
+                self._exported[customer] = defaultdict(float)
+            counters = self._exported.get(customer, self._other)
+            counters[outcome] += 1
+            counters["cost"] += cost
             if cost > 0:
                 self._track_cost_locked(customer, cost, at)
 
-    def scrape(self) -> dict[str, _CustomerCounters]:
+    def scrape(self) -> dict[str, dict[str, float]]:
         """Update the set of exported customers. Return copies of all counters, with "other" last."""
         with self._lock:
-            self._update_top_locked()
-            return deepcopy(self._exported | {_OTHER: self._other})
+            recent = self._recent
+            cheapest_first = sorted(self._exported, key=lambda name: recent.get(name, 0.0))
+            others = [name for name in recent if name not in self._exported and name != _OTHER]
+            for loser, winner in zip(cheapest_first, sorted(others, key=lambda name: -recent[name]), strict=False):
+                # So that series do not flap, the winner must cost twice as much, and more than the summary's error.
+                if recent[winner] < max(2 * recent.get(loser, 0.0), self._recent_total / self._max_candidates):
+                    break
+                del self._exported[loser]
+                self._exported[winner] = defaultdict(float)
+            return {name: copy(counters) for name, counters in (self._exported | {_OTHER: self._other}).items()}
 
     def _track_cost_locked(self, customer: str, cost: float, at: float) -> None:
         if at - self._decayed_at >= _DECAY_INTERVAL_S:
@@ -243,18 +325,6 @@ class _TopCustomers:
             floor = sorted(self._recent.values(), reverse=True)[self._max_candidates]
             self._recent = {name: value - floor for name, value in self._recent.items() if value > floor}
 
-    def _update_top_locked(self) -> None:
-        """Replace an exported customer only with one that costs twice as much, so that series do not flap."""
-        recent = self._recent
-        cheapest_first = sorted(self._exported, key=lambda name: recent.get(name, 0.0))
-        others = (name for name in recent if name not in self._exported and name != _OTHER)
-        for loser, winner in zip(cheapest_first, sorted(others, key=recent.__getitem__, reverse=True), strict=False):
-            # Costs below the error of the summary are not compared, so one-time customers do not replace each other.
-            if recent[winner] < max(2 * recent.get(loser, 0.0), self._recent_total / self._max_candidates):
-                break
-            del self._exported[loser]
-            self._exported[winner] = _CustomerCounters()
-
 
 @dataclass(eq=False)
 class _ScrapeCollector(Collector):
@@ -263,105 +333,57 @@ class _ScrapeCollector(Collector):
     snapshot: Callable[[], Snapshot] | None
     last_sharing: tuple[bool, int] | None = None  # (is connected, processes) from the last event, without ``sharing``
 
-    def describe(self) -> Iterable[Metric]:
+    def describe(self) -> list[CounterMetricFamily | GaugeMetricFamily]:
         """List the metrics, so that registration detects duplicates without taking a snapshot."""
-        return (*_customer_counters({}), *_gauges(None, ()), *self._sharing_metrics(describe=True))
+        return [
+            (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(_PREFIX + name, text, labels=labels)
+            for name, (text, *labels) in _SCRAPED.items()
+        ]
 
     def collect(self) -> Iterable[Metric]:
+        families = dict(zip(_SCRAPED, self.describe(), strict=True))
+        for name, value, *labels in self._rows():
+            families[name].add_metric(labels, value)
+        return families.values()
+
+    def _rows(self) -> Iterator[_Row]:
         by_customer = self.customers.scrape()
-        yield from _customer_counters(by_customer)
-        yield from self._sharing_metrics()
+        for customer, counts in by_customer.items():
+            yield from (("customer_requests_total", counts[outcome], customer, outcome) for outcome in _OUTCOMES)
+            yield "customer_cost_total", counts["cost"], customer
+        state = None if self.sharing is None else self.sharing()
+        if state is not None:
+            self.last_sharing = (not state.alone, state.processes)
+            yield "exchanges_total", state.exchanges
+            yield "script_calls_total", state.calls
+        yield from zip(("sharing", "sharing_processes"), self.last_sharing or (), strict=False)
         if self.snapshot is not None:
-            yield from _gauges(self.snapshot(), by_customer)
-
-    def _sharing_metrics(self, *, describe: bool = False) -> Iterable[Metric]:
-        """Yield the known metrics of the Redis connection. With ``describe`` (for registration), yield all of them."""
-        state = self.sharing() if self.sharing is not None and not describe else None
-        values = self.last_sharing if state is None else (not state.alone, state.processes)
-        if values is not None or describe:
-            name = "ezthrottle_inbound_sharing"
-            is_connected, processes = values or (None, None)
-            yield GaugeMetricFamily(name, "1 while shared through Redis, 0 in local fallback", is_connected)
-            yield GaugeMetricFamily(f"{name}_processes", "Last known number of processes that share Redis", processes)
-        if state is not None or describe:
-            text = "Round trips to Redis"
-            yield CounterMetricFamily("ezthrottle_inbound_exchanges", text, None if state is None else state.exchanges)
-            text = "Lua script calls sent to Redis"
-            yield CounterMetricFamily("ezthrottle_inbound_script_calls", text, None if state is None else state.calls)
+            yield from _snapshot_rows(self.snapshot(), by_customer.keys() - {_OTHER})
 
 
-def _customer_counters(by_customer: dict[str, _CustomerCounters]) -> tuple[Metric, ...]:
-    requests = CounterMetricFamily(
-        "ezthrottle_inbound_customer_requests",
-        "Requests of each top customer by recent cost, counted from when it entered the top",
-        labels=("customer", "outcome"),
-    )
-    cost = CounterMetricFamily(
-        "ezthrottle_inbound_customer_cost",
-        "Cost of each top customer by recent cost, counted from when it entered the top",
-        labels=("customer",),
-    )
-    for name, counters in by_customer.items():
-        for outcome, count in counters.requests.items():
-            requests.add_metric((name, outcome), count)
-        cost.add_metric((name,), counters.cost)
-    return requests, cost
-
-
-def _gauges(snapshot: Snapshot | None, exported: Iterable[str]) -> tuple[Metric, ...]:
-    families: list[Metric] = []
-
-    def gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
-        families.append(family := GaugeMetricFamily(f"ezthrottle_inbound_{name}", text, labels=labels))
-        return family
-
-    slots = gauge("slots", "Requests that may run at once; +Inf: no fixed or adaptive limit applies", "pool")
-    capacity = gauge("capacity", "Estimated number of requests that the service can handle at once", "pool")
-    reason = gauge("slots_reason", "Always 1; labels explain the adaptive limit", "pool", "reason", "bottleneck")
-    in_flight = gauge("in_flight", "Requests that run now", "pool")
-    waiting = gauge("waiting", "Requests that wait for their turn", "pool")
-    oldest = gauge("oldest_wait_seconds", "For how long the oldest waiting request has waited")
-    would_wait = gauge("would_wait", "Requests that would wait, if limits were enforced", "pool")
-    streams = gauge("streams", "Open streams and WebSockets", "pool")
-    customer_in_flight = gauge("customer_in_flight", "Requests of a customer that run now", "customer")
-    customer_waiting = gauge("customer_waiting", "Requests of a customer that wait for their turn", "customer")
-    running_by_customer = dict.fromkeys(exported, 0)
-    waiting_by_customer = dict.fromkeys(exported, 0)
-    for pool in snapshot.pools if snapshot is not None else ():
-        pool_label = (_label(pool.name),)
+def _snapshot_rows(snapshot: Snapshot, exported: Iterable[str]) -> Iterator[_Row]:
+    yield "oldest_wait_seconds", snapshot.oldest_s
+    yield "within_share_wait_seconds", snapshot.within_share_wait_s
+    for pool in snapshot.pools:
+        label = _label(pool.name)
         # An automatic pool has no fixed concurrency limit, and an adaptive one only while ``capacity`` is set.
-        slots.add_metric(pool_label, math.inf if pool.automatic and pool.capacity is None else pool.slots)
+        yield "slots", math.inf if pool.automatic and pool.capacity is None else pool.slots, label
         if pool.capacity is not None:
-            capacity.add_metric(pool_label, pool.capacity)
+            yield "capacity", pool.capacity, label
         if pool.reason:
-            reason.add_metric((*pool_label, pool.reason, pool.bottleneck), 1)  # ``bottleneck`` is always ""
-        in_flight.add_metric(pool_label, pool.in_flight)
-        waiting.add_metric(pool_label, pool.waiting)
-        would_wait.add_metric(pool_label, pool.would_wait)
-        streams.add_metric(pool_label, pool.streams)
+            yield "slots_reason", 1, label, pool.reason, pool.bottleneck  # ``bottleneck`` is always ""
+        yield from ((name, getattr(pool, name), label) for name in ("in_flight", "waiting", "would_wait", "streams"))
+    customers = [(_label(one.customer), one) for pool in snapshot.pools for one in pool.customers]
+    for name in ("in_flight", "waiting"):
+        counts = {label: sum(getattr(one, name) for own, one in customers if own == label) for label in exported}
         # "other" is the remainder of the totals, because a snapshot may omit customers.
-        running_by_customer[_OTHER] += pool.in_flight
-        waiting_by_customer[_OTHER] += pool.waiting
-        for customer in pool.customers:
-            label = _label(customer.customer)
-            if label != _OTHER and label in running_by_customer:
-                running_by_customer[label] += customer.in_flight
-                running_by_customer[_OTHER] -= customer.in_flight
-                waiting_by_customer[label] += customer.waiting
-                waiting_by_customer[_OTHER] -= customer.waiting
-    for name, running in running_by_customer.items():
-        customer_in_flight.add_metric((name,), running)
-        customer_waiting.add_metric((name,), waiting_by_customer[name])
-    if snapshot is not None:
-        oldest.add_metric((), snapshot.oldest_s)
-    return tuple(families)
+        counts[_OTHER] = sum(getattr(pool, name) for pool in snapshot.pools) - sum(counts.values())
+        yield from ((f"customer_{name}", count, label) for label, count in counts.items())
 
 
 def _label(name: str) -> str:
-    """Truncate and escape a label value. A lone surrogate or a NUL would break the whole scrape."""
-    name = name[:_MAX_LABEL_LENGTH]
+    """Shorten and escape a label value; long names stay distinct. A lone surrogate or a NUL would break the scrape."""
+    if len(name) > _MAX_LABEL_LENGTH:
+        digest = blake2b(name.encode(errors="surrogatepass"), digest_size=6).hexdigest()
+        name = f"{name[:25]}~{digest}~{name[-25:]}"
     return name if name.isprintable() else name.encode("unicode_escape").decode("ascii")
-
-
-def _flag(value: bool) -> str:
-    return "true" if value else "false"

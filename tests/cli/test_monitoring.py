@@ -92,46 +92,93 @@ def test_each_rule_is_whole() -> None:
     assert all({"alert", "expr", "for", "labels", "annotations"} == rule.keys() for rule in RULES)
 
 
+def signals_of(world: World) -> tuple[float, float]:
+    """Run a world for a minute; return the longest wait and the rejections that the critical alerts would see."""
+    hook = PrometheusHook(snapshot=world.provider.snapshot)
+    world.provider.hooks.add(hook)
+    waits = []
+    for _ in range(30):
+        world.run(2.0)
+        waits.append(world.provider.snapshot().within_share_wait_s)
+    return max(waits), hook.registry.get_sample_value("ezthrottle_inbound_refused_within_share_total") or 0.0
+
+
+@pytest.mark.parametrize(
+    ("options", "name", "terms"),
+    [
+        ({}, "flood", {}),
+        ({"slots": None}, "flood", {}),
+        ({"max_wait": 1.0, "max_queue_total": 20}, "flood", {}),
+        ({}, "ip:192.0.2.7", {}),
+        ({"max_wait": 2.0}, "flood", {"rps": 0.2}),
+        ({}, "flood", {"max_concurrent": 1}),
+    ],
+)
+def test_a_contained_flood_gives_the_critical_alerts_nothing(options: Any, name: str, terms: Any) -> None:
+    world = World(**{"slots": 4, **options})
+    world.service = lambda route, running: 0.1
+    world.client("anna", pause_s=0.5)
+    world.client(name, pause_s=0.0, connections=50, **terms)
+    wait_s, rejections = signals_of(world)
+    assert wait_s < 0.5
+    assert 0 == rejections
+
+
+@pytest.mark.parametrize(("name", "is_seen"), [("anna", True), ("ip:192.0.2.7", False)])
+def test_a_flood_that_holds_all_slots_gives_them_the_waits_of_verified_customers(name: str, is_seen: bool) -> None:
+    world = World(slots=2, max_wait=3.0)
+    world.service = lambda route, running: 20.0 if route == "/slow" else 0.1
+    world.client("flood", pause_s=0.0, connections=20, route="/slow")
+    world.client(name, pause_s=0.5)
+    wait_s, rejections = signals_of(world)
+    assert (is_seen, is_seen) == (wait_s > 1.0, rejections > 0)
+
+
+FLOOD = {
+    "oldest_wait_seconds{}": "9x80",
+    "waiting{}": "300x80",
+    "in_flight{}": "4x80",
+    "slots{}": "4x80",
+    'requests_total{outcome="refused",tier="free"}': "0+500x80",
+    "within_share_wait_seconds{}": "0.1x80",
+    "refused_within_share_total{}": "0x80",
+}
+INFO = {"EzthrottleSlotsAreFull": "info", "EzthrottleRefusesVerifiedRequests": "info"}
+
+
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)")
-def test_prometheus_accepts_the_rules_and_fires_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("series", "at", "firing"),
+    [
+        (FLOOD, "19m", INFO),
+        (
+            FLOOD | {"within_share_wait_seconds{}": "0 3 " * 40},
+            "19m",
+            INFO | {"EzthrottleRequestsWaitLong": "critical"},
+        ),
+        (
+            FLOOD | {"refused_within_share_total{}": "0+1x80"},
+            "19m",
+            INFO | {"EzthrottleRefusesWithinShare": "critical"},
+        ),
+        ({"within_share_wait_seconds{}": "0 9 0x20", "refused_within_share_total{}": "0 5x20"}, "135s", {}),
+        ({'requests_total{outcome="refused",tier="unverified"}': "0+500x80"}, "19m", {}),
+    ],
+    ids=["contained flood", "bystanders wait", "bystanders are rejected", "one bad moment", "scanner"],
+)
+def test_prometheus_pages_only_when_bystanders_suffer(
+    series: dict[str, str], at: str, firing: dict[str, str], tmp_path: Path
+) -> None:
     (tmp_path / "rules.yml").write_text(printed("--alerts"))
-    labels = '{job="shop",instance="a"}'
-    (tmp_path / "tests.yml").write_text(
-        json.dumps(
-            {
-                "rule_files": ["rules.yml"],
-                "tests": [
-                    {
-                        "interval": "1m",
-                        "input_series": [
-                            {"series": f"ezthrottle_inbound_oldest_wait_seconds{labels}", "values": "0 0 9 9 9 9 9 0 0"}
-                        ],
-                        "alert_rule_test": [
-                            {"eval_time": "1m", "alertname": "EzthrottleRequestsWaitLong", "exp_alerts": []},
-                            {
-                                "eval_time": "5m",
-                                "alertname": "EzthrottleRequestsWaitLong",
-                                "exp_alerts": [
-                                    {
-                                        "exp_labels": {"severity": "critical", "job": "shop", "instance": "a"},
-                                        "exp_annotations": {
-                                            "summary": "The oldest request in the queue has waited for 9s",
-                                            "description": RULES[0]["annotations"]["description"],
-                                        },
-                                    }
-                                ],
-                            },
-                        ],
-                    }
-                ],
-            }
-        )
-    )
-    checked = subprocess.run(
-        ["promtool", "test", "rules", "tests.yml"], cwd=tmp_path, capture_output=True, text=True, check=False
-    )
-    assert 0 == checked.returncode, checked.stdout + checked.stderr
-    checked = subprocess.run(
-        ["promtool", "check", "rules", "rules.yml"], cwd=tmp_path, capture_output=True, text=True, check=False
-    )
-    assert 0 == checked.returncode, checked.stdout + checked.stderr
+    expected = [{"labels": f'{{alertname="{name}",severity="{level}"}}', "value": 1} for name, level in firing.items()]
+    query = 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
+    test = {
+        "interval": "15s",
+        "input_series": [{"series": f"ezthrottle_inbound_{name}", "values": one} for name, one in series.items()],
+        "promql_expr_test": [{"expr": query, "eval_time": at, "exp_samples": expected}],
+    }
+    tests = {"rule_files": ["rules.yml"], "evaluation_interval": "15s", "tests": [test]}
+    (tmp_path / "tests.yml").write_text(json.dumps(tests))
+    for command in (["promtool", "check", "rules", "rules.yml"], ["promtool", "test", "rules", "tests.yml"]):
+        checked = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert 0 == checked.returncode, checked.stdout + checked.stderr

@@ -126,6 +126,8 @@ worker.stop()
 assert job.job_id == send_invoice(17)["job_id"]
 """
 
+SERVES_METRICS: Final = "assert 'ezthrottle_inbound_slots' in ask(app, '/metrics').text"
+
 # One file for both servers of the page.
 PRODUCTION_APP: Final = """
 cat > app.py <<END
@@ -197,6 +199,15 @@ SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
     ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
     ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
     ("docs/operating.md", "provider=provider"): Run(given=FASTAPI),
+    ("docs/operating.md", "MetricsApp(provider)"): Run(given="app = FastAPI()", then=SERVES_METRICS),
+    ("docs/flask.md", "MetricsApp("): Run(
+        given=f"{FLASK}\nfrom flask_ezthrottle import FairQueue\nqueue = FairQueue(app)",
+        then=SERVES_METRICS,
+        alone=True,
+    ),
+    ("docs/django.md", "metrics_view()"): Run(
+        given="urlpatterns = []", then="assert b'ezthrottle_inbound_slots' in urlpatterns[0].callback(None).content"
+    ),
     ("docs/quotas.md", "provider.credit("): Run(
         given="from ezthrottle_provider import Provider\n"
         "quotas = ['9/hour', '9 tokens/hour']\n"

@@ -289,6 +289,13 @@ def test_no_name_spoils_the_scrape(name: str):
     assert max(len(dict(labels).get("customer", "")) for _, labels in scrape(hook)) <= 64 * len("\\U0010ffff")
 
 
+def test_long_names_that_differ_anywhere_have_their_own_series():
+    hook = PrometheusHook()
+    for place in (0, 70, 140, 200):
+        hook(finished("x" * place + "y" + "x" * (200 - place)))
+    assert 4 == len(customers_shown(hook) - {"other"})
+
+
 def test_a_customer_named_like_the_label_for_all_others_is_counted_there():
     hook = PrometheusHook(
         snapshot=lambda: Snapshot(

@@ -2,18 +2,26 @@ groups:
   - name: ezthrottle
     rules:
       - alert: EzthrottleRequestsWaitLong
-        expr: "max by (job, instance) (ezthrottle_inbound_oldest_wait_seconds) > 5"
+        expr: "max by (job, instance) (max_over_time(ezthrottle_inbound_within_share_wait_seconds[1m])) > 1"
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: "The oldest request in the queue has waited for {{ $value | humanizeDuration }}"
-          description: "Open the dashboard, or run `ezthrottle status`: the status message says who is queued, and why."
+          summary: "Customers within their share wait up to {{ $value | humanizeDuration }} for a slot"
+          description: "Open the dashboard, or run `ezthrottle status`: the status message says who waits, and who holds the slots."
+      - alert: EzthrottleRefusesWithinShare
+        expr: "sum by (job) (increase(ezthrottle_inbound_refused_within_share_total[2m])) > 0"
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Requests of customers within their share are rejected for lack of capacity"
+          description: "ezthrottle_inbound_refused_total has the reasons; the dashboard has the customers."
       - alert: EzthrottleRefusesVerifiedRequests
         expr: "sum by (job) (rate(ezthrottle_inbound_requests_total{outcome=\"refused\",tier!=\"unverified\"}[5m])) / sum by (job) (rate(ezthrottle_inbound_requests_total{tier!=\"unverified\"}[5m])) > 0.05"
         for: 5m
         labels:
-          severity: warning
+          severity: info
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests of verified customers are rejected"
           description: "ezthrottle_inbound_refused_total has the reasons; the dashboard has the customers."
@@ -21,7 +29,7 @@ groups:
         expr: "sum by (job, pool) (ezthrottle_inbound_waiting) > 0 and sum by (job, pool) (ezthrottle_inbound_in_flight) >= sum by (job, pool) (ezthrottle_inbound_slots)"
         for: 15m
         labels:
-          severity: warning
+          severity: info
         annotations:
           summary: "Requests have waited for 15 minutes, because the pool {{ $labels.pool }} is at its concurrency limit"
           description: "If max_concurrent is set, raise it while the database and the CPU have spare capacity. Otherwise speed up or scale out the resource that the requests share."
