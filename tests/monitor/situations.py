@@ -91,8 +91,8 @@ SITUATIONS = {
     "a flood of 200 addresses": Situation(calls(*many("ip:10.0.0.", 200)), "flood", "unverified callers"),
     "a flood that is refused": Situation(calls("scraper", connections=80), "flood", "scraper", {"max_queue": 20}),
     "a customer at its own limit": Situation(calls("batch", connections=20, rps=5.0), "own-limit", "batch"),
-    "a slow database": Situation(takes(lambda *_: 0.3), "slow", "app itself is slow"),
-    "a slow database, and few slots": Situation(takes(lambda *_: 0.5), "slow", "app itself is slow", {"slots": 3}),
+    "a slow database": Situation(takes(lambda *_: 0.3), "slow", "as long as before"),
+    "a slow database, and few slots": Situation(takes(lambda *_: 0.5), "slow", "as long as before", {"slots": 3}),
     "one slow route": Situation(
         takes(lambda _, route, __: 0.6 if route == "/reports" else 0.05), "slow-route", "/reports"
     ),
@@ -109,7 +109,7 @@ SITUATIONS = {
     "a rush of 300 customers": Situation(calls(*many("shop-", 300), pause_s=0.05), "too-few-slots waits"),
     "more requests, and slower ones": Situation(
         calls(*many("shop-", 20), connections=3, pause_s=0.05),
-        "too-many-slots",
+        "slow",
         "",
         {"slots": 100},
         both(usual, DATABASE),
