@@ -81,6 +81,8 @@ class Truth:
         done = sorted((one.ended_s, one.ended_s - one.began_s) for one in own if one.began_s <= one.ended_s <= self.now)
         sums = accumulate(took_s for at, took_s in done if at <= self.now - 4.0)
         before = [total / count for count, total in enumerate(sums, 1)][2:]
+        # After a slow start, no mean from the start on is the usual latency, but that of a later stretch is.
+        before += [fmean(took_s for _, took_s in done[at - 50 : at]) for at in range(50, len(before), 50)]
         spans = [[took_s for at, took_s in done if at > done[-1][0] - span_s] for span_s in (4.0, 12.0)]
         present = [fmean(span) for span in (*spans, [took_s for _, took_s in done[-3:]])]
         return min(present) / max(before), max(present) / min(before)
