@@ -44,10 +44,10 @@ def _calls(*names: str, connections: int = 1, pause_s: float = 0.0) -> Callable[
 SITUATIONS = {
     "an ordinary day": Situation(lambda served: None, "All is well"),
     "a flood": Situation(_calls("scraper", connections=60), "scraper sends"),
-    "a slow database": Situation(lambda served: served.stage(orders=0.4, reports=0.6), "app itself is slow"),
+    "a slow database": Situation(lambda served: served.stage(orders=0.4, reports=0.6), "as long as before"),
     "every answer is a 500": Situation(lambda served: served.stage(status=500), "5xx"),
     "everything hangs": Situation(lambda served: served.stage(orders=1e6, reports=1e6), "stalled"),
-    "a rush": Situation(_calls(*(f"shop-{number}" for number in range(60)), pause_s=0.05), "wait for about", slots=2),
+    "a rush": Situation(_calls(*(f"shop-{number}" for number in range(60)), pause_s=0.05), "wait up to", slots=2),
     "twice as many requests": Situation(Site.everyday, "All is well"),
     "two floods": Situation(_calls("importer", "scraper", connections=60), "importer and scraper"),
     "one slow route": Situation(lambda served: served.stage(reports=0.8), "GET /reports takes"),

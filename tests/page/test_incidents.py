@@ -62,7 +62,7 @@ def test_a_quiet_service_is_never_alarming(browser: Any, served: Site) -> None:
 
 def test_a_flood(browser: Any, served: Site) -> None:
     served.call("scraper-7", pause_s=0.0, connections=60, path="/search")
-    assert "nobody else is affected" in named(browser, served, "scraper-7 sends ")
+    assert "others wait less than " in named(browser, served, "scraper-7 sends ")
 
 
 def test_slow_uploads(browser: Any, served: Site) -> None:
@@ -72,7 +72,7 @@ def test_slow_uploads(browser: Any, served: Site) -> None:
 
 def test_a_slow_database(browser: Any, served: Site) -> None:
     served.stage(orders=0.4, reports=0.6)
-    assert "the queue is not the cause" in named(browser, served, "the app itself is slow")
+    assert "GET /orders takes " in named(browser, served, "as long as before, GET /reports")
 
 
 @pytest.mark.parametrize("served", [{"SLOTS": "2"}], indirect=True)
@@ -87,7 +87,7 @@ def test_too_many_slots(browser: Any, served: Site) -> None:
     served.stage(share=4)
     for place in range(20):
         served.call(f"customer-{place}", pause_s=0.02, connections=4)
-    named(browser, served, "The request rate is up")
+    named(browser, served, "as long as before")
 
 
 def test_one_slow_route(browser: Any, served: Site) -> None:
