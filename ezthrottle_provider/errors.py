@@ -1,5 +1,25 @@
 """The exceptions of this library, with one base class.
 
+::
+
+    EZThrottleError
+    ├── ConfigError          a config that cannot be used; raised before any request is served (also a ValueError)
+    ├── JobError             an invalid job (also a ValueError)
+    │   ├── BodyTooLargeError    its body is too long
+    │   └── IdempotencyError     its idempotency key belongs to another request
+    ├── AdmissionError       too many jobs wait; nothing was stored, try again later
+    ├── JobFailedError       a job that was waited for has failed; `result` has the last response
+    ├── CredentialsRevokedError   raised by a `headers` function to end a job for good
+    ├── JobNotFoundError     no job has this id, or its result has expired (also a LookupError)
+    ├── OverBudgetError      a request that costs more than a whole budget (also a ValueError)
+    ├── QuotaExceededError   `set_customer` or `take_quota` rejects the request
+    ├── StoreError           the job store cannot read or write
+    │   ├── StoreInUseError          another engine has the SQLite file open
+    │   └── ServerUnreachableError   the job server (`ezthrottle serve`) does not respond
+    ├── AccessDeniedError    the job server does not accept the API key
+    ├── NoSecretError        no webhook secret is set (also a LookupError)
+    └── SignatureError       a webhook without a valid signature (also a ValueError)
+
 Each case that a program may handle differently is a class, and its details are attributes, not only text.
 """
 
