@@ -50,7 +50,7 @@ app, provider = FastAPI(), Provider(max_concurrent=2)
 app.add_middleware(FairQueueMiddleware, provider=provider)
 app.add_route("/metrics", MetricsApp(provider))
 
-@app.get("/work/{ms}")
+@app.get("/busy/{ms}")
 async def work(ms: int):
     await asyncio.sleep(ms / 1000)
 """,
@@ -65,7 +65,7 @@ app = Flask("shop")
 queue = FairQueue(app, max_concurrent=2)
 app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/metrics": MetricsApp(queue.provider_of(app))})
 
-@app.get("/work/<int:ms>")
+@app.get("/busy/<int:ms>")
 def work(ms):
     time.sleep(ms / 1000)
     return ""
@@ -150,7 +150,7 @@ async def flood(site: Site, answers: Counter[int], *, ms: int, minutes: float) -
 
         async def call(key: str, ms: int, pause_s: float, latencies: list[float]) -> None:
             while (began := time.monotonic()) < end:
-                async with session.get(f"/work/{ms}", headers={"x-api-key": key}) as response:
+                async with session.get(f"/busy/{ms}", headers={"x-api-key": key}) as response:
                     answers[response.status] += 1
                 latencies.append(time.monotonic() - began)
                 await asyncio.sleep(pause_s if response.ok else 0.5)

@@ -60,7 +60,7 @@ class Meter:
     _probation_s = 0.0  # on probation: the wait that the quota asks for
     _is_deferred = False  # quotas with a strategy have yet to be counted in Redis
     _may_be_caught = False  # ``refusal`` comes from ``take_quota``, to which the app may respond as it likes
-    _is_charged = False
+    _is_charged = False  # the request has charges or holds, so the usage report has it or will
     _is_over = False  # the response has begun, so it is too late to reject
 
     def __init__(self, provider: Provider, scope: Scope, policy: RoutePolicy, caller: Caller) -> None:
@@ -98,7 +98,10 @@ class Meter:
         return self._reject(shortage.wait_s) if shortage.wait_s else None
 
     def name(self, reported: Any, *, may_wait: bool = True, is_call: bool = False) -> Steps[None]:
-        """Move the charges to a customer or ``User``, or raise ``QuotaExceededError``. ``is_call``: set_customer's."""
+        """Move the charges to a customer or ``User``. Raises ``QuotaExceededError``.
+
+        ``is_call`` means that ``set_customer`` was called, and not that the name was found in the request.
+        """
         provider, is_named = self._provider, not isinstance(reported, User)
         if not is_call and (self._is_named or reported == self._reported):
             return

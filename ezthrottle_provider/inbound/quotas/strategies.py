@@ -53,7 +53,8 @@ class _WindowStorage(Storage):
     base_exceptions = ()
 
     def _unused(self, *_: Any, **__: Any) -> Any:
-        raise NotImplementedError
+        """Stand for the abstract methods of ``Storage``, which the ``hit`` of these two strategies never calls."""
+        raise NotImplementedError("this storage only counts hits in a moving or sliding window")
 
     incr = get = get_expiry = check = reset = clear = get_sliding_window = _unused
 
