@@ -15,7 +15,7 @@ from collections import Counter
 from functools import cache
 from itertools import accumulate
 from math import inf
-from statistics import fmean, median
+from statistics import fmean
 from typing import NamedTuple
 
 from ezthrottle_provider.replay.simulation.model import _scope_of
@@ -179,16 +179,16 @@ class Truth:
         return not any(one.began_s < inf and self.now - 3.0 < one.ended_s < self.now for one in self.lately)
 
     def small_customers_suffer(self, usual_until_s):
-        """Tell whether the median request of small customers took three times the usual, in each third of 15 s."""
+        """Tell whether the requests of small customers took three times the usual mean, in each third of 15 s."""
         path = "/small" if any(one.path == "/small" for one in self.requests) else "/a"
         small = [one for one in self.requests if one.path == path and one.customer[:5] in ("small", "custo")]
 
-        def median_s(since_s, until_s):
+        def mean_s(since_s, until_s):
             times = [one.ended_s - one.sent_s for one in small if since_s <= one.ended_s < until_s]
-            return median(times) if times else 0.0
+            return fmean(times) if times else 0.0
 
-        usual_s = median_s(0.0, usual_until_s) or inf
-        return all(median_s(self.now - ago_s, self.now - ago_s + 5.0) >= 3 * usual_s for ago_s in (15.0, 10.0, 5.0))
+        usual_s = mean_s(0.0, usual_until_s) or inf
+        return all(mean_s(self.now - ago_s, self.now - ago_s + 5.0) >= 3 * usual_s for ago_s in (15.0, 10.0, 5.0))
 
 
 class _Process(Simulation._process_class):
