@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -26,6 +27,22 @@ async def soon(holds: Callable[[], object], within_s: float = 60.0) -> None:
     while not holds():
         assert time.monotonic() < deadline, "not in time"
         await asyncio.sleep(0.001)
+
+
+def lines_run_by(function: Callable[[], object]) -> int:
+    """Return how many lines a function runs in this thread."""
+    events, previous = [], sys.gettrace()
+
+    def trace(frame, event, argument):
+        events.append(event)
+        return trace
+
+    sys.settrace(trace)
+    try:
+        function()
+    finally:
+        sys.settrace(previous)
+    return events.count("line")
 
 
 def unused_port() -> int:

@@ -1,7 +1,6 @@
 """Operators' changes get through however many there are, and cost requests nothing however many customers there are."""
 
 import sqlite3
-import sys
 import threading
 from contextlib import closing
 from uuid import uuid4
@@ -19,7 +18,7 @@ from ezthrottle_provider.sharing.connection.key_names import CREDIT, KeyNames
 from ezthrottle_provider.sharing.control_messages import FORGET, PLAN, ControlMessages, account_digest
 from ezthrottle_provider.sharing.control_store import ControlStore
 from flask_ezthrottle import FairQueue
-from tests.helpers import until
+from tests.helpers import lines_run_by, until
 
 
 @pytest.fixture(autouse=True)
@@ -118,22 +117,6 @@ def test_forget_restores_the_configured_limits_of_one_customer(name):
     until(lambda: {"id:other"} == provider.paused)
     assert ["other"] == list(provider.limit_overrides)
     assert {name: 9, "other": 1} == {id_: entry.rps for id_, entry in provider.config.customers.items()}
-
-
-def lines_run_by(function):
-    """Return how many lines a function runs in this thread."""
-    events, previous = [], sys.gettrace()
-
-    def trace(frame, event, argument):
-        events.append(event)
-        return trace
-
-    sys.settrace(trace)
-    try:
-        function()
-    finally:
-        sys.settrace(previous)
-    return events.count("line")
 
 
 def test_neither_a_change_of_plan_nor_forget_goes_through_all_callers():

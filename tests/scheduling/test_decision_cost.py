@@ -7,12 +7,12 @@ bench_decision_cost.py`` takes the times, with a million customers.
 from __future__ import annotations
 
 import gc
-import sys
 import tracemalloc
 
 import pytest
 
 from ezthrottle_provider.scheduling import Scheduler, State
+from tests.helpers import lines_run_by
 from tests.inbound.attack.crowds import ClosedLoop, callers, census, in_crowds, one_after_another
 
 pytestmark = pytest.mark.unit
@@ -30,21 +30,8 @@ def own_objects():
 
 def lines_per_step(loop):
     """How many lines of Python one decision runs, on average."""
-    lines = 0
-
-    def trace(frame, event, argument):
-        nonlocal lines
-        lines += event == "line"
-        return trace
-
     loop.run(STEPS)
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        loop.run(STEPS)
-    finally:
-        sys.settrace(before)
-    return lines / STEPS
+    return lines_run_by(lambda: loop.run(STEPS)) / STEPS
 
 
 class ScanningScheduler:
