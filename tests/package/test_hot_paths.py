@@ -1,0 +1,118 @@
+"""The three hot paths stay short. Calls of the package's functions are counted, which a busy machine does not change.
+
+A commit that raises a ceiling says why. ``make bench`` measures the times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import ezthrottle_provider
+from ezthrottle_provider import ASGIFairQueue, EZThrottle, Provider, WSGIFairQueue, set_customer
+from tests.helpers import until
+from tests.inbound.attack.exchanges import Exchange, MovingClock, hello
+from tests.outbound.apis import api
+
+PACKAGE = str(Path(ezthrottle_provider.__file__).parent)
+TIMES = 200
+QUOTA = {"tiers": {"default": {"quota": "1000000/day"}}}
+
+
+@contextmanager
+def counting_calls():
+    """Count calls by function, in this thread and in those that start meanwhile. A resumed coroutine counts again."""
+    calls = Counter()
+
+    def count(frame, event, argument):
+        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
+            calls[frame.f_code] += 1
+
+    threading.setprofile(count)
+    sys.setprofile(count)
+    try:
+        yield calls
+    finally:
+        sys.setprofile(None)
+        threading.setprofile(None)
+
+
+def calls_each(calls):
+    """Return the calls that are made every time, without those of timers and samples. The fake clock is left out."""
+    return sum(int(count / TIMES + 0.1) for code, count in calls.items() if "testing" not in code.co_filename)
+
+
+def asgi_app(*, names_customer=False, awaits=False, **options):
+    async def app(scope, receive, send):
+        if names_customer:
+            set_customer(scope, "acme")
+        if awaits:
+            await asyncio.sleep(0)
+        await hello(scope, receive, send)
+
+    return ASGIFairQueue(app, provider=Provider(clock=MovingClock(), **options))
+
+
+async def calls_of_request(app, clients=1):
+    async def client(key):
+        for _ in range(TIMES // clients):
+            assert 200 == (await Exchange(key=key).through(app)).status
+
+    async def run():
+        await asyncio.gather(*(client(b"key %d" % number) for number in range(clients)))
+
+    await run()
+    with counting_calls() as calls:
+        await run()
+    return calls_each(calls)
+
+
+@pytest.mark.parametrize(
+    ("options", "ceiling"), [({}, 13), ({"names_customer": True}, 21), ({"names_customer": True, **QUOTA}, 185)]
+)
+async def test_an_asgi_request_that_does_not_wait(options, ceiling):
+    assert await calls_of_request(asgi_app(**options)) <= ceiling
+
+
+@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 40), (True, 47)])
+def test_a_wsgi_request_that_does_not_wait(names_customer, ceiling):
+    def app(environ, start_response):
+        if names_customer:
+            set_customer(environ, "acme")
+        start_response("200 OK", [])
+        return [b"hello"]
+
+    def run():
+        for _ in range(TIMES):
+            environ = {"REQUEST_METHOD": "GET", "PATH_INFO": "/", "HTTP_X_API_KEY": "key", "REMOTE_ADDR": "192.0.2.1"}
+            body = queue(environ, lambda *arguments: None)
+            assert [b"hello"] == list(body)
+            body.close()
+
+    queue = WSGIFairQueue(app, provider=Provider(clock=MovingClock()))
+    run()
+    with counting_calls() as calls:
+        run()
+    assert calls_each(calls) <= ceiling
+
+
+async def test_a_request_that_waits():
+    without_wait = await calls_of_request(asgi_app(trust_keys=True, max_concurrent=2))
+    app = asgi_app(awaits=True, trust_keys=True, max_concurrent=2)
+    assert 2 * without_wait < await calls_of_request(app, clients=20) <= 78
+
+
+def test_a_job(tmp_path):
+    # One call at a time, so that no two jobs share a commit.
+    options = {"allow_private": True, "rps": 1_000_000, "destinations": {"127.0.0.1": {"max_concurrent": 1}}}
+    store = f"sqlite:///{tmp_path}/jobs.db"
+    with api() as destination, counting_calls() as calls, EZThrottle(store=store, **options) as client:
+        client.submit_many([{"url": destination.url} for _ in range(TIMES)])
+        until(lambda: len(destination.calls) == TIMES)
+    assert 50 < calls_each(calls) <= 230
