@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     Timer: TypeAlias = asyncio.TimerHandle | trio.CancelScope
     Future: TypeAlias = asyncio.Future[Any] | TrioFuture
 
-__all__ = ["Signal", "is_in_loop", "run_in_thread", "running_loop", "task_id", "then", "timeout"]
-
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 

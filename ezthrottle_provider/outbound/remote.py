@@ -1,7 +1,5 @@
 """Old import path of errors that are now in ``ezthrottle_provider.errors``; kept for compatibility."""
 
-from __future__ import annotations
-
 from ezthrottle_provider.errors import AccessDeniedError, ServerUnreachableError
 
 __all__ = ["AccessDeniedError", "ServerUnreachableError"]

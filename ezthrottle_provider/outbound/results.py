@@ -1,7 +1,5 @@
 """Old import path of names that are now in ``outbound.jobs.results`` and ``errors``; kept for compatibility."""
 
-from __future__ import annotations
-
 from ezthrottle_provider.errors import JobFailedError, JobNotFoundError
 
 from .jobs.results import DestinationStatus, JobStatus, Result

@@ -1,7 +1,5 @@
 """Old import path of names that are now in ``outbound.webhooks.signatures``; kept for compatibility."""
 
-from __future__ import annotations
-
 from ezthrottle_provider.errors import SignatureError
 
 from .webhooks.signatures import (

@@ -6,8 +6,6 @@ block, or when the test process exits or is killed. ``Proxy`` goes between a cli
 refuse all traffic. The import loads no Redis client and starts nothing.
 """
 
-from __future__ import annotations
-
 from .binaries import find_redis7, find_server, find_valkey
 from .clusters import Cluster, Sentinel, redis_cluster, redis_sentinel
 from .endpoint import ServerError

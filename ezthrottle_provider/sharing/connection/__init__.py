@@ -3,7 +3,3 @@
 Read ``client`` (the interface for the rest of the package), ``server_connection`` (one socket to one server) and
 ``errors``; then ``scripts`` (loads the Lua files) and ``key_names``. ``library`` imports redis-py, which is optional.
 """
-
-from __future__ import annotations
-
-__all__: list[str] = []
