@@ -16,11 +16,11 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.sharing.budget_messages import BudgetReply, BudgetRequest, Verdict
+from ezthrottle_provider.sharing.budget_messages import Verdict, budget_call, parse_verdicts
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import BUDGET, RESERVE
+from ezthrottle_provider.sharing.connection.scripts import RESERVE
 from ezthrottle_provider.sharing.exchange.messages import RateReservation, ReserveReply, ReserveRequest
 from ezthrottle_provider.sharing.pause_messages import CooldownReply, cooldown_call, parse_cooldowns
 
@@ -168,7 +168,7 @@ class _RoundTrip:
         self._wants_times = [count > 0 for count in counts]
         # For each key whose budgets need a sync: the waiters whose costs are to be reserved.
         self.costs = [(key, key.needing_reservation(now)) for key in keys if key.budget_sync_at is not None]
-        self._budgets = BudgetRequest(tuple(key.build_budget_request(now, waiters) for key, waiters in self.costs))
+        self._budgets = [key.build_budget_request(now, waiters) for key, waiters in self.costs]
         self._cooldowns = [key.build_cooldown_report(now) for key in keys] if with_cooldowns else []
         # The replies keep these values if the round trip fails.
         self._cooldown_replies: Sequence[CooldownReply | None] = [None] * len(self._cooldowns)
@@ -180,7 +180,7 @@ class _RoundTrip:
         request = ReserveRequest(round(HORIZON_S * 1e6), self._rates)
         calls: list[ScriptCall] = [(RESERVE, request.keys(_NAMES), request.arguments())]
         if self.costs:
-            calls.append((BUDGET, self._budgets.keys(_NAMES), self._budgets.arguments()))
+            calls.append(budget_call(_NAMES, self._budgets))
         if self._cooldowns:
             calls.append(cooldown_call(_NAMES, self._cooldowns))
         replies = client.call(calls)
@@ -188,7 +188,7 @@ class _RoundTrip:
             self._cooldown_replies = parse_cooldowns(replies[-1], len(self._cooldowns))
         reserved = ReserveReply.parse(replies[0], request)
         if self.costs:
-            self._verdicts = BudgetReply.parse(replies[1], self._budgets).verdicts
+            self._verdicts = parse_verdicts(replies[1], self._budgets)
         self._reserved = reserved  # last: no send times are used if any reply is bad
 
     def apply(self, now: float) -> None:

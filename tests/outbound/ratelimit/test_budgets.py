@@ -23,15 +23,14 @@ from ezthrottle_provider.outbound.ratelimit.headers import parse_rate_limit_head
 from ezthrottle_provider.outbound.ratelimit.llm_tokens import Estimator, cost_of_usage
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.sharing.budget_messages import (
-    BudgetReply,
-    BudgetRequest,
     RemainingReport,
     RequestCost,
     SharedBudget,
+    budget_call,
+    parse_verdicts,
 )
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import BUDGET
 from ezthrottle_provider.testing import RedisServer
 from ezthrottle_provider.token_usage import UsageReader
 from tests.outbound.apis import API
@@ -167,9 +166,9 @@ def test_redis_decides_as_one_process_does(store_server: RedisServer, seed: int)
             RequestCost({"tokens": chance.randrange(3_000), "input": chance.randrange(2_000)}, None)
             for _ in range(chance.randrange(4))
         )
-        message = BudgetRequest((SharedBudget("k", quotas, tuple(said), (), calls, windows),))
-        [reply] = client.call([(BUDGET, message.keys(names), message.arguments())])
-        [verdicts] = BudgetReply.parse(reply, message).verdicts
+        message = [SharedBudget("k", quotas, tuple(said), (), calls, windows)]
+        [reply] = client.call([budget_call(names, message)])
+        [verdicts] = parse_verdicts(reply, message)
         assert [budgets.reserve(0.0, call.cost)[0] is not None for call in calls] == [one.granted for one in verdicts]
         granted += [one.granted for one in verdicts]
     assert granted
