@@ -454,7 +454,7 @@ def test_tls() -> None:
         with closing(client.subscribe("ez:{n}:wake:p")) as listener:
             server.ask("PUBLISH", "ez:{n}:wake:p", "lease")
             assert _hears(listener, 1.0)
-            assert listener.drain()
+            assert listener.messages()
         with client_of(server.url.partition("?")[0]) as stranger:  # nobody vouches for its certificate
             assert "other:SSLCertVerificationError" == reason_for(stranger)
 
@@ -496,7 +496,7 @@ def test_the_users_own_client(server: OwnServer, names: KeyNames, options: dict[
         with closing(ours.subscribe(names.key("wake:p"))) as listener:
             server.ask("PUBLISH", names.key("wake:p"), "lease")
             assert _hears(listener, 1.0)
-            assert listener.drain()
+            assert listener.messages()
         # One connection, named as the client names its own, and none of the client's pool.
         assert before + 1 == len(clients(server))
         assert any(" name=theirs " in line for line in clients(server))
@@ -565,7 +565,7 @@ def test_a_cluster() -> None:
                 for key in keys:
                     ours.call([(publish, [key], [channel])])
                     assert _hears(listener, 1.0)
-                    assert listener.drain()
+                    assert listener.messages()
 
             # The client has not heard yet that slots have moved: one failure, then it knows.
             slots = client.nodes_manager.slots_cache
@@ -675,15 +675,15 @@ def test_a_listener_wakes_within_20_ms(every_server: OwnServer, names: KeyNames)
     channel, delays = names.key("wake:p"), []
     with client_of(every_server.url, names) as client, closing(client.subscribe(channel)) as listener:
         assert not _hears(listener, 0.0)
-        assert not listener.drain()
+        assert not listener.messages()
         publish = Script("publish", "redis.call('PUBLISH', ARGV[1], 'lease') return redis.call('TIME')")
         for _ in range(20):
             begun = time.monotonic()
             client.call([(publish, [names.key("a")], [channel])])
             assert _hears(listener, 1.0)
             delays.append(time.monotonic() - begun)
-            assert listener.drain()
-            assert not listener.drain()
+            assert listener.messages()
+            assert not listener.messages()
     assert sorted(delays)[-3] < 0.02  # two may meet a busy machine
 
 
@@ -696,7 +696,7 @@ def test_a_listener_hears_its_own_channel_only_and_all_of_it_at_once(server: Own
         assert _hears(listener, 1.0)
         drains = 0
         while _hears(listener, 0.05):  # the last one may arrive after whoever published it was answered
-            assert listener.drain()
+            assert listener.messages()
             drains += 1
         assert drains <= 2
 
@@ -707,9 +707,9 @@ def test_a_listener_notices_that_the_server_was_killed(own_server: OwnServer) ->
         own_server.kill()
         assert _hears(listener, 1.0)
         with pytest.raises(RedisUnavailableError, match=r"^closed$"):
-            listener.drain()
+            listener.messages()
         with pytest.raises(RedisUnavailableError, match=r"^closed$"):
-            listener.drain()
+            listener.messages()
         assert -1 == listener.fileno()
         with pytest.raises(RedisUnavailableError, match=r"^refused$"):
             client.subscribe("wake")
@@ -760,7 +760,7 @@ for child in ("drops", "closes", "uses"):
             ask(f"parent {i}")
     assert os.waitpid(pid, 0)[1] == 0
     ask("parent")
-    assert listener.drain() is False
+    assert [] == listener.messages()
 print("unharmed")
 """
 
