@@ -12,7 +12,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -108,7 +108,7 @@ def site(port: int, **variables: str) -> Iterator[Site]:
     finally:
         os.environ.clear()
         os.environ.update(before)
-    with program:
+    with closing(program):
         for _ in range(200):
             try:
                 urllib.request.urlopen(f"http://127.0.0.1:{port}/-/queue/page.css", timeout=5).close()
