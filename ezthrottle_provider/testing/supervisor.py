@@ -19,6 +19,7 @@ import signal
 import sys
 
 _POLL_INTERVAL_S = 0.5  # not `Final`: loading typing takes longer than all the rest
+_SIGNALS = {b"p": signal.SIGSTOP, b"r": signal.SIGCONT, b"k": signal.SIGKILL}
 
 
 class Supervisor:
@@ -50,17 +51,9 @@ class Supervisor:
                 return
 
     def _execute(self, command: bytes) -> str:
-        match command:
-            case b"s":
-                return self._start()
-            case b"p":
-                return self._signal(signal.SIGSTOP)
-            case b"r":
-                return self._signal(signal.SIGCONT)
-            case b"k":
-                return self._signal(signal.SIGKILL)
-            case _:
-                return "1" if self._is_running() else "0"
+        if command in _SIGNALS:
+            return self._signal(_SIGNALS[command])
+        return self._start() if command == b"s" else str(int(self._is_running()))
 
     def _start(self) -> str:
         try:
