@@ -57,7 +57,7 @@ LAYERS = """
     monitor config logs
     api_keys
     customers
-    instrumentation quota_notation private_files token_usage worker_totals
+    forks instrumentation quota_notation private_files token_usage worker_totals
     loops scheduling headers
     errors
 """

@@ -372,5 +372,5 @@ def test_a_child_shares_the_limits_of_now_and_not_those_of_the_start(server: Own
     courier = provider.sync_thread
     assert courier is not None
     courier.before_fork()
-    courier.after_fork(in_child=True)
+    courier.after_fork_in_child()
     assert 3 == courier.state.shares.pool_leases["default"].limit
