@@ -10,6 +10,7 @@ import pytest
 from ezthrottle_provider.inbound.rate_limit_headers import window_of
 from tests.inbound.attack.exchanges import Exchange, Latch, turns
 from tests.inbound.attack.services import Service
+from tests.usage_rows import usage_of
 
 pytestmark = pytest.mark.unit
 
@@ -98,10 +99,10 @@ async def test_a_refused_request_that_comes_back_sooner_is_refused_again():
 async def test_the_usage_report_follows_the_providers_clock():
     service = counted(tier={"quota": "1000/day"})
     await service.get(key=b"k")
-    (before,) = service.provider.quotas.usage()
+    (before,) = usage_of(service.provider.quotas)
     service.clock.advance(32 * 86_400)
     await service.get(key=b"k")
-    assert before.month < max(row.month for row in service.provider.quotas.usage())
+    assert before.month < max(row.month for row in usage_of(service.provider.quotas))
 
 
 @pytest.mark.parametrize(

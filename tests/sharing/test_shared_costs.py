@@ -69,7 +69,8 @@ WORKER = """
         for line in sys.stdin:
             task = json.loads(line)
             if "credit" in task:
-                provider.credit(provider.quotas.usage()[0].customer, {"tokens": task["credit"]})
+                [(_, customer, _)] = provider.quotas._store.writer._usage
+                provider.credit(customer, {"tokens": task["credit"]})
                 await asyncio.sleep(0.5)
                 print(flush=True)
             else:

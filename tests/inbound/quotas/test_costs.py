@@ -11,6 +11,7 @@ from ezthrottle_provider import Customer, WSGIFairQueue
 from ezthrottle_provider.instrumentation import LimiterFailed
 from tests.inbound.attack.exchanges import Exchange, Latch, hello, turns
 from tests.inbound.attack.services import Service
+from tests.usage_rows import usage_of
 
 pytestmark = pytest.mark.unit
 
@@ -278,7 +279,7 @@ async def test_routes_without_a_quota_stay_on_the_fast_path():
 async def test_a_customer_or_an_address_gets_its_quota_back():
     subject = Service(model, trust_keys=True, routes=[LOGIN], tiers={"default": {"quota": "100 tokens/day"}})
     await ask(subject, 100)
-    (row,) = subject.provider.quotas.usage()
+    (row,) = usage_of(subject.provider.quotas)
     subject.provider.credit(row.customer, {"tokens": 30})
     assert (30, 0) == told(await ask(subject, 0))["quota"][::2]
 

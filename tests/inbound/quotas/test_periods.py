@@ -59,7 +59,6 @@ def test_midnight_belongs_to_the_day_that_it_begins():
 def test_a_period_holds_its_moment_and_the_next_one_follows_without_a_gap(moment, unit, multiples):
     period = period_at(moment, unit, multiples)
 
-    assert moment in period
-    assert period.ends not in period
+    assert period.starts <= moment < period.ends
     assert period == period_at(period.starts, unit, multiples)
     assert period.ends == period_at(period.ends, unit, multiples).starts

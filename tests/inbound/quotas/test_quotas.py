@@ -21,6 +21,7 @@ from ezthrottle_provider.inbound.quotas.enforcement import Quotas
 from ezthrottle_provider.inbound.quotas.usage_db import UsageRow, read_usage
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 from ezthrottle_provider.testing import FakeClock
+from tests.usage_rows import usage_of
 
 pytestmark = pytest.mark.unit
 
@@ -71,7 +72,7 @@ def test_without_a_quota_there_is_nothing_to_do():
     assert subject.check(caller()) is None
     assert [None] * 5 == spent(subject, caller(), 5)
     assert () == subject.policies(caller())
-    assert [] == subject.usage()
+    assert [] == usage_of(subject)
     subject.close()
 
 
@@ -116,14 +117,14 @@ def test_overage_that_is_allowed_is_counted_and_never_refused():
     assert subject.check(caller()) is None
     assert [
         UsageRow(month="2025-03", customer="id:acme", tier="pro", requests=5, over_quota=2, amount=1.0)
-    ] == subject.usage()
+    ] == usage_of(subject)
 
 
 def test_a_request_that_was_refused_is_neither_used_nor_billed():
     subject = quotas("3/month", overage_price=0.5)
     spent(subject, caller(), 10)
 
-    assert [(3, 0, 0.0)] == [(row.requests, row.over_quota, row.amount) for row in subject.usage()]
+    assert [(3, 0, 0.0)] == [(row.requests, row.over_quota, row.amount) for row in usage_of(subject)]
     subject.update({"pro": Tier(quota="4/month")})
     assert 1 == admitted(subject, caller(), 5)
 
@@ -141,7 +142,7 @@ def test_on_a_shared_queue_each_customer_still_has_a_quota_of_its_own():
 
     assert 3 == admitted(subject, on_a_shared_queue("id:a"), 5)
     assert 3 == admitted(subject, on_a_shared_queue("id:b"), 5)
-    assert {"id:a", "id:b"} == {row.customer for row in subject.usage()}
+    assert {"id:a", "id:b"} == {row.customer for row in usage_of(subject)}
 
 
 def test_callers_that_nobody_verified_are_counted_by_address_and_reported_together():
@@ -149,7 +150,7 @@ def test_callers_that_nobody_verified_are_counted_by_address_and_reported_togeth
 
     assert 3 == admitted(subject, visitor("192.0.2.1"), 5)
     assert 3 == admitted(subject, visitor("192.0.2.2"), 5)
-    assert [("ip:*", 6)] == [(row.customer, row.requests) for row in subject.usage()]
+    assert [("ip:*", 6)] == [(row.customer, row.requests) for row in usage_of(subject)]
 
 
 @pytest.mark.parametrize("overage", ["reject", "allow"])
@@ -175,7 +176,7 @@ def test_threads_together_get_exactly_the_quota(overage):
 
     requests, over = (1000, 0) if overage == "reject" else (2400, 1400)
     assert requests == sum(got)
-    assert [(requests, over)] == [(row.requests, row.over_quota) for row in subject.usage()]
+    assert [(requests, over)] == [(row.requests, row.over_quota) for row in usage_of(subject)]
 
 
 # Periods
@@ -378,7 +379,7 @@ def test_counts_beyond_the_bound_make_room_by_forgetting_whoever_used_least():
     for number in range(20_000):
         count(table, quota, f"id:{number}")
 
-    assert 1000 == len(table)
+    assert 1000 == len(table._counters)
     assert 501 == count(table, quota, "id:heavy")
 
 
@@ -392,7 +393,7 @@ def test_counts_of_past_periods_are_gone_after_as_many_requests_as_there_were_co
         count(table, quota, "id:0")
         table.expire_one()
 
-    assert 1 == len(table)
+    assert 1 == len(table._counters)
 
 
 @pytest.mark.promise
@@ -443,7 +444,7 @@ def test_a_file_keeps_the_books_also_where_nobody_has_a_quota(tmp_path):
     assert subject.active
     spent(subject, caller(), 5)
     spent(subject, visitor("192.0.2.1"), 2)
-    assert [("id:acme", 5), ("ip:*", 2)] == [(row.customer, row.requests) for row in subject.usage()]
+    assert [("id:acme", 5), ("ip:*", 2)] == [(row.customer, row.requests) for row in usage_of(subject)]
     subject.close()
 
 

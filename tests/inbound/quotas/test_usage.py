@@ -18,6 +18,7 @@ import pytest
 from ezthrottle_provider.inbound.quotas import usage_db as usage
 from ezthrottle_provider.inbound.quotas.usage_db import QuotaUse, UsageRow, UsageWriter, read_usage
 from ezthrottle_provider.testing import FakeClock
+from tests.usage_rows import unwritten_rows
 
 pytestmark = pytest.mark.unit
 
@@ -52,19 +53,19 @@ def test_without_a_file_the_ledger_holds_the_current_month():
     writer = counting(UsageWriter(clock=clock), requests=3)
     counting(writer, "id:b", over_quota=True)
 
-    assert [row(requests=3), row("id:b", over_quota=1, amount=0.5)] == writer.rows(prices={"pro": 0.5})
+    assert [row(requests=3), row("id:b", over_quota=1, amount=0.5)] == unwritten_rows(writer, {"pro": 0.5})
 
     clock.advance(1.0)
     counting(writer)
 
-    assert [row(month="2025-04")] == writer.rows()
+    assert [row(month="2025-04")] == unwritten_rows(writer)
 
 
 def test_a_customer_that_changes_its_tier_has_a_row_for_each_price():
     writer = counting(UsageWriter(clock=FakeClock(MARCH_9)))
     writer.count_request("id:a", "free", over_quota=True)
 
-    assert [row(tier="free", over_quota=1), row()] == writer.rows()
+    assert [row(tier="free", over_quota=1), row()] == unwritten_rows(writer)
 
 
 def test_customers_beyond_the_bound_are_counted_together_so_that_nothing_is_lost(monkeypatch):
@@ -73,13 +74,13 @@ def test_customers_beyond_the_bound_are_counted_together_so_that_nothing_is_lost
     for number in range(10):
         counting(writer, f"id:{number}", requests=2, over_quota=True)
 
-    assert [row("*", 14, over_quota=14), *(row(f"id:{n}", 2, over_quota=2) for n in range(3))] == writer.rows()
+    assert [row("*", 14, over_quota=14), *(row(f"id:{n}", 2, over_quota=2) for n in range(3))] == unwritten_rows(writer)
 
 
 def test_an_amount_is_reckoned_in_decimals():
     writer = counting(UsageWriter(clock=FakeClock(MARCH_9)), requests=3, over_quota=True)
 
-    assert [0.3] == [counted.amount for counted in writer.rows(prices={"pro": 0.1})]
+    assert [0.3] == [counted.amount for counted in unwritten_rows(writer, {"pro": 0.1})]
     assert 0.3 != 3 * 0.1  # what binary fractions would make of it
 
 
@@ -99,7 +100,7 @@ def test_what_was_counted_is_in_the_file_once_the_ledger_is_closed(tmp_path):
     assert [row(requests=3)] == read_usage(path, month="2025-03")
     assert [] == read_usage(path, month="2025-05")
     assert [0.0, 0.001] == [counted.amount for counted in read_usage(path, prices={"pro": 0.0005})]
-    assert [] == writer.rows()
+    assert [] == unwritten_rows(writer)
 
 
 def test_counting_goes_on_after_a_close(tmp_path):
@@ -169,7 +170,7 @@ def test_two_processes_add_to_one_file(tmp_path):
                 writer.count_request("id:a", "pro")
             writer.flush()
         writer.close()
-        print(len(writer.rows()))
+        print(len(writer._usage))
     """
     threads = [threading.Thread(target=run, args=(count, path, MARCH_9)) for _ in range(2)]
     for thread in threads:
@@ -272,7 +273,7 @@ def test_a_file_that_cannot_be_used_costs_one_line_in_the_log_and_no_count(tmp_p
     def told() -> list[str]:  # the thread of a writer that another test made may still have something to say
         return [message for message in caplog.messages if str(path) in message]
 
-    assert [row(requests=3, over_quota=3)] == writer.rows()
+    assert [row(requests=3, over_quota=3)] == unwritten_rows(writer)
     assert 1 == len(told())
     assert told()[0].startswith(f"cannot write usage_db {path}, so usage stays in memory: ")
     assert [] == restored
@@ -298,10 +299,10 @@ def test_a_full_disk_costs_no_count(tmp_path):
             writer.count_request(f"id:{number}", "pro")
             writer.add_quota_use(f"id:{number}", "p", float(sys.argv[2]) + 60.0, 1)
         writer.flush()
-        print(len(writer.rows()), len(read_usage(sys.argv[1])))
+        print(len(writer._usage), len(read_usage(sys.argv[1])))
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         writer.close()
-        print(len(writer.rows()), len(read_usage(sys.argv[1])))
+        print(len(writer._usage), len(read_usage(sys.argv[1])))
     """
 
     assert ["2000 0", "0 2000"] == run(fill, path, MARCH_9).splitlines()
@@ -315,7 +316,7 @@ def test_counts_that_wait_for_the_file_stay_within_the_bound(tmp_path, monkeypat
         counting(writer, f"id:{number}", period="p", ends=APRIL_1)
         writer.flush()
 
-    assert 4 == len(writer.rows())
+    assert 4 == len(unwritten_rows(writer))
     path.parent.mkdir()
     writer.close()
     assert 20 == sum(counted.requests for counted in read_usage(path))
