@@ -208,10 +208,10 @@ class MetricsApp:
         return [self.render()[0]]
 
     async def _asgi(self, send: Callable[..., Any]) -> None:
-        bodies, headers = [], [(b"content-type", CONTENT_TYPE_LATEST.encode())]
-        await run_in_thread(lambda: bodies.append(self.render()[0]))
+        body, content_type = await run_in_thread(self.render)
+        headers = [(b"content-type", content_type.encode())]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
-        await send({"type": "http.response.body", "body": bodies[0]})
+        await send({"type": "http.response.body", "body": body})
 
     def render(self) -> tuple[bytes, str]:
         """Return the body and the Content-Type of a scrape. Blocks briefly. Raises ``OSError``."""

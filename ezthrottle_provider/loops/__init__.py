@@ -81,13 +81,12 @@ def timeout(seconds: float) -> AbstractAsyncContextManager[object]:
     return asyncio.timeout(seconds) if isinstance(loop, asyncio.AbstractEventLoop) else loop.timeout(seconds)
 
 
-async def run_in_thread(function: Callable[[], object]) -> None:
-    """Call a function that blocks, without blocking the event loop."""
+async def run_in_thread(function: Callable[[], _T]) -> _T:
+    """Return the result of a function that blocks, without blocking the event loop."""
     loop = running_loop()
     if isinstance(loop, asyncio.AbstractEventLoop):
-        await asyncio.to_thread(function)
-    else:
-        await loop.run_in_thread(function)
+        return await asyncio.to_thread(function)
+    return await loop.run_in_thread(function)
 
 
 async def then(awaitable: Awaitable[_T], function: Callable[[_T], _R]) -> _R:
