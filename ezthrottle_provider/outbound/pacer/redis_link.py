@@ -16,13 +16,19 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.sharing.budget_messages import Verdict, budget_call, parse_verdicts
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import RESERVE
 from ezthrottle_provider.sharing.exchange.messages import RateReservation, ReserveReply, ReserveRequest
-from ezthrottle_provider.sharing.pause_messages import CooldownReply, cooldown_call, parse_cooldowns
+from ezthrottle_provider.sharing.pacer_messages import (
+    CooldownReply,
+    Verdict,
+    budget_call,
+    cooldown_call,
+    parse_cooldowns,
+    parse_verdicts,
+)
 
 from .key_state import HORIZON_S, KeyState
 

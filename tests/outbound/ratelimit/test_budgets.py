@@ -22,15 +22,15 @@ from ezthrottle_provider.outbound.ratelimit.budgets import BudgetAmount, BudgetR
 from ezthrottle_provider.outbound.ratelimit.headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.ratelimit.llm_tokens import Estimator, cost_of_usage
 from ezthrottle_provider.outbound.settings import Settings
-from ezthrottle_provider.sharing.budget_messages import (
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.pacer_messages import (
     RemainingReport,
     RequestCost,
     SharedBudget,
     budget_call,
     parse_verdicts,
 )
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.testing import RedisServer
 from ezthrottle_provider.token_usage import UsageReader
 from tests.outbound.apis import API
