@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ezthrottle_provider.page.server import PageServer
+from ezthrottle_provider.cli.page import PageServer
 
 __all__ = ["served"]
 
