@@ -6,10 +6,10 @@ block, or when the test process exits or is killed. ``Proxy`` goes between a cli
 refuse all traffic. The import loads no Redis client and starts nothing.
 """
 
-from .binaries import find_redis7, find_server, find_valkey
 from .clusters import Cluster, Sentinel, redis_cluster, redis_sentinel
 from .endpoint import ServerError
 from .fakes import FakeClock, RecordingHook
+from .programs import find_redis7, find_server, find_valkey
 from .proxy import Proxy
 from .servers import OwnServer, RedisServer, Traffic, redis_server
 
