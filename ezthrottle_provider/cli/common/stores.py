@@ -1,17 +1,21 @@
-"""The options that select a job store, and the functions that open it."""
+"""The job store of a command: the options that select it, the functions that open it, and its engines' status."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from ezthrottle_provider.config.outbound import OutboundConfig, load_outbound
+from ezthrottle_provider.errors import ConfigError
 
 from .config import find_config_file
-from .output import CommandError
+from .output import CommandError, TextTable, pluralize
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.client import EZThrottle
@@ -63,3 +67,107 @@ def open_client(
 
 def _missing_package(error: ImportError) -> CommandError:
     return CommandError(f'the package {error.name} is missing. Run: pip install "ezthrottle-provider[outbound]"')
+
+
+@dataclass(frozen=True, slots=True)
+class EngineStatus:
+    """The status of all engines that work on one job store."""
+
+    location: str  # the path or URL of the store
+    is_running: bool
+    workers: Sequence[dict[str, Any]] | None  # None for SQLite, which has a single engine
+    destinations: Sequence[dict[str, Any]]
+    # APIs limit requests without an API key by source address, so one worker at a time is elected to send them.
+    # Each row has a destination, its elected worker, the seconds left of that term, and the "bids" of the election:
+    # each worker's score for free capacity, healthy routes and region.
+    keyless_queues: Sequence[dict[str, Any]]
+
+    @property
+    def waiting(self) -> int:
+        """The number of unfinished jobs."""
+        return sum(row["waiting"] for row in self.destinations)
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether an engine is running, or there is nothing to do."""
+        return self.is_running or not self.waiting
+
+    @property
+    def summary(self) -> str:
+        jobs = pluralize(self.waiting, "job")
+        if self.is_running:
+            engines = "an engine is" if self.workers is None else pluralize(len(self.workers), "worker")
+            return f"outbound: {engines} running, {jobs} to do ({self.location})"
+        if self.is_healthy:
+            return f"outbound: no engine is running, and there are no jobs to do ({self.location})"
+        return f"outbound: {jobs} to do in {self.location}, but no engine is running: start `ezthrottle worker`"
+
+    def to_json(self) -> dict[str, Any]:
+        """The ``--json`` form, with released names: "anonymous" (keyless), "works" (healthy), "room" (capacity)."""
+        tables = {"workers": self.workers, "destinations": self.destinations, "anonymous": self.keyless_queues}
+        non_empty = {name: rows for name, rows in tables.items() if rows}
+        return {"store": self.location, "works": self.is_healthy, **non_empty}
+
+    def tables(self) -> Iterator[TextTable]:
+        """Yield the tables that have rows. A "|" after a column name right-aligns the column."""
+        if self.workers:
+            rows = [(row["worker"], row["region"] or "-", str(row["jobs"]), str(row["room"])) for row in self.workers]
+            yield TextTable.truncated(("worker", "region", "jobs|", "capacity|"), rows)
+        if counts := [(row["destination"], str(row["waiting"]), str(row["in_flight"])) for row in self.destinations]:
+            yield TextTable.truncated(("destination", "jobs|", "in flight|"), counts)
+        budgets = [
+            (row["destination"], unit, f"{amount - left:,.0f}", f"{left:,.0f}")
+            for row in self.destinations
+            for unit, (left, amount) in row.get("budgets", {}).items()
+        ]
+        if budgets:
+            yield TextTable.truncated(("destination", "budget in", "used|", "left|"), budgets)
+        if self.keyless_queues:
+            bids = [
+                (row["destination"], row["worker"], f"{row['seconds']:.0f} s", ", ".join(row["bids"]))
+                for row in self.keyless_queues
+            ]
+            yield TextTable.truncated(("requests without an API key", "sent by", "for|", "bids"), bids)
+
+
+def read_engine_status(config_path: str | None) -> EngineStatus | None:
+    """Return the status of the configured job store, or None if there is none. Raises ``CommandError``."""
+    try:
+        config = load_outbound(find_config_file(config_path))
+    except ConfigError:  # `ezthrottle check` reports it
+        return None
+    if config.in_redis:
+        return _read_redis(config)
+    if not Path(config.location).exists():
+        return None
+    with open_client(config_path, idle=True) as client:  # an idle client runs no jobs
+        destinations = [
+            {"destination": row.destination, "waiting": row.waiting, "in_flight": row.in_flight}
+            | ({"budgets": dict(row.budgets)} if row.budgets else {})
+            for row in client.destinations()
+        ]
+        # ``stands_by`` is true if another process has the store open, and so runs the engine.
+        return EngineStatus(config.location, client.stands_by, None, destinations, ())
+
+
+def _read_redis(config: OutboundConfig) -> EngineStatus:
+    from ezthrottle_provider.outbound.stores.redis.reader import open_reader
+
+    with closing(open_reader(config)) as reader:
+        workers = [
+            {"worker": name, "region": region, "jobs": leased, "room": capacity}
+            for name, leased, capacity, region in reader.workers()
+        ]
+        destinations = [
+            {"destination": url.decode(), "waiting": waiting, "in_flight": in_flight}
+            for url, waiting, in_flight in reader.query_all("waiting")  # a Lua query, run on every shard
+            if url
+        ]
+        keyless_queues = []
+        for entry in reader.query_all("keyless"):
+            worker, until_ms, url, *bids = entry.decode().split()
+            remaining_s = int(until_ms) / 1000 - time.time()
+            if remaining_s > 0:
+                keyless_queues.append({"destination": url, "worker": worker, "seconds": remaining_s, "bids": bids})
+    destinations.sort(key=lambda row: (-row["waiting"], row["destination"]))
+    return EngineStatus(config.location, bool(workers), workers, destinations, keyless_queues)
