@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     Timer: TypeAlias = asyncio.TimerHandle | trio.CancelScope
     Future: TypeAlias = asyncio.Future[Any] | TrioFuture
 
-__all__ = ["Signal", "is_in_loop", "run_in_thread", "running_loop", "task_id", "then", "timeout"]
-
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 
@@ -83,13 +81,12 @@ def timeout(seconds: float) -> AbstractAsyncContextManager[object]:
     return asyncio.timeout(seconds) if isinstance(loop, asyncio.AbstractEventLoop) else loop.timeout(seconds)
 
 
-async def run_in_thread(function: Callable[[], object]) -> None:
-    """Call a function that blocks, without blocking the event loop."""
+async def run_in_thread(function: Callable[[], _T]) -> _T:
+    """Return the result of a function that blocks, without blocking the event loop."""
     loop = running_loop()
     if isinstance(loop, asyncio.AbstractEventLoop):
-        await asyncio.to_thread(function)
-    else:
-        await loop.run_in_thread(function)
+        return await asyncio.to_thread(function)
+    return await loop.run_in_thread(function)
 
 
 async def then(awaitable: Awaitable[_T], function: Callable[[_T], _R]) -> _R:

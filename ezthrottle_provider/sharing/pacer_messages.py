@@ -1,0 +1,157 @@
+"""The messages by which processes share the budgets and cooldowns of outbound API keys.
+
+They become the KEYS and ARGV of ``lua/budget.lua`` and ``lua/pause.lua``, whose headers describe them. A budget has a
+unit, such as tokens. It is a token *bucket* if the API reports it, and a sliding *window* if it is configured.
+
+A *cooldown* is the wait after a 429 (``outbound/ratelimit/cooldowns.py``), and a *deadline* its end. With a *claim*,
+processes compete to send a cooldown's one *probe*: a request that tests whether the API serves requests again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from .connection.client import ScriptCall
+from .connection.errors import BadReplyError
+from .connection.key_names import KeyNames
+from .connection.scripts import BUDGET, PAUSE
+from .exchange.messages import MAX_INT, integers
+
+
+class RemainingReport(NamedTuple):
+    """The remaining units that an API reported in a response."""
+
+    unit: str
+    remaining: float
+    taken: float  # the bucket's running total (``Verdict.taken``) when the request was sent
+    age_s: float  # seconds since the request was sent
+
+
+class RequestCost(NamedTuple):
+    """The expected cost of one waiting request."""
+
+    cost: dict[str, float]  # by unit
+    waited_s: float | None  # its wait so far; after a long wait it may overdraw the budget. None: it never may
+
+
+@dataclass(frozen=True, slots=True)
+class SharedBudget:
+    """One process's updates and requests for the budgets of one API key."""
+
+    name: str  # identifies the API key in Redis
+    buckets: tuple[tuple[str, float, float], ...]  # token buckets: (unit, amount, window in seconds)
+    reports: tuple[RemainingReport, ...]
+    returned: tuple[tuple[str, float], ...]  # refunds to the buckets: (unit, units)
+    requests: tuple[RequestCost, ...]
+    windows: tuple[tuple[str, float, float], ...] = ()  # sliding windows: (unit, amount, length in seconds)
+    unused: tuple[tuple[str, float, float], ...] = ()  # refunds to the windows: (unit, units, request's age in s)
+
+    def arguments(self) -> list[str]:
+        """Return this budget's part of the ARGV."""
+        indexes = {unit: index for index, (unit, _, _) in enumerate(self.buckets, 1)}
+        words = [*self._bucket_arguments(indexes), *self._window_arguments(), str(len(self.requests))]
+        for cost, waited_s in self.requests:
+            words.append("0" if waited_s is None else _unsigned(1.0 + waited_s * 1e6))  # µs + 1; 0 means None
+            words += (_unsigned(cost.get(unit, 0.0)) for unit in indexes)
+            words += (_thousandths(cost.get(unit, 0.0)) for unit, _, _ in self.windows)
+        return words
+
+    def _bucket_arguments(self, indexes: dict[str, int]) -> list[str]:
+        reports = [one for one in self.reports if one.unit in indexes]
+        returned = [(unit, units) for unit, units in self.returned if unit in indexes]
+        words = [str(len(indexes))]
+        for unit, amount, window_s in self.buckets:
+            words += (unit, _unsigned(max(1.0, amount)), _unsigned(max(1.0, window_s * 1e6)))
+        words.append(str(len(reports)))
+        for unit, remaining, taken, age_s in reports:
+            words += (str(indexes[unit]), _unsigned(remaining), _unsigned(taken), _unsigned(age_s * 1e6))
+        words.append(str(len(returned)))
+        for unit, units in returned:
+            words += (str(indexes[unit]), str(round(min(max(units, -MAX_INT), MAX_INT))))
+        return words
+
+    def _window_arguments(self) -> list[str]:
+        words = [str(len(self.windows))]
+        for unit, amount, window_s in self.windows:
+            refunds = [(units, age_s) for refunded_unit, units, age_s in self.unused if refunded_unit == unit]
+            words += (f"{unit}/{window_s:.0f}", _thousandths(amount), _unsigned(window_s * 1e6), str(len(refunds)))
+            words += (word for units, age_s in refunds for word in (_thousandths(units), _unsigned(age_s * 1e6)))
+        return words
+
+
+class Verdict(NamedTuple):
+    """The decision on one request."""
+
+    granted: bool
+    wait_s: float  # if granted, the delay until it may start; else the delay until it should ask again
+    taken: dict[str, float]  # total units taken from each bucket so far
+
+
+def budget_call(names: KeyNames, budgets: Sequence[SharedBudget]) -> ScriptCall:
+    """Return the call of ``budget.lua`` for the budgets of several API keys."""
+    keys = [names.key("budget:" + one.name) for one in budgets]
+    return BUDGET, keys, [word for one in budgets for word in one.arguments()]
+
+
+def parse_verdicts(reply: object, budgets: Sequence[SharedBudget]) -> list[list[Verdict]]:
+    """Return the verdicts on the requests of each budget, in order. Raises ``BadReplyError``."""
+    numbers = iter(integers(reply, sum(len(one.requests) * (2 + len(one.buckets)) for one in budgets)))
+
+    def next_verdict(budget: SharedBudget) -> Verdict:
+        granted, wait_us = next(numbers), next(numbers)
+        return Verdict(granted == 1, wait_us / 1e6, {unit: float(next(numbers)) for unit, _, _ in budget.buckets})
+
+    return [[next_verdict(one) for _ in one.requests] for one in budgets]
+
+
+def _thousandths(number: float) -> str:
+    return str(round(min(max(1000.0 * number, -MAX_INT), MAX_INT)))
+
+
+def _unsigned(number: float) -> str:
+    return str(round(min(max(number, 0.0), MAX_INT)))
+
+
+class CooldownUpdate(NamedTuple):
+    """The changes that one process reports for one API key."""
+
+    name: str  # identifies the API key in Redis
+    seen_version: int  # the ``version`` of the last reply; 0 if there was none
+    deadlines: Mapping[str, float]  # new cooldowns: scope -> seconds
+    claim: tuple[str, float] | None = None  # (scope, seconds); it succeeds if that scope has no deadline yet
+
+
+class CooldownReply(NamedTuple):
+    """The shared cooldowns of one API key."""
+
+    has_won: bool  # whether the claim succeeded
+    version: int  # grows with each write: the time of the last one, in µs
+    deadlines: Mapping[str, float]  # scope -> seconds left; empty if the version has not changed
+
+
+def cooldown_call(names: KeyNames, updates: Sequence[CooldownUpdate]) -> ScriptCall:
+    """Return the call of ``pause.lua`` for these updates."""
+    words = []
+    for update in updates:
+        words += [str(update.seen_version), str(len(update.deadlines))]
+        for scope, duration_s in (*update.deadlines.items(), update.claim or ("-", 0.0)):  # duration 0: no claim
+            words += [scope, str(max(0, round(duration_s * 1e6)))]
+    return PAUSE, [names.key("pause:" + update.name) for update in updates], words
+
+
+def parse_cooldowns(reply: Any, expected: int) -> list[CooldownReply]:
+    """Parse the reply to ``expected`` updates. Raises ``BadReplyError``."""
+    try:
+        parsed = [CooldownReply(won == 1, int(version), _deadlines(rows)) for won, version, rows in reply]
+    except (TypeError, ValueError, IndexError):
+        parsed = []
+    if len(parsed) != expected:
+        raise BadReplyError("pause: the reply does not match the request")
+    return parsed
+
+
+def _deadlines(rows: Sequence[Any]) -> dict[str, float]:
+    names = (word.decode() if isinstance(word, bytes) else str(word) for word in rows[::2])
+    return {name or "-": int(left_us) / 1e6 for name, left_us in zip(names, rows[1::2], strict=True)}
