@@ -58,7 +58,7 @@ LAYERS = """
     api_keys
     customers
     instrumentation quota_notation private_files token_usage worker_totals
-    loops scheduling headers
+    loops scheduling headers process_hooks
     errors
 """
 LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}

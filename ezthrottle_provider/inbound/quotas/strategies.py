@@ -5,9 +5,7 @@ The storages are our own. That of ``limits`` for memory has no bound, and a thre
 
 from __future__ import annotations
 
-import os
 import threading
-import weakref
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable
@@ -18,6 +16,7 @@ from limits import RateLimitItemPerSecond
 from limits.storage import Storage
 from limits.strategies import STRATEGIES
 
+from ezthrottle_provider.process_hooks import register_at_fork, weak_callback
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.rolling_windows import SharedWindows
@@ -130,9 +129,7 @@ class RollingWindows:
     ) -> None:
         self._clock, self._connect, self._names = clock, connect, names
         self._reset()
-        if hasattr(os, "register_at_fork"):
-            reference = weakref.WeakMethod(self._reset)
-            os.register_at_fork(after_in_child=lambda: reset() if (reset := reference()) else None)
+        register_at_fork(after_in_child=weak_callback(self._reset))
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
