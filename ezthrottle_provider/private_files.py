@@ -1,4 +1,4 @@
-"""Creates the files of a store so that its owner can still use them after root has run a command."""
+"""Creates and locks the files of a store, so that its owner can still use them after root has run a command."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import errno
 import os
 from contextlib import suppress
 from pathlib import Path
+
+from .errors import StoreError
 
 _user = getattr(os, "geteuid", lambda: None)  # Windows has no root
 
@@ -26,6 +28,15 @@ def open_private(path: Path, flags: int, *, like: Path) -> int:
     if is_foreign and path.is_symlink():
         raise PermissionError(errno.EPERM, f"{path} is another user's symbolic link: run this as that user")
     return os.open(path, flags | os.O_NOFOLLOW if is_foreign else flags, 0o600)
+
+
+def lock_file(file: int, *, wait: bool) -> None:
+    """Lock a file until it is closed. Raises ``BlockingIOError`` if it is locked, and ``StoreError`` on Windows."""
+    try:
+        import fcntl
+    except ImportError:
+        raise StoreError("a store in SQLite needs POSIX: on Windows, set `store` to a Redis URL, or use WSL") from None
+    fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def make_folder(path: Path) -> None:

@@ -9,9 +9,14 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
 
 _GAUGE_TTL_S: Final = 5.0  # a worker that is silent for longer has been killed
 _CUSTOMER_TTL_S: Final = 600.0  # a customer's series ends this long after the last worker has reported it
@@ -25,10 +30,11 @@ class WorkerTotals:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._added: Values = {}  # this worker's counters, as far as the totals include them
+        self._unshared: dict[str, Any] = {}  # replaces the file on Windows, where each worker reports only itself
 
     def exchange(self, counters: Values, gauges: Values, *, now: float) -> tuple[Values, list[Values]]:
         """Store this worker's values. Return the totals, and the gauges of each live worker. Raises ``OSError``."""
-        with _locked_json(self._path) as state:
+        with _locked_json(self._path) if fcntl else nullcontext(self._unshared) as state:
             workers = {name: one for name, one in state.get("workers", {}).items() if abs(now - one[0]) < _GAUGE_TTL_S}
             is_new_server = not workers and not self._added and state.get("parent") != os.getppid()
             stored, oldest = {} if is_new_server else state.get("totals", {}), now - _CUSTOMER_TTL_S
@@ -44,8 +50,6 @@ class WorkerTotals:
 @contextmanager
 def _locked_json(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the content of a private file, and write it back. Other workers wait meanwhile."""
-    import fcntl  # Windows has none, and ``PrometheusHook`` works without it
-
     path.parent.mkdir(parents=True, exist_ok=True)
     with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b", buffering=0) as file:
         if os.fstat(file.fileno()).st_uid != os.geteuid():
