@@ -149,14 +149,15 @@ def test_a_variable_needs_the_file_to_spell_a_host_with_dots() -> None:
 
 
 @pytest.mark.parametrize("name", ["execute_before", "retry_at"])
-def test_a_time_is_read_by_its_size_and_a_duration_is_rejected(name: str) -> None:
+def test_a_time_is_read_by_its_size_and_another_unit_is_rejected(name: str) -> None:
     def read(value: object) -> object:
         return getattr(parse({"url": "https://api.example.com", name: value}), name)
 
-    assert {1_797_854_284_000} == {read(1_797_854_284 * per_second) for per_second in (1, 10**3, 10**6)}
+    assert {1_797_854_284_000} == {read(1_797_854_284 * per_second) for per_second in (1, 1000)}
     assert [0, 1, 2**50, 2**53] == [read(sentinel) for sentinel in (0, 1, 2**50, 2**53)]
     for duration in (5, 2.5, "5000", 7 * 86_400_000):
         with pytest.raises(JobError, match=f"{name}: .* not a duration"):
             read(duration)
-    with pytest.raises(JobError, match=f"{name}: .* seconds or milliseconds"):
-        read(1_797_854_284 * 10**9)
+    for per_second in (10**6, 10**9):
+        with pytest.raises(JobError, match=f"{name}: .* seconds or milliseconds"):
+            read(1_797_854_284 * per_second)
