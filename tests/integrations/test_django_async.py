@@ -7,7 +7,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from asgiref.sync import markcoroutinefunction
+from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
 from django.http import HttpResponse, StreamingHttpResponse
@@ -264,7 +264,7 @@ def test_the_middleware_is_a_coroutine_function_exactly_where_django_wants_one()
     for handler, asynchronous in ((ASGIHandler, True), (WSGIHandler, False)):
         with serving():
             (admit,) = handler()._view_middleware
-            assert asynchronous == asyncio.iscoroutinefunction(admit)
+            assert asynchronous == iscoroutinefunction(admit)
             assert "FairQueueMiddleware" in admit.__qualname__  # itself, and no adapter around it
 
 

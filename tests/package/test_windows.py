@@ -24,6 +24,7 @@ remove(select, [name for name in dir(select) if "poll" in name.lower() or name =
 import asyncio, concurrent.futures.thread, shutil, socket  # the standard library knows that this is not really Windows
 remove(os, '''fork register_at_fork getuid geteuid getgid getpgid killpg setsid chown fchown fchmod statvfs pread pwrite
     sched_getaffinity getloadavg sysconf posix_spawn fdatasync O_CLOEXEC O_NOFOLLOW O_NONBLOCK O_DIRECTORY'''.split())
+os.process_cpu_count = os.cpu_count  # as on Windows, where it cannot use sched_getaffinity
 remove(signal, "SIGHUP SIGKILL SIGQUIT SIGUSR1 SIGUSR2 SIGALRM SIGPIPE SIGSTOP SIGCONT setitimer alarm".split())
 remove(time, "tzset clock_gettime".split())
 socket.socketpair = lambda pair=socket.socketpair, family=socket.AF_UNIX: pair(family)
