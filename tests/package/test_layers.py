@@ -57,8 +57,8 @@ LAYERS = """
     monitor config logs
     api_keys
     customers
-    forks instrumentation quota_notation private_files token_usage worker_totals
-    loops scheduling headers
+    instrumentation quota_notation private_files token_usage worker_totals
+    loops scheduling headers process_hooks
     errors
 """
 LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}

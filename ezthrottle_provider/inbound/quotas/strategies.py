@@ -16,7 +16,7 @@ from limits import RateLimitItemPerSecond
 from limits.storage import Storage
 from limits.strategies import STRATEGIES
 
-from ezthrottle_provider.forks import at_fork
+from ezthrottle_provider.process_hooks import register_at_fork, weak_callback
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.rolling_windows import SharedWindows
@@ -129,7 +129,7 @@ class RollingWindows:
     ) -> None:
         self._clock, self._connect, self._names = clock, connect, names
         self._reset()
-        at_fork(after_in_child=self._reset)
+        register_at_fork(after_in_child=weak_callback(self._reset))
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
