@@ -178,17 +178,20 @@ class Truth:
     def _(self):
         return not any(one.began_s < inf and self.now - 3.0 < one.ended_s < self.now for one in self.lately)
 
-    def small_customers_suffer(self, usual_until_s):
-        """Tell whether the requests of small customers took three times the usual mean, in each third of 15 s."""
-        path = "/small" if any(one.path == "/small" for one in self.requests) else "/a"
-        small = [one for one in self.requests if one.path == path and one.customer[:5] in ("small", "custo")]
+    def small_customers_suffer(self, usual_s):
+        """Tell whether the requests of small customers took three times ``usual_s``, in each third of 15 s."""
+        small = of_small_customers(self.requests)
+        thirds = ([one for one in small if 0.0 <= one.ended_s - self.now + ago_s < 5.0] for ago_s in (15.0, 10.0, 5.0))
+        return all(third and mean_s(third) >= 3 * usual_s for third in thirds)
 
-        def mean_s(since_s, until_s):
-            times = [one.ended_s - one.sent_s for one in small if since_s <= one.ended_s < until_s]
-            return fmean(times) if times else 0.0
 
-        usual_s = mean_s(0.0, usual_until_s) or inf
-        return all(mean_s(self.now - ago_s, self.now - ago_s + 5.0) >= 3 * usual_s for ago_s in (15.0, 10.0, 5.0))
+def of_small_customers(requests):
+    path = "/small" if any(one.path == "/small" for one in requests) else "/a"
+    return [one for one in requests if one.path == path and one.customer[:5] in ("small", "custo")]
+
+
+def mean_s(requests):
+    return fmean(one.ended_s - one.sent_s for one in requests)
 
 
 class _Process(Simulation._process_class):
@@ -231,7 +234,10 @@ def check(seed):
             samples = monitor.samples()
             slots = [pool.slots for sample in samples[-3:] for pool in sample.pools.values()]
             by_time[samples[-1].at - process.provider.gate.clock() + second] = monitor.findings, slots
-    count, false = 0, []
+    # The usual time comes from all processes, and by the time of sending: the first to complete are the quick ones.
+    small = of_small_customers([one for process in said for one in process.record()])
+    early = [one for one in small if one.sent_s < min(30.0, world.event_at_s) and one.ended_s < inf]
+    count, false, usual_s = 0, [], mean_s(early) if early else inf
     for process, by_time in said.items():
         requests, names = process.record(), {account: name for name, account in process.names.items()}
         truths = {}
@@ -243,7 +249,7 @@ def check(seed):
                 past = text.removeprefix("a moment ago, ")
                 if not any(truths[at].is_true(past) for at in truths if now - at <= (0.0 if past == text else 4.0)):
                     false.append(f"{seed} at {now:.0f} s: {text}")
-                elif finding.kind == "calm" and truth.small_customers_suffer(min(30.0, world.event_at_s)):
+                elif finding.kind == "calm" and truth.small_customers_suffer(usual_s):
                     false.append(f"{seed} at {now:.0f} s, while small customers suffer: {text}")
     return count, false
 
