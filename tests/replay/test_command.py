@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import re
 from dataclasses import replace
@@ -93,7 +94,20 @@ def test_the_setting_is_for_each_worker(flood):
 
 
 def test_threads_that_waiting_requests_keep_count(flood):
-    assert document(flood, "--threads", 1)["others"]["fair"]["p95_s"] > 5.0
+    assert document(flood, "--threads", 3)["customers"][0]["fair"]["unanswered"] > 0.5
+
+
+def test_sync_workers_reorder_nothing(flood):
+    report = document(flood, "--workers", 2, "--threads", 1)
+    assert (report["others"]["was"], True) == (report["others"]["fair"], "reorder nothing" in report["sentence"])
+
+
+@pytest.mark.parametrize("files", [[], ["-"]])
+def test_a_log_may_be_piped_in_and_options_name_its_fields(files):
+    line = json.dumps({"at": EPOCH_S, "took": {"ms": 5}, "who": {"org": "anna"}, "code": 499, "route": "/"})
+    options = "--time at --duration took.ms --customer who.org --status code".split()
+    result = CliRunner().invoke(main, ["replay", *files, *options], input=gzip.compress(line.encode()))
+    assert re.search(r"\nanna +1 +100 % +- +- +100 %", result.output)
 
 
 def test_at_chooses_another_slow_time_and_takes_the_zone(flood, tmp_path):
@@ -117,7 +131,7 @@ def test_a_log_without_durations_says_who_sent_how_much_and_what_to_add(flood, t
     assert re.search(r"busiest minute flood-0 sent \d\d % of them", result.output)
     [advice] = re.findall(r"log_format timed .*?;", result.output, re.DOTALL)
     timed = tmp_path / "timed.log"
-    timed.write_text("".join(log_of(replace(SMALL, logged="$request_time $msec $upstream_response_time"), 3)))
+    timed.write_text("".join(log_of(replace(SMALL, logged='"-" $request_time $msec $upstream_response_time'), 3)))
     assert "predicted" == document(timed, "--format", advice)["verdict"] == document(timed)["verdict"]
 
 
