@@ -64,7 +64,7 @@ FAULTS = (
     Fault("a foreign page may post a form", "page/app.py",
           "if not self.access.passes_csrf_check(request):", "if False:", "page/test_access.py"),
     Fault("a replay shows keys", "replay/log_fields.py",
-          "if is_key or _LOOKS_SECRET.fullmatch(value):", "if False:", "replay/test_logs.py"),
+          "if may_be_key:", "if False:", "replay/test_logs.py"),
     Fault("a replay believes any fit", "replay/prediction.py",
           "_MAX_ABANDONED_RATIO: Final = 0.1", "_MAX_ABANDONED_RATIO: Final = 1.0", "replay/test_command.py"),
     Fault("a secret in a URL is shown", "outbound/http/urls.py",
