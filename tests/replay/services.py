@@ -1,4 +1,4 @@
-"""Real services for a real nginx: a pool of connections with threads and with asyncio, and two that need the CPU.
+"""Real services, and a flood for them: a pool of connections with threads and with asyncio, and two that need the CPU.
 
 ``SLOTS`` in the environment puts a fair queue in front of them.
 """
@@ -10,7 +10,14 @@ import hashlib
 import os
 import queue
 import random
+import socket
+import subprocess
 import time
+from base64 import b64encode
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import aiohttp
 
 from ezthrottle_provider import ASGIFairQueue, WSGIFairQueue
 
@@ -77,3 +84,51 @@ def python():
 
 def asynchronous():
     return _behind(ASGIFairQueue, _async)
+
+
+@contextmanager
+def running(command, port, **variables):
+    """Run a server that listens on ``port``, in a session of its own: Apache ends its whole process group."""
+    root = Path(__file__).parents[2]
+    with subprocess.Popen(command, env=os.environ | variables, cwd=root, start_new_session=True) as process:
+        try:
+            for _ in range(200):
+                with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
+                    break
+                time.sleep(0.1)
+            time.sleep(1.0)
+            yield
+        finally:
+            process.terminate()
+
+
+async def flood(url, per_s, addresses=None):
+    """For a minute, four customers use 0.3 of the capacity ``per_s``. For 20 s, "scraper" uses 120 connections.
+
+    Customers send their names, or else come from their ``addresses``.
+    """
+    began = time.monotonic()
+
+    async def ask(session):
+        async with session.get(url) as answer:
+            await answer.read()
+
+    async def shop(session, rate):
+        async with asyncio.TaskGroup() as group:
+            while time.monotonic() - began < 60.0:
+                await asyncio.sleep(random.expovariate(rate))
+                group.create_task(ask(session))
+
+    async def scrape(session):
+        await asyncio.sleep(25.0 + random.random())
+        while time.monotonic() - began < 45.0:
+            await ask(session)
+
+    async def customer(number, name):
+        connector = aiohttp.TCPConnector(limit=0, local_addr=addresses and (addresses[name], 0))
+        named = {"x-api-key": name, "authorization": "Basic " + b64encode(f"{name}:".encode()).decode()}
+        headers = {"user-agent": "client"} | ({} if addresses else named)
+        async with aiohttp.ClientSession(connector=connector, headers=headers) as session:
+            await (shop(session, 0.03 * number * per_s) if number else asyncio.gather(*map(scrape, [session] * 120)))
+
+    await asyncio.gather(*map(customer, range(5), ("scraper", "anna", "ben", "cleo", "dora")))
