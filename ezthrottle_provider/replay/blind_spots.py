@@ -55,15 +55,18 @@ def hidden_wait(log: Log, period: SlowPeriod | None) -> str:
     for hit in hits:
         work_s[int(hit.arrived_at // step_s)] += hit.duration_s
     first = max(work_s, key=lambda step: sum(work_s.get(step + index, 0.0) for index in range(_STEPS)))
-    starts = [step_s * (first + index) for index in range(_STEPS)]
-    loads = defaultdict[object, list[float]](lambda: [0.0] * _STEPS)  # the mean number of running requests in each step
-    for hit in hits:
-        if hit.ended_at > starts[0] and hit.arrived_at < starts[-1] + step_s:
-            for index, start in enumerate(starts):
-                running_s = max(0.0, min(hit.ended_at, start + step_s) - max(hit.arrived_at, start))
-                loads[hit.customer if period else hit][index] += running_s / step_s
-    total = [sum(load[index] for load in loads.values()) for index in range(_STEPS)]
+    loads = _loads(hits, range(step_s * first, step_s * (first + _STEPS), step_s), by_customer=period is not None)
+    total = [sum(load[index] for load in loads) for index in range(_STEPS)]
     usual = quantile(list(work_s.values()), 0.25) / step_s
-    is_flat = pvariance(total) < 0.08 * sum(map(pvariance, loads.values()))
+    is_flat = pvariance(total) < 0.08 * sum(map(pvariance, loads))
     is_blurred = log.coarse and not period and fmean(total) > 2.0 * usual  # whole seconds can hide that a peak is flat
     return _OWN_LOG if fmean(total) > max(0.7, 1.2 * usual) and (is_flat or is_blurred) else ""
+
+
+def _loads(hits: Sequence[Hit], steps: range, *, by_customer: bool) -> list[list[float]]:
+    loads = defaultdict[object, list[float]](lambda: [0.0] * _STEPS)  # the mean number of running requests in each step
+    for hit in (hit for hit in hits if hit.ended_at > steps.start and hit.arrived_at < steps.stop):
+        for index, start in enumerate(steps):
+            running_s = max(0.0, min(hit.ended_at, start + steps.step) - max(hit.arrived_at, start))
+            loads[hit.customer if by_customer else hit][index] += running_s / steps.step
+    return list(loads.values())
