@@ -17,10 +17,10 @@ from ezthrottle_provider.outbound.http.client import HTTPTransport
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
 from ezthrottle_provider.outbound.retry import failover as routes_module
 from ezthrottle_provider.outbound.retry.failover import HedgePolicy, RouteChoice, Routes
-from loadtests.bench_hedging import tail_of
 from tests.outbound.apis import API, answering, api
 from tests.outbound.conftest import Clients
 from tests.outbound.dying_routes import die
+from tests.outbound.retry.late_responses import tail_of
 
 # -- the rules, with the time passed in -------------------------------------------------------------------------------
 
@@ -180,7 +180,7 @@ def test_control_a_route_that_is_never_suspected_costs_many_more(
 
 @pytest.mark.timed
 def test_calls_that_hang_get_a_second_try_within_a_budget() -> None:
-    plain, hedged = (tail_of("flat", 900, hedge=hedge, slow_s=0.5) for hedge in (False, True))
+    plain, hedged = (tail_of(900, hedge=hedge, slow_s=0.5) for hedge in (False, True))
     assert plain.p995 > 0.5  # the control
     assert hedged.p995 < plain.p995 / 5
     assert hedged.requests <= hedged.calls * 1.035 + 11
