@@ -40,16 +40,16 @@ lint: $(VENV)/.dev ## style, formatting and strict types
 format: $(VENV)/.dev ## put the code into the house format
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
-bench: $(VENV)/.dev ## every benchmark and comparison, one after another; figures in build/bench.json
+bench: $(VENV)/.dev ## all benchmarks (half an hour); continues a stopped run, and writes loadtests/RESULTS.md
 	@$(BIN)/python -m loadtests.run_all bench $(ARGS)
 
-chaos: $(VENV)/.dev ## kills, disconnects and faults; figures in build/chaos.json
+chaos: $(VENV)/.dev ## all fault runs (a quarter of an hour); likewise
 	@$(BIN)/python -m loadtests.run_all chaos $(ARGS)
 
-soak: $(VENV)/.dev ## 1,000 kills of the outbound engine, in a quarter of an hour; no job may be lost
-	@$(BIN)/python -m loadtests.chaos_jobs --kills 1000 $(ARGS)
+soak: $(VENV)/.dev ## 1,000 kills and 200 full disks of the outbound engine (20 minutes); no job may be lost
+	@$(BIN)/python -m loadtests.chaos_jobs --kills 1000 --disk-faults 200 $(ARGS)
 
-loadtest: $(VENV)/.dev ## locust, headless: one flood beside many quiet customers, and a control without the middleware
+loadtest: $(VENV)/.dev ## locust: a flood beside quiet customers on Starlette, Django and Flask (3 minutes); reports in build/
 	@$(BIN)/python -m loadtests.run_locust $(ARGS)
 
 clean: ## remove the environment and everything that was built

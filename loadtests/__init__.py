@@ -1,4 +1,4 @@
-"""Benchmarks, fault runs and the locust scenario; each is a script of its own (``run_all`` runs them in a row)."""
+"""Benchmarks, fault runs and the locust scenario; README.md lists them."""
 
 from __future__ import annotations
 

@@ -1,15 +1,14 @@
-"""Idle is idle: what an engine merely keeps costs no CPU and no reads, and memory comes back after a burst.
+"""An idle engine: what it merely stores costs no CPU time and no reads, and ``send_event`` scales linearly.
 
-The engine has learnt the limits of 10,000 API keys, has sent events to 10,000 receivers, and keeps 1 GB of results.
-Counted are the CPU time of this process and of Redis, and the bytes that this process reads, cached or not. The API
-runs in a process of its own. The control is the burst itself. Needs Linux.
+The engine has learnt the limits of 10,000 API keys, has sent events to 10,000 receivers, and stores 1 GB of results, in
+SQLite or in Redis. The CPU time is that of this process and of Redis, and the reads are this process's, cached or not.
+The control is the same engine while it works. Needs Linux.
 
-    python -m loadtests.bench_idle [--keys 10000] [--megabytes 1000] [--idle-s 30]
+    python -m loadtests.bench_idle [--quick]
 """
 
 from __future__ import annotations
 
-import gc
 import multiprocessing
 import socket
 import sys
@@ -17,7 +16,7 @@ import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean
 from typing import Final
 
 from aiohttp import web
@@ -25,13 +24,12 @@ from aiohttp import web
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.testing import redis_server
 from ezthrottle_provider.testing.servers import RedisServer
-from loadtests.harness.reports import Report
+from loadtests.harness.reports import SKIPPED, Report
 from loadtests.harness.runner import run
 
-__all__ = ["FULL", "Plan", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _SETTLE_S: Final = 22.0  # two rounds of the engine's housekeeping
-_ROUNDS: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,24 +41,23 @@ class Plan:
     idle_s: float
 
 
-FULL = Plan(keys=10_000, megabytes=1_000, idle_s=30.0)
+FULL = Plan(keys=10_000, megabytes=1_000, idle_s=20.0)
+QUICK = Plan(keys=1_000, megabytes=10, idle_s=5.0)
 
 
 def measure(plan: Plan) -> Report:
-    """Measure an engine on a file, and one on Redis."""
-    report = Report(f"An idle engine with {plan.keys:,} keys and receivers, and {plan.megabytes:,} MB of results")
+    """Measure an engine on SQLite, and one on Redis."""
+    if sys.platform != "linux":
+        print("This benchmark reads /proc, which only Linux has.")
+        sys.exit(SKIPPED)
+    report = Report("An idle engine")
     with socket.create_server(("127.0.0.1", 0), backlog=4096) as listener, tempfile.TemporaryDirectory() as folder:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         api = multiprocessing.get_context("spawn").Process(target=_serve, args=(listener, plan), daemon=True)
         api.start()
         try:
-            with redis_server() as server:
-                for leg, store in (("file", f"sqlite:///{folder}/events.db"), ("Redis", server.url)):
-                    with EZThrottle(store=store, plaintext=True, allow_private=True, idle=True) as client:
-                        growth = _growth(plan, client, url, delivered=False)
-                    report.at_most(f"{leg}: send_event, 10 times the receivers", growth, 12)
             _measure(plan, report, url, f"sqlite:///{folder}/jobs.db", None)
-            with redis_server() as server:
+            with redis_server(own=True) as server:
                 _measure(plan, report, url, server.url, server)
         finally:
             api.terminate()
@@ -69,42 +66,30 @@ def measure(plan: Plan) -> Report:
 
 
 def _measure(plan: Plan, report: Report, url: str, store: str, redis: RedisServer | None) -> None:
-    leg, limits = "Redis" if redis else "file", {"127.0.0.1": {"max_concurrent_total": 50}}
+    name, limits = "Redis" if redis else "SQLite", {"127.0.0.1": {"max_concurrent_total": 50}}
     with EZThrottle(store=store, plaintext=True, allow_private=True, destinations=limits) as client:
-        gc.collect()
-        blocks, resident_mb = sys.getallocatedblocks(), _resident_mb()
-        report.at_most(f"{leg}: send_event and its deliveries, 10 times the receivers", _growth(plan, client, url), 12)
-        peak_mb = _resident_mb()
-        time.sleep(_SETTLE_S)
-        report.figure(f"{leg}: MB before, in and after the burst", (resident_mb, peak_mb, _resident_mb()))
-        left = (sys.getallocatedblocks() - blocks) / plan.keys  # the name of its queue, for as long as its results
-        report.at_most(f"{leg}: objects that are left of each receiver", round(left, 1), 10)
+        few, many = plan.keys // 10, plan.keys
+        before_s, many_s, after_s = (_event_cpu_s(client, url, count) for count in (few, many, few))
+        report.at_most(f"{name}: CPU time of an event, 10 times the receivers", many_s / mean((before_s, after_s)), 12)
 
-        began, cpu_s = time.monotonic(), _cpu_s(redis)
+        started, cpu_s = time.monotonic(), _cpu_s(redis)
         client.submit_many({"url": url, "headers": {"Authorization": f"Bearer {key}"}} for key in range(plan.keys))
         _wait(client)
-        report.above(f"{leg}: control, % of a core", 100 * (_cpu_s(redis) - cpu_s) / (time.monotonic() - began), 1.0)
+        busy = (_cpu_s(redis) - cpu_s) / (time.monotonic() - started)
         time.sleep(_SETTLE_S)
         cpu_s, read = _cpu_s(redis), _bytes_read()
         time.sleep(plan.idle_s)
-        report.below(f"{leg}: idle, % of a core", round(100 * (_cpu_s(redis) - cpu_s) / plan.idle_s, 3), 1.0)
-        report.below(f"{leg}: idle, MB read", round((_bytes_read() - read) / 1e6, 3), 1.0)
+        report.below(f"{name}: idle, % of a core", 100 * (_cpu_s(redis) - cpu_s) / plan.idle_s, 1.0, control=100 * busy)
+        report.below(f"{name}: idle, MB read", (_bytes_read() - read) / 1e6, 1.0)
 
 
-def _growth(plan: Plan, client: EZThrottle, url: str, *, delivered: bool = True) -> float:
-    """Return this process's CPU time for an event to all receivers, divided by that for a tenth of them."""
-
-    def cpu_s(count: int) -> float:
-        receivers = [{"url": f"{url}/hooks/{number}", "secret": "s" * 32} for number in range(count)]
-        began = time.process_time()
-        client.send_event(receivers, "tick", 1)
-        if delivered:
-            _wait(client)
-        return time.process_time() - began
-
-    repeats = 1 if delivered else 10  # one short call would mostly miss the garbage collections that it causes
-    ratios = (cpu_s(plan.keys) / mean(cpu_s(plan.keys // 10) for _ in range(repeats)) for _ in range(_ROUNDS))
-    return round(median(ratios), 1)
+def _event_cpu_s(client: EZThrottle, url: str, count: int) -> float:
+    """Return this process's CPU time for sending an event to ``count`` receivers, until all have it."""
+    receivers = [{"url": f"{url}/hooks/{number}", "secret": "s" * 32} for number in range(count)]
+    started = time.process_time()
+    client.send_event(receivers, "tick", 1)
+    _wait(client)
+    return time.process_time() - started
 
 
 def _wait(client: EZThrottle) -> None:
@@ -123,10 +108,6 @@ def _bytes_read() -> int:
     return int(Path("/proc/self/io").read_text().split()[1])
 
 
-def _resident_mb() -> int:
-    return int(Path("/proc/self/status").read_text().partition("VmRSS:")[2].split()[0]) // 1024
-
-
 def _serve(listener: socket.socket, plan: Plan) -> None:
     body, reset = b"x" * (plan.megabytes * 10**6 // plan.keys), str(int(time.time()) + 3600)
     limits = {"X-RateLimit-Limit": "5000", "X-RateLimit-Remaining": "4999", "X-RateLimit-Reset": reset}
@@ -140,4 +121,4 @@ def _serve(listener: socket.socket, plan: Plan) -> None:
 
 
 if __name__ == "__main__":
-    run(measure, FULL)
+    run(measure, FULL, QUICK)

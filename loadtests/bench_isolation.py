@@ -1,140 +1,174 @@
-"""Isolation: a customer's p99 latency beside another one's flood, divided by its p99 alone.
+"""Isolation: a quiet customer's tail latency beside a noisy neighbour, divided by its latency alone.
 
-uvicorn, lognormal service times (mean 10 ms, sigma 0.5), a flood of 16 connections per slot, and a quiet customer that
-uses 5 % of the capacity on a fixed schedule, its latency counted from the intended start. Legs, interleaved in each
-round: the quiet customer alone; beside the flood behind a shared FIFO (the control, which must be bad); beside it
-behind fair queues, with ``max_queue`` above the flood; with the default bounds; and with nothing configured, where the
-API itself works on as many requests at once as there are slots elsewhere. The figure is the median over the rounds. The
-control's leg is shorter in each round; over all rounds it has as many samples as one of the others.
+``max_concurrent`` is set, and service times are lognormal. The quiet customer sends on a fixed schedule, and its
+latency counts from the scheduled start. The neighbour is a flood of 16 connections for each slot, which obeys
+``Retry-After``, or 400 slow clients that read or send one byte a second. The legs alternate, and a figure is the median
+over the rounds. The control is one FIFO queue for all customers.
+
+For its first half second a flood may take all threads of a WSGI server, because it looks like a page that loads many
+things. That period is measured separately: the longest wait of a quiet request in the first second of a new flood.
+
+    python -m loadtests.bench_isolation [--quick] [--cases waitress-flask gevent-flask]
 """
 
 from __future__ import annotations
 
-from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import median
+from typing import Final, Literal
 
 from loadtests.harness.clients import Generator
-from loadtests.harness.legs import Leg, best, quickness, run_leg, settle
+from loadtests.harness.deployments import COMMANDS, Deployment
+from loadtests.harness.fleets import Fleet
+from loadtests.harness.legs import Leg, percentile, run_leg, settle
 from loadtests.harness.reports import ANYHOW, CALM, Calm, Report
 from loadtests.harness.runner import run
-from loadtests.harness.servers import Placement, Serve, Server, pinned
-from loadtests.harness.sources import Flood, Steady, work
+from loadtests.harness.servers import Placement, Serve, pinned
+from loadtests.harness.sources import Flood, Readers, Senders, Steady, work
 
-__all__ = ["FULL", "QUICK", "Plan", "measure"]
+__all__ = ["CASES", "FULL", "QUICK", "Plan", "measure"]
 
-MEAN_S = 0.01
-PER_SLOT = 16
-QUIET_PART = 0.05
+Limiter = Literal["fair", "fifo"]
+
+_CONNECTIONS_PER_SLOT: Final = 16
+_WARM_UP_S: Final = 1.0
+_CONTROL_S: Final = 2.0  # the control misses the limit by far
+_SLOW_CLIENTS: Final = 200  # readers, and as many senders
+_SLOW_LEAD_S: Final = 5.0  # how long before the quiet customer they start
+_ONSET: Final = "flood onset"
+_ONSET_SERVICE_S: Final = 0.1
+_ONSET_LIMIT_S: Final = 0.75  # the half second, the end of a running request, and the rejection of the flood's backlog
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Case:
+    """A server and its load. ``server`` is a key of ``COMMANDS``, or None for a bare ASGI app on uvicorn."""
+
+    limit: float
+    server: str | None = None
+    slots: int = 32
+    service_s: float = 0.01  # the mean
+    quiet_per_s: float = 160.0
+    quantile: float = 0.99
+    rounds: int = 3
+    seconds: float = 6.0  # of a leg
+    has_slow_clients: bool = False
+
+    def start(self, limiter: Limiter, placement: Placement) -> Fleet:
+        """Start the server with this limiter."""
+        if self.server is None:
+            return Fleet(Serve(limiter=limiter, slots=self.slots), placement)
+        return Fleet(Deployment(server=self.server, limiter=limiter, slots=self.slots), placement)
+
+
+CASES: Final = {
+    "uvicorn": Case(limit=1.25),
+    "slow clients": Case(limit=1.25, quantile=0.95, rounds=1, has_slow_clients=True),
+    **{
+        server: Case(
+            limit=2.0 if server.startswith(("gthread", "gevent", "waitress")) else 1.5,
+            server=server,
+            slots=8,
+            service_s=0.04,
+            quiet_per_s=20.0,
+            rounds=1,
+        )
+        for server in COMMANDS
+    },
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How much to measure. ``limits`` are the largest ratio for each number of slots.
+    """Which cases to run. ``scale`` multiplies their durations, and ``slack`` the limits of their ratios."""
 
-    Of every ``best_of`` rounds the best legs are compared, the control's too. Where that is more than one, no more
-    rounds are run than it takes.
-    """
-
-    limits: dict[int, float]
-    fifo_at_least: float
-    rounds: int
-    samples: int
-    control_samples: int
-    warm_up_s: float
-    best_of: int = 1
+    cases: tuple[str, ...] = field(metadata={"choices": [*CASES, _ONSET]})
+    scale: float = 1.0
+    slack: float = 1.0
     calm: Calm = CALM
 
 
-FULL = Plan(limits={32: 1.25, 8: 1.5}, fifo_at_least=5.0, rounds=3, samples=2000, control_samples=700, warm_up_s=2.0)
-# Twice 1.25, which is also what the control must exceed: it fails the very assertion that fair queues pass.
-QUICK = Plan(
-    limits={32: 2.5},
-    fifo_at_least=2.5,
-    rounds=5,
-    samples=150,
-    control_samples=80,
-    warm_up_s=0.3,
-    best_of=5,
-    calm=ANYHOW,
-)
-
-LEGS = {
-    "alone": "fair",
-    "shared FIFO + flood": "fifo",
-    "fair + flood": "fair",
-    "fair, default bounds + flood": "bounded",
-    "fair, nothing set + flood": "unset",
-}
-FAIR = ("fair + flood", "fair, default bounds + flood", "fair, nothing set + flood")
+FULL = Plan(cases=("uvicorn", "slow clients", "gthread-flask", "gthread-django", "granian-starlette", _ONSET))
+QUICK = Plan(cases=(*CASES, _ONSET), scale=0.15, slack=2.0, calm=ANYHOW)
 
 
 def measure(plan: Plan, placement: Placement) -> Report:
-    """Run all legs for each number of slots."""
-    columns = ("p50 ms", "p99 ms", "÷ alone", "samples", "refused", "flood/s", "refused", "server CPU", "lag p99 ms")
-    report = Report("Isolation (medians over the rounds)", "leg", *columns, calm=plan.calm)
-    for slots in plan.limits:
-        _measure(plan, slots, report, placement)
+    """Run the cases of the plan."""
+    columns = ("Case", "Leg", "p50 ms", "p99 ms", "Samples", "Flood served/s", "Flood rejected")
+    report = Report("The quiet customer's latency", *columns, calm=plan.calm)
+    for name in plan.cases:
+        if name == _ONSET:
+            fair_s, fifo_s = (_longest_wait_at_onset(limiter, placement) for limiter in ("fair", "fifo"))
+            report.at_most(
+                f"{_ONSET} on gunicorn with threads: longest wait, s", fair_s, _ONSET_LIMIT_S, control=fifo_s
+            )
+        else:
+            _measure_case(name, plan, placement, report)
     return report
 
 
-def _measure(plan: Plan, slots: int, report: Report, placement: Placement) -> None:
-    connections = PER_SLOT * slots
-    serves = {
-        "fair": Serve(limiter="fair", slots=slots, options={"max_queue": 2 * connections}),
-        "bounded": Serve(limiter="fair", slots=slots),
-        "unset": Serve(limiter="fair", slots=slots, workers=slots, options={"max_concurrent": None}),
-        "fifo": Serve(limiter="fifo", slots=slots),
-    }
-    legs: dict[str, list[Leg]] = {name: [] for name in LEGS}
-    with ExitStack() as running:
-        servers = {name: running.enter_context(Server(serve, placement)) for name, serve in serves.items()}
-        for server in servers.values():
-            with Generator(server.port) as generator:
-                generator.ask("/figures")  # it has started
-        for number in range(plan.rounds):
-            for name, variant in LEGS.items():
-                with Generator(servers[variant].port) as generator:
-                    legs[name].append(_leg(generator, placement, plan, slots, name, number))
-                settle()
-            ratios = {name: _ratio(plan, those, legs["alone"]) for name, those in legs.items()}
-            if plan.best_of > 1 and max(ratios[name] for name in FAIR) <= plan.limits[slots]:
-                break
-    for name, those in legs.items():
+def _measure_case(name: str, plan: Plan, placement: Placement, report: Report) -> None:
+    case = CASES[name]
+    seconds = case.seconds * plan.scale
+    alone, beside = list[Leg](), list[Leg]()
+    with case.start("fair", placement) as server:
+        for seed in range(case.rounds):
+            alone.append(_run(case, server.port, placement, seconds, seed, is_alone=True))
+            beside.append(_run(case, server.port, placement, seconds, seed))
+    with case.start("fifo", placement) as server:
+        control = [_run(case, server.port, placement, min(seconds, _CONTROL_S), 0)]
+
+    def slowdown(legs: list[Leg]) -> float:
+        tails_s = ([percentile(leg.latencies, case.quantile) for leg in side] for side in (legs, alone))
+        return median(tail_s / alone_s for tail_s, alone_s in zip(*tails_s, strict=False))
+
+    for label, legs in {"alone": alone, "fair queues": beside, "FIFO": control}.items():
         report.row(
-            f"{slots} slots, {name}",
-            median(leg.p50_s for leg in those) * 1e3,
-            median(leg.p99_s for leg in those) * 1e3,
-            ratios[name],
-            sum(len(leg.latencies) for leg in those),
-            sum(leg.refused for leg in those),
-            median(leg.flood_per_s for leg in those),
-            sum(leg.flood_refused for leg in those),
-            median(leg.server_cpu for leg in those),
-            max(leg.lag_s for leg in those) * 1e3,
+            name,
+            label,
+            median(leg.p50_s for leg in legs) * 1e3,
+            median(leg.p99_s for leg in legs) * 1e3,
+            sum(len(leg.latencies) for leg in legs),
+            round(median(leg.flood_per_s for leg in legs)),
+            sum(leg.flood_refused for leg in legs),
         )
-        report.disturbed(those)
-    for name in FAIR:
-        report.at_most(f"{slots} slots, {name}: p99 ratio", ratios[name], plan.limits[slots])
-        refused = sum(leg.refused + leg.failed for leg in legs[name])
-        report.at_most(f"{slots} slots, {name}: quiet refused or failed", refused, 0)
-    report.at_least(f"{slots} slots, control: p99 ratio", ratios["shared FIFO + flood"], plan.fifo_at_least)
+    report.disturbed([*alone, *beside])
+    limit = case.limit * plan.slack
+    report.at_most(f"{name}: p{case.quantile * 100:.0f} ÷ alone", slowdown(beside), limit, control=slowdown(control))
+    report.at_most(f"{name}: quiet requests rejected or failed", sum(leg.refused + leg.failed for leg in beside), 0)
 
 
-def _ratio(plan: Plan, those: list[Leg], alone: list[Leg]) -> float:
-    pairs = zip(best(those, quickness, of=plan.best_of), best(alone, quickness, of=plan.best_of), strict=True)
-    return median(leg.p99_s / base.p99_s for leg, base in pairs)
+def _run(case: Case, port: int, placement: Placement, seconds: float, seed: int, *, is_alone: bool = False) -> Leg:
+    floods, slow_clients = list[Flood](), list[Readers]()
+    with Generator(port) as generator:
+        if not is_alone and case.has_slow_clients:
+            slow_clients = [kind(generator, f"free-slow-{seed}", count=_SLOW_CLIENTS) for kind in (Readers, Senders)]
+            generator.run(_SLOW_LEAD_S)
+        elif not is_alone:
+            requests = work("free-flood", seed=seed, mean_s=case.service_s)
+            floods = [Flood(generator, requests, connections=_CONNECTIONS_PER_SLOT * case.slots)]
+        quiet = Steady(generator, work("free-quiet", seed=seed, mean_s=case.service_s), per_second=case.quiet_per_s)
+        leg = run_leg(generator, placement, seconds=seconds, warm_up_s=_WARM_UP_S, quiet=quiet, floods=floods)
+        for clients in slow_clients:
+            clients.stop()
+    settle()
+    return leg
 
 
-def _leg(generator: Generator, placement: Placement, plan: Plan, slots: int, name: str, number: int) -> Leg:
-    per_second = QUIET_PART * slots / MEAN_S
-    samples = plan.control_samples if "FIFO" in name else plan.samples
-    floods = []
-    if "flood" in name:
-        floods.append(Flood(generator, work("free-flood", seed=number), connections=PER_SLOT * slots))
-    quiet = Steady(generator, work("free-quiet", seed=number), per_second=per_second)
-    seconds = samples / per_second
-    return run_leg(generator, placement, seconds=seconds, warm_up_s=plan.warm_up_s, quiet=quiet, floods=floods)
+def _longest_wait_at_onset(limiter: Limiter, placement: Placement) -> float:
+    """Return the longest latency beyond the service time in a flood's first second. A lost request waits forever."""
+    case = CASES["gthread-flask"]
+    quiet_requests, flood_requests = (
+        work(key, seed=0, mean_s=_ONSET_SERVICE_S, sigma=0.0) for key in ("free-quiet", "free-flood")
+    )
+    with case.start(limiter, placement) as server, Generator(server.port) as generator:
+        quiet = Steady(generator, quiet_requests, per_second=case.quiet_per_s)
+        generator.run(_WARM_UP_S)
+        quiet.begin()
+        Flood(generator, flood_requests, connections=_CONNECTIONS_PER_SLOT * case.slots)
+        generator.run(1.0)
+        quiet.end(patience_s=3.0)
+    return float("inf") if quiet.refused or quiet.failed else max(quiet.latencies) - _ONSET_SERVICE_S
 
 
 if __name__ == "__main__":

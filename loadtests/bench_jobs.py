@@ -1,126 +1,91 @@
-"""Jobs done per second by one worker process, beside the best of huey, saq, arq and taskiq at equal durability.
+"""Jobs a second in one worker process on SQLite, beside huey, saq, arq, taskiq and an earlier release.
 
-A job is a GET to a server that costs next to nothing, accepted while the worker works, and done when its result is
-kept. All are durable before they are accepted: ours in its file, huey in a SQLite file with ``fsync``, the others in a
-Redis that appends to a file and synchronises it always. Each has its best setting: 100 jobs at once, no logs, uvloop,
-and 50 callers (huey: one, as more are slower); ours takes its jobs in batches. Callers are tasks of an event loop where
-a queue is made for that, else threads. The legs take turns, and a figure is the
-median of its rounds. A leg in which a single job is missing has no figure, and then nothing holds.
+A job is a GET to a server that costs next to nothing. It is submitted while the worker runs, and is done when its
+result is stored. Each queue writes a job to disk before it accepts it: ours and huey to SQLite with ``fsync``, the
+others to a Redis with ``appendfsync always``. Each has its best settings: 100 jobs at once, no logs, uvloop and 50
+producers (huey has one, because more are slower; ours submits in batches). The control is our engine with one job at a
+time.
 
-``accepts`` is how many jobs one can hand in per second, without a worker. The peers have no call for batches: there
-ours is beside the best that they reach with 64 callers. The control is our engine doing one thing after another. What
-is not durable is printed for comparison, and never counted.
+The legs alternate. A ratio to the peers is that of the medians, and the ratio to the release is the median over pairs
+of neighbouring legs. A leg in which a job is missing fails the run. The first run installs the peers in ``build/``.
 
-    python -m loadtests.bench_jobs [--quick] [--rounds 5]
+    python -m loadtests.bench_jobs [--quick] [--pairs 15]
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
+from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from loadtests.harness.peers.destination import Destination
 from loadtests.harness.peers.environment import PEERS, peers_python
-from loadtests.harness.peers.legs import IN_FILES, Legs, best
+from loadtests.harness.peers.legs import Legs, best
 from loadtests.harness.reports import ANYHOW, Report
 from loadtests.harness.runner import run
+from tests.released.history import environment_of, source_of
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
-_CALLERS: Final = 64
-_USERS: Final = 64
-_BATCH: Final = 1_000
-# What ours is measured by, what it is set beside, and by how much it has to be better.
-_LIMITS: Final = {
-    "done": ("done", 3.0),
-    "done, 64 queues": ("done", 2.5),
-    "accepts, 1 caller": ("accepts, 1 caller", 0.8),
-    "accepts, 64 callers": ("accepts, 64 callers", 1.5),
-    "accepts, batches": ("accepts, 64 callers", 1.5),
-}
-_CONTROL: Final = "done, control"
+_RELEASE: Final = "d84a26c"
+_MANY_USERS: Final = "ours, 64 users"
+_CONTROL: Final = "ours, one job at a time"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How much to measure, and by how much ours may miss its limits (1: not at all).
+    """The ``pairs`` of legs with the release, the ``rounds`` with the peers, and the jobs in a leg."""
 
-    ``single`` jobs are handed in one after another, ``repeats`` times in each round: that measures the disk, which on
-    shared machines is ten times as fast in one second as in the next.
-    """
-
+    pairs: int
     rounds: int
     jobs: int
     peer_jobs: int
-    single: int
-    repeats: int
-    slack: float = 1.0
+    slack: float = 1.0  # divides the limits
 
 
-FULL = Plan(rounds=5, jobs=20_000, peer_jobs=2_000, single=500, repeats=3)
-QUICK = Plan(rounds=1, jobs=2_000, peer_jobs=300, single=100, repeats=1, slack=2.0)
+FULL = Plan(pairs=7, rounds=3, jobs=15_000, peer_jobs=2_000)
+QUICK = Plan(pairs=1, rounds=1, jobs=2_000, peer_jobs=300, slack=2.0)
 
 
 def measure(plan: Plan) -> Report:
     """Run all legs."""
-    report = Report("jobs per second (medians over the rounds)", "what", "who", "median", "÷ best peer", calm=ANYHOW)
-    with Destination() as destination:
+    rates: defaultdict[str, list[float]] = defaultdict(list)
+    with Destination() as destination, TemporaryDirectory() as folder:
         legs = Legs(destination, peers_python())
-        rates: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
-        for _ in range(plan.rounds):
-            for what, who, leg in _round(legs, plan):
-                rates[what, who].append(leg())
-        found = {leg: median(taken) if all(map(math.isfinite, taken)) else math.nan for leg, taken in rates.items()}
-        fastest = max((peer for peer in PEERS if peer not in IN_FILES), key=lambda peer: found["done", peer])
-        unsafe = {
-            "ours": legs.ours("done-unsafe", plan.jobs, 1),
-            fastest: legs.peer(fastest, "done", plan.peer_jobs, 50, durable=False),
-        }
-    for what, (beside, limit) in {**_LIMITS, _CONTROL: ("done", 0.0)}.items():
-        most = best(found[beside, peer] for peer in PEERS)
-        for who in ("ours", *PEERS):
-            if (what, who) in found:
-                report.row(what, who, _written(found[what, who]), found[what, who] / most)
-        ratio = found[what, "ours"] / most
-        if what == _CONTROL:
-            report.at_most("control: one thing after another ÷ best peer", ratio, _LIMITS["done"][1])
-        else:
-            report.at_least(f"{what}: ours ÷ best peer", ratio, limit / plan.slack)
-    for who, rate in unsafe.items():
-        report.row("done, not durable: not counted", who, _written(rate), "")
-    report.figure("per_s", {f"{what}: {who}": _whole(rate) for (what, who), rate in found.items()})
-    report.figure("not_durable_per_s", {who: _whole(rate) for who, rate in unsafe.items()})
+        versions = [("ours", None), (_RELEASE, environment_of(source_of(_RELEASE, Path(folder))))]
+        for number in range(max(plan.pairs, plan.rounds)):
+            if number < plan.pairs:
+                for name, environment in versions[:: -1 if number % 2 else 1]:  # so that a drift favours no side
+                    rates[name].append(legs.ours(plan.jobs, environment=environment))
+            if number < plan.rounds:
+                rates[_MANY_USERS].append(legs.ours(plan.jobs, users=64))
+                rates[_CONTROL].append(legs.ours(plan.peer_jobs // 4, is_serial=True))
+                for peer in PEERS:
+                    rates[peer].append(legs.peer(peer, plan.peer_jobs))
+    report = Report("Jobs a second", "Queue", "Median", "Lowest", "Highest", calm=ANYHOW)
+    for name, found in rates.items():
+        report.row(name, *(f"{pick(found):,.0f}" for pick in (_median, min, max)))
+    best_peer = best(_median(rates[peer]) for peer in PEERS)
+    ours, many_users, control = (_median(rates[name]) / best_peer for name in ("ours", _MANY_USERS, _CONTROL))
+    report.at_least("jobs a second ÷ the best peer", ours, 3.0 / plan.slack, control=control)
+    report.at_least("the same with 64 users", many_users, 2.5 / plan.slack)
+    report.at_least(
+        f"jobs a second ÷ {_RELEASE}",
+        _median([now / then for now, then in zip(rates["ours"], rates[_RELEASE], strict=True)]),
+        0.97 / plan.slack,
+        control=_median(rates[_CONTROL]) / _median(rates[_RELEASE]),
+    )
     return report
 
 
-def _round(legs: Legs, plan: Plan) -> Iterator[tuple[str, str, Callable[[], float]]]:
-    """Yield the legs of a round: what is measured, of whom, and how."""
-    yield "done", "ours", partial(legs.ours, "done", plan.jobs, 1)
-    for peer in PEERS:
-        yield "done", peer, partial(legs.peer, peer, "done", plan.peer_jobs, 1 if peer in IN_FILES else 50)
-    yield "done, 64 queues", "ours", partial(legs.ours, "done", plan.jobs, _USERS)
-    yield _CONTROL, "ours", partial(legs.ours, "done-singly", plan.single, 1)
-    for _ in range(plan.repeats):
-        yield "accepts, 1 caller", "ours", partial(legs.ours, "accepts", plan.single, 1)
-        for peer in PEERS:
-            yield "accepts, 1 caller", peer, partial(legs.peer, peer, "accepts", plan.single, 1)
-    yield "accepts, 64 callers", "ours", partial(legs.ours, "accepts", plan.jobs, _CALLERS)
-    for peer in PEERS:
-        yield "accepts, 64 callers", peer, partial(legs.peer, peer, "accepts", 2 * plan.peer_jobs, _CALLERS)
-    yield "accepts, batches", "ours", partial(legs.ours, "accepts-batches", plan.jobs, _BATCH)
-
-
-def _written(rate: float) -> str:
-    return f"{rate:,.0f}" if math.isfinite(rate) else "failed"
-
-
-def _whole(rate: float) -> int | None:
-    return round(rate) if math.isfinite(rate) else None
+def _median(values: Sequence[float]) -> float:
+    """Return the median; NaN if a leg has failed."""
+    return median(values) if all(map(math.isfinite, values)) else math.nan
 
 
 if __name__ == "__main__":

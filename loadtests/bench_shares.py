@@ -1,102 +1,121 @@
-"""Shares: two customers that both saturate the API get slot-seconds by their weights, whatever their requests cost.
+"""Weighted shares: two customers that both saturate the API get its time by their weights, and the headers say so.
 
-Weights 4:1 must give slot-seconds of 4:1, and equal weights with service times of 1:5 equal slot-seconds. They are
-measured in the handler, not taken from the scheduler's books. The control is a shared FIFO under the same load, which
-gives 1:1 and 1:5. The figure is the median over the rounds.
+Weights of 4:1 must give slot-seconds of 4:1, and equal weights with service times of 1:5 equal slot-seconds. The
+handler measures them, not the scheduler. The control is one FIFO queue for both customers.
+
+The rate in ``X-EZTHROTTLE-RPS``, averaged over any one second, must be close to the rate that the customer gets. Its
+control is the rate that the other customer is told. Each figure is the median over the rounds.
+
+    python -m loadtests.bench_shares [--quick]
 """
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import median
+from itertools import groupby
+from statistics import fmean, median
+from typing import Final, NamedTuple
 
 from loadtests.harness.clients import Generator
-from loadtests.harness.legs import Leg, run_leg, settle
+from loadtests.harness.fleets import Fleet
+from loadtests.harness.legs import run_leg, settle
 from loadtests.harness.reports import ANYHOW, Report
 from loadtests.harness.runner import run
-from loadtests.harness.servers import Placement, Serve, Server, pinned
-from loadtests.harness.sources import Flood, work
+from loadtests.harness.servers import Placement, Serve, pinned
+from loadtests.harness.sources import Shown, work
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
-SLOTS = 8
-# Each customer's share is at most 6.4 slots; a customer is saturating with clients enough for ten times that.
-CONNECTIONS = 64
+_SLOTS: Final = 8
+_CONNECTIONS: Final = 64  # of each customer: ten times the largest share
+_WARM_UP_S: Final = 2.0  # the headers count the previous leg's customers for this long
+_CONTROL_S: Final = 1.0
+_HEADER_ERROR: Final = 0.1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Pair:
-    """Two customers (key and mean service time) and how many slot-seconds the first gets for each of the second's."""
+class Pair(NamedTuple):
+    """Two customers' mean service times by key, the expected ratio of their slot-seconds, and its allowed error."""
 
-    name: str
-    first: tuple[str, float]
-    second: tuple[str, float]
+    service_s: dict[str, float]
     expected: float
+    limit: float
 
 
-BY_WEIGHT = Pair(name="weights 4:1", first=("pro-a", 0.01), second=("free-b", 0.01), expected=4.0)
-BY_COST = Pair(name="service times 1:5", first=("free-short", 0.01), second=("free-long", 0.05), expected=1.0)
+_PAIRS: Final = {
+    "weights 4:1": Pair({"pro-a": 0.01, "free-b": 0.01}, expected=4.0, limit=0.02),
+    "service times 1:5": Pair({"free-short": 0.01, "free-long": 0.05}, expected=1.0, limit=0.03),
+}
+
+
+class Outcome(NamedTuple):
+    """The ratio of slot-seconds in a leg, and the largest errors of the headers."""
+
+    ratio: float
+    header_error: float
+    swapped_header_error: float
+    lost_connections: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How much to measure, and by how much the ratio of each pair may be off."""
+    """How long to measure. ``slack`` multiplies the limits."""
 
-    limits: dict[Pair, float]
     rounds: int
-    seconds: float
-    control_seconds: float
-    warm_up_s: float
+    seconds: int
+    slack: float = 1.0
 
 
-FULL = Plan(limits={BY_WEIGHT: 0.02, BY_COST: 0.03}, rounds=3, seconds=20.0, control_seconds=5.0, warm_up_s=2.0)
-QUICK = Plan(limits={BY_WEIGHT: 0.04, BY_COST: 0.06}, rounds=1, seconds=1.5, control_seconds=0.5, warm_up_s=0.2)
+FULL = Plan(rounds=3, seconds=8)
+QUICK = Plan(rounds=1, seconds=2, slack=2.0)
 
 
 def measure(plan: Plan, placement: Placement) -> Report:
-    """Run both pairs behind fair queues and behind a shared FIFO."""
-    columns = ("slot-s", "slot-s", "ratio", "due", "off by", "requests/s")
-    report = Report("Shares (medians over the rounds)", "pair", *columns, calm=ANYHOW)
-    legs: dict[tuple[Pair, bool], list[Leg]] = {(pair, fair): [] for pair in plan.limits for fair in (True, False)}
-    with ExitStack() as running:
-        servers = {
-            True: running.enter_context(Server(Serve(limiter="fair", slots=SLOTS), placement)),
-            False: running.enter_context(Server(Serve(limiter="fifo", slots=SLOTS), placement)),
-        }
-        for number in range(plan.rounds):
-            for (pair, fair), those in legs.items():
-                those.append(_leg(servers[fair], placement, plan, pair, number, fair=fair))
-                settle()
-    for (pair, fair), those in legs.items():
-        ratios = [leg.slot_s[pair.first[0]] / leg.slot_s[pair.second[0]] for leg in those]
-        off = median(abs(ratio / pair.expected - 1.0) for ratio in ratios)
-        report.row(
-            f"{pair.name}, {'fair' if fair else 'shared FIFO'}",
-            median(leg.slot_s[pair.first[0]] for leg in those),
-            median(leg.slot_s[pair.second[0]] for leg in those),
-            median(ratios),
-            pair.expected,
-            f"{off:.2%}",
-            median(leg.flood_per_s for leg in those),
-        )
-        if fair:
-            report.at_most(f"{pair.name}: off by", off, plan.limits[pair])
-            report.at_most(f"{pair.name}: lost connections", sum(leg.failed for leg in those), 0)
-        else:
-            report.at_least(f"{pair.name}, control: off by", off, plan.limits[pair])
-        report.disturbed(those)
+    """Run each pair behind fair queues and behind a FIFO queue."""
+    report = Report("Ratio of the slot-seconds", "Customers", "Expected", "Fair queues", "FIFO", calm=ANYHOW)
+    fair, fifo = (Serve(limiter=limiter, slots=_SLOTS) for limiter in ("fair", "fifo"))
+    with Fleet(fair, placement) as ours, Fleet(fifo, placement) as theirs:
+        for name, pair in _PAIRS.items():
+            legs = [_run(pair, ours.port, placement, plan.seconds, seed) for seed in range(plan.rounds)]
+            control = _run(pair, theirs.port, placement, _CONTROL_S, 0)
+            report.row(name, pair.expected, f"{median(leg.ratio for leg in legs):.3f}", control.ratio)
+            report.at_most(
+                f"{name}: error of the shares",
+                median(abs(leg.ratio / pair.expected - 1.0) for leg in legs),
+                pair.limit * plan.slack,
+                control=abs(control.ratio / pair.expected - 1.0),
+            )
+            report.at_most(
+                f"{name}: error of the announced rate",
+                median(leg.header_error for leg in legs),
+                _HEADER_ERROR * plan.slack,
+                control=median(leg.swapped_header_error for leg in legs),
+            )
+            report.at_most(f"{name}: lost connections", sum(leg.lost_connections for leg in legs), 0)
     return report
 
 
-def _leg(server: Server, placement: Placement, plan: Plan, pair: Pair, number: int, *, fair: bool) -> Leg:
-    seconds = plan.seconds if fair else plan.control_seconds
-    with Generator(server.port) as generator:
+def _run(pair: Pair, port: int, placement: Placement, seconds: float, seed: int) -> Outcome:
+    with Generator(port) as generator:
         floods = [
-            Flood(generator, work(key, seed=number, mean_s=mean_s), connections=CONNECTIONS)
-            for key, mean_s in (pair.first, pair.second)
+            Shown(generator, work(key, seed=seed, mean_s=service_s), connections=_CONNECTIONS)
+            for key, service_s in pair.service_s.items()
         ]
-        return run_leg(generator, placement, seconds=seconds, warm_up_s=plan.warm_up_s, floods=floods)
+        leg = run_leg(generator, placement, seconds=seconds, warm_up_s=_WARM_UP_S, floods=floods)
+    settle()
+    first_s, second_s = (leg.slot_s[key] for key in pair.service_s)
+    own, swapped = (
+        max(_header_error(told.shown, got.served / seconds) for told, got in zip(order, floods, strict=True))
+        for order in (floods, floods[::-1])
+    )
+    return Outcome(first_s / second_s, own, swapped, leg.failed)
+
+
+def _header_error(shown: Sequence[tuple[float, float]], served_per_s: float) -> float:
+    """Return the largest relative difference between the mean announced rate of a second and the served rate."""
+    start, last_second = shown[0][0], round(shown[-1][0] - shown[0][0]) - 1
+    seconds = groupby(shown, key=lambda sample: min(int(sample[0] - start), last_second))
+    return max(abs(fmean(rps for _, rps in samples) / served_per_s - 1.0) for _, samples in seconds)
 
 
 if __name__ == "__main__":

@@ -1,192 +1,173 @@
-"""Fifty workers in five processes keep to one key's budget of tokens and requests: nobody is refused, little is unused.
+"""Token budgets: 50 threads in 5 processes share one key of a language model API, use its budget, and are not rejected.
 
-The API has OpenAI's rules for both limits (``harness/token_api``). The calls have the sizes of real conversations (the
-quantiles of the Azure LLM inference trace of 2023), and go through the SDK of OpenAI with our transport and one Redis.
+They call through the vendors' SDKs, with our transport and one Redis. The sizes of the calls follow the quantiles of
+the Azure LLM inference trace of 2023. Each case has its own API, and all cases run at the same time.
 
-* **plain**: no answer is a 429, no call fails, and 97 % of the tighter budget are used.
-* Three rough ones: the API counts a prompt half as large again as anybody would; another program uses 20 % of the
-  tokens unseen; the answers are streams. At most 0.5 % of the answers are a 429, and 90 % are used.
-* Two with Anthropic's rules and its SDK, where every call has a ``max_tokens`` of 4,096: the tokens of answers are the
-  tighter budget; or those of prompts, 95 % of which are read from the cache. At most 0.5 % are a 429; 95 % are used.
-* **token buckets**: the SDK behind two token buckets of `steindamm` in Redis, which know both limits and the most that
-  a call may cost; as a comparison.
-* **alone**: the SDK with its own retries, as the control: it has to be refused.
+* OpenAI's limits on requests and tokens: plain; with prompts that count 1.5 times the estimate; with another program
+  that uses 20 % of the tokens; with streamed responses.
+* Anthropic's limits, with ``max_tokens = 4096``: where output tokens are the tighter budget; where input tokens are,
+  and 95 % of each prompt is read from the cache.
 
-    python -m loadtests.bench_tokens [--seconds 180]
+The control is OpenAI's SDK with nothing but its own retries.
+
+    python -m loadtests.bench_tokens [--quick] [--seconds 180] [--cases streams]
 """
 
 from __future__ import annotations
 
-import json
 import math
+import multiprocessing
 import random
-import subprocess
-import sys
-import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import pairwise
+from multiprocessing.connection import Connection
+from typing import Any, Final
 
+import anthropic
+import openai
+
+from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.testing import redis_server
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from loadtests.harness.token_api import TokenAPI
 
-__all__ = ["FULL", "Plan", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _PROCESSES, _THREADS = 5, 10
-_TOKENS, _REQUESTS = 1_200_000, 2_000  # a minute
-# Tokens of prompts and answers, at 0, 10, 50, 90, 99 and 100 %.
-_PROMPTS = (50, 207, 1_020, 2_735, 4_142, 5_000)
-_ANSWERS = (20, 54, 129, 424, 601, 800)
-_PARTS = (0.0, 0.1, 0.5, 0.9, 0.99, 1.0)
-_RUNS = {
-    "plain": {},
-    "estimates off by half": {"guess": 1.5},
-    "another program": {"others": 0.2},
-    "streams": {"stream": 1.0},
-    "Anthropic": {"output": 120_000},
-    "Anthropic, cached": {"output": 400_000, "cached": 1.0},
-    "token buckets": {"buckets": 1.0},
-    "alone": {"alone": 1.0},
+_REQUESTS_PER_MINUTE: Final = 2_000
+_CONTROL_S: Final = 5.0
+_QUANTILES: Final = (0.0, 0.1, 0.5, 0.9, 0.99, 1.0)
+_PROMPT_TOKENS: Final = (50, 207, 1_020, 2_735, 4_142, 5_000)
+_OUTPUT_TOKENS: Final = (20, 54, 129, 424, 601, 800)
+# 19 times as long as the usual question of that case.
+_CACHED_PROMPT: Final = {"type": "text", "text": "x" * 4 * 19 * 330, "cache_control": {"type": "ephemeral"}}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Case:
+    """The options of ``TokenAPI``, how it is called, and the limits. With ``output`` it has Anthropic's rules."""
+
+    api: dict[str, float] = field(default_factory=dict)
+    is_streamed: bool = False
+    is_cached: bool = False
+    has_transport: bool = True
+    min_used: float = 0.9
+    max_rejected: float = 0.005
+
+
+_CASES: Final = {
+    "plain": Case(min_used=0.97, max_rejected=0.0),
+    "low estimates": Case(api={"guess": 1.5}),
+    "another program": Case(api={"others": 0.2}),
+    "streams": Case(is_streamed=True),
+    "Anthropic": Case(api={"output": 120_000}, min_used=0.95),
+    "Anthropic, cached": Case(api={"output": 400_000, "tokens": 300_000}, is_cached=True, min_used=0.95),
 }
-_WORKER = "import json, sys; from loadtests.bench_tokens import _worker; _worker(json.loads(sys.argv[1]))"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How long each run takes, and which to make."""
+    """Which cases to run, and for how long."""
 
+    cases: tuple[str, ...] = field(metadata={"choices": list(_CASES)})
     seconds: float
-    only: tuple[str, ...] = field(metadata={"choices": list(_RUNS)})
 
 
-FULL = Plan(seconds=180.0, only=tuple(_RUNS))
+FULL = Plan(cases=tuple(_CASES), seconds=75.0)
+QUICK = Plan(cases=("plain", "Anthropic, cached"), seconds=20.0)
 
 
 def measure(plan: Plan) -> Report:
-    """Make the runs, one after another."""
-    report = Report("One key's budget of tokens", "run", "used", "served", "429", "of all", "failed")
-    for name in plan.only:
-        found = _run(_RUNS[name], plan.seconds)
-        part = found["refused"] / max(1.0, found["served"] + found["refused"])
-        report.row(name, f"{found['used']:.1%}", found["served"], found["refused"], f"{part:.2%}", found["failed"])
-        report.figure(name, found)
-        if name == "alone":
-            report.above("control, alone: refused", found["refused"], 0)
-        elif name != "token buckets":
-            plain = name == "plain"
-            report.at_most(f"{name}: part refused", part, 0.0 if plain else 0.005)
-            report.at_most(f"{name}: failed", found["failed"], 0)
-            report.at_least(f"{name}: used", found["used"], 0.97 if plain else 0.95 if "output" in _RUNS[name] else 0.9)
+    """Run the cases, and then the control, which takes much CPU."""
+    report = Report("Calls", "Case", "Served", "Rejected with 429", "Failed")
+    results = _run([_CASES[name] for name in plan.cases], plan.seconds)
+    [(control, control_failed)] = _run([Case(has_transport=False)], _CONTROL_S)
+    for name, (api, failed) in zip(plan.cases, results, strict=True):
+        case, control_share = _CASES[name], _rejected_share(control) if name == "plain" else None
+        report.row(name, api.served, api.refused, failed)
+        report.at_least(f"{name}: share of the budget used", api.used, case.min_used)
+        report.at_most(f"{name}: share rejected", _rejected_share(api), case.max_rejected, control=control_share)
+        report.at_most(f"{name}: failed calls", failed, 0)
+    report.row("control", control.served, control.refused, control_failed)
     return report
 
 
-def _run(options: dict[str, float], seconds: float) -> dict[str, float]:
-    options = dict(options)
-    stream, alone, buckets, cached = (options.pop(name, 0.0) for name in ("stream", "alone", "buckets", "cached"))
-    tokens = _TOKENS / 4 if cached else _TOKENS
-    with redis_server() as server, TokenAPI(requests=_REQUESTS, tokens=tokens, **options) as api:
-        orders = [
-            {
-                "url": api.url,
-                "redis": "" if alone else server.url,
-                "stream": stream,
-                "buckets": buckets,
-                "anthropic": "output" in options,
-                "cached": cached,
-                "seconds": seconds,
-                "seed": seed,
-            }
-            for seed in range(_PROCESSES)
-        ]
-        workers = [
-            subprocess.Popen([sys.executable, "-c", _WORKER, json.dumps(order)], stdout=subprocess.PIPE, text=True)
-            for order in orders
-        ]
-        failed = sum(int(worker.communicate()[0]) for worker in workers)
-    return {"used": api.used, "served": api.served, "refused": api.refused, "failed": failed}
+def _rejected_share(api: TokenAPI) -> float:
+    return api.refused / (api.served + api.refused)
 
 
-def _worker(order: dict[str, object]) -> None:
-    """Call from ten threads until the time is over; print how many calls have failed."""
-    import anthropic
-    import openai
-    from redis import Redis
-    from steindamm import SyncRedisTokenBucket
+def _run(cases: Iterable[Case], seconds: float) -> list[tuple[TokenAPI, int]]:
+    """Return the API of each case, and the number of failed calls."""
+    context = multiprocessing.get_context("fork")  # importing the SDKs anew would take seconds in each process
+    with ExitStack() as stack:
+        pipes: list[tuple[Case, list[Connection]]] = [(case, []) for case in cases]
+        for case, ends in pipes:  # before any server, whose pipes they would inherit
+            for seed in range(_PROCESSES):
+                ours, theirs = context.Pipe()
+                context.Process(target=_work, args=(case, seed, seconds, theirs), daemon=True).start()
+                theirs.close()
+                ends.append(ours)
+        apis = []
+        for case, ends in pipes:
+            redis = stack.enter_context(redis_server(own=True))
+            apis.append(
+                stack.enter_context(TokenAPI(requests=_REQUESTS_PER_MINUTE, **{"tokens": 1_200_000, **case.api}))
+            )
+            for end in ends:
+                end.send((apis[-1].url, redis.url))
+        return [(api, sum(end.recv() for end in ends)) for api, (_, ends) in zip(apis, pipes, strict=True)]
 
-    from ezthrottle_provider.httpx import EZThrottleTransport
 
-    redis = Redis.from_url(str(order["redis"])) if order["redis"] else None
-    client = openai.OpenAI(api_key="sk-1", base_url=f"{order['url']}/v1", timeout=120)
-    if order["redis"] and not order["buckets"]:
-        transport = EZThrottleTransport(answer_429=True, redis_url=str(order["redis"]))
-        client = client.with_options(http_client=openai.DefaultHttpxClient(transport=transport))
-    claude = anthropic.Anthropic(api_key="sk-1", base_url=str(order["url"]), timeout=120)
-    if order["anthropic"]:
-        claude = claude.with_options(http_client=anthropic.DefaultHttpxClient(transport=transport))
-    # Nineteen times as long as the usual question there.
-    system = [{"type": "text", "text": "x" * 4 * 19 * 330, "cache_control": {"type": "ephemeral"}}] * bool(
-        order["cached"]
-    )
-    over = time.monotonic() + float(str(order["seconds"]))
-    failed, lock = 0, threading.Lock()
+def _work(case: Case, seed: int, seconds: float, pipe: Connection) -> None:
+    """Receive the URLs of the API and of Redis, call from many threads, and send the number of failed calls."""
+    call = _make_caller(case, *pipe.recv())
+    until = time.monotonic() + seconds
 
-    def turn(cost: float) -> AbstractContextManager[object]:
-        """Return what a call waits for beside the SDK."""
-        turns = ExitStack()
-        if order["buckets"]:
-            for name, amount, units in (("requests", _REQUESTS, 1.0), ("tokens", _TOKENS, cost)):
-                limits = {"capacity": amount, "refill_amount": amount / 600, "refill_frequency": 0.1}
-                bucket = SyncRedisTokenBucket(
-                    connection=redis,
-                    name=name,
-                    initial_tokens=amount * 0.05,
-                    tokens_to_consume=units,
-                    max_sleep=0,
-                    **limits,
-                )
-                turns.enter_context(bucket)
-        return turns
-
-    def work(number: int) -> None:
-        nonlocal failed
-        chance = random.Random(f"{order['seed']} {number}")
-        while time.monotonic() < over:
-            prompt, answer = _draw(chance, _PROMPTS), _draw(chance, _ANSWERS)
-            text = f"answer:{answer} ".ljust(prompt if system else 4 * prompt, "x")
-            asked = [{"role": "user", "content": text}]
+    def count_failures(thread: int) -> int:
+        dice, failures = random.Random(f"{seed} {thread}"), 0
+        while time.monotonic() < until:
+            prompt_tokens, output_tokens = _draw(dice, _PROMPT_TOKENS), _draw(dice, _OUTPUT_TOKENS)
+            text = f"answer:{output_tokens} ".ljust(prompt_tokens if case.is_cached else 4 * prompt_tokens, "x")
             try:
-                if order["anthropic"]:
-                    claude.messages.create(model="claude", messages=asked, system=system, max_tokens=4_096)
-                    continue
-                with turn(prompt + answer):
-                    found = client.chat.completions.create(
-                        model="gpt-4o", messages=asked, max_tokens=answer, stream=bool(order["stream"])
-                    )
-                if order["stream"]:
-                    for _ in found:
-                        pass
+                call([{"role": "user", "content": text}], output_tokens)
             except (openai.OpenAIError, anthropic.AnthropicError):
-                with lock:
-                    failed += 1
+                failures += 1
+        return failures
 
     with ThreadPoolExecutor(_THREADS) as threads:
-        list(threads.map(work, range(_THREADS)))
-    print(failed)
+        pipe.send(sum(threads.map(count_failures, range(_THREADS))))
 
 
-def _draw(chance: random.Random, sizes: Sequence[int]) -> int:
-    """Return a size between the quantiles, on a logarithmic scale."""
-    part = chance.random()
-    for (low, high), (first, last) in zip(pairwise(_PARTS), pairwise(sizes), strict=True):
-        if part <= high:
-            return round(math.exp(math.log(first) + (part - low) / (high - low) * math.log(last / first)))
+def _make_caller(case: Case, url: str, redis_url: str) -> Callable[[Any, int], object]:
+    """Return a function that sends messages, and reads the response of so many tokens to its end."""
+    transport = EZThrottleTransport(answer_429=True, redis_url=redis_url) if case.has_transport else None
+    if "output" in case.api:
+        http_client = anthropic.DefaultHttpxClient(transport=transport)
+        claude = anthropic.Anthropic(api_key="sk-1", base_url=url, timeout=120, http_client=http_client)
+        system = [_CACHED_PROMPT] if case.is_cached else []
+        return lambda messages, _: claude.messages.create(
+            model="claude", messages=messages, system=system, max_tokens=4096
+        )
+    http_client = openai.DefaultHttpxClient(transport=transport)
+    chat = openai.OpenAI(api_key="sk-1", base_url=f"{url}/v1", timeout=120, http_client=http_client).chat.completions
+    return lambda messages, tokens: list(
+        chat.create(model="gpt-4o", messages=messages, max_tokens=tokens, stream=case.is_streamed)
+    )
+
+
+def _draw(dice: random.Random, sizes: Sequence[int]) -> int:
+    """Return a size between the quantiles, interpolated on a logarithmic scale."""
+    quantile = dice.random()
+    for (low, high), (first, last) in zip(pairwise(_QUANTILES), pairwise(sizes), strict=True):
+        if quantile <= high:
+            return round(first * math.pow(last / first, (quantile - low) / (high - low)))
     return sizes[-1]
 
 
 if __name__ == "__main__":
-    run(measure, FULL)
+    run(measure, FULL, QUICK)

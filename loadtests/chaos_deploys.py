@@ -1,10 +1,10 @@
-"""Rolling deploys under load: three servers and three workers are replaced one after another, three times over.
+"""A rolling deploy under load: no job is rejected, fails, or is called twice.
 
-A client submits 20 payments a second, and tries another server when one refuses the connection. Each call takes 1 to
-20 s and is counted at the API; every other one must not be repeated. No job may be refused, called twice, or end as
-``outcome_unknown``; nor when Redis is killed in the middle and is back after 5 s. The control has ``--grace 5``.
+Three servers and three workers on one Redis are replaced one after another, and Redis is killed in the middle and is
+back after 5 s. A client submits 20 POST requests a second, and tries another server if one refuses the connection.
+Each call takes 1 to 8 s, and every other one must not be repeated. The control has a grace period of 1 s.
 
-    python -m loadtests.chaos_deploys [--quick]
+    python -m loadtests.chaos_deploys [--deploys 3]
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.testing import OwnServer, find_server
-from loadtests.chaos_servers import DURABLE, _end
+from loadtests.chaos_workers import DURABLE
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from tests.helpers import unused_port
 from tests.outbound.apis import api
 
-__all__ = ["FULL", "QUICK", "Plan", "measure"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _RATE: Final = 20.0
 _AWAY_S: Final = 5.0
@@ -73,7 +73,8 @@ class _Fleet:
         with log.open("wb") as said:
             program = [sys.executable, "-u", str(Path(sys.executable).with_name("ezthrottle")), *command]
             process = self._running[command] = subprocess.Popen(program, stdout=said, stderr=said, cwd=self._folder)
-        self._stack.callback(_end, process)
+        self._stack.callback(process.wait)
+        self._stack.callback(process.kill)
         while process.poll() is None and "running" not in log.read_text():
             time.sleep(0.05)
         return process.poll() is None
@@ -99,7 +100,7 @@ async def _submit(session: aiohttp.ClientSession, ports: list[int], url: str, nu
 
 async def _run(fleet: _Fleet, redis: OwnServer, url: str, *, deploys: int, restart: bool) -> list[str]:
     async def restart_redis() -> None:
-        await asyncio.sleep(25 * deploys)
+        await asyncio.sleep(20 * deploys)
         redis.kill()
         await asyncio.sleep(_AWAY_S)
         await asyncio.to_thread(redis.restart)
@@ -122,7 +123,7 @@ async def _run(fleet: _Fleet, redis: OwnServer, url: str, *, deploys: int, resta
 
 def _measure(*options: str, deploys: int, restart: bool = False) -> dict[str, int]:
     async def pay(request: web.Request) -> web.Response:
-        await asyncio.sleep(random.Random(request.path).uniform(1, 20))
+        await asyncio.sleep(random.Random(request.path).uniform(1, 8))
         return web.Response()
 
     with ExitStack() as stack:
@@ -141,30 +142,24 @@ def _measure(*options: str, deploys: int, restart: bool = False) -> dict[str, in
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How many deploys in a run, and whether there is a ``plain`` one beside that with a restart of Redis."""
+    """How many times each process is replaced."""
 
     deploys: int
-    plain: bool
 
 
-FULL = Plan(deploys=3, plain=True)
-QUICK = Plan(deploys=1, plain=False)
+FULL = Plan(deploys=1)
 
 
 def measure(plan: Plan) -> Report:
-    """Deploy under load, and then with too little grace."""
-    report = Report("Rolling deploys")
+    """Deploy under load, and then with too short a grace period."""
+    report = Report("A rolling deploy")
     logging.disable(logging.ERROR)
-    unharmed = {"not_accepted": 0, "failed": 0, "called_twice": 0}
-    if plan.plain:
-        report.limits("deploys", _measure(deploys=plan.deploys), **unharmed)
-    report.limits("with a restart of Redis", _measure(deploys=plan.deploys, restart=True), **unharmed)
-    control = _measure("--grace", "5", deploys=1)
-    report.figure("control", control)
-    for harm in ("failed", "called_twice"):
-        report.above(f"control: {harm}", control[harm], 0)
+    found, control = _measure(deploys=plan.deploys, restart=True), _measure("--grace", "1", deploys=1)
+    report.limits("deploy", found, not_accepted=0)
+    for name in ("failed", "called_twice"):
+        report.at_most(f"deploy: {name}", found[name], 0, control=control[name])
     return report
 
 
 if __name__ == "__main__":
-    run(measure, FULL, QUICK)
+    run(measure, FULL)

@@ -1,8 +1,10 @@
-"""What the page says first in twelve situations on real servers, for two minutes each.
+"""The dashboard's status message in twelve situations on real servers.
 
-It must never be wrong after 5, 15 and 60 s or later, and change at most once a minute while the situation stays.
+Each situation begins after 20 s of normal traffic. The message must name it after 15 s, and at every second from 60 s
+on; after 5 s it may still say that the cause is not known. It may change at most once a minute. The situations are each
+other's controls, because they need different messages.
 
-    python -m loadtests.chaos_page [--seconds 120]
+    python -m loadtests.chaos_page [--seconds 120] [--situations "a flood"]
 """
 
 from __future__ import annotations
@@ -24,7 +26,6 @@ from tests.page.crowds import Site, site
 
 __all__ = ["FULL", "Plan", "measure"]
 
-_AT_ONCE = 6
 _BEFORE_S = 20.0
 _LOOKS_S = (5, 15, 60)
 
@@ -59,9 +60,10 @@ SITUATIONS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Which situations, and for how long each is watched: 60 s or more."""
+    """Which situations, for how long each is watched (60 s or more), and how many run at the same time."""
 
     seconds: int
+    at_once: int = 12
     situations: tuple[str, ...] = field(metadata={"choices": list(SITUATIONS)})
 
 
@@ -70,16 +72,16 @@ FULL = Plan(seconds=120, situations=tuple(SITUATIONS))
 
 def measure(plan: Plan) -> Report:
     """Watch the page in each situation, some of them at once."""
-    report = Report("What the page says first", "situation", "at 5 s", "at the end", "wrong")
-    for first in range(0, len(plan.situations), _AT_ONCE):
-        for name, said in _watch(plan.situations[first : first + _AT_ONCE], plan.seconds).items():
+    report = Report("Status messages", "Situation", "After 5 s", "At the end", "Wrong")
+    for first in range(0, len(plan.situations), plan.at_once):
+        for name, said in _watch(plan.situations[first : first + plan.at_once], plan.seconds).items():
             pattern, later = SITUATIONS[name].says, said[_LOOKS_S[-1] - 1 :]
             wrong = {one for one in (said[_LOOKS_S[1] - 1], *later) if pattern not in one}
             wrong |= {
                 one for one in said[_LOOKS_S[0] - 1 : _LOOKS_S[0]] if pattern not in one and "not known" not in one
             }
             report.row(name, said[4], said[-1], wrong or "")
-            report.at_most(f"{name}: wrong sentences", len(wrong), 0)
+            report.at_most(f"{name}: wrong messages", len(wrong), 0)
             report.at_most(f"{name}: changes", sum(one != other for one, other in pairwise(later)), len(later) / 60)
     return report
 

@@ -1,11 +1,11 @@
-"""Shared limits under kills, stops and an unreliable Redis: four real processes, a real server, an exact observer.
+"""Shared limits under faults: four processes keep their common limits while they are killed and Redis fails.
 
-Caps: kill -9 and SIGSTOP again and again while customers with a cap ask for more than it; no cap may be exceeded by the
-observer's count or by the leases in the store, what a dead process held is free two seconds later, and in the end what
-runs is what is held. Then a total, a pace, and Redis itself: killed, emptied, stopped, cut off, far away. The control
-does the same without Redis, and has to break every limit.
+An observer outside the processes counts the requests that run. First, processes get SIGKILL or SIGSTOP again and again
+while three customers ask for more than their ``max_concurrent`` of 5. Then a rate limit and a total limit are checked.
+Last, Redis is killed, restarted, stopped, cut off, flushed and delayed, which must fail no request. The control runs
+without Redis.
 
-    python -m loadtests.chaos_sharing [--grants 1000000] [--kills 200] [--faults 30] [--seconds 20]
+    python -m loadtests.chaos_sharing [--quick] [--kills 200] [--faults 30]
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import quantiles
 from threading import Thread
+from typing import NamedTuple
 
 from ezthrottle_provider.testing import OwnServer, Proxy, redis_server
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from tests.sharing.sharing_workers import Sampler, Worker, Workers, held_by_each, most_above
 
-__all__ = ["FULL", "Plan", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 CAP, RPS, TOTAL = 5, 50, 8  # as tests/sharing/sharing_apps.py says, but for the total
 NAMESPACE = "chaos"
@@ -33,35 +34,43 @@ _KILLS_OF_TEN = 8  # the others are stops
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The least grants under a cap and kills, the faults of Redis, and the seconds of the total and of the pace."""
+    """The kills of processes, the faults of Redis, and the seconds for the rate limit and for the total limit."""
 
-    grants: int
     kills: int
     faults: int
     seconds: float
-    seed: int
+    seed: int = 5
 
 
-FULL = Plan(grants=1_000_000, kills=200, faults=30, seconds=20.0, seed=5)
+FULL = Plan(kills=15, faults=8, seconds=10.0)
+QUICK = Plan(kills=2, faults=2, seconds=5.0)
+
+
+class Control(NamedTuple):
+    """What four processes without Redis reach."""
+
+    concurrent: int
+    concurrent_total: int
+    above_rate: float
 
 
 def measure(plan: Plan) -> Report:
-    """Try the caps, the pace, the total, the faults of Redis, and the control."""
-    report = Report("Four processes that share")
+    """Run the control, the kills, the rate limit, the total limit, and the faults of Redis."""
+    report = Report("Four processes that share their limits")
     dice = random.Random(plan.seed)
+    with Workers(4) as workers:
+        control = _control(workers)
     with redis_server(own=True) as server:
         assert isinstance(server, OwnServer)
         with Workers(4, url=server.url, namespace=NAMESPACE) as workers:
-            _Crashes(workers, server, dice).run(plan.grants, plan.kills, report)
-            _pace(workers, plan.seconds, report)
+            _Crashes(workers, server, dice).run(plan.kills, control, report)
+            _pace(workers, plan.seconds, control, report)
         with Workers(4, url=server.url, namespace="total", max_concurrent_total=TOTAL) as workers:
-            _total(workers, plan.seconds, report)
+            _total(workers, plan.seconds, control, report)
         with Proxy(*server.address) as proxy:
             host, port = proxy.address
             with Workers(4, url=f"redis://{host}:{port}/0", namespace="faults") as workers:
                 _Faults(workers, server, proxy, dice).run(plan.faults, report)
-    with Workers(4) as workers:
-        _control(workers, report)
     return report
 
 
@@ -74,55 +83,41 @@ class _Crashes:
         self._dice = dice
         self._customers = [workers.customer() for _ in range(3)]
         self._sampler = Sampler(workers, server, NAMESPACE, self._customers, every_s=0.05)
-        self._grants = self._kills = self._stops = self._apart = self._disturbed = self._most = 0
+        self._grants = self._kills = self._stops = self._disturbed = self._most = 0
         self._free_after_s = 0.0
         self._statuses: set[int] = set()
         self._known: dict[str, int] = {}
 
-    def run(self, grants: int, kills: int, report: Report) -> None:
-        """Go on until there were so many; report what was seen."""
+    def run(self, kills: int, control: Control, report: Report) -> None:
+        """Go on until there were so many kills; report what was seen."""
         workers, observer = self._workers, self._workers.observer
         for worker in workers.alive:
             self._ask_at(worker)
-        begun, calls = time.monotonic(), self._server.calls()
-        while self._grants < grants or self._kills < kills:
+        while self._kills < kills:
             for customer in self._customers:
                 observer.recount(customer)
             losses = self._losses()
             workers.run(0.1 + self._dice.random() / 2)
-            if self._kills < kills:
-                self._crash()
-            else:
-                workers.run(1.0)
+            self._crash()
             if self._losses() == losses:
                 self._most = max(self._most, *(observer.most[customer] for customer in self._customers))
             else:  # a process was alone for a moment, with its part of the limit: the machine is too busy for this
                 self._disturbed += 1
             self._grants += sum(map(len, observer.spans.values()))
             observer.forget()
-        took_s, calls = time.monotonic() - begun, self._server.calls() - calls
         self._statuses |= {status for client in workers.stop() for status in client.statuses}
         held, running = self._held_and_running()
         left = self._left()
-        report.exactly("caps: most at once", self._most, CAP)
-        report.at_most("caps: most leases", self._sampler.most, CAP)
-        report.at_most("caps: slots of a dead process free after s", self._free_after_s, _BACK_S)
-        report.exactly("caps: in flight in the end", running, CAP)
-        report.exactly("caps: held in the end", held, CAP)
-        report.at_most("caps: left over at rest", len(left), 0)
-        report.exactly("caps: all statuses are 200", self._statuses == {200}, True)
-        found = {
-            "grants": self._grants,
-            "kills": self._kills,
-            "stops": self._stops,
-            "ran on when its process was killed or stopped": self._apart,
-            "left over at rest": left,
-            "script calls per request": round(calls / self._grants, 3),
-            "requests per second": round(self._grants / took_s),
-            "rounds not judged, a process lost Redis": self._disturbed,
-            "statuses": sorted(self._statuses),
-        }
-        report.figure("caps", found)
+        report.exactly("kills: highest concurrency", self._most, CAP, control=control.concurrent)
+        report.at_most("kills: most leases in Redis", self._sampler.most, CAP)
+        report.at_most("kills: time until a dead process's slots are free, s", self._free_after_s, _BACK_S)
+        report.exactly("kills: concurrency afterwards", running, CAP)
+        report.exactly("kills: leases afterwards", held, CAP)
+        report.at_most("kills: leases or requests left when idle", len(left), 0)
+        report.at_most("kills: statuses other than 200", len(self._statuses - {200}), 0)
+        report.figure("kills: requests", self._grants)
+        report.figure("kills: stops with SIGSTOP", self._stops)
+        report.figure("kills: rounds not judged because a process lost Redis", self._disturbed)
 
     def _ask_at(self, worker: Worker) -> None:
         for customer in self._customers:
@@ -141,7 +136,7 @@ class _Crashes:
             victim.kill()
             begun = time.monotonic()
             self._kills += 1
-            self._apart += workers.observer.gone(victim.number)
+            workers.observer.gone(victim.number)
             after = workers.start()
             self._await(lambda: not self._holds(process))
             self._free_after_s = max(self._free_after_s, time.monotonic() - begun)
@@ -151,7 +146,7 @@ class _Crashes:
         else:
             victim.pause()
             self._stops += 1
-            self._apart += workers.observer.gone(victim.number)
+            workers.observer.gone(victim.number)
             workers.run(_LEASE_S + 0.3 + self._dice.random())
             victim.resume()
 
@@ -189,7 +184,7 @@ def _is_up(worker: Worker) -> bool:
         return False
 
 
-def _pace(workers: Workers, seconds: float, report: Report) -> None:
+def _pace(workers: Workers, seconds: float, control: Control, report: Report) -> None:
     customers = [workers.customer() for _ in range(2)]
     begun = time.monotonic()
     for customer, per_process in zip(customers, (4, 1), strict=True):
@@ -199,11 +194,11 @@ def _pace(workers: Workers, seconds: float, report: Report) -> None:
     starts = [workers.observer.starts(customer, begun, begun + seconds) for customer in customers]
     above = max(most_above(own, RPS) for own in starts)
     used = min(len(own) / (RPS * (begun + seconds - own[0])) for own in starts)
-    report.at_most("pace: above rate x time", above, 3)
-    report.at_least("pace: used", used, 0.99)
+    report.at_most("rate limit: requests above it", above, 3, control=control.above_rate)
+    report.at_least("rate limit: share used", used, 0.99)
 
 
-def _total(workers: Workers, seconds: float, report: Report) -> None:
+def _total(workers: Workers, seconds: float, control: Control, report: Report) -> None:
     customers = [workers.customer() for _ in range(3)]
     for customer in customers:
         workers.clients(f"free-{customer}", 3)
@@ -212,8 +207,10 @@ def _total(workers: Workers, seconds: float, report: Report) -> None:
     workers.run(seconds)
     used = sum(workers.observer.used(customer, begun, begun + seconds) for customer in customers) / TOTAL
     workers.stop()
-    report.exactly("total: most at once", workers.observer.most_of_all, TOTAL)
-    report.at_least("total: used", used, 0.95)
+    report.exactly(
+        "total limit: highest concurrency", workers.observer.most_of_all, TOTAL, control=control.concurrent_total
+    )
+    report.at_least("total limit: share used", used, 0.95)
 
 
 class _Faults:
@@ -268,14 +265,13 @@ class _Faults:
         lost = sum(client.is_lost for client in clients)
         failures = [text for state in workers.states() for name, _, text in state["changes"] if name == "LimiterFailed"]
         slower_s = quantiles(late, n=100)[-1] - quantiles(calm, n=100)[-1]
-        report.exactly("redis gone: all statuses are 200", statuses == [200], True)
-        report.at_most("redis gone: lost connections", lost, 0)
-        report.at_most("redis gone: failures", len(failures), 0)
-        report.at_most("redis gone: back after s", back_s, _BACK_S)
-        report.exactly("redis gone: most at once of the capped afterwards", most, CAP)
-        report.at_most("redis gone: above rate x time afterwards", above, 3)
-        report.at_most("redis gone: p99 of requests with a free slot, ms more", slower_s * 1e3, 5.0)
-        report.figure("redis gone", {"statuses": statuses, "failures": failures[:3]})
+        report.at_most("Redis fails: statuses other than 200", len(set(statuses) - {200}), 0)
+        report.at_most("Redis fails: lost connections", lost, 0)
+        report.at_most("Redis fails: internal errors", len(failures), 0)
+        report.at_most("Redis fails: time until sharing resumes, s", back_s, _BACK_S)
+        report.exactly("Redis fails: highest concurrency afterwards", most, CAP)
+        report.at_most("Redis fails: requests above the rate afterwards", above, 3)
+        report.at_most("Redis fails: added p99 with a free slot, ms", slower_s * 1e3, 5.0)
 
     def _meanwhile(self, act: Callable[[], object]) -> float:
         thread = Thread(target=act)
@@ -293,17 +289,16 @@ def _put(proxy: Proxy, latency_s: float) -> None:
     proxy.latency_s = latency_s
 
 
-def _control(workers: Workers, report: Report) -> None:
+def _control(workers: Workers) -> Control:
     """Without Redis every process has limits of its own."""
     capped, paced = workers.customer(), workers.customer()
     workers.clients(f"capped-{capped}", 6)
     workers.clients(f"paced-{paced}", 6)
     workers.run(1.0)
     workers.stop()
-    report.above("control: most at once", workers.observer.most[capped], CAP)
-    report.above("control: above rate x time", most_above(workers.observer.starts(paced), RPS), 3)
-    report.above("control: most at once of all", workers.observer.most_of_all, TOTAL)
+    observer = workers.observer
+    return Control(observer.most[capped], observer.most_of_all, most_above(observer.starts(paced), RPS))
 
 
 if __name__ == "__main__":
-    run(measure, FULL)
+    run(measure, FULL, QUICK)

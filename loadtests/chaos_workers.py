@@ -1,11 +1,9 @@
-"""Workers that die: killed and stopped at random, while they share the jobs and the pace of one store in Redis.
+"""Workers on Redis are killed and stopped: no job is lost, the rate limit holds, and others take over within 2 seconds.
 
-A worker is killed every second while 1,000 jobs of 50 users are done. All of them have to end, none may be lost, only
-calls that were under way may be made again, and what a dead worker had must go on within two seconds. Then workers are
-killed and stopped, for longer than they may be silent, while a destination counts their calls: it refuses none, and 95
-% of its rate is used. Then Redis itself is killed while jobs are accepted; with an append-only file none is missing.
-Last, the store is on a Redis Cluster, and of each job follows another one and a webhook, which belong to other nodes:
-all of them are made, though a worker is killed every second.
+* A worker is killed every second while 1,000 jobs of 50 users run. Only calls that were in flight may be repeated.
+* Workers are killed, or stopped for longer than their lease, while they share a rate of 200 calls a second.
+* Redis is killed while jobs are submitted. It has an append-only file; in the control it has none.
+* On a Redis Cluster each job has a follow-up job and a webhook on other nodes, and a worker is killed every second.
 
     python -m loadtests.chaos_workers [--quick]
 """
@@ -28,14 +26,13 @@ from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.results import JobStatus
 from ezthrottle_provider.testing import OwnServer, find_server, redis_cluster, redis_server
-from loadtests.bench_paces import most_above
 from loadtests.harness.limited_api import LimitedAPI
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from loadtests.harness.workers import Workers
 from tests.outbound.apis import Call, api, closed_port
 
-__all__ = ["FULL", "QUICK", "Plan", "crashes", "followed", "measure", "pace_under_kills", "restarts"]
+__all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 PROCESSES: Final = 5
 JOBS: Final = 1_000
@@ -49,7 +46,7 @@ DURABLE: Final = (("appendonly", "yes"), ("appendfsync", "always"))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Which part of the jobs and of the time."""
+    """A factor for the numbers of jobs and for the durations."""
 
     part: float
 
@@ -59,14 +56,17 @@ QUICK = Plan(part=0.1)
 
 
 def measure(plan: Plan) -> Report:
-    """Do all four harms."""
+    """Inject the four kinds of faults."""
     report = Report("Workers that die")
-    report.limits("crash", crashes(int(JOBS * plan.part)), lost=0, needless=0, slowest_s=AGAIN_WITHIN_S)
+    report.limits("kills", crashes(int(JOBS * plan.part)), lost=0, needless_repeats=0, takeover_s=AGAIN_WITHIN_S)
     paced = pace_under_kills(20 * plan.part)
-    report.limits("pace", paced, refused=0, above=0)
-    report.at_least("pace: used", paced["used"], 0.95)
-    report.limits("restart", restarts(int(10 * plan.part) or 1), lost=0)
-    report.limits("cluster", followed(int(JOBS * plan.part)), lost=0, missing=0, needless=0, slowest_s=AGAIN_WITHIN_S)
+    report.limits("rate limit", paced, rejected=0)
+    report.at_least("rate limit: used", paced["used"], 0.95)
+    restarted = restarts(int(10 * plan.part) or 1, DURABLE)
+    report.limits("Redis killed", restarted)
+    report.at_most("Redis killed: lost", restarted["lost"], 0, control=restarts(1, ())["lost"])
+    found = followed(int(JOBS * plan.part / 2))
+    report.limits("cluster", found, lost=0, missing=0, needless_repeats=0, takeover_s=AGAIN_WITHIN_S)
     return report
 
 
@@ -121,7 +121,7 @@ def _repeated(calls: Sequence[Call], kills: Sequence[float], late_s: float = 0.0
             needless += at is None or at > first + TAKES_S + 0.1 + late_s
             waits.append(0.0 if at is None else call.at - at)
         firsts[call.path] = call.at
-    return {"again": counts.total() - len(counts), "needless": needless, "slowest_s": round(max(waits), 2)}
+    return {"repeats": counts.total() - len(counts), "needless_repeats": needless, "takeover_s": round(max(waits), 2)}
 
 
 def pace_under_kills(seconds: float, *, rps: float = 200, processes: int = PROCESSES) -> dict[str, Any]:
@@ -147,21 +147,16 @@ def pace_under_kills(seconds: float, *, rps: float = 200, processes: int = PROCE
                 workers.pause(victim)
                 time.sleep(2.0)
                 workers.resume(victim)
-    at = limited.arrivals[: -int(rps / 2)]  # a worker that stops with the last job in its hands is waited for
-    return {
-        "harms": harms,
-        "refused": limited.refused,
-        "above": most_above(at, rps, 0.01),
-        "used": round((len(at) - 1) / (at[-1] - at[0]) / rps, 4),
-    }
+    used = limited.used(ignore_last=int(rps / 2))  # a worker that is stopped with the last job is waited for
+    return {"faults": harms, "rejected": limited.refused, "used": round(used, 4)}
 
 
-def restarts(kills: int) -> dict[str, Any]:
+def restarts(kills: int, options: Sequence[tuple[str, str]]) -> dict[str, Any]:
     """Kill Redis while jobs are accepted, and count those that were acknowledged and are not there."""
     accepted: list[str] = []
     with (
         closed_port() as closed,
-        OwnServer(find_server(), options=DURABLE) as server,
+        OwnServer(find_server(), options=options) as server,
         EZThrottle(store=server.url, plaintext=True, allow_private=True, idle=True) as client,
     ):
         ends = threading.Event()

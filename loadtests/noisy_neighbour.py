@@ -1,110 +1,101 @@
-"""Locust scenario: one flood beside many quiet customers, of the tiers free and pro.
+"""Locust scenario: 20 quiet customers, and after some seconds a flood of another one.
 
-``python -m loadtests.run_locust`` (``make loadtest``) runs it headless against a server of its own and judges it. It
-can also be watched, against any API that answers ``GET /work?<µs>``:
+``make loadtest`` runs it headless and judges it. Locust's web UI can run it against any API that answers
+``GET /work?<microseconds>``:
 
     locust -f loadtests/noisy_neighbour.py --host http://127.0.0.1:8000
 
-Locust patches ``time.sleep``: one user's does not stop the others. Its users wait for their answers, so a stall hides
-the requests that would have been sent meanwhile; for figures that count them, see ``bench_isolation``.
+Locust's users wait for their responses, so a stall hides the requests that they would have sent meanwhile.
+``bench_isolation`` counts those too.
 """
 
 from __future__ import annotations
 
 import random
 import time
+from http import HTTPStatus
 from itertools import count
-from typing import Final
+from typing import Any, Final
 
-from locust import FastHttpUser, LoadTestShape, constant_throughput, task
+from locust import FastHttpUser, LoadTestShape, constant_throughput, events, task
 
-__all__ = ["Everybody", "Flood", "QuietFree", "QuietPro"]
+__all__ = ["Everybody", "Flood", "Quiet"]
 
-FLOOD: Final = 256  # 32 for each of 8 slots
-FREE: Final = 15
-PRO: Final = 5
-PER_SECOND: Final = 2.0  # by each quiet customer: together 5 % of what 8 slots can do
-SPAWN_PER_S: Final = 100
-# Lognormal with a mean of 10 ms.
-MU_US: Final = 9.0853
-SIGMA: Final = 0.5
-TOO_MANY: Final = 429
+_FLOOD_CONNECTIONS: Final = 128
+_QUIET_CUSTOMERS: Final = 20
+_QUIET_PER_S: Final = 1.0  # of each: together an eighth of what 8 workers can do
+_SERVICE_US: Final = (30_000, 70_000)
+_ONSET_S: Final = 3.0  # of the flood, in which the limit is found
+
+
+@events.init_command_line_parser.add_listener
+def _add_options(parser: Any) -> None:
+    parser.add_argument("--calm-seconds", type=float, default=15.0, help="before the flood begins")
 
 
 class Customer(FastHttpUser):
-    """A client with an API key; the key's first word is its tier."""
+    """A client with an API key."""
 
     abstract = True
-    tier = ""
-    numbers = count(1)
+    key = "free-flood"
 
-    def on_start(self) -> None:
-        """Get a key of one's own, and begin at a moment of one's own: together they would be a burst."""
-        self.key = f"{self.tier}-{next(self.numbers)}"
-        time.sleep(random.uniform(0.0, 1.0 / PER_SECOND))
+    @property
+    def flood_age_s(self) -> float:
+        """The seconds since the flood began; negative before that."""
+        return self.environment.shape_class.get_run_time() - self.environment.parsed_options.calm_seconds
 
-    def ask(self, name: str) -> float:
-        """Send a request; return the seconds that the API asks to wait before the next, 0 when it served this one."""
-        service_us = random.lognormvariate(MU_US, SIGMA)
-        headers = {"x-api-key": self.key}
-        with self.client.get(f"/work?{service_us:.0f}", headers=headers, name=name, catch_response=True) as response:
-            if response.status_code == TOO_MANY and name == "flood":
-                response.success()  # it asked for more than its queue holds, and is told so
+    def send(self, name: str) -> float:
+        """Send a request; return the seconds that the API asks the flood to wait."""
+        path, headers = f"/work?{random.randint(*_SERVICE_US)}", {"x-api-key": self.key}
+        with self.client.get(path, headers=headers, name=name, catch_response=True) as response:
+            if response.status_code == HTTPStatus.TOO_MANY_REQUESTS and name == "flood":
+                response.success()  # the rejection is intended
                 return float(response.headers["retry-after"])
         return 0.0
 
 
 class Flood(Customer):
-    """One customer with many clients, each of which asks again as soon as it has its answer."""
+    """One of the flooding customer's connections, each of which sends again as soon as it has a response."""
 
-    fixed_count = FLOOD
+    fixed_count = _FLOOD_CONNECTIONS
 
     def on_start(self) -> None:
-        """All of them are the same customer."""
-        self.key = "free-flood"
+        """Wait for the end of the calm period. Locust patches ``time.sleep``, so the other users go on."""
+        time.sleep(max(0.0, -self.flood_age_s))
 
     @task
-    def go_on(self) -> None:
-        """Ask; when told to wait, wait."""
-        time.sleep(self.ask("flood"))
+    def flood(self) -> None:
+        """Send a request, and obey its Retry-After."""
+        time.sleep(self.send("flood"))
 
 
-class QuietFree(Customer):
-    """A customer of the tier free, far below its share."""
+class Quiet(Customer):
+    """A customer far below its share."""
 
-    fixed_count = FREE
-    tier = "free"
-    wait_time = constant_throughput(PER_SECOND)
+    fixed_count = _QUIET_CUSTOMERS
+    wait_time = constant_throughput(_QUIET_PER_S)
+    numbers = count(1)
 
-    @task
-    def use(self) -> None:
-        """Ask now and then."""
-        self.ask("quiet free")
-
-
-class QuietPro(Customer):
-    """A customer of the tier pro, far below its share."""
-
-    fixed_count = PRO
-    tier = "pro"
-    wait_time = constant_throughput(PER_SECOND)
+    def on_start(self) -> None:
+        """Take a key, and start at a random moment: together they would be a burst."""
+        self.key = f"free-{next(self.numbers)}"
+        time.sleep(random.uniform(0.0, 1.0 / _QUIET_PER_S))
 
     @task
     def use(self) -> None:
-        """Ask now and then."""
-        self.ask("quiet pro")
+        """Send a request, named after the phase of the run."""
+        age_s = self.flood_age_s
+        self.send("quiet, alone" if age_s < 0.0 else "quiet, flood begins" if age_s < _ONSET_S else "quiet, in flood")
 
 
 class Everybody(LoadTestShape):
-    """All of them from the start, until ``--run-time`` is over."""
+    """All users from the start, until ``--run-time`` is over."""
 
     use_common_options = True
 
     def tick(self) -> tuple[int, float] | None:
-        """Return how many users there are now, and how fast they come."""
-        assert self.runner is not None
-        options = self.runner.environment.parsed_options
-        run_time_s = options.run_time if options is not None else None
-        if run_time_s and self.get_run_time() > run_time_s:  # type: ignore[no-untyped-call]
+        """Return the number of users, and how many start in a second."""
+        run_time_s = self.runner.environment.parsed_options.run_time
+        if run_time_s and self.get_run_time() > run_time_s:
             return None
-        return FLOOD + FREE + PRO, SPAWN_PER_S
+        return _FLOOD_CONNECTIONS + _QUIET_CUSTOMERS, 1000.0

@@ -12,25 +12,11 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
-from itertools import cycle
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from ezthrottle_provider import ASGIFairQueue, Customer
 
-__all__ = [
-    "FIGURES",
-    "OPTIONS",
-    "TIERS",
-    "Accounts",
-    "Api",
-    "Framework",
-    "SharedFifo",
-    "build",
-    "customer_of",
-    "routed",
-]
-
-Framework = Literal["none", "starlette", "fastapi"]
+__all__ = ["FIGURES", "OPTIONS", "Accounts", "Api", "SharedFifo", "build", "respond"]
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -41,20 +27,14 @@ App = Callable[[Scope, Receive, Send], Awaitable[None]]
 FIGURES: Final = "/figures"  # asks for the app's own measurements; never limited
 TIERS: Final = {"free": {"weight": 1}, "pro": {"weight": 4}}
 _CHUNK: Final = 64 * 1024
-_PACE: Final = (
-    (b"x-ezthrottle-rps", b"8000"),
-    (b"x-ezthrottle-max-concurrent", b"8"),
-    (b"x-ezthrottle-account-queue", b"enabled"),
-)
 
 
 class Account:
     """What one customer got, as the handler itself measured it."""
 
-    __slots__ = ("_ended_s", "_running", "_starts", "served")
+    __slots__ = ("_ended_s", "_running", "_starts")
 
     def __init__(self) -> None:
-        self.served = 0
         self._ended_s = 0.0
         self._running = 0
         self._starts = 0.0
@@ -69,7 +49,6 @@ class Account:
         self._running -= 1
         self._starts -= started
         self._ended_s += now - started
-        self.served += 1
 
     def slot_s(self, now: float) -> float:
         """Return the seconds of service so far, those of requests that still run included."""
@@ -106,12 +85,11 @@ class Accounts:
                 "at": now,
                 "cpu_s": time.process_time(),
                 "slot_s": {key: account.slot_s(now) for key, account in self._accounts.items()},
-                "served": {key: account.served for key, account in self._accounts.items()},
             }
 
 
 class Api:
-    """``/work?µs`` takes its time, ``/trivial`` none, ``/big?bytes`` sends that much, ``/upload`` reads all that comes.
+    """``/work?µs`` takes its time, ``/big?bytes`` sends that much, ``/upload`` reads all that comes.
 
     ``/figures`` tells what happened.
 
@@ -128,18 +106,16 @@ class Api:
         path = scope["path"]
         if path == "/work":
             await self._work(scope, send)
-        elif path == "/trivial":
-            await _answer(send, b"done\n")
         elif path == "/big":
             await _stream(send, int(scope["query_string"]))
         elif path == "/upload":
             while (await receive()).get("more_body"):
                 pass
-            await _answer(send, b"done\n")
+            await respond(send, b"done\n")
         elif path == FIGURES:
-            await _answer(send, json.dumps(self._accounts.figures()).encode())
+            await respond(send, json.dumps(self._accounts.figures()).encode())
         else:
-            await _answer(send, b"not here\n", status=404)
+            await respond(send, b"not here\n", status=404)
 
     async def _work(self, scope: Scope, send: Send) -> None:
         key = next((value for name, value in scope["headers"] if name == b"x-api-key"), b"")
@@ -150,7 +126,7 @@ class Api:
                     await asyncio.sleep(service_s)
             else:
                 await asyncio.sleep(service_s)
-            await _answer(send, b"done\n")
+            await respond(send, b"done\n")
 
 
 class SharedFifo:
@@ -183,71 +159,25 @@ OPTIONS: Final[Mapping[str, Any]] = {
 """Of ours, wherever it is under load."""
 
 
-def routed(api: App, framework: Framework) -> App:
-    """Return the API with its trivial handler written as one writes it in a framework.
-
-    Starlette has another one, ``/awaiting``, that awaits once or twice. If it were always once, some slots would end
-    their requests in every odd turn of the event loop, and the others in every even one, for as long as all are busy.
-    How many do what is chance, and was worth 15 % of the throughput.
-    """
-    if framework == "starlette":
-        from starlette.applications import Starlette  # half of what a server's start takes, and most serve without it
-        from starlette.requests import Request
-        from starlette.responses import PlainTextResponse, Response
-        from starlette.routing import Mount, Route
-
-        async def trivial(request: Request) -> Response:
-            return PlainTextResponse("done\n")
-
-        turns = cycle((1, 2, 1, 1, 2))
-
-        async def awaiting(request: Request) -> Response:
-            for _ in range(next(turns)):
-                await asyncio.sleep(0)
-            return PlainTextResponse("done\n")
-
-        return Starlette(routes=[Route("/trivial", trivial), Route("/awaiting", awaiting), Mount("/", api)])
-    if framework == "fastapi":
-        from fastapi import FastAPI  # likewise
-
-        app = FastAPI()
-
-        @app.get("/trivial")
-        async def answer() -> str:
-            return "done"
-
-        app.mount("/", api)
-        return app
-    return api
-
-
-def build(limiter: str, *, slots: int, workers: int, options: Mapping[str, Any], framework: Framework) -> App:
+def build(limiter: str, *, slots: int, workers: int, options: Mapping[str, Any]) -> App:
     """Return the API behind a limiter: ``fair`` (with these options of ours), ``fifo``, ``asking`` or ``none``.
 
     ``behind`` is ``fair`` in FastAPI, behind an ``@app.middleware("http")``, which hides the server's ``receive``.
-    ``telling`` is ``fifo`` with headers as ours, always the same. ``burdened`` is ``fifo`` with one more middleware,
-    which does nothing in the way that Starlette makes easy.
     """
-    api = routed(Api(workers=workers), framework)
+    api = Api(workers=workers)
     if limiter == "none":
         return api
     if limiter == "fifo":
         return SharedFifo(api, slots=slots)
-    if limiter == "telling":
-        return SharedFifo(_Telling(api), slots=slots)
-    if limiter == "burdened":
-        from starlette.middleware.base import BaseHTTPMiddleware  # likewise
-
-        return SharedFifo(BaseHTTPMiddleware(api, _pass_on), slots=slots)
     if limiter == "asking":
-        from .asking import AskFirst  # likewise: a Redis client that no other server needs
+        from .asking import AskFirst  # no other server needs to load a Redis client
 
         return AskFirst(api, redis_url=options["redis_url"], namespace=options["namespace"], exempt=FIGURES)
     options = {**OPTIONS, "max_concurrent": slots, **options}
     if limiter == "fair":
         return ASGIFairQueue(api, **options)
     if limiter == "behind":
-        from fastapi import FastAPI  # likewise
+        from fastapi import FastAPI  # slow to import
 
         from starlette_ezthrottle import FairQueueMiddleware
 
@@ -259,26 +189,12 @@ def build(limiter: str, *, slots: int, workers: int, options: Mapping[str, Any],
     raise ValueError(f"no limiter is called {limiter!r}")
 
 
-class _Telling:
-    """Adds three headers to each response, and does nothing else."""
-
-    def __init__(self, app: App) -> None:
-        self._app = app
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        def tell(message: Message) -> Awaitable[None]:
-            if message["type"] == "http.response.start":
-                message = {**message, "headers": [*message["headers"], *_PACE]}
-            return send(message)
-
-        await self._app(scope, receive, tell)
-
-
 async def _pass_on(request: Any, call_next: Any) -> Any:
     return await call_next(request)
 
 
-async def _answer(send: Send, body: bytes, *, status: int = 200) -> None:
+async def respond(send: Send, body: bytes, *, status: int = 200) -> None:
+    """Send a whole response."""
     headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})

@@ -12,7 +12,7 @@ import math
 import selectors
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
 from types import TracebackType
@@ -164,22 +164,14 @@ class Generator:
 
     def ask(self, path: str, *, within_s: float = 10.0, port: int | None = None) -> bytes:
         """Return the body of a response, with all else going on meanwhile. Raises ``ConnectionError``."""
-        (body,) = self.ask_each(path, [port], within_s=within_s)
-        return body
-
-    def ask_each(self, path: str, ports: Sequence[int | None], *, within_s: float = 10.0) -> list[bytes]:
-        """Ask several servers at once; return what each answered."""
-        questions = [_Question() for _ in ports]
-        connections = [Connection(self, question, port=port) for question, port in zip(questions, ports, strict=True)]
-        for connection in connections:
-            connection.send(b"GET %s HTTP/1.1\r\nhost: test\r\n\r\n" % path.encode())
-        self.run(within_s, until=lambda: all(question.over for question in questions))
-        for connection in connections:
-            connection.close()
-        answers = [question.answer for question in questions]
-        if any(answer is None or answer.status != 200 for answer in answers):
+        question = _Question()
+        connection = Connection(self, question, port=port)
+        connection.send(b"GET %s HTTP/1.1\r\nhost: test\r\n\r\n" % path.encode())
+        self.run(within_s, until=lambda: question.over)
+        connection.close()
+        if question.answer is None or question.answer.status != 200:
             raise ConnectionError(f"no answer to {path}")
-        return [answer.body for answer in answers if answer is not None]
+        return question.answer.body
 
     def _fire(self, now: float) -> None:
         timers = self._timers

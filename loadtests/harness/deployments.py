@@ -7,6 +7,7 @@ with Placement() as placement, Fleet(Deployment(server="gthread-flask", limiter=
 from __future__ import annotations
 
 import json
+import logging
 import os
 import signal
 import socket
@@ -15,16 +16,21 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, Final, Literal
+from typing import Any, ClassVar, Final, Literal, NamedTuple
 
-__all__ = ["COMMANDS", "VARIABLE", "Deployment"]
+from .apps import OPTIONS
 
-VARIABLE: Final = "LOADTEST_DEPLOYMENT"
-"""Holds, as JSON, what is in front of an app: [``limiter``, ``slots``, ``options``] of a ``Deployment``."""
+__all__ = ["COMMANDS", "Deployment", "Order", "read_order"]
 
+_VARIABLE: Final = "LOADTEST_DEPLOYMENT"  # holds an ``Order`` as JSON
 _SITES: Final = "loadtests.harness.sites"
 _IDLE_FOR_S: Final = 600  # a connection that the server closed between two requests would count as a failure
 _GUNICORN: Final = f"gunicorn --bind fd://{{fd}} --keep-alive {_IDLE_FOR_S} --no-control-socket --log-level error"
+# Not by --fd: it takes that for a unix socket, and responses then wait for the client's delayed acknowledgement.
+_UVICORN: Final = (
+    f"uvicorn --port {{port}} --timeout-keep-alive {_IDLE_FOR_S} --no-access-log --log-level error --lifespan off "
+    "--factory"
+)
 COMMANDS: Final[Mapping[str, str]] = {
     "gthread-flask": f"{_GUNICORN} --worker-class gthread --threads {{threads}} {_SITES}:flask()",
     "gthread-django": f"{_GUNICORN} --worker-class gthread --threads {{threads}} {_SITES}:django_wsgi()",
@@ -34,32 +40,23 @@ COMMANDS: Final[Mapping[str, str]] = {
         f"waitress-serve --listen 127.0.0.1:{{port}} --threads {{threads}} --connection-limit 1000 "
         f"--channel-timeout {_IDLE_FOR_S} --call {_SITES}:flask"
     ),
-    # Not by --fd: it takes that for a unix socket, and answers then wait for the client's delayed acknowledgement.
-    "uvicorn-django": (
-        f"uvicorn --port {{port}} --timeout-keep-alive {_IDLE_FOR_S} --no-access-log --log-level error --lifespan off "
-        f"--factory {_SITES}:django_asgi"
-    ),
+    "uvicorn-django": f"{_UVICORN} {_SITES}:django_asgi",
     "granian-starlette": (
         f"granian --host 127.0.0.1 --port {{port}} --interface asgi --no-log --factory {_SITES}:starlette"
     ),
 }
-_BOTTLENECKS: Final[Mapping[str, str]] = {
-    "uvicorn-bottlenecks": (
-        f"uvicorn --port {{port}} --timeout-keep-alive {_IDLE_FOR_S} --no-access-log --log-level error --lifespan off "
-        "--factory loadtests.harness.bottlenecks:asgi"
-    ),
-    "gthread-bottlenecks": (
-        f"{_GUNICORN} --worker-class gthread --threads {{threads}} loadtests.harness.bottlenecks:wsgi()"
-    ),
-    "gthread-rest": f"{_GUNICORN} --worker-class gthread --threads {{threads}} loadtests.harness.rest_api:wsgi()",
+_OTHER_COMMANDS: Final[Mapping[str, str]] = {
+    "uvicorn-starlette": f"{_UVICORN} {_SITES}:starlette",
+    "uvicorn-pool": f"{_UVICORN} loadtests.harness.pools:asgi",
+    "gthread-pool": f"{_GUNICORN} --worker-class gthread --threads {{threads}} loadtests.harness.pools:wsgi()",
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Deployment:
-    """A server of ``COMMANDS``, or one for ``bottlenecks`` or ``rest_api``, and what is in front of its app.
+    """A server's command, and the limiter in front of its app. ``options`` are those of the middleware.
 
-    ``options`` are those of ours.
+    With ``workers``, an app of ``sites`` works on so many requests at once, as one with a database pool does.
 
     Where requests are threads it has 32 of them, which is what we recommend for eight slots: those that do not run a
     request let one wait, or refuse it.
@@ -71,15 +68,34 @@ class Deployment:
     limiter: Literal["fair", "fifo", "none"]
     slots: int = 8
     threads: int = 32
+    workers: int = 0
     options: Mapping[str, Any] = field(default_factory=dict)
+
+
+class Order(NamedTuple):
+    """What an app needs to know of its ``Deployment``."""
+
+    limiter: str
+    slots: int
+    workers: int
+    options: dict[str, Any]
+
+
+def read_order() -> Order:
+    """In a server's process, return the order with all options of the middleware, and silence expected warnings."""
+    # It hints that so few slots leave the process idle, which is true and the point of a service time that is slept.
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)
+    logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # a line for each request that finds no free thread
+    order = Order(*json.loads(os.environ[_VARIABLE]))
+    return order._replace(options={**OPTIONS, "max_concurrent": order.slots, **order.options})
 
 
 def _main(order: dict[str, Any]) -> None:
     """Start a server for each socket, and end them all with whoever ordered them."""
     if order["core"] is not None:
         os.sched_setaffinity(0, {order["core"]})
-    environment = {**os.environ, VARIABLE: json.dumps([order[kind] for kind in ("limiter", "slots", "options")])}
-    command = {**COMMANDS, **_BOTTLENECKS}[order["server"]]
+    environment = {**os.environ, _VARIABLE: json.dumps([order[kind] for kind in Order._fields])}
+    command = {**COMMANDS, **_OTHER_COMMANDS}[order["server"]]
     for fd in order["fds"]:
         listener = socket.socket(fileno=fd)
         program, *arguments = command.format(fd=fd, port=listener.getsockname()[1], threads=order["threads"]).split()

@@ -7,40 +7,26 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Self
+from typing import Final
 
 from .apps import FIGURES
 from .clients import Generator
 from .servers import Placement
 from .sources import Flood, Steady
 
-__all__ = [
-    "Books",
-    "Leg",
-    "Load",
-    "best",
-    "books",
-    "per_cpu_s",
-    "per_s",
-    "percentile",
-    "quickness",
-    "run_leg",
-    "run_legs",
-    "settle",
-]
-
+__all__ = ["Books", "Leg", "best", "books", "per_s", "percentile", "quickness", "run_leg", "settle"]
 
 _SETTLE_S: Final = 0.2
+_PATIENCE_S: Final = 2.0  # for the quiet customer's last responses
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Books:
-    """What the app itself has measured so far: per key the seconds of service and the requests served."""
+    """What the app itself has measured so far: its CPU time, and the seconds of service by key."""
 
     at: float
     cpu_s: float
     slot_s: dict[str, float]
-    served: dict[str, int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +42,6 @@ class Leg:
     lag_s: float
     others: float  # what other processes took of the two cores
     server_cpu: float
-    generator_cpu: float
 
     @property
     def p50_s(self) -> float:
@@ -74,18 +59,9 @@ def percentile(values: Sequence[float], part: float) -> float:
     return sorted(values)[max(0, math.ceil(part * len(values)) - 1)]
 
 
-def books(generator: Generator, ports: Sequence[int | None] = (None,)) -> list[Books]:
-    """Ask each app for its books."""
-    return [Books(**json.loads(body)) for body in generator.ask_each(FIGURES, ports)]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Load:
-    """What is sent to one server; without a ``port`` to that of the generator."""
-
-    quiet: Steady | None = None
-    floods: Sequence[Flood] = ()
-    port: int | None = None
+def books(generator: Generator) -> Books:
+    """Ask the app for its own measurements."""
+    return Books(**json.loads(generator.ask(FIGURES)))
 
 
 def run_leg(
@@ -96,79 +72,40 @@ def run_leg(
     warm_up_s: float,
     quiet: Steady | None = None,
     floods: Sequence[Flood] = (),
-    patience_s: float = 2.0,
 ) -> Leg:
     """Let load that has just begun run for ``seconds`` after the warm-up, then end it."""
-    loads = [Load(quiet=quiet, floods=floods)]
-    (leg,) = run_legs(generator, placement, loads, seconds=seconds, warm_up_s=warm_up_s, patience_s=patience_s)
-    return leg
-
-
-def run_legs(
-    generator: Generator,
-    placement: Placement,
-    loads: Sequence[Load],
-    *,
-    seconds: float,
-    warm_up_s: float,
-    patience_s: float = 2.0,
-) -> list[Leg]:
-    """Do the same on several servers at once; a leg for each."""
     generator.run(warm_up_s)
-    ports = [load.port for load in loads]
-    before = books(generator, ports)
-    own_before, busy_before = time.process_time(), placement.busy_s()
-    for load in loads:
-        for flood in load.floods:
-            flood.reset()
-        if load.quiet is not None:
-            load.quiet.begin()
-    began = generator.clock()
+    before = books(generator)
+    own_s, busy_before_s = time.process_time(), placement.busy_s()
+    for flood in floods:
+        flood.reset()
+    if quiet is not None:
+        quiet.begin()
+    started = generator.clock()
     generator.run(seconds)
-    elapsed = generator.clock() - began
-    counts = [_Counts.of(load.floods) for load in loads]
-    own, busy = time.process_time() - own_before, placement.busy_s()
-    after = books(generator, ports)
-    cpu = [(last.cpu_s - first.cpu_s) / (last.at - first.at) for first, last in zip(before, after, strict=True)]
-    others = 0.0 if busy is None or busy_before is None else (busy - busy_before - own) / elapsed - sum(cpu)
-    for load in loads:
-        if load.quiet is not None:
-            load.quiet.end(patience_s=patience_s)
-    for load in loads:
-        for flood in load.floods:
-            flood.stop()
-    return [
-        Leg(
-            latencies=load.quiet.latencies if load.quiet is not None else [],
-            refused=load.quiet.refused if load.quiet is not None else 0,
-            failed=count.lost + (load.quiet.failed if load.quiet is not None else 0),
-            flood_per_s=count.served / elapsed,
-            slot_s={key: last.slot_s[key] - first.slot_s.get(key, 0.0) for key in last.slot_s},
-            flood_refused=count.refused,
-            lag_s=percentile(generator.lags, 0.99) if generator.lags else 0.0,
-            others=max(0.0, others),
-            server_cpu=server_cpu,
-            generator_cpu=own / elapsed,
-        )
-        for load, count, server_cpu, first, last in zip(loads, counts, cpu, before, after, strict=True)
-    ]
-
-
-@dataclass(frozen=True, slots=True)
-class _Counts:
-    """What became of the requests of some floods."""
-
-    served: int
-    refused: int
-    lost: int
-
-    @classmethod
-    def of(cls, floods: Sequence[Flood]) -> Self:
-        return cls(
-            sum(flood.served for flood in floods),
-            sum(flood.refused for flood in floods),
-            sum(flood.lost_count for flood in floods),
-        )
+    elapsed_s = generator.clock() - started
+    served, refused = sum(flood.served for flood in floods), sum(flood.refused for flood in floods)
+    own_s, busy_s = time.process_time() - own_s, placement.busy_s()
+    after = books(generator)
+    server_cpu = (after.cpu_s - before.cpu_s) / (after.at - before.at)
+    others = (
+        0.0 if busy_s is None or busy_before_s is None else (busy_s - busy_before_s - own_s) / elapsed_s - server_cpu
+    )
+    if quiet is not None:
+        quiet.end(patience_s=_PATIENCE_S)
+    for flood in floods:
+        flood.stop()
+    return Leg(
+        latencies=quiet.latencies if quiet else [],
+        refused=quiet.refused if quiet else 0,
+        failed=sum(flood.lost_count for flood in floods) + (quiet.failed if quiet else 0),
+        flood_per_s=served / elapsed_s,
+        slot_s={key: slot_s - before.slot_s.get(key, 0.0) for key, slot_s in after.slot_s.items()},
+        flood_refused=refused,
+        lag_s=percentile(generator.lags, 0.99) if generator.lags else 0.0,
+        others=max(0.0, others),
+        server_cpu=server_cpu,
+    )
 
 
 def best(those: Sequence[Leg], rate: Callable[[Leg], float], *, of: int) -> list[Leg]:
@@ -182,11 +119,6 @@ def best(those: Sequence[Leg], rate: Callable[[Leg], float], *, of: int) -> list
 def per_s(leg: Leg) -> float:
     """Return the flood's requests per second."""
     return leg.flood_per_s
-
-
-def per_cpu_s(leg: Leg) -> float:
-    """Return the flood's requests per second of the server's CPU time."""
-    return leg.flood_per_s / leg.server_cpu
 
 
 def quickness(leg: Leg) -> float:

@@ -38,6 +38,12 @@ class LimitedAPI(ApiProcess):
         self.refused = self.most = 0
         self.busy = 0.0
         self.callers: dict[str, int] = {}
+        self._rps = rps
+
+    def used(self, *, ignore_last: int = 0) -> float:
+        """Return the share of the rate that was used between the first call and the last one that counts."""
+        arrivals = self.arrivals[: len(self.arrivals) - ignore_last]
+        return (len(arrivals) - 1) / (arrivals[-1] - arrivals[0]) / self._rps
 
 
 class _Connection(asyncio.Protocol):

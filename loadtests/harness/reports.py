@@ -1,28 +1,34 @@
-"""A benchmark's verdict: a table of its legs, the checks that its figures pass or fail, and the ``RESULT`` line."""
+"""A benchmark's verdict: tables of its measurements, and each figure beside its limit and its control."""
 
 from __future__ import annotations
 
-import json
 import math
 import operator
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
+from itertools import starmap, zip_longest
 from typing import TYPE_CHECKING, Final, NamedTuple
-
-from rich.console import Console
-from rich.table import Table
 
 if TYPE_CHECKING:
     from .legs import Leg
     from .servers import Placement
 
-__all__ = ["ANYHOW", "CALM", "RESULT_PREFIX", "Calm", "Check", "Report", "first_that_holds"]
+__all__ = [
+    "ANYHOW",
+    "CALM",
+    "FAILED",
+    "INVALID",
+    "REPORT_HEADING",
+    "SKIPPED",
+    "Calm",
+    "Check",
+    "Report",
+    "first_that_holds",
+]
 
-RESULT_PREFIX: Final = "RESULT "
+REPORT_HEADING: Final = "### Results"
+FAILED, SKIPPED, INVALID = 1, 2, 3  # exit codes; a script that lacks a program says so and exits with SKIPPED
 _SENSES: Final = {"≤": operator.le, "≥": operator.ge, "<": operator.lt, ">": operator.gt, "=": operator.eq}
-_INVALID: Final = 3
-_SATURATED: Final = 0.9  # of a core; below it the generator was the limit, and not the server
 
 
 class Calm(NamedTuple):
@@ -33,30 +39,35 @@ class Calm(NamedTuple):
 
 
 CALM: Final = Calm(lag_s=0.002, others=0.2)
-# For shares, which stay the same however little of the machine is left; and for quick runs: a shared machine must not
-# turn them into no test at all, and that their control fails in the same run shows that they could tell.
+# For figures that do not depend on the machine's speed, and for quick runs, whose controls show that they could fail.
 ANYHOW: Final = Calm(lag_s=math.inf, others=math.inf)
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One figure and what it had to be."""
+    """A figure and its limit. ``control`` is the same figure of a setup that must miss the limit."""
 
     value: float
     limit: float
     sense: str  # one of _SENSES
+    control: float | None = None
 
     @property
     def holds(self) -> bool:
-        """Whether it was. What is not a number holds nothing."""
-        return bool(_SENSES[self.sense](self.value, self.limit))
+        """Whether the figure meets the limit and the control misses it. NaN in either fails the check."""
+        meets = _SENSES[self.sense]
+        if self.control is not None and (math.isnan(self.control) or meets(self.control, self.limit)):
+            return False
+        return bool(meets(self.value, self.limit))
 
-    def __str__(self) -> str:
-        return f"{self.value:.5g} {self.sense} {self.limit:.5g}: {'yes' if self.holds else 'NO'}"
+    def cells(self) -> list[str]:
+        """Return the result, the limit, the control and the verdict as text."""
+        control = "" if self.control is None else _format(self.control)
+        return [_format(self.value), f"{self.sense} {_format(self.limit)}", control, "yes" if self.holds else "NO"]
 
 
 class Report:
-    """Collects rows, figures and checks. A run that others disturbed is ``invalid``, whatever its figures are."""
+    """Collects tables, figures and checks. A run that other processes disturbed is ``invalid``, whatever it found."""
 
     def __init__(self, title: str, *columns: str, calm: Calm = CALM) -> None:
         self._calm = calm
@@ -64,87 +75,80 @@ class Report:
         self.checks: dict[str, Check] = {}
         self.invalid = ""
         self._figures: dict[str, object] = {}
-        self._tables: list[Table] = []
+        self._tables: list[tuple[str, list[list[str]]]] = []  # the title and the rows; the first row is the header
         self.table(title, *columns)
 
     @property
     def ok(self) -> bool:
-        """Whether the run is valid, checked something, and everything in it held."""
+        """Whether the run is valid, checked something, and passed every check."""
         return not self.invalid and bool(self.checks) and all(check.holds for check in self.checks.values())
 
     def table(self, title: str, *columns: str) -> None:
         """Begin another table."""
-        self._tables.append(Table(title=title, title_justify="left"))
-        for number, column in enumerate(columns):
-            self._tables[-1].add_column(column, justify="right" if number else "left", overflow="fold")
+        self._tables.append((title, [list(columns)]))
 
     def row(self, *cells: object) -> None:
-        """Add a line to the last table."""
-        self._tables[-1].add_row(*(f"{cell:.2f}" if isinstance(cell, float) else str(cell) for cell in cells))
+        """Add a row to the last table."""
+        self._tables[-1][1].append([f"{cell:.2f}" if isinstance(cell, float) else str(cell) for cell in cells])
 
     def figure(self, name: str, value: object) -> None:
-        """Keep a figure that nothing depends on."""
+        """Record a figure that has no limit."""
         self._figures[name] = value
 
     def figures(self, **values: object) -> None:
-        """Keep several."""
+        """Record several figures that have no limit."""
         self._figures |= values
 
     def limits(self, leg: str, found: Mapping[str, float], **at_most: float) -> None:
-        """Keep all figures of a leg, and demand of those that are named that they do not exceed their limits."""
+        """Record all figures of a leg, and check the named ones against their upper limits."""
         self._figures |= {f"{leg}: {name}": value for name, value in found.items()}
         for name, limit in at_most.items():
             self.at_most(f"{leg}: {name}", found[name], limit)
 
-    def at_most(self, name: str, value: float, limit: float) -> None:
-        """Demand that a figure does not exceed its limit."""
-        self.checks[name] = Check(value, limit, "≤")
+    def at_most(self, name: str, value: float, limit: float, *, control: float | None = None) -> None:
+        """Check that a figure does not exceed its limit, and that the control does."""
+        self.checks[name] = Check(value, limit, "≤", control)
 
-    def at_least(self, name: str, value: float, limit: float) -> None:
-        """Demand that a figure reaches its limit."""
-        self.checks[name] = Check(value, limit, "≥")
+    def at_least(self, name: str, value: float, limit: float, *, control: float | None = None) -> None:
+        """Check that a figure reaches its limit, and that the control does not."""
+        self.checks[name] = Check(value, limit, "≥", control)
 
-    def below(self, name: str, value: float, limit: float) -> None:
-        """Demand that a figure does not reach its limit."""
-        self.checks[name] = Check(value, limit, "<")
+    def below(self, name: str, value: float, limit: float, *, control: float | None = None) -> None:
+        """Check that a figure does not reach its limit, and that the control does."""
+        self.checks[name] = Check(value, limit, "<", control)
 
-    def above(self, name: str, value: float, limit: float) -> None:
-        """Demand that a figure exceeds its limit."""
-        self.checks[name] = Check(value, limit, ">")
+    def above(self, name: str, value: float, limit: float, *, control: float | None = None) -> None:
+        """Check that a figure exceeds its limit, and that the control does not."""
+        self.checks[name] = Check(value, limit, ">", control)
 
-    def exactly(self, name: str, value: float, due: float) -> None:
-        """Demand that a figure is what is due."""
-        self.checks[name] = Check(value, due, "=")
+    def exactly(self, name: str, value: float, due: float, *, control: float | None = None) -> None:
+        """Check that a figure has the expected value, and that the control has another."""
+        self.checks[name] = Check(value, due, "=", control)
 
     def disturbed(self, legs: Iterable[Leg]) -> None:
-        """Take note of what disturbed some legs: a late generator, other processes on the two cores."""
+        """Mark the run as invalid if the load generator was late in these legs, or other processes took the cores."""
         for leg in legs:
             self._lag_s = max(self._lag_s, leg.lag_s)
             self._others = max(self._others, leg.others)
-        self.figure("generator_lag_p99_ms", round(self._lag_s * 1e3, 3))
-        self.figure("others_cpu", round(self._others, 3))
+        self.figure("lag of the load generator, p99 in ms", round(self._lag_s * 1e3, 3))
+        self.figure("cores taken by other processes", round(self._others, 3))
         if self._lag_s > self._calm.lag_s:
             self.invalid = f"the load generator itself was late (p99 {self._lag_s * 1e3:.1f} ms)"
         elif self._others > self._calm.others:
             self.invalid = f"other processes took {self._others:.0%} of a core"
 
-    def saturated(self, name: str, parts: Iterable[float]) -> None:
-        """Take a run for invalid whose servers were to fill a core and took these parts of it, unless anything goes."""
-        if self._calm is not ANYHOW and median(parts) < _SATURATED:
-            self.invalid = f"{name}: the server's core was not saturated"
-
     def show(self) -> int:
-        """Print everything, the ``RESULT`` line last; return the exit code: 0 held, 1 failed, 3 invalid."""
-        for table in self._tables:
-            Console(width=140, markup=False, highlight=False).print(table if table.columns else table.title)
-        for name, found in (self._figures | self.checks).items():
-            print(f"  {name}: {found}")
-        result = {"ok": self.ok, **{name: _finite(check.value) for name, check in self.checks.items()}, **self._figures}
+        """Print the report as Markdown after ``REPORT_HEADING``; return the exit code: 0, ``FAILED`` or ``INVALID``."""
+        checks = [[name, *check.cells()] for name, check in self.checks.items()]
+        parts = [REPORT_HEADING]
+        parts += [f"{title}:\n\n{_markdown_table(rows)}" for title, rows in self._tables if len(rows) > 1]
+        parts.append(_markdown_table([["Check", "Result", "Limit", "Control", "Passed"], *checks]))
+        if figures := [f"* {name}: {value}" for name, value in self._figures.items() if name not in self.checks]:
+            parts.append("\n".join(figures))
         if self.invalid:
-            print(f"INVALID, which is not failed, as the machine was busy: {self.invalid}")
-            result["invalid"] = self.invalid
-        print(RESULT_PREFIX + json.dumps(result), flush=True)
-        return _INVALID if self.invalid else 0 if self.ok else 1
+            parts.append(f"The run is invalid because the machine was busy: {self.invalid}.")
+        print("", *parts, sep="\n\n", flush=True)
+        return INVALID if self.invalid else 0 if self.ok else FAILED
 
 
 def first_that_holds(measure: Callable[[Placement], Report], *, attempts: int = 3) -> Report:
@@ -159,5 +163,14 @@ def first_that_holds(measure: Callable[[Placement], Report], *, attempts: int = 
         return measure(placement)
 
 
-def _finite(value: float) -> float | None:
-    return round(value, 6) if math.isfinite(value) else None
+def _format(value: float) -> str:
+    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
+
+
+def _markdown_table(rows: Sequence[Sequence[str]]) -> str:
+    """Return a table whose columns are aligned, so that it also reads well in a terminal."""
+    cells = [[cell.replace("|", "\\|").replace("\n", " ") for cell in row] for row in rows]
+    widths = [max(3, *map(len, column)) for column in zip_longest(*cells, fillvalue="")]
+    cells.insert(1, ["-" * width for width in widths])
+    padded = (starmap(str.ljust, zip_longest(row, widths, fillvalue="")) for row in cells)
+    return "\n".join(f"| {' | '.join(row)} |" for row in padded)

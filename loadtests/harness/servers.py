@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeVar
 
 import uvicorn
 
-from .apps import Framework, build
+from .apps import build
 
 if TYPE_CHECKING:
     from .deployments import Deployment
@@ -51,13 +51,10 @@ class Serve:
 
     launcher: ClassVar[str] = "loadtests.harness.servers"
 
-    limiter: Literal["fair", "behind", "fifo", "telling", "burdened", "asking", "none"]
+    limiter: Literal["fair", "behind", "fifo", "asking", "none"]
     slots: int
-    framework: Framework = "none"
     workers: int = 0
     options: Mapping[str, Any] = field(default_factory=dict)
-    loop: Literal["auto", "asyncio"] = "auto"
-    http: Literal["auto", "h11"] = "auto"
 
 
 class Placement:
@@ -165,7 +162,7 @@ def stack() -> str:
 
 
 def _main(order: dict[str, Any]) -> None:
-    kinds = ("slots", "workers", "options", "framework")
+    kinds = ("slots", "workers", "options")
     run(order, lambda: build(order["limiter"], **{kind: order[kind] for kind in kinds}))
 
 
@@ -181,8 +178,6 @@ def run(order: dict[str, Any], make: Callable[[], Any]) -> None:
     server = uvicorn.Server(
         uvicorn.Config(
             make(),
-            loop=order.get("loop", "auto"),
-            http=order.get("http", "auto"),
             lifespan="off",
             access_log=False,
             log_level="critical",  # it logs each slow reader that is cut off; errors of a handler are seen as answers

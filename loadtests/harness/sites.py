@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
-import logging
-import os
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from typing import Any, Final
 
 from ezthrottle_provider import ASGIFairQueue
 
-from .apps import FIGURES, OPTIONS, Accounts, SharedFifo
-from .deployments import VARIABLE
+from .apps import FIGURES, Accounts, SharedFifo
+from .deployments import Order, read_order
 
 __all__ = ["django_asgi", "django_wsgi", "flask", "starlette"]
 
@@ -34,19 +33,19 @@ def flask() -> App:
 
     from flask_ezthrottle import FairQueue
 
-    app, accounts = Flask(__name__), Accounts()
+    order, app, accounts = read_order(), Flask(__name__), Accounts()
+    query = _worker_pool(order)
 
     @app.get("/work")
     def work() -> str:
         with accounts.serving(request.headers[_KEY]):
-            time.sleep(int(request.query_string) / 1e6)
+            query(int(request.query_string))
         return "done\n"
 
     @app.get(FIGURES)
     def figures() -> Response:
         return jsonify(accounts.figures())
 
-    order = _order()
     if order.limiter == "fair":
         FairQueue(app, **order.options)
     return _sharing_one_queue(app, order.slots) if order.limiter == "fifo" else app
@@ -57,14 +56,14 @@ def django_wsgi() -> App:
     from django.core.wsgi import get_wsgi_application
     from django.http import HttpRequest, HttpResponse, JsonResponse
 
-    accounts = Accounts()
+    order, accounts = read_order(), Accounts()
+    query = _worker_pool(order)
 
     def work(request: HttpRequest) -> HttpResponse:
         with accounts.serving(request.headers[_KEY]):
-            time.sleep(int(request.META["QUERY_STRING"]) / 1e6)
+            query(int(request.META["QUERY_STRING"]))
         return HttpResponse("done\n")
 
-    order = _order()
     _configure_django(order, work, lambda request: JsonResponse(accounts.figures()))
     app: App = get_wsgi_application()
     return _sharing_one_queue(app, order.slots) if order.limiter == "fifo" else app
@@ -90,7 +89,7 @@ def django_asgi() -> Any:
     async def figures(request: HttpRequest) -> HttpResponse:
         return JsonResponse(accounts.figures())
 
-    order = _order()
+    order = read_order()
     _configure_django(order, work, figures)
     app = get_asgi_application()
     if order.limiter == "fair":
@@ -111,17 +110,19 @@ def starlette() -> Any:
 
     from starlette_ezthrottle import FairQueueMiddleware
 
-    accounts = Accounts()
+    order, accounts = read_order(), Accounts()
+    workers = asyncio.Semaphore(order.workers) if order.workers else nullcontext()
 
     async def work(request: Request) -> Response:
         with accounts.serving(request.headers[_KEY]):
-            await asyncio.sleep(int(request.url.query) / 1e6)
+            async with workers:
+                await asyncio.sleep(int(request.url.query) / 1e6)
         return PlainTextResponse("done\n")
 
     async def figures(request: Request) -> Response:
         return JSONResponse(accounts.figures())
 
-    order, app = _order(), Starlette(routes=[Route("/work", work), Route(FIGURES, figures)])
+    app = Starlette(routes=[Route("/work", work), Route(FIGURES, figures)])
     if order.limiter == "fair":
         app.add_middleware(FairQueueMiddleware, **order.options)
     return SharedFifo(app, slots=order.slots) if order.limiter == "fifo" else app
@@ -141,20 +142,12 @@ def _configure_django(order: Order, work: Any, figures: Any) -> None:
     )
 
 
-class Order(NamedTuple):
-    """What is in front of an app."""
-
-    limiter: str
-    slots: int
-    options: dict[str, Any]  # all that ours is given
-
-
-def _order() -> Order:
-    # It hints that so few slots leave the process idle, which is true and the point of a service time that is slept.
-    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)
-    logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # a line for each request that finds no free thread
-    limiter, slots, options = json.loads(os.environ[VARIABLE])
-    return Order(limiter, slots, {**OPTIONS, "max_concurrent": slots, **options})
+def _worker_pool(order: Order) -> Callable[[int], None]:
+    """Return a function that works for some microseconds, when one of the order's workers is free."""
+    if not order.workers:
+        return lambda service_us: time.sleep(service_us / 1e6)
+    pool = ThreadPoolExecutor(order.workers)
+    return lambda service_us: pool.submit(time.sleep, service_us / 1e6).result()
 
 
 def _sharing_one_queue(app: App, slots: int) -> App:

@@ -15,7 +15,7 @@ from typing import Final
 
 from .clients import Answer, Connection, Generator, header
 
-__all__ = ["Flood", "Readers", "Retrying", "Senders", "Shown", "Steady", "request", "trivial", "work"]
+__all__ = ["Flood", "Readers", "Senders", "Shown", "Steady", "Timed", "work"]
 
 _DRAWN: Final = 4096  # requests, sent in turn
 _MOST_OPEN: Final = 2000
@@ -24,16 +24,11 @@ _TINY_BUFFER: Final = 1024
 _LARGE: Final = 5_000_000  # bytes
 
 
-def work(key: str, *, seed: int, mean_s: float = 0.01, sigma: float = 0.5, path: str = "/work") -> list[bytes]:
+def work(key: str, *, seed: int, mean_s: float = 0.01, sigma: float = 0.5) -> list[bytes]:
     """Return requests of a customer whose service times are lognormal with that mean."""
     draw = random.Random(f"{key} {seed}")
     mu = math.log(mean_s) - sigma * sigma / 2.0
-    return [request(f"{path}?{draw.lognormvariate(mu, sigma) * 1e6:.0f}", key) for _ in range(_DRAWN)]
-
-
-def trivial(key: str) -> list[bytes]:
-    """Return the request of a customer that costs the API nothing."""
-    return [request("/trivial", key)]
+    return [request(f"/work?{draw.lognormvariate(mu, sigma) * 1e6:.0f}", key) for _ in range(_DRAWN)]
 
 
 class Flood:
@@ -68,11 +63,8 @@ class Flood:
             connection.send(next(self._requests))
         else:
             self.refused += 1
-            self._generator.at(answer.at + self.pause_s(answer), lambda: self._again(connection))
-
-    def pause_s(self, refusal: Answer) -> float:
-        """Return how long a connection waits after a refusal."""
-        return float(header(refusal.head, b"retry-after") or b"0")
+            pause_s = float(header(answer.head, b"retry-after") or b"0")
+            self._generator.at(answer.at + pause_s, lambda: self._again(connection))
 
     def lost(self, connection: Connection) -> None:
         """Count it: no flood should lose its connections."""
@@ -86,12 +78,30 @@ class Flood:
             connection.send(next(self._requests))
 
 
-class Retrying(Flood):
-    """A flood that ignores Retry-After, as load generators and simple scripts do."""
+class Timed(Flood):
+    """A flood that records the longest time that a request took, in ``longest_s``."""
 
-    def pause_s(self, refusal: Answer) -> float:
-        """Return 0: it asks again at once."""
-        return 0.0
+    def __init__(self, generator: Generator, requests: Sequence[bytes], *, connections: int, port: int) -> None:
+        self.longest_s = 0.0
+        super().__init__(generator, requests, connections=connections, port=port)
+        for connection in self._connections:
+            connection.intended = generator.clock()
+
+    def oldest(self) -> float:
+        """Return when the oldest request without a response was sent; infinity if there is none."""
+        return min((each.intended for each in self._connections if each.busy), default=math.inf)
+
+    def stop(self) -> None:
+        """Go away. A request without a response counts with its age."""
+        self.longest_s = max(self.longest_s, self._generator.clock() - self.oldest())
+        super().stop()
+
+    def answered(self, connection: Connection, answer: Answer) -> None:
+        """Record the latency, count, and go on."""
+        if answer.status == 200:
+            self.longest_s = max(self.longest_s, answer.at - connection.intended)
+        connection.intended = answer.at
+        super().answered(connection, answer)
 
 
 class Shown(Flood):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 import subprocess
@@ -13,12 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.harness.reports import Report
+from loadtests.harness.reports import REPORT_HEADING, Report
+from loadtests.harness.results import FILE_NAME, read_results
 from loadtests.harness.runner import run
-from loadtests.run_all import HERE, discover, main, parse_result, run_script
+from loadtests.run_all import HERE, discover, main, run_script
 
 SCRIPTS = [*discover(HERE, "bench"), *discover(HERE, "chaos")]
-HOLDS = 'print("a line"); print(\'RESULT {"ok": true, "ratio": 1.125}\')'
+REPORTS = f'print("progress"); print("{REPORT_HEADING}\\n\\n| ratio | 1.125 |")\n'
 # What a benchmark starts and may forget to end.
 SERVER = [sys.executable, "-c", "import threading; threading.Event().wait(600)"]
 
@@ -37,63 +37,84 @@ def script(folder: Path, name: str, source: str) -> Path:
     return path
 
 
-def test_a_script_that_holds_gives_its_figures(folder: Path) -> None:
-    outcome = run_script(script(folder, "bench_good", HOLDS))
-    assert outcome.ok
-    assert {"ok": True, "ratio": 1.125} == outcome.figures
+def commit(folder: Path) -> str:
+    git = ["git", "-C", str(folder.parent), "-c", "user.name=a", "-c", "user.email=a@example.com"]
+    for arguments in ("init -q", "add .", "commit -q --allow-empty --no-gpg-sign -m scripts"):
+        subprocess.run([*git, *arguments.split()], check=True)
+    return subprocess.check_output([*git, "rev-parse", "--short=7", "HEAD"], text=True).strip()
+
+
+def started(capsys: pytest.CaptureFixture[str]) -> list[str]:
+    """The scripts that were run since the last call."""
+    return re.findall(r"==> \S+ bench_(\w+)", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize(
-    ("source", "problem"),
+    ("source", "status", "text"),
     [
-        ('print("RESULT {}"); raise SystemExit(3)', "exit code 3"),
-        ('print("nothing measured")', "printed no RESULT line"),
-        ('print("RESULT [1, 2]")', "printed no RESULT line"),
-        ("print('RESULT {\"ok\": false}')", 'said "ok": false'),
+        (REPORTS, "passed", f"{REPORT_HEADING}\n\n| ratio | 1.125 |"),
+        (REPORTS + "raise SystemExit(1)", "failed", f"{REPORT_HEADING}\n\n| ratio | 1.125 |"),
+        (REPORTS + "raise SystemExit(3)", "invalid", f"{REPORT_HEADING}\n\n| ratio | 1.125 |"),
+        ('print("There is no nginx."); raise SystemExit(2)', "skipped", "There is no nginx."),
+        ('print("nothing measured")', "failed", "The script exited with code 0 and printed no report."),
     ],
 )
-def test_a_script_that_does_not_hold_is_a_failure(folder: Path, source: str, problem: str) -> None:
-    assert problem == run_script(script(folder, "bench_bad", source)).problem
+def test_a_script_passes_only_with_a_report_and_exit_code_0(folder: Path, source: str, status: str, text: str) -> None:
+    assert (status, text) == run_script(script(folder, "bench_one", source))
 
 
 def test_a_script_that_hangs_is_ended_together_with_what_it_started(folder: Path) -> None:
-    source = f"import subprocess; subprocess.run({SERVER})"
-    outcome = run_script(script(folder, "bench_stuck", source), time_limit_s=0.5)
-    assert "took longer than 0.5 s" == outcome.problem
-    assert outcome.elapsed_s < 30
+    stuck = script(folder, "bench_stuck", f"import subprocess; subprocess.run({SERVER})")
+    assert ("failed", "The script took longer than 0.5 s.") == run_script(stuck, time_limit_s=0.5)
 
 
 def test_a_server_that_a_script_forgot_does_not_keep_the_run_waiting(folder: Path) -> None:
-    forget = f"import subprocess; subprocess.Popen({SERVER})\n"
-    outcome = run_script(script(folder, "bench_forgetful", forget + HOLDS), time_limit_s=60)
-    assert outcome.ok
-    assert outcome.elapsed_s < 30
+    forgetful = script(folder, "bench_forgetful", f"import subprocess; subprocess.Popen({SERVER})\n{REPORTS}")
+    assert "passed" == run_script(forgetful)[0]
 
 
-def test_one_failure_fails_the_whole_run_and_every_figure_is_kept(folder: Path) -> None:
-    script(folder, "bench_good", HOLDS)
+def test_one_failure_fails_the_run_and_the_file_has_commit_method_and_report(folder: Path) -> None:
+    script(folder, "bench_good", f'"""The ``method``.\n\n    python -m usage\n"""\n{REPORTS}')
     script(folder, "bench_bad", "raise SystemExit(1)")
+    head = commit(folder)
     assert 1 == main(["bench"], folder=folder)
-    report = json.loads((folder.parent / "build" / "bench.json").read_text(encoding="utf-8"))
-    assert [("bench_bad", False), ("bench_good", True)] == [(row["name"], row["ok"]) for row in report["results"]]
-    assert 1.125 == report["results"][1]["figures"]["ratio"]
+    results = read_results(folder / FILE_NAME)
+    assert {"bench_bad": "failed", "bench_good": "passed"} == {name: one.status for name, one in results.items()}
+    assert f"The `method`.\n\n{REPORT_HEADING}\n\n| ratio | 1.125 |" == results["bench_good"].body
+    assert re.search(rf"\* Commit: `{head}`\n\* Hardware: \d+ cores", (folder / FILE_NAME).read_text())
 
 
-def test_only_picks_by_a_part_of_the_name(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    script(folder, "bench_good", HOLDS)
-    script(folder, "bench_bad", "raise SystemExit(1)")
-    script(folder, "chaos_good", HOLDS)
-    assert 0 == main(["bench", "--only", "good"], folder=folder)
-    assert "bench_good: ok" in capsys.readouterr().out
+def test_a_run_continues_with_what_has_no_verdict_on_this_code(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name, code in {"a_passed": 0, "b_failed": 1, "c_invalid": 3, "d_new": 0}.items():
+        path = script(folder, f"bench_{name}", f"{REPORTS}raise SystemExit({code})")
+    commit(folder)
+    main(["bench", "--only", "_a_", "--only", "_b_", "--only", "_c_"], folder=folder)
+    everything = [*started(capsys), "d_new"]
+    assert 1 == main(["bench"], folder=folder)
+    assert ["c_invalid", "d_new"] == started(capsys)
+    main(["bench", "--fresh"], folder=folder)
+    assert everything == started(capsys)
+    path.write_text(REPORTS)  # not committed
+    main(["bench"], folder=folder)
+    assert everything == started(capsys)
+
+
+def test_only_replaces_its_own_section_which_then_names_its_commit(folder: Path) -> None:
+    for name in ("bench_one", "bench_two", "chaos_one"):
+        script(folder, name, REPORTS)
+    old = commit(folder)
+    assert [0, 0] == [main([kind], folder=folder) for kind in ("bench", "chaos")]
+    before, new = read_results(folder / FILE_NAME), commit(folder)
+    assert 0 == main(["bench", "--only", "one"], folder=folder)
+    after = read_results(folder / FILE_NAME)
+    assert {**before, "bench_one": after["bench_one"]} == after
+    assert [old, new] == re.findall(r"Commit: `(\w+)`", (folder / FILE_NAME).read_text())
 
 
 def test_a_run_that_finds_nothing_is_not_a_success(folder: Path) -> None:
     assert 2 == main(["chaos"], folder=folder)
-
-
-@pytest.mark.parametrize("line", ["", "RESULT", "RESULT ", "RESULT nothing", " RESULT {}", "result {}", "RESULT 1"])
-def test_only_a_json_object_counts_as_a_result(line: str) -> None:
-    assert parse_result(line) is None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,17 +164,25 @@ def test_what_the_plans_do_not_have_is_refused_before_anything_is_measured(line:
 
 
 @pytest.mark.parametrize(("ratio", "invalid", "code"), [(1.5, "", 0), (1.6, "", 1), (1.5, "a busy machine", 3)])
-def test_the_exit_code_and_the_last_line_tell_the_verdict(
+def test_the_exit_code_and_the_tables_tell_the_verdict(
     ratio: float, invalid: str, code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     report = Report("a title", "a column")
-    report.row("[/not markup]")
+    report.row("a | b")
     report.limits("leg", {"ratio": ratio, "calls": 7}, ratio=1.5)
     report.invalid = invalid
     assert code == exit_code(lambda _: report, "--quick")
-    result = parse_result(capsys.readouterr().out.splitlines()[-1]) or {}
-    assert (code == 0, ratio, 7) == (result["ok"], result["leg: ratio"], result["leg: calls"])
-    assert {"warm_up_s": 0.1, "redis": False} == result["plan"]
+    printed = re.sub(" +", " ", capsys.readouterr().out)
+    assert f"| leg: ratio | {ratio} | ≤ 1.5 | | {'yes' if ratio == 1.5 else 'NO'} |" in printed
+    assert "| a \\| b |\n" in printed
+    assert "* leg: calls: 7\n* plan: warm_up_s 0.1, redis False" in printed
+
+
+@pytest.mark.parametrize(("control", "holds"), [(2.0, True), (math.inf, True), (1.5, False), (math.nan, False)])
+def test_a_check_holds_only_if_its_control_misses_the_limit(control: float, holds: bool) -> None:
+    report = Report("controls")
+    report.at_most("ratio", 1.0, 1.5, control=control)
+    assert holds == report.ok
 
 
 def test_a_report_that_checks_nothing_does_not_hold() -> None:
@@ -173,7 +202,7 @@ def test_each_demand_holds_on_its_side_of_the_limit_and_never_without_a_number(d
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_every_script_leaves_its_command_line_and_its_verdict_to_the_runner(path: Path) -> None:
     source = path.read_text(encoding="utf-8")
-    assert [] == re.findall(r"\bargparse\b|\bRESULT\b|\bRESULT_PREFIX\b|\.show\(", source)
+    assert [] == re.findall(r"\bargparse\b|\bREPORT_HEADING\b|\.show\(", source)
     assert re.search(
         r'\nif __name__ == "__main__":\n    run\((measure|pinned\(measure\)), FULL(, QUICK)?\)\n\Z', source
     )

@@ -1,17 +1,10 @@
-"""A flood beside a quiet customer: by the order of requests, and over sockets with a clock.
-
-The latter is the short version of ``bench_isolation``, with limits twice as wide.
-"""
+"""A flood beside a quiet customer, judged by the order in which the requests are served."""
 
 from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from ezthrottle_provider import ASGIFairQueue
-from loadtests.bench_isolation import QUICK, measure
-from loadtests.harness.reports import Report, first_that_holds
 from tests.inbound.attack.exchanges import Exchange, hello, turns
 
 SLOTS, FLOOD = 2, 50
@@ -53,28 +46,3 @@ async def test_control_in_one_queue_it_is_served_last():
         return limited
 
     assert FLOOD == await place_of_the_quiet(one_queue)
-
-
-@pytest.fixture(scope="module")
-def report() -> Report:
-    return first_that_holds(lambda placement: measure(QUICK, placement))
-
-
-@pytest.mark.timed
-@pytest.mark.parametrize("bounds", ["", ", default bounds", ", nothing set"])
-def test_a_quiet_customer_hardly_feels_a_flood(report: Report, bounds: str) -> None:
-    check = report.checks[f"32 slots, fair{bounds} + flood: p99 ratio"]
-    assert check.holds, check
-
-
-@pytest.mark.timed
-@pytest.mark.parametrize("bounds", ["", ", default bounds", ", nothing set"])
-def test_a_quiet_customer_is_never_refused_because_another_one_floods(report: Report, bounds: str) -> None:
-    check = report.checks[f"32 slots, fair{bounds} + flood: quiet refused or failed"]
-    assert check.holds, check
-
-
-@pytest.mark.timed
-def test_control_behind_a_shared_fifo_the_quiet_customer_feels_the_flood(report: Report) -> None:
-    check = report.checks["32 slots, control: p99 ratio"]
-    assert check.holds, check

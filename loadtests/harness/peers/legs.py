@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import math
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -16,13 +15,12 @@ from ezthrottle_provider.testing import OwnServer, find_server
 
 from .destination import Destination
 
-__all__ = ["IN_FILES", "Legs", "best"]
-
-IN_FILES: Final = ("huey",)
-"""The peers that need no Redis."""
+__all__ = ["Legs", "best"]
 
 _ROOT: Final = Path(__file__).resolve().parents[3]
-_WITHIN_S: Final = 300.0
+_WITHIN_S: Final = 120.0
+# Rewriting the file would disturb the peers, and is not what is measured.
+_DURABLE: Final = (("appendonly", "yes"), ("appendfsync", "always"), ("auto-aof-rewrite-percentage", "0"))
 
 
 class Legs:
@@ -32,40 +30,40 @@ class Legs:
         self._destination = destination
         self._python = python
 
-    def ours(self, what: str, jobs: int, number: int) -> float:
-        """Return the jobs per second of ours; see ``our_jobs`` for ``what`` and ``number``."""
+    def ours(
+        self, jobs: int, *, users: int = 1, is_serial: bool = False, environment: Mapping[str, str] | None = None
+    ) -> float:
+        """Return our jobs a second. ``environment`` can make the process import an earlier release."""
         with tempfile.TemporaryDirectory() as folder:
-            command = [sys.executable, "-m", "loadtests.harness.peers.our_jobs", what, self._destination.url]
-            return self._rate(f"ours, {what} ({number})", [*command, f"{folder}/jobs.db", str(jobs), str(number)], jobs)
+            command = [sys.executable, "-P", str(Path(__file__).with_name("our_jobs.py")), self._destination.url]
+            command += [f"{folder}/jobs.db", str(jobs), str(users), "serial" if is_serial else "parallel"]
+            return self._rate("ours", command, jobs, environment)
 
-    def peer(self, name: str, what: str, jobs: int, callers: int, *, durable: bool = True) -> float:
-        """Return the jobs per second of a peer; see ``timing`` for ``what``. ``durable`` is for those in a Redis."""
+    def peer(self, name: str, jobs: int) -> float:
+        """Return a peer's jobs a second."""
         with ExitStack() as stack:
-            if name in IN_FILES:
-                place = stack.enter_context(tempfile.TemporaryDirectory()) + "/jobs.db"
+            if name == "huey":
+                store, producers = stack.enter_context(tempfile.TemporaryDirectory()) + "/jobs.db", 1
             else:
-                place = stack.enter_context(_redis(durable=durable)).url
-            command = [str(self._python), "-m", "loadtests.harness.peers.timing", name]
-            where = [self._destination.url, place]
-            if what == "done":
-                worker = subprocess.Popen([*command, "work", *where, "0", "0"], cwd=_ROOT)
-                stack.callback(worker.wait)
-                stack.callback(worker.kill)
-            return self._rate(f"{name}, {what} ({callers})", [*command, what, *where, str(jobs), str(callers)], jobs)
+                store, producers = stack.enter_context(OwnServer(find_server(), options=_DURABLE)).url, 50
+            command = [str(self._python), "-m", "loadtests.harness.peers.timing", name, self._destination.url, store]
+            worker = subprocess.Popen(command, cwd=_ROOT)
+            stack.callback(worker.wait)
+            stack.callback(worker.kill)
+            return self._rate(name, [*command, str(jobs), str(producers)], jobs)
 
-    def _rate(self, name: str, command: Sequence[str], jobs: int) -> float:
+    def _rate(
+        self, name: str, command: Sequence[str], jobs: int, environment: Mapping[str, str] | None = None
+    ) -> float:
         calls = self._destination.calls
         try:
-            ended = subprocess.run(command, cwd=_ROOT, stdout=subprocess.PIPE, text=True, timeout=_WITHIN_S, check=True)
+            rate = float(subprocess.check_output(command, cwd=_ROOT, env=environment, timeout=_WITHIN_S))
         except subprocess.SubprocessError as error:
-            print(f"  {name} failed: {error}", flush=True)
+            print(f"{name} failed: {error}", flush=True)
             return math.nan
-        told = json.loads(ended.stdout)
-        if "done" in told and self._destination.calls - calls < jobs:
-            print(f"  {name} failed: it made too few calls", flush=True)
+        if self._destination.calls - calls < jobs:
+            print(f"{name} failed: it made too few calls", flush=True)
             return math.nan
-        rate = float(told.get("done", told["accepts"]))
-        print(f"  {name}: {rate:,.0f}/s", flush=True)
         return rate
 
 
@@ -73,12 +71,3 @@ def best(rates: Iterable[float]) -> float:
     """Return the best rate; no number when one is missing, as that could have been the best."""
     found = list(rates)
     return max(found) if all(map(math.isfinite, found)) else math.nan
-
-
-def _redis(*, durable: bool) -> OwnServer:
-    options = {
-        "appendonly": "yes",
-        "appendfsync": "always" if durable else "no",
-        "auto-aof-rewrite-percentage": "0",  # it would disturb them, and is not what is measured
-    }
-    return OwnServer(find_server(), options=list(options.items()))

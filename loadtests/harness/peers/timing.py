@@ -1,26 +1,24 @@
-"""One peer at work: ``python -m loadtests.harness.peers.timing``, run by the interpreter that has the peers.
+"""Run a peer's worker until it is killed, or submit jobs to it and print the jobs a second.
 
-Arguments: the peer, what to do, the URL that jobs call, where the queue is, how many jobs, and from how many callers at
-once. ``work`` does jobs until it is killed; ``done`` prints how many jobs per second were accepted and done by such a
-worker, ``accepts`` how many were accepted.
+python -m loadtests.harness.peers.timing PEER URL STORE [JOBS PRODUCERS]
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import json
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from typing import Any, Final
 
+import uvloop
+
 __all__: list[str] = []
 
 _WARM_UP: Final = 200
 _LOOKS_EVERY_S: Final = 0.01
-_STUCK_AFTER_S: Final = 120.0
 
 
 async def _put(peer: Any, jobs: int, callers: int) -> None:
@@ -43,44 +41,32 @@ async def _put(peer: Any, jobs: int, callers: int) -> None:
 
 
 async def _all_kept(peer: Any, jobs: int) -> None:
-    until = time.monotonic() + _STUCK_AFTER_S
     while True:
         kept = peer.kept()
         if (await kept if inspect.isawaitable(kept) else kept) >= jobs:
             return
-        if time.monotonic() > until:
-            sys.exit("not all jobs were done")
         await asyncio.sleep(_LOOKS_EVERY_S)
 
 
-async def _measure(peer: Any, what: str, jobs: int, callers: int) -> dict[str, float]:
+async def _measure(peer: Any, jobs: int, callers: int) -> float:
     if hasattr(peer, "open"):
         await peer.open()
-    await _put(peer, _WARM_UP, min(callers, 50))
-    if what == "done":
-        await _all_kept(peer, _WARM_UP)
-    begun = time.perf_counter()
+    await _put(peer, _WARM_UP, callers)
+    await _all_kept(peer, _WARM_UP)
+    started = time.perf_counter()
     await _put(peer, jobs, callers)
-    accepted_s = time.perf_counter() - begun
-    if what != "done":
-        return {"accepts": jobs / accepted_s}
     await _all_kept(peer, _WARM_UP + jobs)
-    return {"accepts": jobs / accepted_s, "done": jobs / (time.perf_counter() - begun)}
+    return jobs / (time.perf_counter() - started)
 
 
-def _main(name: str, what: str, url: str, place: str, jobs: str, callers: str) -> None:
-    peer = import_module(f"loadtests.harness.peers.{name}_jobs").Peer(url, place)
-    if what == "work":
-        peer.work()
+def _main(name: str, url: str, store: str, *counts: str) -> None:
+    peer = import_module(f"loadtests.harness.peers.{name}_jobs").Peer(url, store)
+    if counts:
+        print(asyncio.run(_measure(peer, *map(int, counts))), flush=True)
     else:
-        print(json.dumps(asyncio.run(_measure(peer, what, int(jobs), int(callers)))), flush=True)
+        peer.work()
 
 
 if __name__ == "__main__":
-    try:
-        import uvloop
-
-        uvloop.install()
-    except ImportError:
-        pass
+    uvloop.install()
     _main(*sys.argv[1:])

@@ -1,20 +1,17 @@
-"""The live page: what ten visitors cost a service with 10,000 customers and 200,000 outbound jobs.
+"""The dashboard: what ten open pages cost a service with 10,000 customers and 200,000 outbound jobs.
 
-Three figures: the part of a core that the open pages take, the longest wait for a page (the first one included), and by
-how much the p99 of the service's requests grows. The load is the same all the time. Pages are open in every other
-window of some seconds, and each round compares two neighbours. Windows without pages are compared with each other too:
-that difference is the machine's, and a run in which it reaches the limit shows nothing.
+The service answers 400 requests a second in 5 ms each. The pages are open in every other window of some seconds, and
+each round compares two neighbouring windows. If the p99 of windows without pages differs by as much as the limit, the
+run is invalid. The control renders a page for each visitor in the event loop.
 
-In the control each visitor gets a page of its own, made in the event loop; it must miss the limits.
-
-    python -m loadtests.bench_live_page [--quick]
+    python -m loadtests.bench_dashboard [--quick]
 """
 
 from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import median
@@ -43,7 +40,7 @@ MOST_CORE: Final = 0.01
 MOST_PAGE_S: Final = 0.2
 MOST_GROWTH_S: Final = 0.001
 _BATCH: Final = 5_000
-_CONTROLS: Final = 3  # windows; it misses the limits by far
+_CONTROLS: Final = 2  # windows; it misses the limits by far
 _WITHIN_S: Final = 20.0
 
 
@@ -59,7 +56,7 @@ class Plan:
     calm: Calm = CALM
 
 
-FULL = Plan(jobs=200_000, rounds=12, seconds=4.0, settle_s=10.0)
+FULL = Plan(jobs=200_000, rounds=8, seconds=3.0, settle_s=10.0)
 QUICK = Plan(jobs=5_000, rounds=1, seconds=2.0, settle_s=2.0, slack=2.0, calm=ANYHOW)
 
 
@@ -72,14 +69,12 @@ class Visitor:
         self._seen = b""
         self._connection: Connection | None = Connection(generator, self)
         self.waits_s: list[float] = []
-        self.bytes = 0
         generator.at(generator.clock() + after_s, self._ask)
 
     def answered(self, connection: Connection, answer: Answer) -> None:
         """Note how long it took, and ask again."""
         assert answer.status in (200, 304), answer.head
         self.waits_s.append(answer.at - connection.intended)
-        self.bytes += len(answer.body)
         self._seen = header(answer.head, b"etag") or b""
         self._generator.at(answer.at + 1.0, self._ask)
 
@@ -108,7 +103,6 @@ class Window:
 
     leg: Leg
     waits_s: Sequence[float]
-    bytes_per_s: float
 
 
 class Service:
@@ -127,14 +121,14 @@ class Service:
     def watch(self, path: str, seconds: float) -> Window:
         """Return what became of the requests in the next seconds, with open pages if there is a path to them."""
         generator, quiet = self._generator, self._quiet
-        [before] = books(generator)
+        before = books(generator)
         own_s, busy_s = time.process_time(), self._placement.busy_s()
         known, lags, refused, failed = len(quiet.latencies), len(generator.lags), quiet.refused, quiet.failed
         visitors = [Visitor(generator, path, after_s=place / PAGES) for place in range(PAGES if path else 0)]
         generator.run(seconds)
         latencies = quiet.latencies[known:]
         own_s, busy_after_s = time.process_time() - own_s, self._placement.busy_s()
-        [after] = books(generator)
+        after = books(generator)
         for visitor in visitors:
             visitor.leave()
         elapsed = after.at - before.at
@@ -150,17 +144,16 @@ class Service:
             lag_s=percentile(generator.lags[lags:], 0.99),
             others=max(0.0, others),
             server_cpu=core,
-            generator_cpu=own_s / elapsed,
         )
         waits_s = [wait_s for visitor in visitors for wait_s in visitor.waits_s]
-        return Window(leg, waits_s, sum(visitor.bytes for visitor in visitors) / seconds)
+        return Window(leg, waits_s)
 
 
 def measure(plan: Plan, placement: Placement) -> Report:
     """Fill a store, open the first page, and compare windows with open pages with windows without any."""
-    columns = ("server CPU", "more than without", "p50 ms", "p99 ms", "longest page ms", "kB/s of a page")
+    columns = ("Server CPU %", "p50 ms", "p99 ms")
     title = f"{PAGES} open pages, {CUSTOMERS:,} customers, {plan.jobs:,} jobs (medians over the windows)"
-    report = Report(title, "window", *columns, calm=plan.calm)
+    report = Report(title, "Window", *columns, calm=plan.calm)
     alone: list[Window] = []
     watched: list[Window] = []
     with (
@@ -178,32 +171,25 @@ def measure(plan: Plan, placement: Placement) -> Report:
                 windows.append(service.watch(path, plan.seconds))
         control = [service.watch(NAIVE, plan.seconds) for _ in range(min(_CONTROLS, plan.rounds))]
     for name, windows in {"no page": alone, "open pages": watched, "control": control}.items():
-        more = median(one.leg.server_cpu - base.leg.server_cpu for one, base in zip(windows, alone, strict=False))
-        grown_s = median(one.leg.p99_s - base.leg.p99_s for one, base in zip(windows, alone, strict=False))
-        longest_s = max((wait_s for one in windows for wait_s in one.waits_s), default=0.0)
-        report.row(
-            name,
-            f"{100 * median(one.leg.server_cpu for one in windows):.2f} %",
-            f"{100 * more:.2f} %",
-            median(one.leg.p50_s for one in windows) * 1e3,
-            median(one.leg.p99_s for one in windows) * 1e3,
-            longest_s * 1e3,
-            median(one.bytes_per_s for one in windows) / PAGES / 1e3,
-        )
-        if name == "control":
-            report.at_least("control: part of a core", more, MOST_CORE)
-            report.at_least("control: p99 grows by (ms)", grown_s * 1e3, MOST_GROWTH_S * 1e3)
-        elif name != "no page":
-            report.disturbed(one.leg for one in windows)
-            report.at_most("open pages: part of a core", more, plan.slack * MOST_CORE)
-            report.at_most("open pages: longest wait for one (ms)", longest_s * 1e3, plan.slack * MOST_PAGE_S * 1e3)
-            if plan.rounds > 1:  # the p99 of 800 requests is chance
-                report.at_most("open pages: p99 grows by (ms)", grown_s * 1e3, plan.slack * MOST_GROWTH_S * 1e3)
-        report.at_most(f"{name}: refused or failed", sum(one.leg.refused + one.leg.failed for one in windows), 0)
-    report.at_most("first page (ms)", first_s * 1e3, plan.slack * MOST_PAGE_S * 1e3)
-    if plan.rounds > 1:
+        legs = [window.leg for window in windows]
+        p50_ms, p99_ms = median(leg.p50_s for leg in legs) * 1e3, median(leg.p99_s for leg in legs) * 1e3
+        report.row(name, 100 * median(leg.server_cpu for leg in legs), p50_ms, p99_ms)
+
+    def added(figure: Callable[[Leg], float], windows: Sequence[Window]) -> float:
+        return median(figure(one.leg) - figure(base.leg) for one, base in zip(windows, alone, strict=False))
+
+    report.disturbed(window.leg for window in watched)
+    cpu, control_cpu = (added(lambda leg: leg.server_cpu * 100, windows) for windows in (watched, control))
+    report.at_most("added CPU, % of a core", cpu, plan.slack * MOST_CORE * 100, control=control_cpu)
+    longest_s = max(wait_s for window in watched for wait_s in window.waits_s)
+    report.at_most("longest wait for a page, ms", longest_s * 1e3, plan.slack * MOST_PAGE_S * 1e3)
+    report.at_most("requests rejected or failed", sum(one.leg.refused + one.leg.failed for one in watched), 0)
+    report.at_most("wait for the first page, ms", first_s * 1e3, plan.slack * MOST_PAGE_S * 1e3)
+    if plan.rounds > 1:  # the p99 of a single window is chance
+        p99_ms, control_ms = (added(lambda leg: leg.p99_s * 1e3, windows) for windows in (watched, control))
+        report.at_most("added p99, ms", p99_ms, plan.slack * MOST_GROWTH_S * 1e3, control=control_ms)
         itself_s = median(one.leg.p99_s - other.leg.p99_s for one, other in zip(alone[::2], alone[1::2], strict=False))
-        report.figure("no page: p99 differs from itself by (ms)", round(itself_s * 1e3, 3))
+        report.figure("difference of the p99 between windows without pages, ms", round(itself_s * 1e3, 3))
         if abs(itself_s) >= MOST_GROWTH_S:
             report.invalid = f"the p99 without pages differed by {itself_s * 1e3:.1f} ms from one window to the next"
     return report

@@ -1,0 +1,49 @@
+"""The short forms of the benchmarks and fault runs. Each check of a report includes its control."""
+
+from __future__ import annotations
+
+import math
+import sys
+from dataclasses import replace
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from loadtests import bench_isolation, bench_shares, bench_sharing, bench_throughput, chaos_jobs, chaos_reloads
+from loadtests.harness.peers.destination import Destination
+from loadtests.harness.peers.legs import Legs, best
+from loadtests.harness.reports import first_that_holds
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("case", bench_isolation.QUICK.cases)
+def test_a_quiet_customer_hardly_feels_a_noisy_neighbour(case: str) -> None:
+    plan = replace(bench_isolation.QUICK, cases=(case,))
+    report = first_that_holds(lambda placement: bench_isolation.measure(plan, placement))
+    assert report.ok, report.checks
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("script", [bench_shares, bench_sharing, bench_throughput], ids=lambda script: script.__name__)
+def test_a_benchmark_keeps_twice_its_limits(script: ModuleType) -> None:
+    report = first_that_holds(lambda placement: script.measure(script.QUICK, placement))
+    assert report.ok, report.checks
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("script", [chaos_jobs, chaos_reloads], ids=lambda script: script.__name__)
+def test_faults_lose_no_job(script: ModuleType) -> None:
+    report = script.measure(script.QUICK)
+    assert report.ok, report.checks
+
+
+@pytest.mark.promise
+def test_a_job_queue_that_fails_has_no_figure_and_then_no_peer_is_the_best() -> None:
+    with Destination() as destination:
+        legs = Legs(destination, Path(sys.executable))  # this interpreter has no huey
+        assert legs.ours(100, users=4) > 0
+        assert legs.ours(100, is_serial=True) > 0
+        assert math.isnan(best([3.0, legs.peer("huey", 10), 5.0]))
