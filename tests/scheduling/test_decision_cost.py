@@ -1,7 +1,6 @@
 """A decision costs the same however many wait; who waits takes little memory, and who has left takes none.
 
-Nothing is timed: lines of Python that run, bytes that are allocated, objects that remain. ``loadtests/
-bench_decision_cost.py`` takes the times, with a million customers.
+Nothing is timed: lines of Python that run, bytes that are allocated, objects that remain.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """What somebody gains by being many, and what somebody waits who asks seldom: the runs behind both promises.
 
 Gains and parts are slot-seconds over up to 60 s of simulated time, with the scheduler's own bounds on queues and waits.
-The tests hold the limits, ``loadtests/bench_identities.py`` prints the figures.
 """
 
 from __future__ import annotations

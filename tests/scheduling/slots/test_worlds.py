@@ -1,4 +1,4 @@
-"""A few random worlds of each kind, as a guard against regressions; ``loadtests/bench_worlds.py`` runs hundreds."""
+"""A few random worlds of each kind, as a guard against regressions; ``bench_auto_limit_simulated`` runs more."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 A world follows from its kind and its seed. Each runs with nothing set, and is compared with its twin (the same app
 without the queue) or with the right ``max_concurrent``. Tune on seeds below ``FIRST_UNSEEN`` only:
-``loadtests/bench_worlds.py`` uses the others.
+``loadtests/bench_auto_limit_simulated.py`` uses the others.
 
     python -m tests.scheduling.slots.worlds flood 0 60    lists the wrong ones among these seeds
 """
