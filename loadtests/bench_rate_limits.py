@@ -11,6 +11,7 @@ processes keep the cores awake, because a virtual core that has slept runs at ha
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import tempfile
 import threading
@@ -58,6 +59,7 @@ QUICK = Plan(seconds=2.0)
 def measure(plan: Plan) -> Report:
     """Run one engine, many workers, and the controls."""
     report = Report("Rate limits")
+    logging.disable(logging.WARNING)  # each client warns of a Redis without persistence
     api, control = _call_from_one_process(_submit_backlog, plan.seconds), _call_from_one_process(_poll, _CONTROL_S)
     report.at_most("one engine: calls rejected", api.refused, 0)
     report.at_least("one engine: share of the rate used", api.used(), 0.99, control=control.used())

@@ -15,6 +15,7 @@ The control is OpenAI's SDK with nothing but its own retries.
 
 from __future__ import annotations
 
+import logging
 import math
 import multiprocessing
 import random
@@ -85,6 +86,7 @@ QUICK = Plan(cases=("plain", "Anthropic, cached"), seconds=20.0)
 def measure(plan: Plan) -> Report:
     """Run the cases, and then the control, which takes much CPU."""
     report = Report("Calls", "Case", "Served", "Rejected with 429", "Failed")
+    logging.disable(logging.WARNING)  # the transport warns that calls wait, as they are meant to
     results = _run([_CASES[name] for name in plan.cases], plan.seconds)
     [(control, control_failed)] = _run([Case(has_transport=False)], _CONTROL_S)
     for name, (api, failed) in zip(plan.cases, results, strict=True):

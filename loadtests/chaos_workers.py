@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import threading
 import time
@@ -58,6 +59,7 @@ QUICK = Plan(part=0.1)
 def measure(plan: Plan) -> Report:
     """Inject the four kinds of faults."""
     report = Report("Workers that die")
+    logging.disable(logging.WARNING)  # each client warns of a Redis without persistence
     report.limits("kills", crashes(int(JOBS * plan.part)), lost=0, needless_repeats=0, takeover_s=AGAIN_WITHIN_S)
     paced = pace_under_kills(20 * plan.part)
     report.limits("rate limit", paced, rejected=0)
