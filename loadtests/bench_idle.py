@@ -16,7 +16,7 @@ import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import mean
+from statistics import median
 from typing import Final
 
 from aiohttp import web
@@ -30,6 +30,7 @@ from loadtests.harness.runner import run
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _SETTLE_S: Final = 22.0  # two rounds of the engine's housekeeping
+_ROUNDS: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,9 +69,10 @@ def measure(plan: Plan) -> Report:
 def _measure(plan: Plan, report: Report, url: str, store: str, redis: RedisServer | None) -> None:
     name, limits = "Redis" if redis else "SQLite", {"127.0.0.1": {"max_concurrent_total": 50}}
     with EZThrottle(store=store, plaintext=True, allow_private=True, destinations=limits) as client:
-        few, many = plan.keys // 10, plan.keys
-        before_s, many_s, after_s = (_event_cpu_s(client, url, count) for count in (few, many, few))
-        report.at_most(f"{name}: CPU time of an event, 10 times the receivers", many_s / mean((before_s, after_s)), 12)
+        growth = median(
+            _event_cpu_s(client, url, plan.keys) / _event_cpu_s(client, url, plan.keys // 10) for _ in range(_ROUNDS)
+        )
+        report.at_most(f"{name}: CPU time of an event, 10 times the receivers", growth, 12)
 
         started, cpu_s = time.monotonic(), _cpu_s(redis)
         client.submit_many({"url": url, "headers": {"Authorization": f"Bearer {key}"}} for key in range(plan.keys))
