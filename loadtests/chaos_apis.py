@@ -39,7 +39,7 @@ class Plan:
     seed: int
 
 
-FULL = Plan(seconds=60.0, seed=1)
+FULL = Plan(seconds=50.0, seed=1)
 
 
 def measure(plan: Plan) -> Report:

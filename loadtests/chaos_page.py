@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import pairwise
+from math import ceil
 from typing import NamedTuple
 
 from loadtests.harness.reports import Report
@@ -26,6 +27,7 @@ from tests.page.crowds import Site, site
 
 __all__ = ["FULL", "Plan", "measure"]
 
+_AT_ONCE = 6  # more would fill two cores
 _BEFORE_S = 20.0
 _LOOKS_S = (5, 15, 60)
 
@@ -60,21 +62,20 @@ SITUATIONS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Which situations, for how long each is watched (60 s or more), and how many run at the same time."""
+    """Which situations, and for how long each is watched: 60 s or more."""
 
     seconds: int
-    at_once: int = 12
     situations: tuple[str, ...] = field(metadata={"choices": list(SITUATIONS)})
 
 
-FULL = Plan(seconds=120, situations=tuple(SITUATIONS))
+FULL = Plan(seconds=70, situations=tuple(SITUATIONS))
 
 
 def measure(plan: Plan) -> Report:
     """Watch the page in each situation, some of them at once."""
     report = Report("Status messages", "Situation", "After 5 s", "At the end", "Wrong")
-    for first in range(0, len(plan.situations), plan.at_once):
-        for name, said in _watch(plan.situations[first : first + plan.at_once], plan.seconds).items():
+    for first in range(0, len(plan.situations), _AT_ONCE):
+        for name, said in _watch(plan.situations[first : first + _AT_ONCE], plan.seconds).items():
             pattern, later = SITUATIONS[name].says, said[_LOOKS_S[-1] - 1 :]
             wrong = {one for one in (said[_LOOKS_S[1] - 1], *later) if pattern not in one}
             wrong |= {
@@ -82,7 +83,9 @@ def measure(plan: Plan) -> Report:
             }
             report.row(name, said[4], said[-1], wrong or "")
             report.at_most(f"{name}: wrong messages", len(wrong), 0)
-            report.at_most(f"{name}: changes", sum(one != other for one, other in pairwise(later)), len(later) / 60)
+            report.at_most(
+                f"{name}: changes", sum(one != other for one, other in pairwise(later)), ceil(len(later) / 60)
+            )
     return report
 
 

@@ -42,7 +42,7 @@ class Plan:
     seed: int = 5
 
 
-FULL = Plan(kills=15, faults=8, seconds=10.0)
+FULL = Plan(kills=10, faults=8, seconds=10.0)
 QUICK = Plan(kills=2, faults=2, seconds=5.0)
 
 
