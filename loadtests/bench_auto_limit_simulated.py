@@ -81,7 +81,8 @@ def measure(plan: Plan) -> Report:
             unsampled = max(0.0, 1.0 - plan.seeds / _ALL_SEEDS)  # the finite population correction
             limit = target - 2.0 * sqrt(target * (1.0 - target) / len(passes) * unsampled)
             report.row(label, len(passes), sum(passes), target)
-            report.at_least(f"{label}: share that passes", sum(passes) / len(passes), limit, control=control)
+            if limit > 0.0:  # else the sample is too small to show anything
+                report.at_least(f"{label}: share that passes", sum(passes) / len(passes), limit, control=control)
 
     for kind, (label, target) in _KINDS.items():
         control = sum(controls) / len(controls) if kind == "flood" else None
