@@ -10,7 +10,7 @@ the Azure LLM inference trace of 2023. Each case has its own API, and all cases 
 
 The control is OpenAI's SDK with nothing but its own retries.
 
-    python -m loadtests.bench_tokens [--quick] [--seconds 180] [--cases streams]
+    python -m loadtests.bench_tokens [--seconds 180] [--cases streams]
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from loadtests.harness.token_api import TokenAPI
 
-__all__ = ["FULL", "QUICK", "Plan", "measure"]
+__all__ = ["FULL", "Plan", "measure"]
 
 _PROCESSES, _THREADS = 5, 10
 _REQUESTS_PER_MINUTE: Final = 2_000
@@ -79,8 +79,7 @@ class Plan:
     seconds: float
 
 
-FULL = Plan(cases=tuple(_CASES), seconds=75.0)
-QUICK = Plan(cases=("plain", "Anthropic, cached"), seconds=20.0)
+FULL = Plan(cases=tuple(_CASES), seconds=75.0)  # in a shorter run the start counts for too much
 
 
 def measure(plan: Plan) -> Report:
@@ -172,4 +171,4 @@ def _draw(dice: random.Random, sizes: Sequence[int]) -> int:
 
 
 if __name__ == "__main__":
-    run(measure, FULL, QUICK)
+    run(measure, FULL)
