@@ -21,11 +21,11 @@ from locust import FastHttpUser, LoadTestShape, constant_throughput, events, tas
 
 __all__ = ["Everybody", "Flood", "Quiet"]
 
-_FLOOD_CONNECTIONS: Final = 128
+_FLOOD_CONNECTIONS: Final = 64
 _QUIET_CUSTOMERS: Final = 20
 _QUIET_PER_S: Final = 1.0  # of each: together an eighth of what 8 workers can do
 _SERVICE_US: Final = (30_000, 70_000)
-_ONSET_S: Final = 3.0  # of the flood, in which the limit is found
+_ONSET_S: Final = 8.0  # of the flood: the limit is found, and frees threads by rejections only after 4 s more
 
 
 @events.init_command_line_parser.add_listener

@@ -1,8 +1,9 @@
 """The noisy neighbour under locust, with nothing set, for Starlette, Django and Flask.
 
 The API works on 8 requests at once, as one with 8 database connections does; the middleware is not told so. Starlette
-runs on uvicorn, Django and Flask on gunicorn with 32 threads. The quiet customers' p95 during the flood is divided by
-that before it. The control is the same app without the middleware. Locust's HTML reports are left in ``build/``.
+runs on uvicorn, Django and Flask on gunicorn with 32 threads. The quiet customers' p95 after the flood's first 8 s is
+divided by that before the flood. The control is the same app without the middleware.
+Locust's HTML reports are left in ``build/``.
 
     python -m loadtests.run_locust [--frameworks flask] [--flood-s 60]
 """
@@ -44,7 +45,7 @@ class Plan:
     flood_s: int
 
 
-FULL = Plan(frameworks=tuple(_SERVERS), calm_s=14, flood_s=20)
+FULL = Plan(frameworks=tuple(_SERVERS), calm_s=14, flood_s=24)
 
 
 def measure(plan: Plan, placement: Placement) -> Report:
