@@ -166,11 +166,11 @@ class Charging:
         else:
             self.count_request(ticket.caller, over_quota=charges.over_quota, number=-1)
 
-    def count_request(self, caller: Caller, *, over_quota: bool, number: int = 1) -> None:
+    def count_request(self, caller: Caller, *, over_quota: bool, number: int = 1, tokens: int = 0) -> None:
         """Add a request to the usage report. Addresses share one row, because a caller can use any number of them."""
         if self.active:
             row = caller.account if is_customer(caller) else _ANY_ADDRESS
-            self._store.writer.count_request(row, caller.tier, over_quota=over_quota, number=number)
+            self._store.writer.count_request(row, caller.tier, over_quota=over_quota, number=number, tokens=tokens)
 
     def _charge_all(
         self,
