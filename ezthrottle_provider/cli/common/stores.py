@@ -10,12 +10,12 @@ import click
 
 from ezthrottle_provider.config.outbound import OutboundConfig, load_outbound
 
-from .config import find_config_file
-from .output import CommandError
+from .config import find_config_file, load_app_config
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.client import EZThrottle
     from ezthrottle_provider.outbound.stores.interface import Reader
+    from ezthrottle_provider.server.keys import Keyring
 
 Command = Callable[..., None]
 
@@ -42,24 +42,29 @@ def outbound_config(config_path: str | None, **options: Any) -> OutboundConfig:
 
 def open_store_reader(config_path: str | None, store: str | None) -> closing[Reader]:
     """Open the store for reading. This also works while an engine has it open."""
-    try:
-        from ezthrottle_provider.outbound.backends.open_store import open_reader
-    except ImportError as error:
-        raise _missing_package(error) from None
+    from ezthrottle_provider.outbound.backends.open_store import open_reader
+
     return closing(open_reader(outbound_config(config_path, store=store)))
 
 
 def open_client(
     config_path: str | None, store: str | None = None, *, idle: bool = False, grace: float | None = None
 ) -> EZThrottle:
-    """Return a client for the store. An ``idle`` client can change jobs, but runs none. Raises ``CommandError``."""
-    try:
-        from ezthrottle_provider.outbound.client import EZThrottle
+    """Return a client for the store. An ``idle`` client can change jobs, but runs none."""
+    from ezthrottle_provider.outbound.client import EZThrottle
 
-        return EZThrottle(config=outbound_config(config_path, store=store, grace=grace), idle=idle)
-    except ImportError as error:
-        raise _missing_package(error) from None
+    return EZThrottle(config=outbound_config(config_path, store=store, grace=grace), idle=idle)
 
 
-def _missing_package(error: ImportError) -> CommandError:
-    return CommandError(f'the package {error.name} is missing. Run: pip install "ezthrottle-provider[outbound]"')
+def open_keyrings(config_path: str | None, store: str | None = None) -> list[Keyring]:
+    """Return the API keys of the job store, and then their copy in ``redis_url``, if any, which gateways share."""
+    from ezthrottle_provider.server.key_storage import key_storage_of
+    from ezthrottle_provider.server.keys import Keyring
+
+    config = outbound_config(config_path, store=store)
+    keyrings = [Keyring(key_storage_of(config))]
+    if not (store or config.in_redis) and (redis := load_app_config(config_path)[1]) is not None:
+        shared = load_outbound({}, environ={}, store=redis.url, namespace=redis.config.namespace, plaintext=True)
+        keyrings.append(Keyring(key_storage_of(shared)))
+        keyrings[1].merge(keyrings[0].entries())
+    return keyrings
