@@ -31,7 +31,7 @@ HERE: Final = Path(__file__).resolve().parent / "machine"
 HOSTS: Final = ("localhost", "*.example.com", "example.com", "api.openai.com", "api.stripe.com")
 """The names in the examples that have a certificate."""
 
-OWN_PORTS: Final = (8000, 8080, 5000, 4000)
+OWN_PORTS: Final = (8000, 8080, 5000, 4000, 4100)
 """What servers of the examples listen at; each is a free port here."""
 
 TIMEOUT_S: Final = 60.0

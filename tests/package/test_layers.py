@@ -21,6 +21,7 @@ PACKAGE = "ezthrottle_provider"
 # From top to bottom. Layers on one line may not import each other. A module is in the longest name that fits it.
 LAYERS = """
     cli
+    gateway
     demo replay server
     testing otel httpx requests metrics
     inbound.middleware

@@ -20,7 +20,7 @@ from packaging.requirements import Requirement
 
 PROJECT = "ezthrottle-provider"
 SERVERS = ("uvicorn", "gunicorn", "waitress-serve", "granian", "hypercorn", "daphne")
-SERVING = {("ezthrottle", "serve"), ("flask", "run")}
+SERVING = {("ezthrottle", "serve"), ("ezthrottle", "gateway"), ("flask", "run")}
 ENDLESS = {("ezthrottle", "worker"), ("ezthrottle", "top")}  # they run until they are stopped, and listen nowhere
 RUNS_FOR_S = 1.0
 STARTS_WITHIN_S = 20.0

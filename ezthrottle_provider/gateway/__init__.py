@@ -1,0 +1,8 @@
+"""``ezthrottle gateway``: the ASGI middleware around a reverse proxy. An *upstream* is a server behind it.
+
+Reading order: ``app``, ``forwarding``, ``proxy``, ``upstreams``, ``models``, ``server``.
+"""
+
+from __future__ import annotations
+
+__all__: list[str] = []

@@ -1,0 +1,148 @@
+"""What happens before the queue: the dashboard, the checks of a request, and who its customer is."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from fnmatch import fnmatchcase
+from ipaddress import ip_address
+from typing import Any
+from urllib.parse import quote
+
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.customers import Customer
+from ezthrottle_provider.inbound.middleware.asgi import App, ASGIFairQueue
+from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.routes import is_preflight
+from ezthrottle_provider.inbound.scope import CUSTOMER, VERIFIED, Receive, Scope, Send
+from ezthrottle_provider.metrics import MetricsApp
+from ezthrottle_provider.page.auth import LOCAL_HOST, Access, PageRequest
+from ezthrottle_provider.server.key_storage import KeyStorageError
+from ezthrottle_provider.server.keys import KEY_PATTERN, Keyring
+
+from . import forwarding
+from .forwarding import GatewayError, HeaderList
+from .models import INFERENCE, LISTINGS, TokenMeter
+from .proxy import ReverseProxy
+
+
+class Gateway:
+    """The ASGI app; its options are those of the command. Raises ``ConfigError``, and ``ValueError`` for a token."""
+
+    def __init__(self, proxy: ReverseProxy, config: Any, *, slots: int, keys: Keyring | None, user_header: str) -> None:
+        self._proxy, self._keys, self._user_header = proxy, keys, user_header.lower().encode()
+        self.slots = slots * len(proxy.upstreams)  # 0: not known
+        self.serves_models: bool | None = None  # None until an upstream has answered
+        self._probing: asyncio.Task[None] | None = None
+        self._upstream_key = os.environ.get("EZTHROTTLE_UPSTREAM_KEY", "").strip()
+        options: dict[str, Any] = {"max_concurrent": self.slots} if slots else {}
+        self.provider = provider = Provider(config, defaults=self._defaults, is_proxy=True, **options)
+        self._queue = ASGIFairQueue(proxy, provider=provider)
+        self._metered_queue = ASGIFairQueue(TokenMeter(proxy, provider), provider=provider)
+        token = os.environ.get("EZTHROTTLE_PAGE_TOKEN") or None
+        self._page, self._access = provider.page(token=token), Access(token=token, authorize=None)
+        self._metrics = MetricsApp(provider)
+
+    async def probe(self) -> None:
+        """Ask the upstreams what they are. One that is away is taken to be like the others."""
+        upstreams = self._proxy.upstreams
+        if kinds := set(await asyncio.gather(*(one.probe(self._upstream_key) for one in upstreams))) - {None}:
+            self.serves_models = any(kinds)
+            # llama.cpp offers to keep a connection, but closes it after a stream: just when the next request is sent.
+            self._proxy.reuses_connections = not self.serves_models
+            self.slots = self.slots or sum(one.slots or max(other.slots for other in upstreams) for one in upstreams)
+            self.provider.reload()
+
+    def _defaults(self, config: InboundConfig) -> dict[str, Any]:
+        slots = config.max_concurrent or self.slots
+        defaults: dict[str, Any] = {"max_concurrent_total": slots} if config.redis_url and slots == self.slots else {}
+        if self.serves_models:
+            defaults |= {"identify": "bearer", "max_wait": 300, "max_concurrent": slots or len(self._proxy.upstreams)}
+            if isinstance(slots, int) and slots > 1:  # an answer is never interrupted, so keep one slot from a flood
+                defaults["tiers"] = {name: {"max_concurrent": slots - 1} for name in config.tiers}
+        return defaults
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            app = self._queue if scope["type"] == "lifespan" else await self._route(scope)
+        except GatewayError as error:
+            return await error.respond(scope, send)
+        await app(scope, receive, send)
+
+    async def _route(self, scope: Scope) -> App:
+        framing, peer = forwarding.check_request(scope, self._proxy.max_body), scope["client"][0]
+        if scope["type"] == "http" and f"{scope['path']}/".startswith(("/-/queue/", "/-/metrics/")):
+            return self._operator_app(scope)
+        if self._keys and scope.get("method") == "OPTIONS" and is_preflight(scope):
+            return _allow_preflight
+        is_trusted = any(one != "unix" and ip_address(peer) in one for one in self.provider.config.trusted_proxies)
+        headers = forwarding.forwarded_headers(scope, is_trusted=is_trusted, user_header=self._user_header)
+        scope["headers"] = self._identify(scope, headers) + framing
+        if self.serves_models is None:
+            if self._probing is None or self._probing.done():
+                self._probing = asyncio.create_task(self.probe())
+            await asyncio.shield(self._probing)
+        if self.serves_models is None:
+            raise GatewayError(502, "no upstream is ready; the request was not sent")
+        return self._model_app(scope, is_known=is_trusted or bool(self._keys)) if self.serves_models else self._queue
+
+    def _operator_app(self, scope: Scope) -> App:
+        if scope["path"].startswith("/-/queue"):
+            scope["root_path"] = "/-/queue"
+            return self._page
+        headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
+        peer, version = scope["client"][0], scope["http_version"]
+        if self._access.allows(PageRequest(method="GET", path="", headers=headers, client=peer, http_version=version)):
+            return self._metrics
+        raise GatewayError(401, "the metrics need EZTHROTTLE_PAGE_TOKEN as a bearer token")
+
+    def _model_app(self, scope: Scope, *, is_known: bool) -> App:
+        # Ollama checks the Host against DNS rebinding, but it sees only the one that we send.
+        host = dict(scope["headers"]).get(b"x-forwarded-host", b"").decode("latin-1")
+        if not is_known and not LOCAL_HOST.fullmatch(host) and ip_address(scope["server"][0]).is_loopback:
+            raise GatewayError(403, "a Host other than localhost needs --keys, or a proxy in trusted_proxies")
+        scope["headers"] = [pair for pair in scope["headers"] if pair[0] != b"accept-encoding"]  # to read the tokens
+        if LISTINGS.fullmatch(request := f"{scope.get('method')} {scope['path']}") or request.startswith("OPTIONS"):
+            return self._proxy
+        if INFERENCE.fullmatch(request) or any(
+            fnmatchcase(scope["path"], one) for one in self.provider.config.open_paths
+        ):
+            return self._metered_queue
+        raise GatewayError(403, "only the paths for inference are open; the operator can add others to open_paths")
+
+    def _identify(self, scope: Scope, headers: HeaderList) -> HeaderList:
+        """Name the customer of a key or of the user header, to the queue and the upstream. Return the new headers."""
+        customer = None
+        if self._keys is not None:
+            customer, headers = _customer_of(self._keys, headers), forwarding.without_keys(scope, headers)
+            if self._upstream_key:
+                headers.append((b"authorization", f"Bearer {self._upstream_key}".encode()))
+        if users := [value for name, value in headers if name == self._user_header and value]:
+            try:
+                (user,) = map(bytes.decode, users)
+                customer = Customer(f"{customer.id}/{user}", tier=customer.tier) if customer else Customer(user)
+            except ValueError:
+                raise GatewayError(400, "the user header must be one short, printable name") from None
+        if customer is not None:
+            scope[CUSTOMER] = scope[VERIFIED] = customer
+            headers.append((forwarding.CUSTOMER_HEADER, quote(customer.id, safe="/@").encode()))
+        return headers
+
+
+async def _allow_preflight(scope: Scope, receive: Receive, send: Send) -> None:
+    """Answer a CORS preflight: it has no key, so it must not reach the upstream. The request itself needs one."""
+    allowed = {b"origin": b"*", b"methods": b"*", b"headers": b"*, authorization"}
+    headers = [(b"access-control-allow-" + name, value) for name, value in allowed.items()]
+    await send({"type": "http.response.start", "status": 204, "headers": headers})
+    await send({"type": "http.response.body"})
+
+
+def _customer_of(keys: Keyring, headers: HeaderList) -> Customer:
+    try:
+        keys.check()
+    except KeyStorageError:
+        raise GatewayError(503, "the gateway cannot read its API keys; its log says why") from None
+    key = KEY_PATTERN.search(b" ".join([value for name, value in headers if name in forwarding.KEY_HEADERS]))
+    if key is None or (customer := keys.customer(key[0].decode())) is None:
+        raise GatewayError(401, "send a valid API key as a bearer token, or as X-API-Key")
+    return customer

@@ -1,0 +1,80 @@
+"""Which paths and headers pass the gateway (RFC 9110, 7.6), and the responses that it makes itself."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from ezthrottle_provider.headers import PROBLEM_JSON
+from ezthrottle_provider.inbound.scope import Scope, Send
+from ezthrottle_provider.server.keys import KEY_PATTERN
+
+HeaderList = list[tuple[bytes, bytes]]
+
+MAX_HEAD_BYTES: Final = 64 * 1024
+CUSTOMER_HEADER: Final = b"x-ezthrottle-customer"
+KEY_HEADERS: Final = (b"authorization", b"x-api-key", b"sec-websocket-protocol")  # a browser can set only the last
+_HOP_BY_HOP: Final = re.compile(rb"connection|keep-alive|proxy(-.*)?|te|trailer|transfer-encoding|upgrade")
+_NOT_FORWARDED: Final = re.compile(rb"host|expect|content-length|x-ezthrottle-(?!signature).*")
+_PROXY_CLAIM: Final = re.compile(rb"(x-)?forwarded.*|x-original-.+|x-rewrite-url|.*(real|client|connecting)-ip")
+# The queue must see the path that the upstream sees: /health/../work would be exempt here, and /work there.
+_AMBIGUOUS_PATH: Final = re.compile(r"^(?!/)|//|/\.\.?(/|$)|[\\;\x00-\x1f]|%(2[ef]|5c)", re.IGNORECASE)
+
+
+class GatewayError(Exception):
+    """``GatewayError(status, detail)``: the gateway answers a request itself, with a problem document (RFC 9457)."""
+
+    async def respond(self, scope: Scope, send: Send) -> None:
+        (status, detail), kind = self.args, "http.response." if scope["type"] == "http" else "websocket.http.response."
+        headers = [(b"content-type", PROBLEM_JSON)] + [(b"www-authenticate", b"Bearer")] * (status == 401)
+        await send({"type": kind + "start", "status": status, "headers": headers})
+        await send({"type": kind + "body", "body": json.dumps({"status": status, "detail": detail}).encode()})
+
+
+def end_to_end(headers: HeaderList) -> HeaderList:
+    """Remove the headers that concern only one connection, including those that ``Connection`` names."""
+    named = {word.strip() for name, value in headers if name == b"connection" for word in value.lower().split(b",")}
+    return [pair for pair in headers if pair[0] not in named and not _HOP_BY_HOP.fullmatch(pair[0].replace(b"_", b"-"))]
+
+
+def check_request(scope: Scope, max_body: int) -> HeaderList:
+    """Return the headers that delimit the body, written anew so that the upstream reads it as we do."""
+    target, given = scope["raw_path"], dict(scope["headers"])
+    if len(target) + len(scope["query_string"]) + sum(len(n) + len(v) for n, v in scope["headers"]) > MAX_HEAD_BYTES:
+        raise GatewayError(431, "the URL and the headers must not exceed 64 KiB together")
+    if _AMBIGUOUS_PATH.search(scope["path"]) or b"%2f" in target.lower() or b"#" in target:
+        raise GatewayError(400, "the path must not have //, %2F, a semicolon, a backslash, or a segment . or ..")
+    coding = b",".join([value.lower() for name, value in scope["headers"] if name == b"transfer-encoding"])
+    length = int(given.get(b"content-length", -1))
+    if coding not in (b"", b"chunked") or (b"upgrade" in given and (coding or length > 0)):  # uvicorn drops that body
+        raise GatewayError(400, "a body must be plain or chunked, and must not come with the header Upgrade")
+    if length > max_body:
+        raise GatewayError(413, f"the body must not exceed {max_body:,} bytes")
+    return [(b"transfer-encoding", coding)] if coding else [(b"content-length", b"%d" % length)] * (length >= 0)
+
+
+def forwarded_headers(scope: Scope, *, is_trusted: bool, user_header: bytes) -> HeaderList:
+    """Return the headers of a request for the upstream. Only a trusted proxy may say who is calling."""
+    headers = []
+    for name, value in end_to_end(scope["headers"]):
+        plain = name.replace(b"_", b"-")  # CGI and WSGI servers read both alike
+        is_claim = plain == user_header.replace(b"_", b"-") or _PROXY_CLAIM.fullmatch(plain)
+        if not _NOT_FORWARDED.fullmatch(plain) and (not is_claim or (is_trusted and name in (plain, user_header))):
+            headers.append((name, value))
+    chain = [value for name, value in headers if name == b"x-forwarded-for"] + [scope["client"][0].encode()]
+    own = {b"x-forwarded-host": dict(scope["headers"]).get(b"host", b""), b"x-forwarded-proto": b"http"}
+    headers += [pair for pair in own.items() if pair[0] not in dict(headers)]
+    return [pair for pair in headers if pair[0] != b"x-forwarded-for"] + [(b"x-forwarded-for", b", ".join(chain))]
+
+
+def without_keys(scope: Scope, headers: HeaderList) -> HeaderList:
+    """Remove the credentials, and each header, subprotocol or query parameter that holds a key of the gateway."""
+
+    def clean(text: bytes, separator: bytes) -> bytes:
+        return separator.join(part for part in text.split(separator) if not KEY_PATTERN.search(unquote_to_bytes(part)))
+
+    scope["query_string"] = clean(scope["query_string"], b"&")
+    headers = [(name, clean(value, b",") if name == KEY_HEADERS[2] else value) for name, value in headers]
+    return [pair for pair in headers if pair[0] not in KEY_HEADERS[:2] and not KEY_PATTERN.search(pair[1])]

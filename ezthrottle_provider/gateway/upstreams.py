@@ -1,0 +1,91 @@
+"""The upstreams: what they say about themselves, and which of them gets a request."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from math import inf
+from typing import Any, Final
+
+import aiohttp
+from aiohttp.connector import Connection
+from yarl import URL
+
+from .forwarding import GatewayError
+
+_CONNECT_TIMEOUT: Final = aiohttp.ClientTimeout(sock_connect=3.0)
+_AVOID_S: Final = 2.0  # for so long, an upstream that took no connection is the last choice
+_MAX_IDLE_S: Final = 1.0  # servers close an idle connection after 2 s or more; a request sent just then would be lost
+
+
+class Upstream:
+    """A server behind the gateway. Create it inside the event loop."""
+
+    def __init__(self, url: str) -> None:
+        self.url, self.slots, self.running, self.failed_at = url, 0, 0, -inf  # 0 slots: it does not tell them
+        self.connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=_MAX_IDLE_S)
+        jar = aiohttp.DummyCookieJar()
+        self.session = aiohttp.ClientSession(connector=self.connector, cookie_jar=jar, middlewares=[_shake_hands])
+        self._template = aiohttp.ClientRequest("GET", URL(url), loop=asyncio.get_running_loop())  # for the connector
+        self.host = self._template.headers["host"].encode()
+
+    async def open(self) -> Connection | None:
+        """Return an idle or a new connection; None if the upstream accepts none."""
+        with suppress(OSError, aiohttp.ClientError):
+            for _ in range(3):
+                connection = await self.connector.connect(self._template, [], _CONNECT_TIMEOUT)
+                if connection.protocol is not None and not connection.protocol.should_close:
+                    return connection
+                connection.close()  # a response came while it was idle, which this customer must not get
+        self.failed_at = time.monotonic()
+        logging.getLogger(__name__).warning("cannot connect to the upstream %s", self.url)
+        return None
+
+    async def probe(self, key: str, timeout_s: float = 10.0) -> bool | None:
+        """Return whether this is a model server, and note its slots. Return None if it is not ready to tell."""
+        headers = {"authorization": f"Bearer {key}"} if key else {}
+
+        async def get(path: str, field: str) -> Any:
+            async with self.session.get(
+                self.url + path, headers=headers, allow_redirects=False, middlewares=()
+            ) as reply:
+                if reply.status in (502, 503, 504):  # llama.cpp while it loads, or a proxy in front of it
+                    raise ConnectionError
+                with suppress(AttributeError, ValueError):
+                    return (await reply.json()).get(field) if reply.content_type == "application/json" else None
+
+        with suppress(OSError, aiohttp.ClientError):
+            async with asyncio.timeout(timeout_s):
+                self.slots = slots if isinstance(slots := await get("/props", "total_slots"), int) else 0  # llama.cpp
+                return bool(self.slots or await get("/v1/models", "object") == "list")
+        return None
+
+
+async def _shake_hands(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Send the handshake of a WebSocket. After a failure or a redirect, the session would send it again."""
+    status = 0
+    with suppress(OSError, aiohttp.ClientError):
+        if (status := (response := await send(request)).status) == 101:
+            return response
+        response.close()
+    raise GatewayError(status if 400 <= status < 600 else 502, "the upstream has not accepted the WebSocket")
+
+
+@asynccontextmanager
+async def connect(upstreams: Sequence[Upstream]) -> AsyncIterator[tuple[Upstream, Connection]]:
+    """Connect to the least busy upstream that accepts. Unless the connection is released, it is closed afterwards."""
+    since = time.monotonic() - _AVOID_S
+    for upstream in sorted(upstreams, key=lambda one: (one.failed_at > since, one.running / (one.slots or 1))):
+        upstream.running, connection = upstream.running + 1, None
+        try:
+            if (connection := await upstream.open()) is not None:
+                yield upstream, connection
+                return
+        finally:
+            upstream.running -= 1
+            if connection is not None:
+                connection.close()
+    raise GatewayError(502, "no upstream accepts a connection; the request was not sent")

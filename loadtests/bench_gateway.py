@@ -1,0 +1,205 @@
+"""``ezthrottle gateway`` is cheap: at most 10 times the CPU of a plain nginx for a request, 3 times for a chunk.
+
+The upstream is a model server without a model, and the gateway checks keys and counts tokens. It also holds 1,000
+streams in 120 MB, loses no slot to clients that leave at random, and relays 200 MB each way without keeping them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
+
+import aiohttp
+import psutil
+from aiohttp import web
+
+from loadtests.harness.reports import ANYHOW, Report
+from loadtests.harness.runner import run
+from loadtests.harness.servers import raise_open_files
+from tests.helpers import soon, until, unused_port
+
+EZTHROTTLE: Final = (sys.executable, "-c", "from ezthrottle_provider.cli import main; main()")
+_EVENT: Final = b'data: {"id":"chatcmpl-1","model":"m","choices":[{"index":0,"delta":{"content":" word"}}]}\n\n'
+_NGINX: Final = """daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}
+http {{ access_log off; client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t;
+  scgi_temp_path t; upstream api {{ server 127.0.0.1:{upstream}; keepalive 64; }}
+  server {{ listen 127.0.0.1:{port}; location / {{
+    proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection ""; proxy_buffering off; }} }} }}"""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """How much to measure."""
+
+    rounds: int = 5
+    requests: int = 3000
+    events: int = 150  # of each of 40 streams, 50 a second
+    streams: int = 1000
+    leavers: int = 1500
+    megabytes: int = 200
+
+
+FULL: Final = Plan()
+
+
+class Listening(NamedTuple):
+    """A server in a process of its own."""
+
+    url: str
+    process: psutil.Process
+
+    def cpu_s(self) -> float:
+        return sum(self.process.cpu_times()[:2])
+
+    def megabytes(self) -> float:
+        return self.process.memory_info().rss / 1e6
+
+
+@contextmanager
+def listening(folder: Path, port: int, *command: object) -> Iterator[Listening]:
+    """Run a server until the block ends."""
+
+    def is_listening() -> bool:
+        assert process.poll() is None, (folder / f"{port}.log").read_text()
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with (folder / f"{port}.log").open("w") as log:
+        process = subprocess.Popen(list(map(str, command)), cwd=folder, stdout=log, stderr=log)
+    try:
+        until(is_listening)
+        yield Listening(f"http://127.0.0.1:{port}", psutil.Process(process.pid))
+    finally:
+        process.kill()
+        process.wait()
+
+
+def gateway(folder: Path, *arguments: object) -> AbstractContextManager[Listening]:
+    return listening(folder, port := unused_port(), *EZTHROTTLE, "gateway", "--port", port, *arguments)
+
+
+def create_key(folder: Path, name: str) -> str:
+    return subprocess.check_output(
+        [*EZTHROTTLE, "keys", "create", name], cwd=folder, stderr=subprocess.DEVNULL, text=True
+    ).split()[1]
+
+
+class Model:
+    """The upstream. With ``is_model`` false it is an ordinary API."""
+
+    is_model, running = False, 0
+
+    async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.method == "GET":
+            return web.json_response({"object": "list"} if self.is_model else {})
+        self.running += 1
+        try:
+            size = sum([len(chunk) async for chunk in request.content.iter_any()])
+            if not request.query:
+                return web.json_response({"usage": {"prompt_tokens": 250, "completion_tokens": 5}})
+            await (response := web.StreamResponse()).prepare(request)
+            for _ in range(size >> 20):
+                await response.write(bytes(2**20))
+            for _ in range(int(request.query["events"])):
+                await response.write(_EVENT)
+                await asyncio.sleep(float(request.query.get("pause", 0.02)))
+            return response
+        finally:
+            self.running -= 1
+
+
+async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitStack) -> None:
+    model, upstream, port = Model(), unused_port(), unused_port()
+    runner = web.ServerRunner(web.Server(model, handler_cancellation=True), shutdown_timeout=0.1)
+    await runner.setup()
+    stack.push_async_callback(runner.cleanup)
+    await web.TCPSite(runner, "127.0.0.1", upstream, backlog=2048).start()
+    (folder / "ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"\nopen_paths = ["/*"]')
+    (folder / "nginx.conf").write_text(_NGINX.format(upstream=upstream, port=port))
+    headers, connector = {"X-API-Key": create_key(folder, "anna")}, aiohttp.TCPConnector(limit=0)
+    client = await stack.enter_async_context(aiohttp.ClientSession(headers=headers, connector=connector))
+
+    async def start(*options: object) -> Listening:  # in a thread, because the gateway asks the upstream what it is
+        return await asyncio.to_thread(stack.enter_context, gateway(folder, f"http://127.0.0.1:{upstream}", *options))
+
+    async def post(server: Listening, query: str = "", times: int = 1) -> None:
+        for _ in range(times):
+            async with client.post(f"{server.url}/v1/completions{query}", data=b"word " * 200) as response:
+                assert response.status == 200 and await response.read()
+
+    nginx = shutil.which("nginx") or sys.exit("this benchmark needs nginx on the PATH")
+    servers = {"nginx": stack.enter_context(listening(folder, port, nginx, "-p", folder, "-c", "nginx.conf"))}
+    servers["API"] = await start("--keys")
+    model.is_model = True
+    servers["model server"] = large = await start("--keys", "--slots", plan.streams + 1)
+    loads = {"request": (8, "", plan.requests // 8, 1, 10), "chunk": (40, f"?events={plan.events}", 1, plan.events, 3)}
+    for unit, (clients, query, times, chunks, limit) in loads.items():
+        costs_us: dict[str, list[float]] = {name: [] for name in servers}
+        for name, server in [*servers.items()] * plan.rounds:
+            before_s = server.cpu_s()
+            await asyncio.gather(*(post(server, query, times) for _ in range(clients)))
+            costs_us[name].append((server.cpu_s() - before_s) * 1e6 / (clients * times * chunks))
+        for name, costs in costs_us.items():
+            report.row(f"{unit}, {name}", median(costs), ratio := median(costs) / median(costs_us["nginx"]))
+            if name != "nginx":
+                report.at_most(f"CPU for a {unit} / nginx, {name}", ratio, limit)
+
+    async def body():
+        for _ in range(plan.megabytes):
+            yield bytes(2**20)
+            sizes.append(large.megabytes())
+
+    sizes, received = [large.megabytes()], 0
+    async with client.post(f"{large.url}/v1/completions?events=0", data=body()) as response:
+        async for chunk in response.content.iter_chunked(2**20):
+            received += len(chunk)
+            sizes.append(large.megabytes())
+    report.exactly("MiB relayed each way", received / 2**20, plan.megabytes)
+    report.at_most("growth of memory meanwhile, MB", max(sizes) - sizes[0], 20)
+
+    streams = [asyncio.create_task(post(large, "?events=99&pause=5")) for _ in range(plan.streams)]
+    await soon(lambda: model.running == plan.streams)
+    report.at_most(f"MB with {plan.streams} open streams", large.megabytes(), 120)
+    for stream in streams:
+        stream.cancel()
+
+    async def leave(after_s: float) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(post(small, "?events=5"), after_s)
+
+    small, chance = await start("--keys", "--slots", 9), random.Random(1)
+    for _ in range(plan.leavers // 20):
+        await asyncio.gather(*(leave(chance.uniform(0, 0.15)) for _ in range(20)))
+    await soon(lambda: not model.running)
+    streams = [asyncio.create_task(post(small, "?events=99")) for _ in range(20)]
+    await asyncio.sleep(1.0)
+    report.exactly(f"slots of a customer after {plan.leavers} clients have left", model.running, 8)
+    for stream in streams:
+        stream.cancel()
+
+
+def measure(plan: Plan) -> Report:
+    async def main(folder: Path) -> None:
+        async with AsyncExitStack() as stack:
+            await _measure(plan, folder, report, stack)
+
+    raise_open_files()
+    report = Report("CPU time of the proxy's process", "for a", "µs", "÷ nginx", calm=ANYHOW)
+    with TemporaryDirectory() as folder:
+        asyncio.run(main(Path(folder)))
+    return report
+
+
+if __name__ == "__main__":
+    run(measure, FULL)

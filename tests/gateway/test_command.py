@@ -1,0 +1,118 @@
+"""The commands around the gateway: its start, shared keys, the usage report and the check of its config."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+from click.testing import CliRunner, Result
+
+from ezthrottle_provider.cli import main
+from ezthrottle_provider.cli.common.stores import open_keyrings
+from ezthrottle_provider.inbound.quotas.usage_db import UsageWriter, forget_usage
+from ezthrottle_provider.testing import RedisServer
+from loadtests.bench_gateway import create_key, gateway
+from tests.helpers import until
+
+from .conftest import OLLAMA, Rig
+
+
+def ezthrottle(line: str) -> Result:
+    return CliRunner().invoke(main, line.split())
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("logging.basicConfig", lambda **options: None)
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ("", "pass --slots"),
+        ("--keys", "keys create"),
+        ("--user-header X-User", "trusted_proxies"),
+        ("a:1", "write it as"),
+    ],
+)
+async def test_a_start_that_cannot_work_says_what_to_do(rig: Rig, options: str, told: str) -> None:
+    result = await asyncio.to_thread(ezthrottle, f"gateway {(await rig.upstream(about=OLLAMA)).url} {options}")
+    assert (2, True) == (result.exit_code, told in result.output), result.output
+
+
+def test_a_missing_extra_is_named_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "uvicorn.loops.auto", None)
+    expected = 'Error: the package uvicorn.loops.auto is missing. Run: pip install "ezthrottle-provider[gateway]"\n'
+    assert expected == ezthrottle("gateway http://127.0.0.1:1").output
+
+
+def test_gateways_on_one_redis_share_keys_and_revocations(store_server: RedisServer, monkeypatch) -> None:
+    def valid() -> list[bool]:
+        return [open_keyrings(None)[-1].customer(key) is not None for key in (early[1], late[1])]
+
+    early = ezthrottle("keys create anna").stdout.split()
+    for name, value in {"REDIS_URL": store_server.url, "NAMESPACE": store_server.fresh_namespace()}.items():
+        monkeypatch.setenv(f"EZTHROTTLE_{name}", value)
+    late, first_folder = ezthrottle("keys create ben").stdout.split(), Path.cwd()
+    assert 2 == len(open_keyrings(None)[0].entries())  # where `ezthrottle serve` looks
+    Path("other").mkdir()
+    monkeypatch.chdir("other")
+    assert [True, True] == valid()
+    assert 0 == ezthrottle(f"keys revoke {early[3]}").exit_code
+    monkeypatch.chdir(first_folder)
+    assert [False, True] == valid()
+
+
+def test_usage_has_a_column_for_tokens_once_there_are_some() -> None:
+    writer = UsageWriter("usage.db", clock=lambda: 0)
+    writer.count_request("id:ben", "default")
+    writer.flush()
+    assert "tokens" not in ezthrottle("usage --db usage.db").output
+    for _ in range(2):
+        writer.count_request("id:anna", "default", tokens=21)
+        writer.close()
+    assert [42, 0] == [row["tokens"] for row in json.loads(ezthrottle("usage --db usage.db --json").output)]
+    assert "1970-01,id:anna,default,2,0,0.0,42\n" in ezthrottle("usage --db usage.db --csv").output
+    assert ["total", "3", "0", "0.0", "42"] == ezthrottle("usage --db usage.db").output.split()[-5:]
+    assert 2 == forget_usage("usage.db", "id:anna")
+
+
+@pytest.mark.parametrize(("line", "option"), [('tiers.pro.quota = "9 tokens/hour"', ""), ("", "--gateway")])
+def test_check_has_nothing_against_the_config_of_a_gateway(line: str, option: str) -> None:
+    Path("ezthrottle.toml").write_text(f"[inbound]\nmax_wait = 600\ntiers.pro.weight = 4\n{line}")
+    assert 0 == ezthrottle(f"check --strict {option}").exit_code
+
+
+@pytest.mark.promise
+async def test_two_gateways_act_as_one_and_obey_signals(rig: Rig, store_server: RedisServer, tmp_path: Path) -> None:
+    def check(url: str) -> None:
+        def status(server) -> int:
+            return httpx.post(f"{server.url}/api/chat", headers={"X-API-Key": key}).status_code
+
+        config = f'[inbound]\nredis_url = "{store_server.url}"\nsecret = "{"s" * 32}"\n'
+        config += f'namespace = "{store_server.fresh_namespace()}"\n'
+        (other := tmp_path / "other").mkdir()
+        for folder in (tmp_path, other):
+            (folder / "ezthrottle.toml").write_text(config + 'tiers.default.quota = "1/hour"')
+        key, options = create_key(tmp_path, "anna"), (url, "--keys", "--slots", 2)
+        with gateway(tmp_path, *options) as first, gateway(other, *options) as second:
+            assert 200 == status(first)
+            until(lambda: status(second) == 429)
+            assert 0 == ezthrottle("off").exit_code
+            until(lambda: status(second) == 200)
+            assert 0 == ezthrottle("on").exit_code
+            until(lambda: status(second) == 429)
+            (other / "ezthrottle.toml").write_text(config)
+            second.process.send_signal(signal.SIGHUP)
+            until(lambda: status(second) == 200)
+            assert 0 == ezthrottle("forget anna").exit_code
+            until(lambda: status(second) == 401)
+            assert ["127.0.0.1"] == [one.laddr.ip for one in first.process.net_connections() if one.status == "LISTEN"]
+
+    await asyncio.to_thread(check, (await rig.upstream(about=OLLAMA)).url)

@@ -1,0 +1,179 @@
+"""What a client on the open network cannot make the upstream see, and what it cannot make the gateway hold."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from posixpath import normpath
+from urllib.parse import unquote
+
+import pytest
+from aiohttp import web
+
+from ezthrottle_provider.gateway.forwarding import GatewayError, check_request
+from ezthrottle_provider.server.keys import Keyring
+from tests.helpers import soon
+
+from .conftest import Rig
+
+TRUSTING = {"trusted_proxies": ["127.0.0.1"]}
+CLAIMS = ("X-Forwarded-For: 192.0.2.7", "X-Forwarded-Proto: https", "Forwarded: for=192.0.2.7", "X-User: root")
+NEVER = (
+    *("Connection: x-named", "X-Named: 1", "Keep-Alive: 1", "TE: trailers", "Proxy-Authorization: a", "Proxy: a"),
+    *("X-EZTHROTTLE-Customer: root", "X_EZTHROTTLE_Customer: root", "X-EZTHROTTLE-Nested-Call: a"),
+    *("X_Forwarded_For: 192.0.2.8", "X_User: other", "Transfer_Encoding: chunked", "Content_Length: 5"),
+)
+
+
+async def test_no_claim_of_a_stranger_reaches_the_upstream(rig: Rig) -> None:
+    upstream = await rig.upstream()
+    gateway = await rig.gateway(upstream.url, config={"trusted_proxies": ["192.0.2.1"]}, user_header="X-User")
+    others = ("X-Real-IP: 192.0.2.7", "CF-Connecting-IP: 192.0.2.7", "X-Original-URL: /admin", "X-Forwarded-Host: a")
+    assert 200 == await gateway.status("/", *CLAIMS, *NEVER, *others)
+    assert [upstream.url[7:].encode(), b"localhost", b"http", b"127.0.0.1"] == [*upstream.headers.values()]
+
+
+async def test_a_trusted_proxy_names_the_client_and_the_user(rig: Rig) -> None:
+    gateway = await rig.gateway((upstream := await rig.upstream()).url, config=TRUSTING, user_header="X-User")
+    assert 200 == await gateway.status("/", *CLAIMS, *NEVER)
+    assert {
+        b"host": upstream.url[7:].encode(),
+        b"forwarded": b"for=192.0.2.7",
+        b"x-forwarded-for": b"192.0.2.7, 127.0.0.1",
+        b"x-forwarded-host": b"localhost",
+        b"x-forwarded-proto": b"https",
+        b"x-user": b"root",
+        b"x-ezthrottle-customer": b"root",
+    } == upstream.headers
+    for users in (["X-User: a", "X-User: b"], ["X-User: " + "a" * 300], ["X-User: \xff"]):
+        assert 400 == await gateway.status("/", *users)
+
+
+async def test_a_path_that_servers_read_differently_is_rejected(rig: Rig) -> None:
+    gateway = await rig.gateway((upstream := await rig.upstream()).url)
+    paths = (
+        "/health/../a /health/%2e%2E/a /health/.%2e /./a /health%2fa /health%2Fa //health/a /a//b /a;x /health/..;/a"
+    )
+    paths += " /health\\..\\a /health/%5c /health/%252e%252e/a /a%00 /a%3bx *"
+    assert dict.fromkeys(paths.split(), 400) == {path: await gateway.status(path) for path in paths.split()}
+    assert not upstream.requests
+    for path in ("/.well-known/a..b", "/a?next=//b/../c;d", "/100%25", "http://elsewhere.invalid/a"):
+        assert 200 == await gateway.status(path)
+    assert "/a" == upstream.requests[-1].raw_path
+
+
+def test_no_accepted_path_changes_when_it_is_normalised() -> None:
+    pieces, choose, accepted = "/ / / a . .. %2e %2F %25 2e ; \\ %5c".split(), random.Random(1).choices, 0
+    for _ in range(5000):
+        raw = "/" + "".join(choose(pieces, k=4)) + "a"
+        try:
+            check_request({"raw_path": raw.encode(), "path": unquote(raw), "query_string": b"", "headers": []}, 0)
+        except GatewayError:
+            continue
+        accepted += 1
+        assert raw.count("/") == normpath(unquote(unquote(raw)).replace("\\", "/").partition(";")[0]).count("/"), raw
+    assert accepted > 100
+
+
+async def test_another_case_evades_no_quota_and_gains_no_exemption(rig: Rig) -> None:
+    routes = [{"path": "/free", "exempt": True}, {"path": "/getReport", "quota": "1/hour"}]
+    gateway = await rig.gateway((await rig.upstream()).url, config={"routes": routes})
+    assert [200, 429] == [await gateway.status(path) for path in ("/getReport", "/GETREPORT")]
+    assert not any(gateway.app.provider.policies["GET", path].exempt for path in ("/FREE", "/HEALTH"))
+
+
+async def test_a_body_cannot_become_a_second_request(rig: Rig) -> None:
+    gateway = await rig.gateway((upstream := await rig.upstream()).url)
+    hidden = b"GET /hidden HTTP/1.1\r\nHost: a\r\n\r\n"
+    chunked, length = b"%x\r\n%b\r\n0\r\n" % (len(hidden), hidden), f"Content-Length: {len(hidden)}"
+    for headers, body, status in [
+        (["Connection: content-length", length], hidden, 200),
+        (["Transfer-Encoding: chunked"], chunked + b"X-Trailer: 1\r\n\r\n", 200),
+        (["Transfer-Encoding: chunked", "Transfer-Encoding:"], chunked + b"\r\n", 400),
+        (["Transfer-Encoding: chunked", "Content-Length: 0"], chunked + b"\r\n", 400),
+        (["Transfer-Encoding: gzip, chunked"], chunked + b"\r\n", 400),
+        (["Connection: upgrade", "Upgrade: h2c", length], hidden, 400),
+    ]:
+        assert status == await gateway.status("/", *headers, method="POST", body=body), headers
+    assert ["/", "/"] == [request.path for request in upstream.requests]
+    assert b"x-trailer" not in upstream.headers
+
+
+async def test_a_response_to_an_idle_connection_reaches_no_other_client(rig: Rig) -> None:
+    gateway = await rig.gateway((upstream := await rig.upstream()).url)
+    await gateway.status("/")
+    upstream.requests[0].protocol.transport.write(b"HTTP/1.1 418 Late\r\nContent-Length: 0\r\n\r\n")
+    assert 200 == await gateway.status("/-/queue/")  # meanwhile it arrives
+    assert 200 == await gateway.status("/")
+
+
+async def test_the_gateways_key_is_passed_on_nowhere(rig: Rig, keys: Keyring, monkeypatch) -> None:
+    async def handler(request: web.BaseRequest) -> web.StreamResponse:
+        if request.path == "/socket":
+            await (socket := web.WebSocketResponse(protocols=["realtime"])).prepare(request)
+            return socket
+        return web.Response()
+
+    monkeypatch.setenv("EZTHROTTLE_UPSTREAM_KEY", "theirs")
+    key = keys.create("anna")[1]
+    gateway = await rig.gateway((upstream := await rig.upstream(handler)).url, keys=keys)
+    query = f"?a=1&key={key}&b=%65{key[1:]}"
+    assert 200 == await gateway.status(
+        f"/{query}", f"Authorization: Bearer {key}", f"Api-Key: {key}", f"Cookie: k={key}"
+    )
+    assert 200 == await gateway.status("/?a=1", f"X-API-Key: {key}", "Authorization: Basic other")
+    async with gateway.client.ws_connect(f"/socket{query}", protocols=["realtime", f"api-key.{key}"]) as socket:
+        assert "realtime" == socket.protocol
+    seen = [(one.query_string, one.headers.getall("authorization")) for one in upstream.requests]
+    assert [("a=1", ["Bearer theirs"])] * 3 == seen
+    assert key not in str([one.raw_headers for one in upstream.requests])
+
+
+async def test_nothing_without_a_key_reaches_the_upstream(rig: Rig, keys: Keyring) -> None:
+    (entry, revoked), (_, key) = keys.create("anna"), keys.create("ben")
+    keys.revoke(entry.id)
+    gateway = await rig.gateway((upstream := await rig.upstream()).url, keys=keys, config={"enabled": False})
+    for target, *headers in [["/"], ["/health"], [f"/?key={key}"], ["/", f"X-API-Key: {revoked}"]]:
+        assert 401 == await gateway.status(target, *headers)
+    assert 204 == await gateway.status("/", "Access-Control-Request-Method: POST", method="OPTIONS")
+    assert not upstream.requests
+
+
+async def test_headers_and_bodies_have_limits(rig: Rig) -> None:
+    gateway = await rig.gateway((upstream := await rig.upstream()).url)
+    assert 431 == await gateway.status("/", "X-Long: " + "a" * 70_000)
+    assert b"" == await gateway.raw(b"GET / HTTP/1.1\r\nX-Endless: " + b"a" * 200_000)
+    assert 413 == await gateway.status("/", f"Content-Length: {2**20 + 1}", method="POST")
+    assert not upstream.requests
+    body = b"%x\r\n" % 2**21 + bytes(2**20 + 1)
+    assert 413 == await gateway.status("/", "Transfer-Encoding: chunked", method="POST", body=body)
+
+
+async def test_a_client_that_stalls_is_disconnected(rig: Rig) -> None:
+    async def endless(request: web.BaseRequest) -> web.StreamResponse:
+        await (response := web.StreamResponse()).prepare(request)
+        while True:
+            await response.write(bytes(2**16))
+
+    gateway = await rig.gateway((upstream := await rig.upstream(endless)).url)
+    gateway.config.timeout_keep_alive = 0.05
+    assert [b"", b""] == [await gateway.raw(start) for start in (b"", b"GET / HTTP/1.1\r\nHost")]
+    gateway.config.timeout_keep_alive = 0.5
+    _, writer = await asyncio.open_connection("127.0.0.1", gateway.port)
+    writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+    await soon(lambda: upstream.requests and not upstream.running)
+    writer.transport.abort()
+
+
+@pytest.mark.parametrize("path", ["/-/queue/", "/-/metrics"])
+async def test_the_dashboard_and_the_metrics_are_for_this_machine_or_the_token(
+    rig: Rig, path: str, monkeypatch
+) -> None:
+    local = await rig.gateway((upstream := await rig.upstream()).url)
+    assert 200 == await local.status(path)
+    assert await local.status(path, "X-Forwarded-For: 192.0.2.7") in (401, 403)
+    monkeypatch.setenv("EZTHROTTLE_PAGE_TOKEN", "t" * 16)
+    guarded = await rig.gateway(upstream.url)
+    assert 200 != await guarded.status(path)
+    assert 200 == await guarded.status(path, f"Authorization: Bearer {'t' * 16}")
+    assert not upstream.requests

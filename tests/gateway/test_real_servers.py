@@ -1,0 +1,151 @@
+"""The command in front of a real llama.cpp, with the openai SDK as it is, and in front of an API in Node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from statistics import median
+
+import aiohttp
+import httpx
+import openai
+import pytest
+
+from loadtests.bench_gateway import EZTHROTTLE, Listening, create_key, gateway, listening
+from tests.helpers import until, unused_port
+
+pytestmark = [pytest.mark.promise, pytest.mark.timed]
+
+QUESTION = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "extra_body": {"ignore_eos": True}}
+# Four database connections, and 50 ms of one for each request.
+NODE_API = """
+let free = 4; const waiting = [];
+const next = () => { while (free && waiting.length) { free--; setTimeout(waiting.shift(), 50); } };
+require("http").createServer((request, response) => {
+  response.setHeader("X-EZTHROTTLE-Customer", request.headers["x-api-key"] ?? "nobody");
+  waiting.push(() => { free++; response.end("done"); next(); });
+  next();
+}).listen(process.argv[1], "127.0.0.1");
+"""
+
+
+def write_model(path: Path, width: int = 256, layers: int = 2) -> None:
+    """Write a Llama with random weights, which can only say letters."""
+    import gguf
+    import numpy as np
+
+    writer, normal = gguf.GGUFWriter(path, "llama"), np.random.default_rng(1).normal
+    sizes = {"context_length": 2048, "embedding_length": width, "feed_forward_length": 4 * width}
+    for name, size in {**sizes, "block_count": layers, "head_count": 8, "layer_norm_rms_eps": 1e-5}.items():
+        getattr(writer, f"add_{name}")(size)
+    tokens = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), *"abcdefghijklmnopqrstuvwxyz"]
+    writer.add_tokenizer_model("llama")
+    writer.add_token_list(tokens)
+    writer.add_token_types([2, 3, 3] + [6] * 256 + [1] * 26)
+    shapes = {"ffn_gate": (4 * width, width), "ffn_up": (4 * width, width), "ffn_down": (width, 4 * width)}
+    shapes |= {f"attn_{name}": (width, width) for name in ("q", "k", "v", "output")}
+    shapes |= {"attn_norm": (width,), "ffn_norm": (width,)}
+    shapes = {f"blk.{layer}.{name}": shape for layer in range(layers) for name, shape in shapes.items()}
+    for name, shape in {**shapes, "token_embd": (len(tokens), width), "output_norm": (width,)}.items():
+        writer.add_tensor(f"{name}.weight", normal(len(shape) == 1, 0.02, shape).astype(np.float32))
+    output = normal(0, 1, (len(tokens), width)).astype(np.float32)
+    output[:-26] = 0
+    writer.add_tensor("output.weight", output)
+    writer.write_header_to_file(), writer.write_kv_data_to_file(), writer.write_tensors_to_file(), writer.close()
+
+
+@pytest.fixture(scope="module")
+def llama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Listening]:
+    if not (binary := os.environ.get("EZTHROTTLE_TEST_LLAMA_SERVER") or shutil.which("llama-server")):
+        pytest.skip("there is no llama.cpp: put llama-server on PATH, or name it in EZTHROTTLE_TEST_LLAMA_SERVER")
+    folder, port = tmp_path_factory.mktemp("llama"), unused_port()
+    write_model(folder / "tiny.gguf")
+    options = "-m tiny.gguf --parallel 4 --threads 1 --threads-http 40 --chat-template chatml".split()
+    with listening(folder, port, binary, "--port", port, *options) as server:
+        until(lambda: httpx.get(f"{server.url}/health").is_success)
+        yield server
+
+
+async def ask(client: openai.AsyncOpenAI, tokens: int) -> tuple[float, int]:
+    """Return the seconds until the first token, and the tokens by the server's own count."""
+    started_at, first_s, timings = time.monotonic(), 0.0, {}
+    async for chunk in await client.chat.completions.create(**QUESTION, max_tokens=tokens, stream=True):
+        first_s, timings = first_s or time.monotonic() - started_at, getattr(chunk, "timings", timings)
+    return first_s, timings["cache_n"] + timings["prompt_n"] + timings["predicted_n"]
+
+
+def client_of(server: Listening, key: str) -> openai.AsyncOpenAI:
+    return openai.AsyncOpenAI(base_url=f"{server.url}/v1", api_key=key, max_retries=0)
+
+
+async def test_a_second_user_of_llama_cpp_is_served_sooner_and_no_throughput_is_lost(llama, tmp_path: Path) -> None:
+    async def beside_a_flood(server: Listening) -> tuple[float, float]:
+        async with client_of(server, keys[0]) as flooder, client_of(server, keys[1]) as second:
+            before_s, flood = llama.cpu_s(), asyncio.gather(*(ask(flooder, 24) for _ in range(30)))
+            await asyncio.sleep(0.3)
+            first_s, _ = await ask(second, 24)
+            await flood
+            return first_s, 31 * 24 / (llama.cpu_s() - before_s)
+
+    keys = [create_key(tmp_path, name) for name in ("anna", "ben")]
+    with gateway(tmp_path, llama.url, "--keys") as ours:
+        rounds = [(*await beside_a_flood(llama), *await beside_a_flood(ours)) for _ in range(3)]
+    direct_s, direct_rate, fair_s, fair_rate = map(median, zip(*rounds, strict=True))
+    print(
+        f"first token {fair_s:.2f} s, direct {direct_s:.2f} s; tokens per CPU second {fair_rate:.0f}, {direct_rate:.0f}"
+    )
+    assert direct_s >= 5 * fair_s
+    assert fair_rate >= 0.9 * direct_rate
+
+
+async def test_200_calls_to_llama_cpp_all_succeed_and_are_charged_its_own_count(llama, tmp_path: Path) -> None:
+    def usage() -> list[tuple[int, int]]:
+        rows = json.loads(subprocess.check_output([*EZTHROTTLE, "usage", "--json"], cwd=tmp_path))
+        return [(row["requests"], row["tokens"]) for row in rows]
+
+    (tmp_path / "ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"')
+    key = create_key(tmp_path, "anna")
+    with gateway(tmp_path, llama.url, "--keys") as ours:
+        async with client_of(ours, key) as client:
+            tokens = sum(count for _, count in await asyncio.gather(*(ask(client, 3) for _ in range(200))))
+            tokens += (await client.chat.completions.create(**QUESTION, max_tokens=5)).usage.total_tokens
+        ours.process.terminate()
+        ours.process.wait(30)
+    assert [(201, tokens)] == usage()
+
+
+@pytest.mark.parametrize("options", [[], ["--slots", 4], None], ids=["nothing set", "slots", "control: direct"])
+async def test_a_quiet_customer_of_a_node_api_is_isolated_from_a_flood(options, tmp_path: Path) -> None:
+    async def latencies_s(name: str, number: int, pause_s: float) -> list[float]:
+        found = []
+        for _ in range(number):
+            started_at = time.monotonic()
+            async with client.get(server.url, headers={"X-API-Key": name}) as response:
+                assert name == "flood" or 200 == response.status
+            found.append(time.monotonic() - started_at)
+            await asyncio.sleep(pause_s)
+        return sorted(found)
+
+    node, port = shutil.which("node") or pytest.skip("there is no node on PATH"), unused_port()
+    with (
+        listening(tmp_path, port, node, "-e", NODE_API, port) as api,
+        gateway(tmp_path, api.url, *options or ()) as ours,
+    ):
+        server = api if options is None else ours
+        async with aiohttp.ClientSession() as client:
+            alone = await latencies_s("quiet", 60, 0.05)
+            flood = asyncio.gather(*(latencies_s("flood", 10_000, 0) for _ in range(60)))
+            beside = await latencies_s("quiet", 10 if options is None else 100, 0.05)
+            flood.cancel()
+            with suppress(asyncio.CancelledError):
+                await flood
+    alone_s, beside_s = (found[len(found) * 9 // 10] for found in (alone, beside))
+    print(f"p90: {alone_s:.3f} s alone, {beside_s:.3f} s beside the flood")
+    assert (options is not None) == (beside_s <= 1.5 * alone_s + 0.05)
