@@ -1,12 +1,13 @@
 """``ezthrottle gateway`` is cheap: at most 10 times the CPU of a plain nginx for a request, 3 times for a chunk.
 
-The upstream is a model server without a model, and the gateway checks keys and counts tokens. It also holds 1,000
+The gateway checks keys, before an API and before a model server, where it also counts tokens. It holds 1,000
 streams in 120 MB, loses no slot to clients that leave at random, and relays 200 MB each way without keeping them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import shutil
 import socket
@@ -35,7 +36,8 @@ _NGINX: Final = """daemon off; master_process off; pid nginx.pid; error_log stde
 http {{ access_log off; client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t;
   scgi_temp_path t; upstream api {{ server 127.0.0.1:{upstream}; keepalive 64; }}
   server {{ listen 127.0.0.1:{port}; location / {{
-    proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection ""; proxy_buffering off; }} }} }}"""
+    proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection "{connection}";
+    proxy_buffering off; }} }} }}"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,13 +122,11 @@ class Model:
 
 
 async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitStack) -> None:
-    model, upstream, port = Model(), unused_port(), unused_port()
+    model, upstream = Model(), unused_port()
     runner = web.ServerRunner(web.Server(model, handler_cancellation=True), shutdown_timeout=0.1)
     await runner.setup()
     stack.push_async_callback(runner.cleanup)
     await web.TCPSite(runner, "127.0.0.1", upstream, backlog=2048).start()
-    (folder / "ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"\nopen_paths = ["/*"]')
-    (folder / "nginx.conf").write_text(_NGINX.format(upstream=upstream, port=port))
     headers, connector = {"X-API-Key": create_key(folder, "anna")}, aiohttp.TCPConnector(limit=0)
     client = await stack.enter_async_context(aiohttp.ClientSession(headers=headers, connector=connector))
 
@@ -136,13 +136,19 @@ async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitSta
     async def post(server: Listening, query: str = "", times: int = 1) -> None:
         for _ in range(times):
             async with client.post(f"{server.url}/v1/completions{query}", data=b"word " * 200) as response:
-                assert response.status == 200 and await response.read()
+                assert response.status == 200, await response.text()
+                await response.read()
 
-    nginx = shutil.which("nginx") or sys.exit("this benchmark needs nginx on the PATH")
-    servers = {"nginx": stack.enter_context(listening(folder, port, nginx, "-p", folder, "-c", "nginx.conf"))}
-    servers["API"] = await start("--keys")
+    def start_nginx(connection: str) -> Listening:
+        nginx, port = shutil.which("nginx") or sys.exit("this benchmark needs nginx on the PATH"), unused_port()
+        (folder / "nginx.conf").write_text(_NGINX.format(upstream=upstream, port=port, connection=connection))
+        return stack.enter_context(listening(folder, port, nginx, "-p", folder, "-c", "nginx.conf"))
+
+    servers = {"nginx, API": start_nginx(""), "gateway, API": await start("--keys")}
     model.is_model = True
-    servers["model server"] = large = await start("--keys", "--slots", plan.streams + 1)
+    (folder / "ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"')
+    servers["nginx, model server"] = start_nginx("close")  # like the gateway, it reuses no connection there
+    servers["gateway, model server"] = large = await start("--keys", "--slots", plan.streams + 1)
     loads = {"request": (8, "", plan.requests // 8, 1, 10), "chunk": (40, f"?events={plan.events}", 1, plan.events, 3)}
     for unit, (clients, query, times, chunks, limit) in loads.items():
         costs_us: dict[str, list[float]] = {name: [] for name in servers}
@@ -151,8 +157,12 @@ async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitSta
             await asyncio.gather(*(post(server, query, times) for _ in range(clients)))
             costs_us[name].append((server.cpu_s() - before_s) * 1e6 / (clients * times * chunks))
         for name, costs in costs_us.items():
-            report.row(f"{unit}, {name}", median(costs), ratio := median(costs) / median(costs_us["nginx"]))
-            if name != "nginx":
+            report.row(
+                f"{unit}, {name}",
+                median(costs),
+                ratio := median(costs) / median(costs_us[name.replace("gateway", "nginx")]),
+            )
+            if name.startswith("gateway"):
                 report.at_most(f"CPU for a {unit} / nginx, {name}", ratio, limit)
 
     async def body():
@@ -168,8 +178,10 @@ async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitSta
     report.exactly("MiB relayed each way", received / 2**20, plan.megabytes)
     report.at_most("growth of memory meanwhile, MB", max(sizes) - sizes[0], 20)
 
-    streams = [asyncio.create_task(post(large, "?events=99&pause=5")) for _ in range(plan.streams)]
-    await soon(lambda: model.running == plan.streams)
+    streams: list[asyncio.Task[None]] = []
+    for number in range(100, plan.streams + 1, 100):
+        streams += [asyncio.create_task(post(large, "?events=99&pause=5")) for _ in range(100)]
+        await soon(lambda number=number: model.running == number)
     report.at_most(f"MB with {plan.streams} open streams", large.megabytes(), 120)
     for stream in streams:
         stream.cancel()
@@ -183,7 +195,8 @@ async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitSta
         await asyncio.gather(*(leave(chance.uniform(0, 0.15)) for _ in range(20)))
     await soon(lambda: not model.running)
     streams = [asyncio.create_task(post(small, "?events=99")) for _ in range(20)]
-    await asyncio.sleep(1.0)
+    await soon(lambda: model.running >= 8)
+    await asyncio.sleep(0.5)
     report.exactly(f"slots of a customer after {plan.leavers} clients have left", model.running, 8)
     for stream in streams:
         stream.cancel()
@@ -195,6 +208,7 @@ def measure(plan: Plan) -> Report:
             await _measure(plan, folder, report, stack)
 
     raise_open_files()
+    logging.getLogger("aiohttp.server").disabled = True  # it reports the clients that leave
     report = Report("CPU time of the proxy's process", "for a", "µs", "÷ nginx", calm=ANYHOW)
     with TemporaryDirectory() as folder:
         asyncio.run(main(Path(folder)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 import click
@@ -49,16 +49,17 @@ def command(*, urls: tuple[str, ...], host: str, port: int, **options: Any) -> N
         relay = proxy.ReverseProxy(servers, options.pop("timeout"), options.pop("max_body") * 2**20)
         async with aclosing(relay):
             gateway = app.Gateway(relay, config, **options)
-            if options["user_header"] and not gateway.provider.config.trusted_proxies:
+            configured = gateway.provider.config
+            if options["user_header"] and not configured.trusted_proxies:
                 raise CommandError("--user-header needs trusted_proxies in the config: the addresses of the front end.")
-            has_limit = gateway.provider.config.max_concurrent
             await gateway.probe()
-            if gateway.serves_models and not (gateway.slots or has_limit):
+            if gateway.serves_models and not (gateway.slots or configured.max_concurrent):
                 raise CommandError("the model server does not tell its slots: pass --slots (OLLAMA_NUM_PARALLEL).")
+            click.echo(f"{host}:{port} -> {', '.join(urls)}; slots: {gateway.provider.config.max_concurrent or 'auto'}")
             await server.make_server(gateway, host, port).serve()
 
     try:
-        with asyncio.Runner(loop_factory=auto_loop_factory()) as runner:
+        with suppress(KeyboardInterrupt), asyncio.Runner(loop_factory=auto_loop_factory()) as runner:
             runner.run(serve())
     except ValueError as error:  # an invalid port in a URL, or a token that is too short
         raise CommandError(str(error)) from None

@@ -67,6 +67,8 @@ class Gateway:
             app = self._queue if scope["type"] == "lifespan" else await self._route(scope)
         except GatewayError as error:
             return await error.respond(scope, send)
+        except KeyStorageError:
+            return await GatewayError(503, "the gateway cannot read its keys; its log says why").respond(scope, send)
         await app(scope, receive, send)
 
     async def _route(self, scope: Scope) -> App:
@@ -138,10 +140,7 @@ async def _allow_preflight(scope: Scope, receive: Receive, send: Send) -> None:
 
 
 def _customer_of(keys: Keyring, headers: HeaderList) -> Customer:
-    try:
-        keys.check()
-    except KeyStorageError:
-        raise GatewayError(503, "the gateway cannot read its API keys; its log says why") from None
+    keys.check()
     key = KEY_PATTERN.search(b" ".join([value for name, value in headers if name in forwarding.KEY_HEADERS]))
     if key is None or (customer := keys.customer(key[0].decode())) is None:
         raise GatewayError(401, "send a valid API key as a bearer token, or as X-API-Key")

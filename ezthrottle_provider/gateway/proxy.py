@@ -123,7 +123,7 @@ async def _relay_websocket(scope: Scope, receive: Receive, send: Send, upstream:
             while (message := await receive())["type"] != "websocket.disconnect":
                 if (data := message.get("text", message.get("bytes"))) is not None:
                     await (socket.send_str(data) if isinstance(data, str) else socket.send_bytes(data))
-            await socket.close(code=_CLOSE_CODES.get(message["code"], message["code"]))
+            await socket.close(code=_CLOSE_CODES.get(message["code"]) or message["code"])
 
     headers = [(name.decode(), value.decode(errors="replace")) for name, value in scope["headers"]]
     protocols = [one.strip() for name, value in headers if name == "sec-websocket-protocol" for one in value.split(",")]

@@ -56,5 +56,6 @@ def make_server(gateway: Gateway, host: str, port: int) -> uvicorn.Server:
     with suppress(ValueError):  # a stream takes two descriptors, and the usual limit is 1,024
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     options: dict[str, Any] = dict.fromkeys(("proxy_headers", "server_header", "date_header", "access_log"), False)
+    options["log_level"] = "warning"  # below it, uvicorn logs the URLs of WebSockets, which may hold a key
     options |= {"timeout_keep_alive": 75, "timeout_graceful_shutdown": 60}  # load balancers keep connections for 60 s
     return uvicorn.Server(uvicorn.Config(gateway, host, port, http=BoundedProtocol, log_config=None, **options))

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from math import inf
 from typing import Any, Final
 
-import aiohttp
-from aiohttp.connector import Connection
+from aiohttp import ClientError, ClientRequest, ClientResponse, ClientSession, ClientTimeout, DummyCookieJar
+from aiohttp.connector import Connection, TCPConnector
 from yarl import URL
 
 from .forwarding import GatewayError
 
-_CONNECT_TIMEOUT: Final = aiohttp.ClientTimeout(sock_connect=3.0)
+_CONNECT_TIMEOUT: Final = ClientTimeout(sock_connect=10.0)
 _AVOID_S: Final = 2.0  # for so long, an upstream that took no connection is the last choice
 _MAX_IDLE_S: Final = 1.0  # servers close an idle connection after 2 s or more; a request sent just then would be lost
 
@@ -26,15 +26,14 @@ class Upstream:
 
     def __init__(self, url: str) -> None:
         self.url, self.slots, self.running, self.failed_at = url, 0, 0, -inf  # 0 slots: it does not tell them
-        self.connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=_MAX_IDLE_S)
-        jar = aiohttp.DummyCookieJar()
-        self.session = aiohttp.ClientSession(connector=self.connector, cookie_jar=jar, middlewares=[_shake_hands])
-        self._template = aiohttp.ClientRequest("GET", URL(url), loop=asyncio.get_running_loop())  # for the connector
+        self.connector = TCPConnector(limit=0, keepalive_timeout=_MAX_IDLE_S)
+        self.session = ClientSession(connector=self.connector, cookie_jar=DummyCookieJar(), middlewares=[_shake_hands])
+        self._template = ClientRequest("GET", URL(url), loop=asyncio.get_running_loop())  # for the connector
         self.host = self._template.headers["host"].encode()
 
     async def open(self) -> Connection | None:
         """Return an idle or a new connection; None if the upstream accepts none."""
-        with suppress(OSError, aiohttp.ClientError):
+        with suppress(OSError, ClientError):
             for _ in range(3):
                 connection = await self.connector.connect(self._template, [], _CONNECT_TIMEOUT)
                 if connection.protocol is not None and not connection.protocol.should_close:
@@ -57,17 +56,17 @@ class Upstream:
                 with suppress(AttributeError, ValueError):
                     return (await reply.json()).get(field) if reply.content_type == "application/json" else None
 
-        with suppress(OSError, aiohttp.ClientError):
+        with suppress(OSError, ClientError):
             async with asyncio.timeout(timeout_s):
                 self.slots = slots if isinstance(slots := await get("/props", "total_slots"), int) else 0  # llama.cpp
                 return bool(self.slots or await get("/v1/models", "object") == "list")
         return None
 
 
-async def _shake_hands(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+async def _shake_hands(request: ClientRequest, send: Callable[..., Awaitable[ClientResponse]]) -> ClientResponse:
     """Send the handshake of a WebSocket. After a failure or a redirect, the session would send it again."""
     status = 0
-    with suppress(OSError, aiohttp.ClientError):
+    with suppress(OSError, ClientError):
         if (status := (response := await send(request)).status) == 101:
             return response
         response.close()

@@ -8,7 +8,7 @@ from posixpath import normpath
 from urllib.parse import unquote
 
 import pytest
-from aiohttp import web
+from aiohttp import WSServerHandshakeError, web
 
 from ezthrottle_provider.gateway.forwarding import GatewayError, check_request
 from ezthrottle_provider.server.keys import Keyring
@@ -129,14 +129,18 @@ async def test_the_gateways_key_is_passed_on_nowhere(rig: Rig, keys: Keyring, mo
     assert key not in str([one.raw_headers for one in upstream.requests])
 
 
-async def test_nothing_without_a_key_reaches_the_upstream(rig: Rig, keys: Keyring) -> None:
+async def test_nothing_without_a_key_reaches_the_upstream(rig: Rig, keys: Keyring, caplog) -> None:
+    caplog.set_level("INFO")
     (entry, revoked), (_, key) = keys.create("anna"), keys.create("ben")
     keys.revoke(entry.id)
     gateway = await rig.gateway((upstream := await rig.upstream()).url, keys=keys, config={"enabled": False})
     for target, *headers in [["/"], ["/health"], [f"/?key={key}"], ["/", f"X-API-Key: {revoked}"]]:
         assert 401 == await gateway.status(target, *headers)
     assert 204 == await gateway.status("/", "Access-Control-Request-Method: POST", method="OPTIONS")
+    with pytest.raises(WSServerHandshakeError, match="401"):
+        await gateway.client.ws_connect(f"/?key={key}")
     assert not upstream.requests
+    assert key not in caplog.text
 
 
 async def test_headers_and_bodies_have_limits(rig: Rig) -> None:

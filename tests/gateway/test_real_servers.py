@@ -88,10 +88,10 @@ def client_of(server: Listening, key: str) -> openai.AsyncOpenAI:
 async def test_a_second_user_of_llama_cpp_is_served_sooner_and_no_throughput_is_lost(llama, tmp_path: Path) -> None:
     async def beside_a_flood(server: Listening) -> tuple[float, float]:
         async with client_of(server, keys[0]) as flooder, client_of(server, keys[1]) as second:
-            before_s, flood = llama.cpu_s(), asyncio.gather(*(ask(flooder, 24) for _ in range(30)))
-            await asyncio.sleep(0.3)
+            before_s, flood = llama.cpu_s(), [asyncio.create_task(ask(flooder, 24)) for _ in range(30)]
+            await asyncio.wait(flood, return_when=asyncio.FIRST_COMPLETED)  # by then all have been sent
             first_s, _ = await ask(second, 24)
-            await flood
+            await asyncio.gather(*flood)
             return first_s, 31 * 24 / (llama.cpu_s() - before_s)
 
     keys = [create_key(tmp_path, name) for name in ("anna", "ben")]
