@@ -11,7 +11,7 @@ from ezthrottle_provider.inbound.quotas.usage_db import UsageRow, UsageWriter, _
 def unwritten_rows(writer: UsageWriter, prices: Mapping[str, float] | None = None) -> list[UsageRow]:
     """Return the usage that has not been written to the file."""
     with writer._lock:
-        usage = sorted((*key, requests, over) for key, (requests, over) in writer._usage.items() if requests)
+        usage = sorted((*key, *counts) for key, counts in writer._usage.items() if counts[0])
     return [_priced_row(prices or {}, *row) for row in usage]
 
 

@@ -1,0 +1,4 @@
+"""``ezthrottle gateway``: the ASGI middleware around a reverse proxy. An *upstream* is a server behind it.
+
+Reading order: ``app``, ``forwarding``, ``proxy``, ``upstreams``, ``models``, ``server``.
+"""
