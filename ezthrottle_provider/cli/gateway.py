@@ -40,7 +40,7 @@ def command(*, urls: tuple[str, ...], host: str, port: int, **options: Any) -> N
         raise click.BadParameter("write it as http://127.0.0.1:8080, without a path or a password", param_hint="URL")
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     config = find_config_file(options.pop("config"))
-    keys = options["keys"] = open_keyrings(config)[-1] if options["keys"] else None
+    keys = options["keys"] = [*open_keyrings(config)][-1] if options["keys"] else None
     if keys is not None and not keys.entries():
         raise CommandError("there is no API key yet. Create one with `ezthrottle keys create NAME`.")
 

@@ -54,19 +54,30 @@ def test_a_missing_extra_is_named_in_one_line(monkeypatch: pytest.MonkeyPatch) -
 
 def test_gateways_on_one_redis_share_keys_and_revocations(store_server: RedisServer, monkeypatch) -> None:
     def valid() -> list[bool]:
-        return [open_keyrings(None)[-1].customer(key) is not None for key in (early[1], late[1])]
+        return [[*open_keyrings(None)][-1].customer(key) is not None for key in (early[1], late[1])]
 
     early = ezthrottle("keys create anna").stdout.split()
     for name, value in {"REDIS_URL": store_server.url, "NAMESPACE": store_server.fresh_namespace()}.items():
         monkeypatch.setenv(f"EZTHROTTLE_{name}", value)
     late, first_folder = ezthrottle("keys create ben").stdout.split(), Path.cwd()
-    assert 2 == len(open_keyrings(None)[0].entries())  # where `ezthrottle serve` looks
+    assert 2 == len(next(open_keyrings(None)).entries())  # where `ezthrottle serve` looks
     Path("other").mkdir()
     monkeypatch.chdir("other")
     assert [True, True] == valid()
     assert 0 == ezthrottle(f"keys revoke {early[3]}").exit_code
     monkeypatch.chdir(first_folder)
     assert [False, True] == valid()
+    assert None is next(open_keyrings(None)).customer(early[1])
+
+
+def test_keys_are_created_and_revoked_for_the_server_while_redis_is_down(closed_url: str, monkeypatch) -> None:
+    monkeypatch.setenv("EZTHROTTLE_REDIS_URL", closed_url.replace("http", "redis").rstrip("/"))
+    created = ezthrottle("keys create anna")
+    _, key, _, key_id = created.stdout.split()
+    assert (0, True) == (created.exit_code, "Warning: gateways" in created.stderr)
+    assert key_id in ezthrottle("keys list").stdout
+    assert 2 == ezthrottle(f"keys revoke {key_id}").exit_code, "the gateways still accept it"
+    assert None is next(open_keyrings(None)).customer(key)
 
 
 def test_usage_has_a_column_for_tokens_once_there_are_some() -> None:

@@ -61,18 +61,19 @@ def open_client(
     return EZThrottle(config=outbound_config(config_path, store=store, grace=grace), idle=idle)
 
 
-def open_keyrings(config_path: str | None, store: str | None = None) -> list[Keyring]:
-    """Return the API keys of the job store, and then their copy in ``redis_url``, if any, which gateways share."""
+def open_keyrings(config_path: str | None, store: str | None = None) -> Iterator[Keyring]:
+    """Yield the job store's API keys, then their updated copy in ``redis_url``, if any, which gateways share."""
     from ezthrottle_provider.server.key_storage import key_storage_of
     from ezthrottle_provider.server.keys import Keyring
 
     config = outbound_config(config_path, store=store)
-    keyrings = [Keyring(key_storage_of(config))]
+    yield (own := Keyring(key_storage_of(config)))  # before Redis is asked, so that its outage delays no revocation
     if not (store or config.in_redis) and (redis := load_app_config(config_path)[1]) is not None:
         shared = load_outbound({}, environ={}, store=redis.url, namespace=redis.config.namespace, plaintext=True)
-        keyrings.append(Keyring(key_storage_of(shared)))
-        keyrings[1].merge(keyrings[0].entries())
-    return keyrings
+        (copy := Keyring(key_storage_of(shared))).merge(own.entries())
+        own_ids = {one.id for one in own.entries()}  # `serve` reads only these, which another machine may have revoked
+        own.merge([one for one in copy.entries() if one.id in own_ids])
+        yield copy
 
 
 @dataclass(frozen=True, slots=True)
