@@ -65,6 +65,8 @@ class UsageReader:
 
     def _split(self, data: bytes) -> None:
         event = self._event
+        if not event and data.endswith(b"\n\n") and max(map(data.find, _MARKERS)) < 0:
+            return  # whole events without usage, as in nearly every chunk of a stream
         event += data
         del event[_EDGE_BYTES:-_EDGE_BYTES]
         start = len(event) - len(data) - 2  # the end of an event may have begun in the previous chunk

@@ -28,7 +28,7 @@ class GatewayError(Exception):
 
     async def respond(self, scope: Scope, send: Send) -> None:
         (status, detail), kind = self.args, "http.response." if scope["type"] == "http" else "websocket.http.response."
-        headers = [(b"content-type", PROBLEM_JSON)] + [(b"www-authenticate", b"Bearer")] * (status == 401)
+        headers = [(b"content-type", PROBLEM_JSON), *([(b"www-authenticate", b"Bearer")] if status == 401 else ())]
         await send({"type": kind + "start", "status": status, "headers": headers})
         await send({"type": kind + "body", "body": json.dumps({"status": status, "detail": detail}).encode()})
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import string
 import time
+from collections.abc import Awaitable
 from typing import Final
 
 from ezthrottle_provider.inbound.middleware.asgi import App
@@ -38,7 +39,7 @@ class TokenMeter:
             guess += min(len(chunk) // 4, 2 * len(chunk.translate(None, _BASE64)))
             return message
 
-        async def read_response(message: Message) -> None:
+        def read_response(message: Message) -> Awaitable[None]:
             nonlocal events, is_due
             is_due &= message.get("status", 200) < 300
             reader.feed(chunk := message.get("body", b""))
@@ -46,7 +47,7 @@ class TokenMeter:
             if is_due and "body" in message and not message.get("more_body"):  # with this message the queue charges
                 is_due = False
                 charge(is_complete=True)
-            await send(message)
+            return send(message)
 
         def charge(*, is_complete: bool) -> None:
             (prompt, output, _), elapsed_s = reader.finish() or (0, 0, 0), time.monotonic() - started_at

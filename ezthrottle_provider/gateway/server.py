@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 from contextlib import suppress
 from typing import Any
 
@@ -53,7 +52,9 @@ class BoundedProtocol(HttpToolsProtocol):
 
 
 def make_server(gateway: Gateway, host: str, port: int) -> uvicorn.Server:
-    with suppress(ValueError):  # a stream takes two descriptors, and the usual limit is 1,024
+    with suppress(ImportError, ValueError):  # a stream takes two descriptors, and the usual limit is 1,024
+        import resource  # not on Windows
+
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     options: dict[str, Any] = dict.fromkeys(("proxy_headers", "server_header", "date_header", "access_log"), False)
     options["log_level"] = "warning"  # below it, uvicorn logs the URLs of WebSockets, which may hold a key
