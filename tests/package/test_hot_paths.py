@@ -26,15 +26,15 @@ QUOTA = {"tiers": {"default": {"quota": "1000000/day"}}}
 
 
 @contextmanager
-def counting_calls(*, in_new_threads=False):
-    """Count calls by function, in this thread and perhaps in those that start meanwhile. A resumed coroutine counts again."""
+def counting_calls():
+    """Count calls by function, in this thread and in those that start meanwhile. A resumed coroutine counts again."""
     calls = Counter()
 
     def count(frame, event, argument):
         if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
             calls[frame.f_code] += 1
 
-    threading.setprofile(count if in_new_threads else None)
+    threading.setprofile(count)
     sys.setprofile(count)
     try:
         yield calls
@@ -44,8 +44,9 @@ def counting_calls(*, in_new_threads=False):
 
 
 def calls_each(calls):
-    """Return the calls that are made every time, without those of timers and samples. The fake clock is left out."""
-    return sum(int(count / TIMES + 0.1) for code, count in calls.items() if "testing" not in code.co_filename)
+    """Return the calls that are made every time: not those of timers, of the monitor's samples or of the fake clock."""
+    own = (count for code, count in calls.items() if Path(code.co_filename).parent.name not in ("monitor", "testing"))
+    return sum(int(count / TIMES + 0.1) for count in own)
 
 
 def asgi_app(*, names_customer=False, awaits=False, **options):
@@ -112,11 +113,7 @@ def test_a_job(tmp_path):
     # One call at a time, so that no two jobs share a commit.
     options = {"allow_private": True, "rps": 1_000_000, "destinations": {"127.0.0.1": {"max_concurrent": 1}}}
     store = f"sqlite:///{tmp_path}/jobs.db"
-    with (
-        api() as destination,
-        counting_calls(in_new_threads=True) as calls,
-        EZThrottle(store=store, **options) as client,
-    ):
+    with api() as destination, counting_calls() as calls, EZThrottle(store=store, **options) as client:
         client.submit_many([{"url": destination.url} for _ in range(TIMES)])
         until(lambda: len(destination.calls) == TIMES)
     assert 50 < calls_each(calls) <= 230
