@@ -1,9 +1,9 @@
 """What the middleware costs a request that nothing delays, beside two popular limiters that have no queue.
 
 Direct ASGI calls, no server: a Starlette app with one route, bare and behind each limiter, in one process. The legs
-take turns, and the figure of a leg is the median of its rounds less that of the bare app. Ours shows its headers, with
-the default families; asgi-ratelimit has its memory backend; slowapi is its ASGI middleware without headers, which is
-its cheapest. Other legs are printed only: trusted keys, and the smallest ASGI app there is, bare and behind ours.
+take turns, and the figure of a leg is the median of its rounds less that of the bare app. Ours has nothing set, so it
+sends its default headers; in a second leg the handler also calls ``set_customer``. asgi-ratelimit has its memory
+backend and sends no headers; slowapi is its ASGI middleware without headers, which is its cheapest.
 
     python -m loadtests.bench_middleware_cost [--quick] [--rounds 9]
 """
@@ -16,7 +16,12 @@ from typing import Any
 
 from ratelimit import RateLimitMiddleware, Rule
 from ratelimit.backends.simple import MemoryBackend
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
 
+from ezthrottle_provider import set_customer
 from loadtests.harness.calls import UNREACHED, slowapi_app, starlette_app, time_calls
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
@@ -24,8 +29,8 @@ from starlette_ezthrottle import FairQueueMiddleware
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
-_MOST_OF_ASGI_RATELIMIT = 1.25
-_MOST_OF_SLOWAPI = 0.2
+_MOST_OF_PEERS = {"asgi-ratelimit": 0.8, "slowapi": 0.12}
+_OURS = ("nothing set", "set_customer")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,22 +51,21 @@ def measure(plan: Plan) -> Report:
     report = Report("µs per call", "app", "median", "overhead")
     taken = time_calls(_apps(), rounds=plan.rounds, calls=plan.calls, warm_up=plan.calls // 10)
     us = {name: median(rounds) for name, rounds in taken.items()}
-    cost = {name: us[name] - us["bare minimum" if "minimum" in name else "bare"] for name in us}
+    cost = {name: us[name] - us["bare"] for name in us}
     for name in us:
         report.row(name, us[name], cost[name])
-    report.at_most("beside_asgi_ratelimit", cost["ours"] / cost["asgi-ratelimit"], _MOST_OF_ASGI_RATELIMIT * plan.slack)
-    report.at_most("beside_slowapi", cost["ours"] / cost["slowapi"], _MOST_OF_SLOWAPI * plan.slack)
-    report.figures(overhead_us={name: round(value, 2) for name, value in cost.items()}, bare_us=round(us["bare"], 2))
+    for name in _OURS:
+        for peer, limit in _MOST_OF_PEERS.items():
+            report.at_most(f"{name}: added time ÷ that of {peer}", cost[name] / cost[peer], limit * plan.slack)
     return report
 
 
 def _apps() -> dict[str, Any]:
-    ours = {"identify": "header:x-api-key", "max_concurrent": 32}
     return {
         "bare": starlette_app(),
-        "ours": FairQueueMiddleware(starlette_app(), **ours),
-        "ours, trusted keys": FairQueueMiddleware(starlette_app(), trust_keys=True, **ours),
-        "ours, one family of headers": FairQueueMiddleware(starlette_app(), headers=["ezthrottle"], **ours),
+        "nothing set": FairQueueMiddleware(starlette_app()),
+        "set_customer": FairQueueMiddleware(Starlette(routes=[Route("/x", _naming_endpoint)])),
+        "a fixed limit": FairQueueMiddleware(starlette_app(), max_concurrent=32),
         "asgi-ratelimit": RateLimitMiddleware(
             starlette_app(),
             authenticate=_authenticate,
@@ -70,8 +74,6 @@ def _apps() -> dict[str, Any]:
         ),
         "slowapi": slowapi_app(),
         "slowapi, with headers": slowapi_app(headers=True),
-        "bare minimum": _minimum,
-        "ours around the minimum": FairQueueMiddleware(_minimum, **ours),
     }
 
 
@@ -79,9 +81,9 @@ async def _authenticate(scope: Any) -> tuple[str, str]:
     return "acme", "default"
 
 
-async def _minimum(scope: Any, receive: Any, send: Any) -> None:
-    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"2")]})
-    await send({"type": "http.response.body", "body": b"ok"})
+async def _naming_endpoint(request: Request) -> PlainTextResponse:
+    set_customer(request, "acme")
+    return PlainTextResponse("ok")
 
 
 if __name__ == "__main__":
