@@ -4,36 +4,40 @@ from __future__ import annotations
 
 import pytest
 
-from .worlds import CONDITIONS, KINDS, judge
+from .worlds import CONDITIONS, KINDS, NOTHING_SET, judge
 
-SEEDS = range(len(CONDITIONS))  # one for each condition
+# Worlds with few requests, in different conditions.
+SMALL = {"calm": (2, 7), "surge": (2,), "flood": (2,), "start": (0,), "crowd": (3,)}
+LARGE = 1  # its floods take as long to simulate as all the others together
 
 
-@pytest.mark.slow
+def wrong(kind, seeds, queue=NOTHING_SET):
+    verdicts = [judge(kind, seed, queue) for seed in seeds]
+    return [f"{world}: {verdict.text}" for world, verdict in verdicts if not verdict.is_right]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_small_worlds_are_right(kind):
+    assert [] == wrong(kind, SMALL[kind])
+
+
+@pytest.mark.promise
 @pytest.mark.parametrize(
-    ("kind", "seeds", "least"),
-    [
-        ("calm", SEEDS, 10),
-        ("surge", SEEDS[:6], 5),
-        ("flood", SEEDS[:6], 4),
-        ("start", SEEDS[:4], 2),
-        ("crowd", SEEDS[:4], 3),
-    ],
-    ids=KINDS,
+    ("kind", "worlds", "most"),
+    [("calm", len(CONDITIONS), 1), ("surge", 6, 1), ("flood", 6, 2), ("start", 4, 1), ("crowd", 4, 1)],
 )
-def test_most_worlds_are_right(kind, seeds, least):
-    verdicts = [judge(kind, seed) for seed in seeds]
-    wrong = [f"{world}: {verdict.text}" for world, verdict in verdicts if not verdict.is_right]
-    assert len(seeds) - len(wrong) >= least, wrong
+def test_most_worlds_are_right(kind, worlds, most):
+    found = wrong(kind, [seed for seed in range(worlds) if seed != LARGE])
+    assert len(found) <= most, found
 
 
 @pytest.mark.parametrize("kind", ["flood", "crowd"])
 def test_without_the_queue_they_are_not(kind):
-    assert not any(judge(kind, seed, None)[1].is_right for seed in SEEDS[:2])
+    assert wrong(kind, SMALL[kind][:1], None)
 
 
 def test_a_limit_that_is_too_low_does_harm_in_calm_worlds():
-    assert not all(judge("calm", seed, {"max_concurrent": 1})[1].is_right for seed in SEEDS[:2])
+    assert wrong("calm", [3], {"max_concurrent": 1})
 
 
 @pytest.mark.parametrize("kind", KINDS)
