@@ -197,6 +197,8 @@ def mean_s(requests):
 class _Process(Simulation._process_class):
     """Also records when each request reaches the fair queue, and how the queue names its customer."""
 
+    is_monitored = True
+
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
         self.entered, self.names = [], {}
