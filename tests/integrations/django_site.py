@@ -1,13 +1,13 @@
 """A Django project as servers load it, with async views under ASGI; ``/state`` says what its process knows.
 
-``/work?s`` takes so many seconds, ``/stream?s`` as many for each of its three chunks. The rest of the config comes from
-the environment.
+Between ``/hold`` and ``/release``, ``/work`` does not end and ``/stream`` stops after its first chunk. The rest of the
+config comes from the environment.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
+import threading
 
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
@@ -22,20 +22,28 @@ CHUNK = b"x" * 20_000
 
 settings.configure(
     ALLOWED_HOSTS=["*"],
-    EZTHROTTLE={"max_concurrent": 2, "trust_keys": True},
+    EZTHROTTLE={"max_concurrent": 2, "max_wait": 60, "trust_keys": True},
     INSTALLED_APPS=["django_ezthrottle"],
     MIDDLEWARE=["django_ezthrottle.middleware.FairQueueMiddleware", "django.middleware.common.CommonMiddleware"],
     ROOT_URLCONF=__name__,
 )
+released = threading.Event()
+released.set()
+
+
+@exempt
+def switch(request: HttpRequest) -> HttpResponse:
+    (released.clear if request.path == "/hold" else released.set)()
+    return HttpResponse()
 
 
 def work(request: HttpRequest) -> HttpResponse:
-    time.sleep(float(request.META["QUERY_STRING"]))
+    released.wait()
     return HttpResponse("done\n")
 
 
 async def work_async(request: HttpRequest) -> HttpResponse:
-    await asyncio.sleep(float(request.META["QUERY_STRING"]))
+    await asyncio.to_thread(released.wait)
     return HttpResponse("done\n")
 
 
@@ -43,7 +51,7 @@ def stream(request: HttpRequest) -> StreamingHttpResponse:
     def chunks():
         for _ in range(3):
             yield CHUNK
-            time.sleep(float(request.META["QUERY_STRING"]))
+            released.wait()
 
     return StreamingHttpResponse(chunks())
 
@@ -52,7 +60,7 @@ async def stream_async(request: HttpRequest) -> StreamingHttpResponse:
     async def chunks():
         for _ in range(3):
             yield CHUNK
-            await asyncio.sleep(float(request.META["QUERY_STRING"]))
+            await asyncio.to_thread(released.wait)
 
     return StreamingHttpResponse(chunks())
 
@@ -69,7 +77,7 @@ def state(request: HttpRequest) -> HttpResponse:
     return JsonResponse({"in_flight": pool.in_flight, "waiting": pool.waiting, "threads": threads})
 
 
-urlpatterns = [path("broken", broken), path("state", state)]
+urlpatterns = [path("broken", broken), path("state", state), path("hold", switch), path("release", switch)]
 
 
 def wsgi():
@@ -82,5 +90,5 @@ def wsgi():
 def asgi():
     from django.core.asgi import get_asgi_application
 
-    urlpatterns.extend([path("work", work_async), path("stream", stream_async), path("sync", work)])
+    urlpatterns.extend([path("work", work_async), path("stream", stream_async)])
     return get_asgi_application()

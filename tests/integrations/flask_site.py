@@ -1,13 +1,13 @@
 """A Flask app as servers load it; ``/state`` says what its process knows.
 
-``/work?s`` takes so many seconds, ``/stream?s`` as many for each of its three chunks. The rest of the config comes from
-the environment.
+Between ``/hold`` and ``/release``, ``/work`` does not end and ``/stream`` stops after its first chunk. The rest of the
+config comes from the environment.
 """
 
 from __future__ import annotations
 
 import os
-import time
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,18 +20,24 @@ __all__ = ["app"]
 CHUNK = b"x" * 20_000
 
 app = Flask(__name__)
-queue = FairQueue(app, max_concurrent=2, trust_keys=True)
+queue = FairQueue(app, max_concurrent=2, max_wait=60, trust_keys=True)
 served: list[None] = []  # one for each request that reached ``work``
+released = threading.Event()
+released.set()
 
 
-def seconds() -> float:
-    return float(request.query_string)
+@app.get("/hold")
+@app.get("/release")
+@queue.exempt
+def switch() -> str:
+    (released.clear if request.path == "/hold" else released.set)()
+    return ""
 
 
 @app.get("/work")
 def work() -> str:
     served.append(None)
-    time.sleep(seconds())
+    released.wait()
     return "done\n"
 
 
@@ -40,7 +46,7 @@ def stream() -> Response:
     def chunks() -> Iterator[bytes]:
         for _ in range(3):
             yield CHUNK
-            time.sleep(seconds())
+            released.wait()
 
     return Response(stream_with_context(chunks()))
 

@@ -10,14 +10,15 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from ezthrottle_provider.testing import RedisServer
 from tests.helpers import ROOT
+from tests.marks import promised_except
 
 SITE = "tests.integrations.django_site"
 GTHREAD = ["gunicorn", "--worker-class", "gthread", "--threads", "16", "--bind", "127.0.0.1:{port}", f"{SITE}:wsgi()"]
@@ -49,6 +50,15 @@ class Server:
         while (state := self.state()) != expected and time.monotonic() < give_up_at:
             time.sleep(0.02)
         return state
+
+    @contextlib.contextmanager
+    def holding(self) -> Iterator[None]:
+        """Let no view end meanwhile."""
+        self.ask("/hold")
+        try:
+            yield
+        finally:
+            self.ask("/release")
 
     def open(self, path: str) -> socket.socket:
         """Ask, and leave it to the caller to read or to hang up."""
@@ -87,62 +97,60 @@ def served(command: list[str], port: int, **environment: str) -> Iterator[Server
     assert "Error:" not in unexpected, output
 
 
-@pytest.fixture(scope="module", params=[GTHREAD, UVICORN], ids=["gunicorn gthread", "uvicorn"])
+@pytest.fixture(
+    scope="module", params=promised_except([GTHREAD, UVICORN], UVICORN), ids=["gunicorn gthread", "uvicorn"]
+)
 def server(request: pytest.FixtureRequest, shared_port: int) -> Iterator[Server]:
     with served(request.param, shared_port) as server:
         yield server
 
 
 def test_two_run_and_the_others_wait_for_them(server: Server) -> None:
-    answers: list[int] = []
-    threads = [threading.Thread(target=lambda: answers.append(server.ask("/work?1")[0])) for _ in range(5)]
-    for thread in threads:
-        thread.start()
-    assert {"in_flight": 2, "waiting": 3} == server.settles(in_flight=2, waiting=3)
-    for thread in threads:
-        thread.join()
-    assert [200] * 5 == answers
-    assert REST == server.state()
+    with ThreadPoolExecutor(5) as pool, server.holding():
+        answers = [pool.submit(server.ask, "/work") for _ in range(5)]
+        assert {"in_flight": 2, "waiting": 3} == server.settles(in_flight=2, waiting=3)
+    assert [200] * 5 == [answer.result()[0] for answer in answers]
+    assert REST == server.settles(**REST)
 
 
 def test_a_stream_has_its_slot_until_its_end_and_a_broken_view_gives_it_back(server: Server) -> None:
-    with server.open("/stream?0.2") as connection:
-        connection.recv(1_000)
-        assert 1 == server.state()["in_flight"]
+    with contextlib.ExitStack() as stack:
+        with server.holding():
+            stack.enter_context(server.open("/stream")).recv(1_000)
+            assert 1 == server.state()["in_flight"]
         assert REST == server.settles(**REST)
     status, headers, _ = server.ask("/broken")
     assert 500 == status
     assert "x-ezthrottle-rps" in headers
-    assert REST == server.state()
-
-
-@pytest.mark.parametrize("path", ["/work?1", "/stream?0.1"])
-def test_who_hangs_up_leaves_nothing_behind(server: Server, path: str) -> None:
-    connections = [server.open(path) for _ in range(6)]
-    assert {"in_flight": 2, "waiting": 4} == server.settles(in_flight=2, waiting=4)
-    for connection in connections:
-        connection.close()
     assert REST == server.settles(**REST)
 
 
-def test_the_threads_of_the_server_are_known(free_port: int) -> None:
-    with served([*GTHREAD, "--preload"], free_port) as server:
-        assert 16 == json.loads(server.ask("/state")[2])["threads"]
+@pytest.mark.parametrize("path", ["/work", "/stream"])
+def test_who_hangs_up_leaves_nothing_behind(server: Server, path: str) -> None:
+    with server.holding():
+        connections = [server.open(path) for _ in range(6)]
+        assert {"in_flight": 2, "waiting": 4} == server.settles(in_flight=2, waiting=4)
+        for connection in connections:
+            connection.close()
+    assert REST == server.settles(**REST)
 
 
-@pytest.mark.slow
-def test_forked_workers_share_and_the_command_shows_them(free_port: int, store_server: RedisServer) -> None:
+@pytest.mark.promise
+def test_forked_workers_know_their_threads_and_the_command_shows_them(
+    free_port: int, store_server: RedisServer
+) -> None:
     shared = {
         "EZTHROTTLE_REDIS_URL": store_server.url,
         "EZTHROTTLE_SECRET": "s" * 32,
         "EZTHROTTLE_NAMESPACE": store_server.fresh_namespace(),
     }
     with served([*GTHREAD, "--preload", "--workers", "2"], free_port, **shared) as server:
+        assert 16 == json.loads(server.ask("/state")[2])["threads"]
         give_up_at = time.monotonic() + PATIENCE_S
         processes: list[dict[str, object]] = []
         while len(processes) < 2 and time.monotonic() < give_up_at:
             for _ in range(10):
-                server.ask("/work?0.01")
+                server.ask("/work")
             processes = status(shared)["processes"]
         assert 2 == len(processes)
 

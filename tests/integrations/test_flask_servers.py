@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
@@ -19,6 +20,7 @@ from ezthrottle_provider.testing import RedisServer
 from flask_ezthrottle import FairQueue
 from tests.helpers import ROOT
 from tests.integrations.test_django_servers import PATIENCE_S, REST, Server, served
+from tests.marks import promised_except
 
 SITE = "tests.integrations.flask_site"
 GUNICORN = ["gunicorn", "--bind", "127.0.0.1:{port}", f"{SITE}:app"]
@@ -29,7 +31,7 @@ SERVERS = {
 }
 
 
-@pytest.fixture(scope="module", params=SERVERS)
+@pytest.fixture(scope="module", params=promised_except(SERVERS, "gunicorn (gthread)"))
 def server(request: pytest.FixtureRequest, shared_port: int) -> Iterator[Server]:
     command, threads = SERVERS[request.param]
     with served(command, shared_port) as server:
@@ -44,21 +46,18 @@ def known(server: Server) -> dict[str, object]:
 
 
 def test_two_run_and_the_others_wait_for_them(server: Server) -> None:
-    answers: list[int] = []
-    threads = [threading.Thread(target=lambda: answers.append(server.ask("/work?1")[0])) for _ in range(5)]
-    for thread in threads:
-        thread.start()
-    assert {"in_flight": 2, "waiting": 3} == server.settles(in_flight=2, waiting=3)
-    for thread in threads:
-        thread.join()
-    assert [200] * 5 == answers
+    with ThreadPoolExecutor(5) as pool, server.holding():
+        answers = [pool.submit(server.ask, "/work") for _ in range(5)]
+        assert {"in_flight": 2, "waiting": 3} == server.settles(in_flight=2, waiting=3)
+    assert [200] * 5 == [answer.result()[0] for answer in answers]
     assert REST == server.settles(**REST)
 
 
 def test_streams_files_and_errors_give_their_slot_back(server: Server) -> None:
-    with server.open("/stream?0.2") as connection:
-        connection.recv(1_000)
-        assert 1 == server.state()["in_flight"]
+    with contextlib.ExitStack() as stack:
+        with server.holding():
+            stack.enter_context(server.open("/stream")).recv(1_000)
+            assert 1 == server.state()["in_flight"]
         assert REST == server.settles(**REST)
     assert b'"""A Flask app' == server.ask("/file")[2][:14]
     status, headers, _ = server.ask("/broken")
@@ -67,23 +66,26 @@ def test_streams_files_and_errors_give_their_slot_back(server: Server) -> None:
     assert REST == server.settles(**REST)
 
 
-@pytest.mark.parametrize("path", ["/work?1", "/stream?0.1"])
+@pytest.mark.parametrize("path", ["/work", "/stream"])
 def test_who_hangs_up_leaves_nothing_behind(server: Server, path: str) -> None:
-    connections = [server.open(path) for _ in range(6)]
-    assert {"in_flight": 2, "waiting": 4} == server.settles(in_flight=2, waiting=4)
-    for connection in connections:
-        connection.close()
+    with server.holding():
+        connections = [server.open(path) for _ in range(6)]
+        assert {"in_flight": 2, "waiting": 4} == server.settles(in_flight=2, waiting=4)
+        for connection in connections:
+            connection.close()
     assert REST == server.settles(**REST)
 
 
 def test_who_hangs_up_while_it_waits_is_not_served(server: Server) -> None:
     before = known(server)["served"]
-    running = [server.open("/work?1") for _ in range(2)]
-    assert {"in_flight": 2, "waiting": 0} == server.settles(in_flight=2, waiting=0)
-    waiting = [server.open("/work?0") for _ in range(4)]
-    assert {"in_flight": 2, "waiting": 4} == server.settles(in_flight=2, waiting=4)
-    for connection in waiting:
-        connection.close()
+    with server.holding():
+        running = [server.open("/work") for _ in range(2)]
+        assert {"in_flight": 2, "waiting": 0} == server.settles(in_flight=2, waiting=0)
+        waiting = [server.open("/work") for _ in range(4)]
+        assert {"in_flight": 2, "waiting": 4} == server.settles(in_flight=2, waiting=4)
+        for connection in waiting:
+            connection.close()
+        assert {"in_flight": 2, "waiting": 0} == server.settles(in_flight=2, waiting=0)
     assert REST == server.settles(**REST)
     assert 2 == known(server)["served"] - before
     for connection in running:
@@ -91,18 +93,19 @@ def test_who_hangs_up_while_it_waits_is_not_served(server: Server) -> None:
         connection.close()
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_a_reload_ends_what_runs_and_what_waits_and_begins_afresh(free_port: int) -> None:
     with served([*GUNICORN, "--threads", "16", "--graceful-timeout", "1"], free_port) as server:
         before = known(server)["process"]
-        connections = [server.open("/work?3") for _ in range(6)]
+        server.ask("/hold")
+        connections = [server.open("/work") for _ in range(6)]
         assert {"in_flight": 2, "waiting": 4} == server.settles(in_flight=2, waiting=4)
         server.process.send_signal(signal.SIGHUP)
         give_up_at = time.monotonic() + PATIENCE_S
         while known(server)["process"] == before and time.monotonic() < give_up_at:
             time.sleep(0.05)
         assert REST == server.state()
-        assert 200 == server.ask("/work?0")[0]
+        assert 200 == server.ask("/work")[0]
         for connection in connections:
             connection.close()
 
@@ -120,7 +123,7 @@ def test_forked_workers_share_and_the_command_shows_them(free_port: int, store_s
         processes: list[object] = []
         while len(processes) < 2 and time.monotonic() < give_up_at:
             for _ in range(10):
-                server.ask("/work?0.01")
+                server.ask("/work")
             processes = status(shared)["processes"]
         assert 2 == len(processes)
 
