@@ -1,12 +1,18 @@
-"""The app that ``test_asgi_servers`` starts in each ASGI server; its config is the file beside it."""
+"""The app that ``test_asgi_servers`` starts in each ASGI server; its config is the file beside it.
+
+The file ``arrived`` gets a byte for each request, and ``/slow`` ends when there is a file ``released``.
+"""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 import anyio
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import FileResponse, PlainTextResponse
 from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from starlette_ezthrottle import FairQueueMiddleware
 
@@ -18,7 +24,8 @@ async def home(request: Request) -> PlainTextResponse:
 
 
 async def slow(request: Request) -> PlainTextResponse:
-    await anyio.sleep(1.0)
+    while not Path("released").exists():  # noqa: ASYNC110, ASYNC240 - another process makes it
+        await anyio.sleep(0.02)
     return PlainTextResponse("late")
 
 
@@ -36,7 +43,18 @@ async def file(request: Request) -> FileResponse:
     return FileResponse("large")
 
 
+def note_arrivals(app: ASGIApp) -> ASGIApp:
+    async def noted(scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http":
+            arrived.write(b".")
+        await app(scope, receive, send)
+
+    return noted
+
+
+arrived = Path("arrived").open("ab", buffering=0)  # noqa: SIM115 - until the process ends
 counted: list[int] = []
 routes = {"/": home, "/count": count, "/slow": slow, "/endless": endless, "/file": file}
 app = Starlette(routes=[Route(path, handler) for path, handler in routes.items()])
 app.add_middleware(FairQueueMiddleware, config="ezthrottle.toml")
+app.add_middleware(note_arrivals)

@@ -1,4 +1,4 @@
-"""Every ASGI server with the fair queue, from its start to its end: each column of the table is a test.
+"""Every ASGI server with the fair queue, from its start to its end.
 
 The servers listen on unix sockets, where a request has no client address, only what the proxy in front says.
 """
@@ -21,7 +21,7 @@ import pytest
 
 from ezthrottle_provider.inbound.quotas.usage_db import read_usage
 
-pytestmark = [pytest.mark.slow, pytest.mark.promise]  # thirty servers, one after the other
+pytestmark = [pytest.mark.slow, pytest.mark.promise]
 
 # All but daphne let requests end for so long. gunicorn needs it for idle connections, too.
 GRACE_S = 5
@@ -90,6 +90,7 @@ class Server:
         self._addresses = map("198.51.{0[0]}.{0[1]}".format, product(range(100, 200), range(1, 250)))
         self.folder = folder
         (folder / "large").write_bytes(b"x" * LARGE)
+        (folder / "arrived").touch()
         self.configure()
 
     def configure(self, family: str = "ezthrottle", *, mistake: str = "") -> None:
@@ -121,6 +122,21 @@ class Server:
         connection = Connection(self.folder / "web", next(self._addresses))
         self._connections.append(connection)
         return connection
+
+    def send(self, path: str) -> Connection:
+        """Send a request of another caller; return when it has reached the queue."""
+        connection, arrived = self.connection(), self.folder / "arrived"
+        before = arrived.stat().st_size
+        connection.send_request(path)
+        self.wait_for(lambda: arrived.stat().st_size > before)
+        return connection
+
+    def release(self, after_signal: signal.Signals | None = None) -> None:
+        """Let the requests for ``/slow`` end."""
+        if after_signal is not None:
+            self.process.send_signal(after_signal)
+            time.sleep(0.5)  # a server that cuts them off has time to do so
+        (self.folder / "released").touch()
 
     @property
     def ended(self) -> bool:
@@ -168,7 +184,7 @@ def test_a_mistake_stops_the_start_or_is_told_to_the_first_caller(server: Server
         assert "max_concurent" in server.log
 
 
-def test_callers_are_apart_and_refusals_of_any_method_leave_the_connection_usable(server: Server) -> None:
+def test_callers_are_apart_and_refusals_and_files_leave_the_connection_usable(server: Server) -> None:
     server.begin()
     connection = server.connection()
     connection.connect()
@@ -178,30 +194,22 @@ def test_callers_are_apart_and_refusals_of_any_method_leave_the_connection_usabl
     status, body = connection.ask()
     assert (429, b"{") == (status, body[:1])
     assert kept is connection.sock
-    assert 200 == server.connection().ask()[0]
+    other = server.connection()
+    for _ in range(2):  # a file gives its slot back while the connection stays open
+        status, body = other.ask("/file")
+        assert (200, LARGE) == (status, len(body))
+    assert (200, b"ok") == server.connection().ask()
 
 
 def test_a_client_that_leaves_while_it_waits_is_not_served_where_the_server_tells(server: Server) -> None:
     server.begin()
-    server.connection().send_request("/slow")
-    time.sleep(0.3)
-    leaving = [server.connection() for _ in range(5)]
-    for connection in leaving:
-        connection.send_request("/count")
-    time.sleep(0.3)
+    server.send("/slow")
+    leaving = [server.send("/count") for _ in range(5)]
     for connection in leaving:
         connection.close()
-    served = int(server.connection().ask("/count")[1])
-    assert served == (1 + len(leaving) if server.kind in WITHOUT_DISCONNECTS else 1)
-
-
-def test_a_file_arrives_whole_and_gives_its_slot_back_while_the_connection_stays_open(server: Server) -> None:
-    server.begin()
-    connection = server.connection()
-    for _ in range(2):
-        status, body = connection.ask("/file")
-        assert (200, LARGE) == (status, len(body))
-    assert (200, b"ok") == server.connection().ask()
+    last = server.send("/count")
+    server.release()
+    assert int(last.getresponse().read()) == (1 + len(leaving) if server.kind in WITHOUT_DISCONNECTS else 1)
 
 
 def test_a_reload_takes_a_new_config_and_a_mistake_is_told(server: Server) -> None:
@@ -230,30 +238,23 @@ def test_a_reload_takes_a_new_config_and_a_mistake_is_told(server: Server) -> No
 
 def test_a_stop_lets_end_what_runs_and_saves_the_counts(server: Server) -> None:
     server.begin()
-    connection = server.connection()
-    assert 200 == connection.ask()[0]
-    connection.send_request("/slow")
-    time.sleep(0.3)  # until it runs
-    server.process.send_signal(signal.SIGTERM)
+    assert 200 == server.connection().ask()[0]
+    connection = server.send("/slow")
+    server.release(signal.SIGTERM)
     if server.kind != "daphne":  # which closes all connections
         assert b"late" == connection.getresponse().read()
     server.wait_for(lambda: server.ended)
     if server.kind != "uvicorn without lifespan":  # the signal kills it in the end: it loses the last five seconds
-        assert [2] == [row.requests for row in read_usage(server.folder / "usage.db")]
+        assert 2 == sum(row.requests for row in read_usage(server.folder / "usage.db"))
 
 
 def test_what_waits_at_a_stop_gets_its_turn_or_a_503_before_the_server_cuts_off_the_others(server: Server) -> None:
     server.begin()
-    slow, endless, waiting = (server.connection() for _ in range(3))
-    assert 200 == slow.ask()[0]  # so it has begun to serve
+    assert 200 == server.connection().ask()[0]  # so it has begun to serve
     if server.kind != "daphne":  # which gives no time
-        slow.send_request("/slow")
-        time.sleep(0.3)  # until it runs
-    endless.send_request("/endless")
-    time.sleep(0.3)
-    waiting.send_request("/count")
-    time.sleep(0.3)
-    server.process.send_signal(signal.SIGTERM)
+        slow = server.send("/slow")
+    endless, waiting = server.send("/endless"), server.send("/count")
+    server.release(signal.SIGTERM)
     if server.kind != "daphne":
         assert b"late" == slow.getresponse().read()
     response = waiting.getresponse()

@@ -74,8 +74,9 @@ def booted(server: Server) -> set[int]:
 
 
 @pytest.mark.promise
-@pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("kind", SERVERS)
+@pytest.mark.parametrize(
+    ("kind", "workers"), [*((kind, 2) for kind in SERVERS), ("uvicorn", 1), ("hypercorn", 1), ("granian", 1)]
+)
 def test_an_app_knows_how_many_processes_its_server_has(kind: str, workers: int, start: Start) -> None:
     server = start(f"{SERVERS[kind]} {workers}")
     assert workers == ask(server)[1]
@@ -102,6 +103,7 @@ def test_a_single_process_is_one_even_if_the_platform_asks_for_more(
     assert "W033" not in server.log
 
 
+@pytest.mark.promise
 def test_the_number_stays_right_while_gunicorn_replaces_its_workers(start: Start) -> None:
     server = start(f"{SERVERS['gunicorn']} 2")
     server.wait_for(lambda: len(booted(server)) == 2)

@@ -1,4 +1,4 @@
-"""Every WSGI server with the fair queue, from its start to its end: each column of the table is a test.
+"""Every WSGI server with the fair queue, from its start to its end.
 
 The servers listen on unix sockets, where a request has no client address, only what the proxy in front says.
 """
@@ -15,7 +15,7 @@ import pytest
 from ezthrottle_provider.inbound.quotas.usage_db import read_usage
 from tests.inbound.servers.test_asgi_servers import LARGE, MISTAKE, Connection, Server
 
-pytestmark = [pytest.mark.slow, pytest.mark.promise]  # twenty servers, one after the other
+pytestmark = [pytest.mark.slow, pytest.mark.promise]
 
 _GUNICORN = "gunicorn wsgi_site:app --bind unix:web --graceful-timeout 5 --no-control-socket"
 SERVERS = {
@@ -39,16 +39,10 @@ def begin_slow_requests(server: Server) -> list[Connection]:
     """One that runs, and where the server has a place for it, one that waits."""
     server.begin()
     assert 200 == server.connection().ask()[0]
-    connections = [server.connection() for _ in range(1 if server.kind == "gunicorn sync" else 2)]
-    for connection in connections:
-        connection.send_request("/slow")
-    if server.kind == "gunicorn sync":  # another would wait in the kernel, and be cut off with the socket
-        server.wait_for(lambda: "W023" in server.log)
-    connections[0].sock.settimeout(0.3)
-    with pytest.raises(TimeoutError):  # so by now they have reached the app
-        connections[0].sock.recv(1)
-    connections[0].sock.settimeout(None)
-    return connections
+    if server.kind != "gunicorn sync":
+        return [server.send("/slow"), server.send("/slow")]
+    server.wait_for(lambda: "W023" in server.log)
+    return [server.send("/slow")]  # another would wait in the kernel, and be cut off with the socket
 
 
 def test_a_mistake_in_the_config_stops_the_start(server: Server) -> None:
@@ -58,7 +52,7 @@ def test_a_mistake_in_the_config_stops_the_start(server: Server) -> None:
     assert "max_concurent" in server.log
 
 
-def test_callers_are_apart_and_refusals_of_any_method_leave_the_connection_usable(server: Server) -> None:
+def test_callers_are_apart_and_refusals_and_files_leave_the_connection_usable(server: Server) -> None:
     server.begin()
     connection = server.connection()
     connection.connect()
@@ -69,11 +63,6 @@ def test_callers_are_apart_and_refusals_of_any_method_leave_the_connection_usabl
     assert (429, b"{") == (status, body[:1])
     assert (kept is connection.sock) == (server.kind != "gunicorn sync")  # which closes after each response
     connection.close()
-    assert 200 == server.connection().ask()[0]
-
-
-def test_a_file_arrives_whole_and_gives_its_slot_back(server: Server) -> None:
-    server.begin()
     connection = server.connection()
     for _ in range(2):
         status, body = connection.ask("/file")
@@ -85,7 +74,7 @@ def test_a_file_arrives_whole_and_gives_its_slot_back(server: Server) -> None:
 def test_a_reload_answers_all_requests_and_takes_the_new_config(server: Server) -> None:
     connections = begin_slow_requests(server)
     server.configure("aqueduct")
-    server.process.send_signal(signal.SIGHUP)
+    server.release(signal.SIGHUP)
     assert [b"late"] * len(connections) == [connection.getresponse().read() for connection in connections]
 
     def families() -> set[str]:
@@ -103,7 +92,7 @@ def test_a_stop_answers_all_requests_and_saves_the_counts(server: Server) -> Non
     connections = begin_slow_requests(server)
     if server.kind == "waitress":
         assert "W031: waitress does not handle SIGTERM" in server.log
-    server.process.send_signal(signal.SIGINT if server.kind == "waitress" else signal.SIGTERM)
+    server.release(signal.SIGINT if server.kind == "waitress" else signal.SIGTERM)
     assert [b"late"] * len(connections) == [connection.getresponse().read() for connection in connections]
     server.wait_for(lambda: server.ended)
     assert [len(connections) + 1] == [row.requests for row in read_usage(server.folder / "usage.db")]

@@ -1,4 +1,7 @@
-"""The app that ``test_wsgi_servers`` starts in each WSGI server; its config is the file beside it."""
+"""The app that ``test_wsgi_servers`` starts in each WSGI server; its config is the file beside it.
+
+The file ``arrived`` gets a byte for each request, and ``/slow`` ends when there is a file ``released``.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,17 @@ def site(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterabl
         return environ["wsgi.file_wrapper"](large.open("rb"))  # type: ignore[no-any-return]
     body = b"ok"
     if environ["PATH_INFO"] == "/slow":
-        time.sleep(1.0)
+        while not Path("released").exists():
+            time.sleep(0.02)
         body = b"late"
     start_response("200 OK", [("Content-Length", str(len(body)))])
     return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
 
 
-app = WSGIFairQueue(site, config="ezthrottle.toml")
+def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+    with Path("arrived").open("ab") as arrived:
+        arrived.write(b".")
+    return queue(environ, start_response)
+
+
+queue = WSGIFairQueue(site, config="ezthrottle.toml")
