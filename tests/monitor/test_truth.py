@@ -1,4 +1,4 @@
-"""Every status message in random worlds is true. ``make promises`` checks 300 worlds."""
+"""Every status message in random worlds is true. ``python -m tests.monitor.truth 0 300`` checks more of them."""
 
 from __future__ import annotations
 
@@ -7,21 +7,16 @@ from dataclasses import replace
 import pytest
 
 from ezthrottle_provider.monitor import diagnosis, history, pool_diagnosis
+from tests.marks import promised_except
 from tests.monitor.truth import check
 
-CALM, FLOODED = 4, 7  # seeds of worlds with few requests
+FLOODED = 7  # the seed of a world with few requests
 
 
-@pytest.mark.parametrize("seed", [CALM, FLOODED])
+@pytest.mark.parametrize("seed", promised_except(range(2, 10), FLOODED))
 def test_no_message_is_false(seed):
     count, false = check(seed)
     assert (True, []) == (count > 100, false)
-
-
-@pytest.mark.promise
-@pytest.mark.parametrize("first", range(0, 300, 10))
-def test_no_message_is_false_in_300_worlds(first):
-    assert [] == [line for seed in range(first, first + 10) for line in check(seed)[1]]
 
 
 def test_control_a_monitor_that_sees_no_pool_calls_a_flood_well(monkeypatch):

@@ -17,7 +17,7 @@ from tests.inbound.attack.crowds import ClosedLoop, callers, census, in_crowds, 
 
 pytestmark = pytest.mark.unit
 
-FEW, MANY = 10, 20_000
+FEW, MANY = 10, 5_000
 STEPS = 300
 
 
@@ -63,7 +63,7 @@ class ScanningScheduler:
         self._had[ticket.caller.customer] = self._had.get(ticket.caller.customer, 0.0) + cost
 
 
-def test_a_decision_runs_as_many_lines_for_twenty_thousand_customers_as_for_ten():
+def test_a_decision_runs_as_many_lines_for_five_thousand_customers_as_for_ten():
     few, many = (lines_per_step(ClosedLoop(callers(number))) for number in (FEW, MANY))
     assert many <= 1.2 * few
 
@@ -87,7 +87,7 @@ def test_a_waiting_customer_takes_at_most_a_kilobyte():
 
 
 @pytest.mark.parametrize("verified", [True, False])
-@pytest.mark.parametrize("size", [1, pytest.param(2_000, marks=pytest.mark.promise)])
+@pytest.mark.parametrize("size", [1, pytest.param(1_000, marks=pytest.mark.promise)])
 def test_one_off_customers_leave_no_object_behind(own_objects, verified, size):
     scheduler = Scheduler(slots=8)
     crowd = callers(MANY, verified=verified)

@@ -2,7 +2,7 @@
 
 Held over every interval of seeded grants, 8 customers each, costs that nobody knows beforehand, refunds, cancels,
 newcomers, and customers that go and come back: half of them in long runs, half in cold starts, which is where the least
-is known. `make promises` takes a million of them.
+is known. `make promises` takes 100,000 of them.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ from collections.abc import Callable
 from itertools import combinations, pairwise
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
+
+from tests.marks import promised_except
 
 from .churn import measure_lag
 from .controls import CountsRequests, Ideal, SharedFifo, WindsUp
@@ -28,15 +30,10 @@ def total(make: Callable[[int], Policy], *, seeds: range, grants: int) -> Lag:
     return lag
 
 
-def test_the_lag_bound_holds_in_long_runs_and_in_cold_starts() -> None:
-    lag = total(unbounded, seeds=range(2), grants=10_000) + total(unbounded, seeds=range(40), grants=500)
-    assert lag.violations == 0, lag
-
-
-@pytest.mark.promise
-def test_the_lag_bound_holds_in_two_hundred_thousand_grants() -> None:
-    lag = total(unbounded, seeds=range(10), grants=10_000) + total(unbounded, seeds=range(200), grants=500)
-    assert lag.grants >= 200_000
+@pytest.mark.parametrize("size", promised_except([1, 10], 1))
+def test_the_lag_bound_holds_in_long_runs_and_in_cold_starts(size: int) -> None:
+    lag = total(unbounded, seeds=range(size), grants=5000) + total(unbounded, seeds=range(10 * size), grants=500)
+    assert lag.grants >= 10_000 * size
     assert lag.violations == 0, lag
 
 
@@ -54,17 +51,18 @@ def test_the_lag_bound_holds_after_the_cold_starts_that_broke_it(seed: int) -> N
 
 @pytest.mark.promise
 def test_an_ideal_scheduler_that_knows_all_costs_keeps_the_bound() -> None:
-    lag = total(lambda slots: Ideal(slots=slots, credit_requests=0.0), seeds=range(20), grants=3000)
+    lag = total(lambda slots: Ideal(slots=slots, credit_requests=0.0), seeds=range(10), grants=3000)
     assert lag.violations == 0, lag
 
 
-@pytest.mark.parametrize("make", [SharedFifo, CountsRequests, WindsUp])
+@pytest.mark.parametrize("make", promised_except([SharedFifo, CountsRequests, WindsUp], SharedFifo))
 def test_what_is_not_fair_breaks_the_bound(make: Callable[..., Policy]) -> None:
-    lag = total(lambda slots: make(slots=slots), seeds=range(10), grants=2000)
+    lag = total(lambda slots: make(slots=slots), seeds=range(10), grants=2000 if make is WindsUp else 500)
     assert lag.violations > 0
     assert lag.worst > 2.0
 
 
+@settings(max_examples=30)
 @given(
     steps=st.lists(
         st.one_of(

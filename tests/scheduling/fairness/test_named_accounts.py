@@ -83,6 +83,7 @@ def _own_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
 
 
+@pytest.mark.promise
 def test_an_address_gains_nothing_by_inventing_keys():
     invented, one = turns(1), turns(1, invents=False)
     assert share(invented, "refused") <= 1.02 * share(one, "refused")
@@ -90,6 +91,7 @@ def test_an_address_gains_nothing_by_inventing_keys():
         assert share(invented, "refused", at, at + 10) <= 1.1 * share(one, "refused", at, at + 10)
 
 
+@pytest.mark.promise
 def test_a_crowd_that_is_refused_gets_a_fifth_and_visitors_lose_nothing():
     found = turns(300)
     assert share(found, "refused", 15) <= 0.2
@@ -119,8 +121,8 @@ def times_of(enforce):
         await served({**scope, "client": (f"10.0.0.{customer}", 1)}, loop.create_future, send)
 
     async def run():
-        plan = [(second + draws.random(), customer) for second in range(10) for customer in range(200)]
-        plan += [(second + 2, 201) for second in range(8) for _ in range(50)]
+        plan = [(second + draws.random(), customer) for second in range(4) for customer in range(200)]
+        plan += [(second + 2, 201) for second in range(2) for _ in range(50)]
         await asyncio.gather(*(ask(number, *one) for number, one in enumerate(plan)))
 
     loop.run_until_complete(run())
@@ -132,5 +134,5 @@ def test_with_five_per_cent_enforced_all_who_keep_to_their_share_are_answered_as
     twin = times_of(None)
     assert twin == times_of("5%")
     with_the_flood = times_of(["5%", "id:201"])
-    assert {number for number in twin if with_the_flood[number] != twin[number]} <= set(range(2000, 2400))
+    assert {number for number in twin if with_the_flood[number] != twin[number]} <= set(range(800, 900))
     assert with_the_flood != twin

@@ -16,25 +16,22 @@ from .workloads import Client, Stream
 SHORT_S = 20.0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seconds", [SHORT_S, pytest.param(100.0, marks=pytest.mark.promise)])
-def test_a_sparse_customer_waits_at_most_eight_service_times_beside_a_hundred_floods(seconds: float) -> None:
-    assert p99_wait_of_the_sparse(Scheduler(slots=SLOTS), seconds=seconds) <= MOST_WAIT
+@pytest.mark.promise
+def test_a_sparse_customer_waits_at_most_eight_service_times_beside_a_hundred_floods() -> None:
+    assert p99_wait_of_the_sparse(Scheduler(slots=SLOTS)) <= MOST_WAIT
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_a_sparse_customer_waits_long_in_a_shared_queue() -> None:
     assert p99_wait_of_the_sparse(SharedFifo(slots=SLOTS), seconds=SHORT_S) > 24.0
 
 
 @pytest.mark.promise
-@pytest.mark.slow
 def test_fair_shares_alone_do_not_make_the_wait_short() -> None:
-    assert p99_wait_of_the_sparse(Ideal(slots=SLOTS, credit_requests=0.0)) > 24.0
+    assert p99_wait_of_the_sparse(Ideal(slots=SLOTS, credit_requests=0.0), seconds=SHORT_S) > 24.0
 
 
 @pytest.mark.promise
-@pytest.mark.slow
 def test_bursts_of_any_length_get_no_more_than_their_share() -> None:
     # Each burst is more than the share and each pause is long enough to drain it; so the mean is no excuse.
     for on_s, off_s in ((2.0, 4.0), (5.0, 10.0)):

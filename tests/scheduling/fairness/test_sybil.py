@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ezthrottle_provider.scheduling import Scheduler
+from tests.marks import promised_except
 
 from .controls import SharedFifo
 from .identities import (
@@ -22,13 +23,13 @@ from .identities import (
 )
 
 pytestmark = pytest.mark.slow
-each_length = pytest.mark.parametrize("seconds", [CONTROL_S, pytest.param(60.0, marks=pytest.mark.promise)])
 
 
-@each_length
-@pytest.mark.parametrize("fresh", [False, True], ids=["a thousand keys", "a fresh key for each request"])
-def test_a_thousand_forged_keys_gain_one_address_nothing(fresh: bool, seconds: float) -> None:
-    assert gain_of_the_forger(Scheduler(slots=SLOTS), fresh=fresh, seconds=seconds) <= MOST_GAIN
+@pytest.mark.parametrize(
+    "fresh", promised_except([False, True], False), ids=["a thousand keys", "a fresh key for each request"]
+)
+def test_a_thousand_forged_keys_gain_one_address_nothing(fresh: bool) -> None:
+    assert gain_of_the_forger(Scheduler(slots=SLOTS), fresh=fresh, seconds=CONTROL_S) <= MOST_GAIN
 
 
 def test_a_forger_gains_where_all_share_one_queue() -> None:
@@ -40,23 +41,22 @@ def test_a_forger_gains_where_each_key_is_a_customer() -> None:
     assert gain_of_the_keys(Scheduler(slots=SLOTS)) > 100.0
 
 
-@each_length
-@pytest.mark.parametrize("share", [0.1, 0.2])
-def test_a_thousand_addresses_get_the_unverified_share_together(share: float, seconds: float) -> None:
-    part, refused = part_of_the_crowd(Scheduler(slots=SLOTS, unverified_share=share), crowd(), seconds=seconds)
+@pytest.mark.parametrize("share", promised_except([0.1, 0.2], 0.2))
+def test_a_thousand_addresses_get_the_unverified_share_together(share: float) -> None:
+    part, refused = part_of_the_crowd(Scheduler(slots=SLOTS, unverified_share=share), crowd(), seconds=CONTROL_S)
     assert part <= share + BLUR
     assert 0 == refused
 
 
 @pytest.mark.promise
-@each_length
-def test_a_thousand_fresh_addresses_each_second_get_the_unverified_share_together(seconds: float) -> None:
-    strangers = crowd_of_a_second(seconds=int(seconds) + 5)
-    part, refused = part_of_the_crowd(Scheduler(slots=SLOTS), strangers, seconds=seconds)
+def test_a_thousand_fresh_addresses_each_second_get_the_unverified_share_together() -> None:
+    strangers = crowd_of_a_second(seconds=int(CONTROL_S) + 5)
+    part, refused = part_of_the_crowd(Scheduler(slots=SLOTS), strangers, seconds=CONTROL_S)
     assert part <= UNVERIFIED_SHARE + BLUR
     assert 0 == refused
 
 
+@pytest.mark.promise
 def test_a_thousand_addresses_drown_a_verified_customer_without_the_unverified_share() -> None:
     part, _ = part_of_the_crowd(Scheduler(slots=SLOTS, unverified_share=1.0), crowd(), seconds=CONTROL_S)
     assert part > 0.9

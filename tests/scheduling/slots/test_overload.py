@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import pytest
 
+from tests.marks import promised_except
+
 from .floods import FLOODS
 
-SEED, QUICK = 300, "60 before 8, 50 ms"
-
-
-@pytest.mark.parametrize(
-    "name", [name if name == QUICK else pytest.param(name, marks=pytest.mark.promise) for name in FLOODS]
+SEED = 300
+# Each number of connections, capacity and time; ``python -m tests.scheduling.slots.floods`` runs all combinations.
+SAMPLE = (
+    "24 before 3, 50 ms",
+    "60 before 8, 50 ms",
+    "60 before 3, 10 ms",
+    "8 before 3, 200 ms",
+    "200 before 8, 200 ms",
+    "200 before 32, 200 ms",
 )
+
+
+@pytest.mark.parametrize("name", promised_except(SAMPLE, SAMPLE[0]))
 def test_a_quiet_customer_takes_at_most_twice_as_long_as_with_the_right_number(name):
     found = FLOODS[name].measure({}, SEED)
     assert found.p95 <= 2.0
@@ -19,4 +28,4 @@ def test_a_quiet_customer_takes_at_most_twice_as_long_as_with_the_right_number(n
 
 
 def test_without_the_queue_it_takes_much_longer():
-    assert FLOODS["200 before 8, 50 ms"].measure(None, SEED).p95 > 4.0
+    assert FLOODS[SAMPLE[0]].measure(None, SEED).p95 > 4.0

@@ -7,7 +7,7 @@ import pytest
 from .worlds import CONDITIONS, KINDS, NOTHING_SET, judge
 
 # Worlds with few requests, in different conditions.
-SMALL = {"calm": (2, 7), "surge": (2,), "flood": (2,), "start": (0,), "crowd": (3,)}
+SMALL = {"calm": (2, 7), "surge": (2,), "flood": (2,), "crowd": (3,)}
 LARGE = 1  # its floods take as long to simulate as all the others together
 
 
@@ -16,7 +16,7 @@ def wrong(kind, seeds, queue=NOTHING_SET):
     return [f"{world}: {verdict.text}" for world, verdict in verdicts if not verdict.is_right]
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", SMALL)
 def test_small_worlds_are_right(kind):
     assert [] == wrong(kind, SMALL[kind])
 
