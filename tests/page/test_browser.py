@@ -11,7 +11,7 @@ from tests.monitor.worlds import World
 from tests.page import browsers
 from tests.page.serving import served
 
-pytestmark = pytest.mark.skipif(bool(browsers.why_not()), reason=browsers.why_not())
+pytestmark = [pytest.mark.promise, pytest.mark.skipif(bool(browsers.why_not()), reason=browsers.why_not())]
 
 
 @pytest.fixture(scope="module")
@@ -56,13 +56,12 @@ def test_it_updates_itself_and_keeps_the_focus(browser: Any, url: str, world: Wo
     page.focus("text=ben")
     world.client("late-8", pause_s=0.01, connections=3)
     world.run(3.0)
-    page.wait_for_selector("text=late-8", timeout=10_000)
+    page.wait_for_selector("text=late-8")
     assert "ben" == page.evaluate("document.activeElement.textContent")
     assert [] == problems, "the policy for scripts and styles allows all that the page has"
     page.close()
 
 
-@pytest.mark.promise
 def test_by_keyboard_only_a_limit_is_changed(browser: Any, url: str, world: World) -> None:
     page = browser.new_page()
     page.goto(url)

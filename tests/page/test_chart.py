@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from ezthrottle_provider.monitor.history import ChartPoint
 from ezthrottle_provider.page.chart import Chart
+from tests.marks import promised_except
 from tests.monitor.worlds import World
 from tests.page.test_access import ask
 
 
-def test_the_page_opens_with_the_last_hour_and_a_y_axis() -> None:
+@pytest.mark.parametrize("every_s", promised_except([2, 10], 10))
+def test_the_page_opens_with_the_last_hour_and_a_y_axis(every_s: int) -> None:
     world = World(slots=2)
     world.service = lambda route, running: 10_000.0
     world.client("anna", pause_s=0.1, connections=30)
     world.run(1.0)
-    for _ in range(1850):
-        world.clock.advance(2.0)
+    for _ in range(3700 // every_s):
+        world.clock.advance(every_s)
         world.provider.monitor.take_sample()
     view = world.provider.page_source().view()
     assert {30} == set(Chart(view.charts, view.slots, view.wall_time).stacked)

@@ -1,4 +1,7 @@
-"""Staged incidents on a real server, with real clients: the page names the cause in a browser within five seconds."""
+"""Staged incidents on a real server, with real clients: the page names the cause in a browser within five seconds.
+
+``tests/monitor/test_situations.py`` plays many more in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,13 @@ from tests.page import browsers
 from tests.page.crowds import Site, site
 
 pytestmark = [
-    pytest.mark.promise,
+    pytest.mark.timed,
     pytest.mark.skipif(bool(browsers.why_not()), reason=browsers.why_not()),
 ]
 
 NAMED_WITHIN_S = 5.0
-CALM_S = 12.0
+CALM_S = 3.0
+LEARNED_S = 12.0  # until the usual times of the routes are known
 
 
 @pytest.fixture(scope="module")
@@ -29,8 +33,8 @@ def browser() -> Iterator[Any]:
 
 
 @pytest.fixture
-def served(request: pytest.FixtureRequest, free_port: int) -> Iterator[Site]:
-    with site(free_port, **getattr(request, "param", {})) as running:
+def served(free_port: int) -> Iterator[Site]:
+    with site(free_port) as running:
         running.everyday()
         time.sleep(CALM_S)
         yield running
@@ -50,16 +54,6 @@ def named(browser: Any, served: Site, text: str, within_s: float = NAMED_WITHIN_
     return str(said)
 
 
-def test_a_quiet_service_is_never_alarming(browser: Any, served: Site) -> None:
-    page = browser.new_page()
-    page.goto(served.page)
-    said = set()
-    for _ in range(20):
-        page.wait_for_timeout(1000)
-        said.add(page.locator(".finding").get_attribute("class"))
-    assert {"finding calm"} == said
-
-
 def test_a_flood(browser: Any, served: Site) -> None:
     served.call("scraper-7", pause_s=0.0, connections=60, path="/search")
     assert "others wait less than " in named(browser, served, "scraper-7 sends ")
@@ -71,33 +65,9 @@ def test_slow_uploads(browser: Any, served: Site) -> None:
 
 
 def test_a_slow_database(browser: Any, served: Site) -> None:
+    time.sleep(LEARNED_S - CALM_S)
     served.stage(orders=0.4, reports=0.6)
     assert "GET /orders takes " in named(browser, served, "as long as before, GET /reports")
-
-
-@pytest.mark.parametrize("served", [{"SLOTS": "2"}], indirect=True)
-def test_too_few_slots(browser: Any, served: Site) -> None:
-    for place in range(40):
-        served.call(f"customer-{place}", pause_s=0.05)
-    named(browser, served, "all 2 slots are busy")
-
-
-@pytest.mark.parametrize("served", [{"SLOTS": "100"}], indirect=True)
-def test_too_many_slots(browser: Any, served: Site) -> None:
-    served.stage(share=4)
-    for place in range(20):
-        served.call(f"customer-{place}", pause_s=0.02, connections=4)
-    named(browser, served, "as long as before")
-
-
-def test_one_slow_route(browser: Any, served: Site) -> None:
-    served.stage(reports=0.8)
-    named(browser, served, "GET /reports takes ")
-
-
-def test_a_customer_out_of_quota(browser: Any, served: Site) -> None:
-    served.call("acme", pause_s=0.001, connections=3)
-    named(browser, served, "acme has used up its quota")
 
 
 def test_a_process_that_hangs(browser: Any, served: Site) -> None:

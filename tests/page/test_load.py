@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from loadtests.bench_live_page import QUICK, measure
-from loadtests.harness.reports import first_that_holds
+from loadtests.harness.servers import Placement
 
 
 @pytest.mark.slow
 @pytest.mark.timed
 def test_ten_open_pages_cost_a_service_with_many_customers_next_to_nothing() -> None:
-    report = first_that_holds(lambda placement: measure(QUICK, placement))
+    with Placement() as placement:
+        report = measure(QUICK, placement)
     assert report.ok, report.checks
