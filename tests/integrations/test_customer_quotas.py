@@ -18,13 +18,17 @@ APPS = [
     "django/found/wsgi",  # Django's own users have sessions, and so only cookies
     "django/found/asgi",
 ]
-PLACES = {"one worker": (), "three providers": pytest.mark.promise, "three servers": pytest.mark.promise}
+PAIRS = [(app, kind) for app in APPS for kind in CREDENTIALS if "cookie" in kind or not app.startswith("django/")]
+# Slices that have every framework and every credential, and no pair twice.
 CELLS = [
     pytest.param((app, kind, where), id=f"{app}, {kind}, {where}", marks=marks)
-    for where, marks in PLACES.items()
-    for app in APPS
-    for kind in CREDENTIALS
-    if "cookie" in kind or not app.startswith("django/")
+    for where, pairs, marks in [
+        ("one worker", PAIRS[2::8], ()),
+        ("one worker", PAIRS[::4], pytest.mark.promise),
+        ("three providers", PAIRS[1::4], pytest.mark.promise),
+        ("three servers", PAIRS[3::8], pytest.mark.promise),
+    ]
+    for app, kind in pairs
 ]
 TIERS = {"default": {"quota": "5/hour"}, "unverified": {"quota": "2/hour"}}
 SLACK = 2 * 3  # with Redis: two requests for each process (``quotas/store.py``)

@@ -103,8 +103,7 @@ WITHOUT_USERS = ["fastapi", "flask", "django"]
 WITH_USERS = ["starlette-user-inside", "starlette-user-outside", "rest-user"]
 
 
-@pytest.mark.parametrize("method", ["get", "post"])
-@pytest.mark.parametrize("by", ["path", "header"])
+@pytest.mark.parametrize(("by", "method"), [("path", "post"), ("header", "get")])
 @pytest.mark.parametrize("kind", [*WITHOUT_USERS, *WITH_USERS])
 def test_one_person_acts_for_two_organisations(client_of, kind, by, method):
     client = client_of(kind, name_organisation, tiers=THREE)

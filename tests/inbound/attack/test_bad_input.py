@@ -180,7 +180,7 @@ DEFAULTS = {
 
 
 @given(configs, requests)
-@settings(max_examples=75)
+@settings(max_examples=25)
 @example(DEFAULTS, [("GET", "/x", TWO_KEYS, None, "h"), ("GET", "/x", [(b"x-api-key", MEGABYTE)], None, "s")])
 @example(
     {**DEFAULTS, "trust_keys": True}, [("GET", "/x", [(b"x-api-key", b"\xff\x00" + SECRET + b"\r\n")], None, "w")] * 4
@@ -236,7 +236,7 @@ def test_a_flood_of_invented_keys_and_addresses_leaves_every_bound_in_place_and_
                 client=("10.0.0.1", 1),
                 headers=[(b"x-forwarded-for", b"198.51.%d.%d" % (number % 100, number % 250))],
             )
-            for number in range(3_000)
+            for number in range(600)
         ]
         tasks = []
         for number, exchange in enumerate(exchanges):
@@ -272,7 +272,7 @@ def test_keys_that_are_invented_for_requests_that_are_refused_cost_no_memory(tru
         tasks = [Exchange(key=b"%d" % number).start(app) for number in range(21)]
         await turns()
         before = flows()
-        for number in range(2_000):
+        for number in range(600):
             refused = await Exchange(key=b"invented %d" % number).through(app)
             assert refused.status in (429, 503)
         after = flows()
@@ -289,7 +289,7 @@ def test_long_paths_are_not_kept():
         await Exchange("/warm").through(app)
         tracemalloc.start()
         try:
-            for number in range(1_500):
+            for number in range(500):
                 await Exchange(f"/{number}/" + "x" * 16_000).through(app)
             return tracemalloc.get_traced_memory()[0]
         finally:

@@ -6,6 +6,8 @@ import asyncio
 
 import pytest
 
+from tests.marks import promised_except
+
 from .apps import SLOTS
 from .servers import SERVERS, Server
 from .storms import storm
@@ -15,10 +17,7 @@ pytestmark = pytest.mark.slow
 REQUESTS = 1_500
 
 
-PLAIN, *OTHERS = SERVERS
-
-
-@pytest.fixture(scope="module", params=[PLAIN, *(pytest.param(one, marks=pytest.mark.promise) for one in OTHERS)])
+@pytest.fixture(scope="module", params=promised_except(SERVERS, "uvicorn"))
 def server(request):
     with Server(request.param) as server:
         yield server
@@ -41,6 +40,7 @@ def test_a_storm_that_finds_no_free_slot_is_refused_and_leaves_nothing_held(serv
     assert {} == server.at_rest()
 
 
+@pytest.mark.promise
 def test_the_storm_finds_a_wrapper_that_forgets_to_leave():
     with Server("uvicorn", app="forgetful") as server:
         asyncio.run(storm(server.port, 400))

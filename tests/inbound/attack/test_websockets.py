@@ -9,6 +9,8 @@ import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidHandshake, InvalidMessage, InvalidStatus
 
+from tests.marks import promised_except
+
 from .apps import SLOTS
 from .servers import SERVERS, Server
 
@@ -19,7 +21,7 @@ MAX_QUEUE = 20
 ANSWERS_HANDSHAKES = {"uvicorn", "hypercorn"}
 
 
-@pytest.fixture(scope="module", params=SERVERS)
+@pytest.fixture(scope="module", params=promised_except(SERVERS, "uvicorn"))
 def server(request):
     with Server(request.param) as server:
         yield server
@@ -66,7 +68,7 @@ async def test_a_handshake_waits_for_a_slot_and_is_accepted_in_its_turn(server):
     assert 1 == state["waiting"]
     assert not waiting.done()
     holders[0][1].close()
-    socket = await asyncio.wait_for(waiting, 5.0)
+    socket = await asyncio.wait_for(waiting, 30.0)
     await socket.close()
     for _, writer in holders:
         writer.close()

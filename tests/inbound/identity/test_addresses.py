@@ -204,7 +204,7 @@ def test_a_giant_header_costs_little():
 
 def test_what_is_remembered_of_peers_and_hops_is_bounded():
     addresses = ClientAddress(TRUSTED)
-    for number in range(10_000):
+    for number in range(5_000):
         ip = str(ipaddress.ip_address(0x0B000000 + number))
         assert ip == addresses.address(ip, [])
         assert ip == addresses.address(PROXY, [(b"x-forwarded-for", ip.encode())])

@@ -62,8 +62,7 @@ def test_a_key_that_nobody_verified_belongs_to_its_address():
 
 def test_a_thousand_forged_keys_are_one_customer_and_control_with_trust_they_are_a_thousand():
     keys = [b"forged %d" % number for number in range(1_000)]
-    forged = [directory().lookup(key, ADDRESS) for key in keys]
-    trusted = [directory(trust_keys=True).lookup(key, ADDRESS) for key in keys]
+    forged, trusted = ([one.lookup(key, ADDRESS) for key in keys] for one in (directory(), directory(trust_keys=True)))
 
     assert 1 == len({caller.customer for caller in forged})
     assert 1_000 == len({caller.key for caller in forged})

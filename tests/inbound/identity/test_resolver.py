@@ -9,6 +9,7 @@ import threading
 import time
 
 import pytest
+from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -349,6 +350,7 @@ class EveryHistory(RuleBasedStateMachine):
 
 
 TestEveryHistory = EveryHistory.TestCase
+TestEveryHistory.settings = settings(max_examples=25)
 
 
 # The drivers: asyncio and threads

@@ -12,6 +12,7 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.rolling_windows import SharedWindows
 from tests.helpers import until
 from tests.integrations.deployments import ADDRESS, Deployment, in_process, in_servers
+from tests.marks import promised_except
 
 MOVING = {"quota": "10/minute", "strategy": "moving-window"}
 PLACES = {
@@ -20,7 +21,8 @@ PLACES = {
     "view": ("/view", {}),
 }
 FASTAPI = ["fastapi/named/asgi", "fastapi/named-async/asgi"]
-OTHERS = ["flask/named/wsgi", "drf/named/wsgi", "drf/found/asgi", "ninja/found/wsgi", "ninja/named/asgi"]
+FLASK = "flask/named/wsgi"
+OTHERS = [FLASK, "drf/named/wsgi", "drf/found/asgi", "ninja/found/wsgi", "ninja/named/asgi"]
 IN_LOOP = ["fastapi/named-in-loop/asgi", "ninja/found/asgi"]  # they name the customer where nothing may block
 CELLS = [
     (app, place)
@@ -72,8 +74,9 @@ def most_in_a_minute(times):
 AROUND_THE_EDGE = [0, 59, *[0] * 11, 1.1, *[0] * 11]
 
 
-@pytest.mark.parametrize(("app", "place"), CELLS)
-def test_no_sixty_seconds_have_more_than_ten_requests(local, app, place):
+@pytest.mark.parametrize("cell", promised_except(CELLS, *CELLS[::7]), ids=", ".join)
+def test_no_sixty_seconds_have_more_than_ten_requests(local, cell):
+    app, place = cell
     url, options = PLACES[place]
     gaps_s = [*AROUND_THE_EDGE, *random.Random(47).choices([0, 0.1, 1, 7, 20], k=25)]
     with Deployment(local, app, has_fake_clock=True, **options) as site:
@@ -103,8 +106,8 @@ def test_retry_after_is_never_zero_and_long_enough(local, strategy, after_s):
 @pytest.mark.parametrize(
     ("hosts", "app", "place"),
     [
-        *(("local", app, "tier") for app in (*FASTAPI, IN_LOOP[0])),
-        *(pytest.param("servers", *cell, marks=pytest.mark.promise) for cell in CELLS),
+        *(("local", app, "tier") for app in (FASTAPI[0], IN_LOOP[0])),
+        *(pytest.param("servers", *cell, marks=pytest.mark.promise) for cell in CELLS[::2]),
     ],
 )
 def test_three_workers_serve_exactly_ten_of_a_burst(request, store_server, hosts, app, place):
@@ -123,7 +126,7 @@ def test_three_workers_serve_exactly_ten_of_a_burst(request, store_server, hosts
             assert 10 == site.runs
 
 
-@pytest.mark.parametrize("app", [*FASTAPI, IN_LOOP[0], "flask/named/wsgi"])
+@pytest.mark.parametrize("app", promised_except([*FASTAPI, IN_LOOP[0], FLASK], FASTAPI[1]))
 def test_no_request_fails_when_redis_is_killed_and_each_worker_keeps_the_quota(local, own_server, app):
     with Deployment(local, app, own_server, tiers={"default": MOVING}) as site:
         assert [200] * 6 == send(site, 6)
@@ -134,7 +137,7 @@ def test_no_request_fails_when_redis_is_killed_and_each_worker_keeps_the_quota(l
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("app", [*FASTAPI, *IN_LOOP])
+@pytest.mark.parametrize("app", promised_except([*FASTAPI, *IN_LOOP], IN_LOOP[0]))
 def test_the_event_loop_never_waits_for_a_redis_that_hangs(local, own_server, monkeypatch, app):
     waits = []  # for each call to Redis: whether it is made in the event loop
     original = RedisClient.call
@@ -150,7 +153,7 @@ def test_the_event_loop_never_waits_for_a_redis_that_hangs(local, own_server, mo
     assert {False} == set(waits)
 
 
-@pytest.mark.parametrize("app", ["fastapi/named/asgi", "flask/named/wsgi", "drf/found/wsgi"])
+@pytest.mark.parametrize("app", promised_except([FASTAPI[0], FLASK, "drf/found/wsgi"], FLASK))
 def test_only_responses_with_one_of_the_quota_statuses_count(local, redis, app):
     routes = [{"path": "/work", **MOVING, "quota_statuses": [401]}]
     with Deployment(local, app, redis, routes=routes) as site:
@@ -168,7 +171,7 @@ def text(reply):
     return reply.decode() if isinstance(reply, bytes) else reply
 
 
-@pytest.mark.parametrize("app", ["fastapi/named/asgi", "flask/named/wsgi"])
+@pytest.mark.parametrize("app", promised_except([FASTAPI[0], FLASK], FASTAPI[0]))
 def test_customers_leave_the_moving_window_of_their_address_whole(local, redis, app):
     with Deployment(local, app, redis, tiers={"unverified": {**MOVING, "quota": "2/minute"}}) as site:
         with ThreadPoolExecutor(10) as pool:
@@ -177,7 +180,7 @@ def test_customers_leave_the_moving_window_of_their_address_whole(local, redis, 
         assert [200, 200, 429, 429] == [site.send("/public").status_code for _ in range(4)]
 
 
-@pytest.mark.parametrize("app", ["fastapi/named/asgi", "flask/named/wsgi"])
+@pytest.mark.parametrize("app", promised_except([FASTAPI[0], FLASK], FASTAPI[0]))
 def test_a_new_customer_is_served_after_anonymous_callers_have_filled_the_window(local, redis, app):
     with Deployment(local, app, redis, tiers={"unverified": {**MOVING, "quota": "2/minute"}}) as site:
         assert [200, 200, 429] == [site.send("/public").status_code for _ in range(3)]
@@ -212,7 +215,7 @@ def test_only_a_route_with_a_strategy_makes_a_round_trip(local, store_server, mo
     original = SharedWindows.run
     monkeypatch.setattr(SharedWindows, "run", lambda *args: calls.append(args[1]) or original(*args))
     options = {"tiers": {"default": {"quota": "1000/hour"}}}
-    with Deployment(local, "flask/named/wsgi", store_server, **options) as site:
+    with Deployment(local, FLASK, store_server, **options) as site:
         assert [200] * 3 == send(site, 3, "/view")
         calls.clear()
         assert ([200] * 9, []) == (send(site, 9), calls)

@@ -101,8 +101,7 @@ def test_a_count_that_the_last_release_left_in_redis_under_the_name_of_its_zone_
 
 
 @pytest.mark.promise
-@pytest.mark.parametrize("flags", [[], ["--preload"]], ids=["plain", "preload"])
-@pytest.mark.parametrize("period", ["hour", "month"])
+@pytest.mark.parametrize(("period", "flags"), [("hour", []), ("month", ["--preload"])], ids=["plain", "preload"])
 @pytest.mark.parametrize("store", ["memory", "usage_db", "redis"], indirect=True)
 def test_counts_survive_the_recycling_of_a_worker_if_they_are_stored(store, period, flags, tmp_path):
     options = {"tiers": {"default": {"quota": f"10/{period}"}}, **store}

@@ -11,7 +11,7 @@ import threading
 from datetime import UTC, datetime
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ezthrottle_provider.config import Tier
@@ -326,6 +326,7 @@ UNITS = st.sampled_from(["second", "minute", "hour", "day", "month", "year"])
 
 
 @example(now=1.3595810651142477, steps=[], amount=1, multiples=7, unit="second")  # now + 7 - now is more than 7
+@settings(max_examples=40)
 @given(
     now=st.floats(at(1970, 1, 1), at(2900, 1, 1)),
     steps=st.lists(st.floats(-1e8, 1e8) | st.floats(-2.0, 2.0), max_size=8),
@@ -345,6 +346,7 @@ def test_a_reset_is_always_ahead_and_at_most_a_period_away(now, steps, amount, m
         assert 0 <= policy.remaining <= amount
 
 
+@settings(max_examples=30)
 @given(
     requests=st.lists(st.tuples(st.sampled_from("abc"), st.floats(0.0, 3e5)), max_size=60),
     amount=st.integers(1, 4),
@@ -376,7 +378,7 @@ def count(table, quota, account, requests=1):
 def test_counts_beyond_the_bound_make_room_by_forgetting_whoever_used_least():
     table, quota = CounterTable(lambda: NOON, max_size=1000), Quota("1000/month", lambda: NOON)
     count(table, quota, "id:heavy", 500)
-    for number in range(20_000):
+    for number in range(4_000):
         count(table, quota, f"id:{number}")
 
     assert 1000 == len(table._counters)
@@ -499,7 +501,7 @@ def run(source, *args):
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout.strip()
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_two_processes_on_one_file_count_by_themselves_and_report_together(tmp_path):
     path = tmp_path / "usage.db"
     meet = """

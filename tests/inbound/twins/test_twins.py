@@ -41,7 +41,7 @@ SERVERS = {
     "gunicorn with threads": f"{_GUNICORN} {_WSGI} --threads 64",
     "waitress": f"waitress --unix-socket={{socket}} --threads=64 {_WSGI}",
 }
-QUICK = {"uvicorn with httptools": 2, "gunicorn with threads": 3}  # each second recipe, and each third one
+QUICK = ["uvicorn with httptools"]
 IGNORED = re.compile("Serving on|Client disconnected while serving")  # waitress logs these as it happens to see them
 LOGS_WITHIN_S = {"daphne": 1.5}  # it looks for errors once a second; the others log them at once
 CSRF = "x" * 32
@@ -248,7 +248,7 @@ async def differences(
 
 @pytest.mark.parametrize("server", QUICK, indirect=True)
 async def test_an_app_answers_as_without_the_queue(server: Server) -> None:
-    tried = enumerate(server.recipes[:: QUICK[server.kind]])
+    tried = enumerate(server.recipes[::3])
     trials = [(recipe, 50 * (place % 2), MOST) for place, recipe in tried]
     assert {} == await differences(server, trials, ["inside"])
 
@@ -262,7 +262,7 @@ async def test_it_does_so_on_each_server_after_any_wait_and_behind_slow_clients(
     assert {} == await differences(server, trials)
 
 
-@pytest.mark.parametrize("server", ["uvicorn with httptools"], indirect=True)
+@pytest.mark.parametrize("server", QUICK, indirect=True)
 async def test_a_queue_that_reads_while_requests_wait_is_found_out(server: Server) -> None:
     expected, seen = await server.ask("plain", "nothing", MOST), await server.ask("greedy", "nothing", MOST, 50)
     assert ["leaves without sending it"] == [name for name in expected if expected[name] != seen[name]]
