@@ -18,7 +18,7 @@ from django_ezthrottle.decorators import exempt
 
 __all__ = ["asgi", "urlpatterns", "wsgi"]
 
-CHUNK = b"x" * 20_000
+CHUNK = b"x" * 2_000  # a large one lends its slot to a waiting request if sending it takes a while
 
 settings.configure(
     ALLOWED_HOSTS=["*"],

@@ -17,7 +17,7 @@ from flask_ezthrottle import FairQueue
 
 __all__ = ["app"]
 
-CHUNK = b"x" * 20_000
+CHUNK = b"x" * 2_000  # a large one lends its slot to a waiting request if sending it takes a while
 
 app = Flask(__name__)
 queue = FairQueue(app, max_concurrent=2, max_wait=60, trust_keys=True)
