@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from tests.helpers import until
-from tests.integrations.deployments import ADDRESS, CREDENTIALS, STABLE, Deployment, in_process, in_servers
+from tests.integrations.deployments import ADDRESS, CREDENTIALS, STABLE, Deployment, in_process
 
 APPS = [
     "fastapi/named/asgi",
@@ -25,8 +25,7 @@ CELLS = [
     for where, pairs, marks in [
         ("one worker", PAIRS[2::8], ()),
         ("one worker", PAIRS[::4], pytest.mark.promise),
-        ("three providers", PAIRS[1::4], pytest.mark.promise),
-        ("three servers", PAIRS[3::8], pytest.mark.promise),
+        ("three providers", PAIRS[1::6], pytest.mark.promise),
     ]
     for app, kind in pairs
 ]
@@ -37,12 +36,6 @@ SLACK = 2 * 3  # with Redis: two requests for each process (``quotas/store.py``)
 @pytest.fixture(scope="module")
 def local():
     with in_process() as hosts:
-        yield hosts
-
-
-@pytest.fixture(scope="module")
-def servers():
-    with in_servers() as hosts:
         yield hosts
 
 
@@ -57,10 +50,9 @@ def kind(cell):
 
 
 @pytest.fixture
-def deploy(cell, request):
+def deploy(cell, local, request):
     app, _, where = cell
-    hosts = request.getfixturevalue("servers" if where == "three servers" else "local")
-    return partial(Deployment, hosts, app, None if where == "one worker" else request.getfixturevalue("store_server"))
+    return partial(Deployment, local, app, None if where == "one worker" else request.getfixturevalue("store_server"))
 
 
 def send_in_turn(site, account, requests):

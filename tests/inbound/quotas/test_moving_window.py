@@ -38,12 +38,6 @@ def local():
         yield hosts
 
 
-@pytest.fixture(scope="module")
-def servers():
-    with in_servers() as hosts:
-        yield hosts
-
-
 @pytest.fixture(params=["in memory", "in Redis"])
 def redis(request):
     return request.getfixturevalue("store_server") if request.param == "in Redis" else None
@@ -103,27 +97,29 @@ def test_retry_after_is_never_zero_and_long_enough(local, strategy, after_s):
         assert (True, [200]) == (wait_s >= 1, send(site, 1))
 
 
-@pytest.mark.parametrize(
-    ("hosts", "app", "place"),
-    [
-        *(("local", app, "tier") for app in (FASTAPI[0], IN_LOOP[0])),
-        *(pytest.param("servers", *cell, marks=pytest.mark.promise) for cell in CELLS[::2]),
-    ],
-)
-def test_three_workers_serve_exactly_ten_of_a_burst(request, store_server, hosts, app, place):
+def assert_ten_of_a_burst_are_served(hosts, redis, app, place):
     url, options = PLACES[place]
-    with (
-        Deployment(request.getfixturevalue(hosts), app, store_server, **options) as site,
-        ThreadPoolExecutor(8) as pool,
-    ):
+    with Deployment(hosts, app, redis, **options) as site, ThreadPoolExecutor(8) as pool:
         bursts = [pool.submit(send, site, 5, url, kind="new token", method="POST") for _ in range(8)]
         statuses = sorted(status for burst in bursts for status in burst.result())
-        assert [200] * 10 + [429] * 30 == statuses
+        assert [200] * 10 + [429] * 30 == statuses, (app, place)
         if app in IN_LOOP:  # Redis is asked after the handler, and the log says so
             assert site.runs <= 10 * site.size
             assert all("W041" in dict(state["warnings"]) for state in site.control())
         else:
             assert 10 == site.runs
+
+
+@pytest.mark.parametrize("app", [FASTAPI[0], IN_LOOP[0]])
+def test_three_workers_serve_exactly_ten_of_a_burst(local, store_server, app):
+    assert_ten_of_a_burst_are_served(local, store_server, app, "tier")
+
+
+@pytest.mark.promise
+def test_so_do_three_servers(store_server):
+    with in_servers() as hosts:  # one test for all apps: each process that runs tests would start its own servers
+        for app, place in CELLS[::2]:
+            assert_ten_of_a_burst_are_served(hosts, store_server, app, place)
 
 
 @pytest.mark.parametrize("app", promised_except([*FASTAPI, IN_LOOP[0], FLASK], FASTAPI[1]))

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import product
 from pathlib import Path
 
@@ -145,7 +145,8 @@ class Server:
     @property
     def accepts(self) -> bool:
         try:
-            self.connection().connect()
+            with closing(self.connection()) as probe:  # an idle one would block a worker without threads
+                probe.connect()
         except OSError:
             return False
         return True

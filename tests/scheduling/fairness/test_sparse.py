@@ -28,7 +28,7 @@ def test_a_sparse_customer_waits_long_in_a_shared_queue() -> None:
 
 @pytest.mark.promise
 def test_fair_shares_alone_do_not_make_the_wait_short() -> None:
-    assert p99_wait_of_the_sparse(Ideal(slots=SLOTS, credit_requests=0.0), seconds=SHORT_S) > 24.0
+    assert p99_wait_of_the_sparse(Ideal(slots=SLOTS, credit_requests=0.0)) > 24.0
 
 
 @pytest.mark.promise
