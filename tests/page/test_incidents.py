@@ -67,7 +67,7 @@ def test_slow_uploads(browser: Any, served: Site) -> None:
 def test_a_slow_database(browser: Any, served: Site) -> None:
     time.sleep(LEARNED_S - CALM_S)
     served.stage(orders=0.4, reports=0.6)
-    assert "GET /orders takes " in named(browser, served, "as long as before, GET /reports")
+    assert "GET /orders/* takes " in named(browser, served, "as long as before, GET /reports")
 
 
 def test_a_process_that_hangs(browser: Any, served: Site) -> None:
