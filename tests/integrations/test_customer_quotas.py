@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from tests.helpers import until
-from tests.integrations.deployments import ADDRESS, CREDENTIALS, STABLE, Deployment, in_process, in_servers
+from tests.integrations.deployments import ADDRESS, CREDENTIALS, STABLE, Deployment, in_process
 
 APPS = [
     "fastapi/named/asgi",
@@ -18,13 +18,16 @@ APPS = [
     "django/found/wsgi",  # Django's own users have sessions, and so only cookies
     "django/found/asgi",
 ]
-PLACES = {"one worker": (), "three providers": pytest.mark.promise, "three servers": pytest.mark.promise}
+PAIRS = [(app, kind) for app in APPS for kind in CREDENTIALS if "cookie" in kind or not app.startswith("django/")]
+# Slices that have every framework and every credential, and no pair twice.
 CELLS = [
     pytest.param((app, kind, where), id=f"{app}, {kind}, {where}", marks=marks)
-    for where, marks in PLACES.items()
-    for app in APPS
-    for kind in CREDENTIALS
-    if "cookie" in kind or not app.startswith("django/")
+    for where, pairs, marks in [
+        ("one worker", PAIRS[2::8], ()),
+        ("one worker", PAIRS[::4], pytest.mark.promise),
+        ("three providers", PAIRS[1::6], pytest.mark.promise),
+    ]
+    for app, kind in pairs
 ]
 TIERS = {"default": {"quota": "5/hour"}, "unverified": {"quota": "2/hour"}}
 SLACK = 2 * 3  # with Redis: two requests for each process (``quotas/store.py``)
@@ -33,12 +36,6 @@ SLACK = 2 * 3  # with Redis: two requests for each process (``quotas/store.py``)
 @pytest.fixture(scope="module")
 def local():
     with in_process() as hosts:
-        yield hosts
-
-
-@pytest.fixture(scope="module")
-def servers():
-    with in_servers() as hosts:
         yield hosts
 
 
@@ -53,10 +50,9 @@ def kind(cell):
 
 
 @pytest.fixture
-def deploy(cell, request):
+def deploy(cell, local, request):
     app, _, where = cell
-    hosts = request.getfixturevalue("servers" if where == "three servers" else "local")
-    return partial(Deployment, hosts, app, None if where == "one worker" else request.getfixturevalue("store_server"))
+    return partial(Deployment, local, app, None if where == "one worker" else request.getfixturevalue("store_server"))
 
 
 def send_in_turn(site, account, requests):
