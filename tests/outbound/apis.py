@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 
 from aiohttp import web
 
-__all__ = ["API", "CHANCES", "Call", "Gcra", "answering", "api", "bare_pacer", "closed_port", "used"]
+__all__ = ["API", "ROUNDS", "Call", "Gcra", "answering", "api", "bare_pacer", "closed_port", "held", "used"]
 
-CHANCES = 4
-"""How often a pace may be measured: a machine that stands still for 25 ms makes any two calls arrive together."""
+ROUNDS = 3
+"""How often a pace is measured; the median counts. A machine that stands still for 25 ms spoils a round."""
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -65,6 +65,17 @@ def answering(**statuses: int) -> Handler:
         if name.startswith("slow"):
             await asyncio.sleep(0.5)
         return web.Response(status=statuses.get(name, 200), text=name)
+
+    return answer
+
+
+def held(is_free: Callable[[], object], status: int = 200) -> Handler:
+    """Answer each call as soon as ``is_free`` says so."""
+
+    async def answer(_: web.Request) -> web.Response:
+        while not is_free():  # noqa: ASYNC110 - another thread decides
+            await asyncio.sleep(0.01)
+        return web.Response(status=status, text="done")
 
     return answer
 

@@ -72,22 +72,23 @@ def test_errors_say_where_and_what_to_do(run: Run, destination: API, tmp_path: P
     assert run("jobs", "show", "nonsense").returncode == 2
     with EZThrottle(store=f"sqlite:///{tmp_path / 'jobs.db'}", allow_private=True) as client:
         later = client.submit_job(url=destination.url, retry_at=2_000_000_000_000)["job_id"]
-        assert run("jobs", "list", apart=True).stdout.count("queued") == 1  # also while an engine has it open
-        assert "1 job cancelled" in run("jobs", "cancel", later, apart=True).stdout
+        assert run("jobs", "list").stdout.count("queued") == 1  # also while an engine has it open
+        assert "1 job cancelled" in run("jobs", "cancel", later).stdout
         worker = run("worker", "--drain", apart=True)
         assert "this one takes over when it exits" in worker.stdout
         assert worker.stdout.endswith("no jobs left\n")
         assert ["keeps its own rps" in line for line in worker.stderr.splitlines()] == [True]
-        gone = run("jobs", "cancel", "0" * 32, apart=True)
+        gone = run("jobs", "cancel", "0" * 32)
         assert (gone.returncode, "1 job not cancelled" in gone.stderr) == (2, True)
 
 
+@pytest.mark.promise
 def test_jobs_submit_stops_at_an_error_and_can_continue_there(run: Run, tmp_path: Path, destination: API) -> None:
     good, large = {"url": f"{destination.url}/a", "retry_at": 2_000_000_000_000}, {"body": "x" * 9_000_000}
     lines = [json.dumps(good | more) for more in ({}, large, large)]
     (tmp_path / "jobs.ndjson").write_text("\n".join([*lines, "", "nonsense", lines[0]]))
     with EZThrottle(store=f"sqlite:///{tmp_path / 'jobs.db'}", allow_private=True):
-        stopped = run("jobs", "submit", "--file", "jobs.ndjson", apart=True)
+        stopped = run("jobs", "submit", "--file", "jobs.ndjson")
     assert (2, True) == (stopped.returncode, "line 5: not a JSON object" in stopped.stderr)
     assert "3 jobs accepted before this line. To continue, add --from-line 5" in stopped.stderr
     (tmp_path / "jobs.ndjson").write_text("\n".join([*lines, "", lines[0], '{"url": "a.test"}']))
@@ -134,7 +135,7 @@ def test_a_workflow_is_drawn_as_it_stands(run: Run, destination: API) -> None:
         f"├─ on success: GET {url}/d  not begun",
         f"└─ on failure: GET {url}/f  not begun",
     ]
-    run("worker", "--drain", apart=True)
+    EZThrottle(store="sqlite:///jobs.db", allow_private=True, rps=1000).close(drain=60)
     ids = {
         json.loads(line)["url"][-1]: json.loads(line)["job_id"]
         for line in run("jobs", "list", "--json").stdout.splitlines()

@@ -25,6 +25,7 @@ def start(name: str, folder: Path, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True)
 
 
+@pytest.mark.promise
 def test_a_workflow_waits_at_its_eighth_step_and_repeats_none(destination: API, tmp_path: Path) -> None:
     async def answer(request: web.Request) -> web.Response:
         limited = request.path == "/steps/8" and destination.paths.count("/steps/8") <= 3
@@ -37,6 +38,7 @@ def test_a_workflow_waits_at_its_eighth_step_and_repeats_none(destination: API, 
     assert "/steps/8: 200 after 4 tries" in said
 
 
+@pytest.mark.promise
 def test_a_workflow_that_is_killed_in_the_middle_of_a_step_does_the_rest(destination: API, tmp_path: Path) -> None:
     async def answer(request: web.Request) -> web.Response:
         if destination.paths in (["/steps/1", "/steps/2"], ["/steps/1", "/steps/2", "/steps/2", "/steps/3"]):

@@ -16,9 +16,17 @@ from ezthrottle_provider.server.app import make_app
 from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
 from tests.outbound.apis import API, api
-from tests.outbound.conftest import kept_in, pytest_generate_tests
+from tests.outbound.conftest import few_certificates, kept_in, one_certificate, pytest_generate_tests, short_backoff
 
-__all__ = ["Servers", "kept_in", "pytest_generate_tests", "serving"]
+__all__ = [
+    "Servers",
+    "few_certificates",
+    "kept_in",
+    "one_certificate",
+    "pytest_generate_tests",
+    "serving",
+    "short_backoff",
+]
 
 Servers = Callable[..., httpx.Client]
 
@@ -58,13 +66,16 @@ def receiver() -> Iterator[API]:
 
 
 @pytest.fixture
-def keyring(tmp_path: Path) -> Keyring:
-    """The keys of the server."""
+def keyring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Keyring:
+    """The keys of the server, which sees each change at once."""
+    monkeypatch.setattr("ezthrottle_provider.server.keys._REFRESH_INTERVAL_S", 0.0)
     return Keyring(FileKeyStorage(tmp_path / "jobs.db.keys"))
 
 
 @pytest.fixture
-def servers(kept_in: dict[str, Any], destination: API, receiver: API, keyring: Keyring) -> Iterator[Servers]:
+def servers(
+    kept_in: dict[str, Any], destination: API, receiver: API, keyring: Keyring, short_backoff: None
+) -> Iterator[Servers]:
     """Start servers; each is a client that knows its address, and that presents ``key``."""
     with ExitStack() as stack:
 
@@ -74,6 +85,6 @@ def servers(kept_in: dict[str, Any], destination: API, receiver: API, keyring: K
             defaults = {**kept_in, "allow_private": True, "rps": 10_000, "grace": 2}
             url = stack.enter_context(serving(make_app(keyring, inbound=inbound, **{**defaults, **options})))
             own = [("authorization", f"Bearer {key}")] if key else []
-            return stack.enter_context(httpx.Client(base_url=url, headers=[*own, *headers], timeout=10))
+            return stack.enter_context(httpx.Client(base_url=url, headers=[*own, *headers], timeout=30))
 
         yield start

@@ -17,6 +17,7 @@ from ezthrottle_provider import EZThrottle, verify_webhook_signature
 from ezthrottle_provider.server.keys import Keyring
 from tests.helpers import until
 from tests.outbound.apis import API, answering
+from tests.outbound.conftest import stores
 from tests.server.conftest import Servers
 from tests.server.test_self_hosted import ended
 
@@ -100,6 +101,8 @@ print(json.dumps(done))
 """
 
 
+@pytest.mark.promise
+@stores("sqlite")
 def test_the_published_client_works_unchanged(
     published: Path, servers: Servers, destination: API, receiver: API, keyring: Keyring
 ) -> None:
@@ -210,6 +213,7 @@ def test_the_empty_method_of_the_go_client_is_get(servers: Servers, destination:
     assert ["GET", "GET"] == [call.method for call in destination.calls]
 
 
+@stores("sqlite", "redis")
 def test_a_region_with_a_worker_counts_as_one_with_a_route(
     servers: Servers, destination: API, kept_in: dict[str, Any]
 ) -> None:
@@ -228,16 +232,14 @@ def test_a_region_with_a_worker_counts_as_one_with_a_route(
 
 
 def test_refusals_come_as_these_clients_expect_them(servers: Servers, destination: API) -> None:
-    server = servers(max_jobs=1, rps=0.5)
+    server = servers(max_jobs=1)
     assert 400 == inner(forward(server, "/api/v1/jobs", body={"url": "ftp://x"}))[0]
     assert 404 == inner(forward(server, "/api/v1/webhook-secrets", "GET"))[0]
     assert 400 == inner(forward(server, "/api/v1/webhook-secrets", body={"primary_secret": "short"}))[0]
     denied = forward(server, "/api/v1/else", "GET")
     assert (200, "denied") == (denied.status_code, denied.json()["status"])
-    inner(forward(server, "/api/v1/jobs", body={"url": f"{destination.url}/first"}))  # this call is made at once
-    until(lambda: not server.get("/health").json()["queues"]["backlog"])
-    inner(forward(server, "/api/v1/jobs", body={"url": f"{destination.url}/second"}))
-    last = forward(server, "/api/v1/jobs", body={"url": f"{destination.url}/third"})
+    inner(forward(server, "/api/v1/jobs", body={"url": destination.url, "retry_at": 2**50}))
+    last = forward(server, "/api/v1/jobs", body={"url": f"{destination.url}/second"})
     assert 429 == last.status_code
     assert int(last.headers["retry-after"]) >= 1
     assert "too many jobs wait" in last.json()["error"]

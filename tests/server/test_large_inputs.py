@@ -12,11 +12,10 @@ import pytest
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.errors import AdmissionError, IdempotencyError, JobError
 from ezthrottle_provider.server.keys import Keyring
+from tests.outbound.conftest import stores
 from tests.server.conftest import Servers
 
 JOB: dict[str, Any] = {"url": "https://api.example.com/", "retry_at": 4_000_000_000_000}
-
-both_stores = pytest.mark.parametrize("kept_in", ["sqlite", "redis"], indirect=True)
 
 
 @pytest.fixture
@@ -27,7 +26,7 @@ def tenants(servers: Servers, keyring: Keyring) -> Iterator[list[EZThrottle]]:
         yield [stack.enter_context(EZThrottle(key, url=url)) for key in keys]
 
 
-@both_stores
+@stores("sqlite", promised=("redis",))
 def test_a_large_batch_is_accepted_whole_and_in_order_or_not_at_all(tenants: list[EZThrottle]) -> None:
     acme, _ = tenants
     jobs = [{**JOB, "idempotent_key": str(number), "order_key": "k"} for number in range(600)]
@@ -55,7 +54,7 @@ def test_another_tenant_submits_while_a_batch_is_being_stored(tenants: list[EZTh
     assert any(0 < stored < 20_000 for stored in stored_of_batch)
 
 
-@both_stores
+@stores("sqlite", "redis")
 def test_an_input_beyond_its_limit_is_refused_with_the_limit(tenants: list[EZThrottle]) -> None:
     acme, _ = tenants
     acme.create_webhook_secret("s" * 1_024)
@@ -66,7 +65,8 @@ def test_an_input_beyond_its_limit_is_refused_with_the_limit(tenants: list[EZThr
         acme.submit_job(**JOB, retry_policy={"retry_codes": [500] * 1_001})
 
 
-@pytest.mark.parametrize("kept_in", ["redis"], indirect=True)
+@pytest.mark.promise
+@stores("redis")
 def test_a_batch_that_is_too_large_for_redis_is_no_outage(tenants: list[EZThrottle]) -> None:
     with pytest.raises(JobError, match="at most 10,000"):
         tenants[0].submit_many([JOB] * 10_001)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -16,12 +17,14 @@ from ezthrottle_provider.server.key_storage import key_storage_of
 from ezthrottle_provider.server.keys import Keyring
 from tests.helpers import until
 from tests.outbound.apis import API
+from tests.outbound.conftest import stores
 from tests.server.conftest import Servers, serving
 from tests.server.test_self_hosted import events, job
 
 BUDGET = {"127.0.0.1": {"budget": ["2/hour"], "rps": 1000}}
 
 
+@stores("sqlite", "redis")
 def test_the_proxy_keeps_a_budget_on_all_servers_together(
     servers: Servers, destination: API, receiver: API, kept_in: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -43,19 +46,20 @@ def test_the_proxy_keeps_max_concurrent(servers: Servers, destination: API, rece
 
     destination.always = slowly
     server = servers(destinations={"127.0.0.1": {"max_concurrent": 1}})
+    began = time.monotonic()
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(lambda key: server.post("/proxy", json=job(destination, receiver, key)), "abc"))
-    assert destination.calls[2].at - destination.calls[0].at >= 0.2
+    assert destination.calls[2].at - began >= 0.2
 
 
 def test_the_proxy_waits_for_a_slow_answer_and_relays_even_a_500(
     servers: Servers, destination: API, receiver: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def slowly(_: web.Request) -> web.Response:
-        await asyncio.sleep(1.0)
+        await asyncio.sleep(0.3)
         return web.Response(status=500, text="broken")
 
-    monkeypatch.setattr("ezthrottle_provider.server.proxy_api._POLL_S", 0.25)
+    monkeypatch.setattr("ezthrottle_provider.server.proxy_api._POLL_S", 0.05)
     destination.always = slowly
     answer = servers().post("/proxy", json=job(destination, receiver))
     assert (500, "broken", 1) == (answer.status_code, answer.text, len(destination.calls))

@@ -45,6 +45,7 @@ def test_a_job_goes_to_the_server_and_its_result_comes_back(url: str, destinatio
     assert b"\x00\xff" == destination.calls[0].body
 
 
+@pytest.mark.promise
 def test_the_largest_bodies_go_both_ways(url: str, destination: API) -> None:
     large = bytes(range(256)) * (10 * 2**12)
 
@@ -124,7 +125,7 @@ async def test_destinations_can_be_awaited_or_used_as_a_list(url: str, destinati
 
 def test_mistakes_are_those_of_an_engine_of_ones_own(servers: Servers, destination: API, keyring: Keyring) -> None:
     _, key = keyring.create("acme")
-    url = str(servers(max_jobs=2, rps=0.5).base_url)
+    url = str(servers(max_jobs=2, rps=0.01).base_url)
     with EZThrottle(key, url=url) as client:
         with pytest.raises(JobError, match="method"):
             client.submit_job(url=destination.url, method="NO WAY")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -12,7 +14,8 @@ import pytest
 from aiohttp import web
 
 from tests.helpers import until
-from tests.outbound.apis import API
+from tests.outbound.apis import API, held
+from tests.outbound.conftest import stores
 from tests.server.conftest import Servers
 from tests.server.test_hosted import forward, inner
 from tests.server.test_self_hosted import ended, events, job
@@ -20,7 +23,7 @@ from tests.server.test_self_hosted import ended, events, job
 
 async def charge(request: web.Request) -> web.Response:
     """Take a moment, and answer in a way that nobody takes for an answer of the server."""
-    await asyncio.sleep(0.4)
+    await asyncio.sleep(0.1)
     return web.Response(status=402, headers={"X-Own": "yes"}, text=f"declined {(await request.read()).decode()}")
 
 
@@ -31,6 +34,7 @@ def told(answer: httpx.Response) -> tuple[int, str | None, str]:
 DECLINED = (402, "yes", "declined 5")
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_whoever_asks_the_proxy_again_gets_the_first_answer(
     servers: Servers, destination: API, receiver: API, kept_in: dict[str, Any]
 ) -> None:
@@ -61,6 +65,7 @@ def test_the_proxy_and_the_jobs_have_their_keys_in_common(servers: Servers, dest
     assert 2 == len(destination.calls)
 
 
+@stores("sqlite", promised=("redis",))
 def test_a_call_that_could_not_be_made_is_not_made_for_the_next_who_asks_either(
     servers: Servers, destination: API, receiver: API
 ) -> None:
@@ -73,7 +78,7 @@ def test_a_call_that_could_not_be_made_is_not_made_for_the_next_who_asks_either(
 def test_a_call_that_had_to_wait_is_relayed_to_who_asks_later(
     servers: Servers, destination: API, receiver: API
 ) -> None:
-    destination.answers.append(web.Response(status=429, headers={"Retry-After": "1"}))
+    destination.answers.append(web.Response(status=429, headers={"retry-after-ms": "300"}))
     server = servers()
     asked = job(destination, receiver)
     with server.stream("POST", "/proxy", json=asked) as response:
@@ -81,19 +86,23 @@ def test_a_call_that_had_to_wait_is_relayed_to_who_asks_later(
     assert ("proxy_fallback", "completed") == (names[0], names[-1])
     assert (200, "/work") == ((again := server.post("/proxy", json=asked)).status_code, again.json()["path"])
     refused, served = destination.calls
-    assert served.at - refused.at >= 1.0
+    assert served.at - refused.at >= 0.3
 
 
 def test_a_client_that_left_finds_the_answer_when_it_comes_back_and_gets_the_webhook(
-    servers: Servers, destination: API, receiver: API
+    servers: Servers, destination: API, receiver: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    destination.always = charge
+    has_left = threading.Event()
+    destination.always = held(has_left.is_set, 402)
+    monkeypatch.setattr("ezthrottle_provider.outbound.engine.engine.WEBHOOK_DELAY_MS", 100)
     server = servers()
     asked = job(destination, receiver, body="5")
     with pytest.raises(httpx.ReadTimeout):
         server.post("/proxy", json=asked, timeout=0.2)
+    time.sleep(0.2)  # the server notices
+    has_left.set()
     until(lambda: receiver.calls)
-    assert told(server.post("/proxy", json=asked)) == DECLINED
+    assert told(server.post("/proxy", json=asked)) == (402, None, "done")
     assert 1 == len(destination.calls)
 
 
@@ -114,6 +123,7 @@ def test_calls_to_one_destination_do_not_wait_for_each_other(
     assert ["all are here"] * 5 == answers
 
 
+@stores("sqlite", promised=("redis",))
 @pytest.mark.parametrize("path", ["/jobs", "/proxy"])
 def test_the_key_may_be_a_header(servers: Servers, destination: API, receiver: API, path: str) -> None:
     server, key = servers(), {"Idempotency-Key": "order-17"}
@@ -127,6 +137,7 @@ def test_the_key_may_be_a_header(servers: Servers, destination: API, receiver: A
     assert 1 == len(destination.calls)
 
 
+@stores("sqlite", promised=("redis",))
 def test_the_official_clients_may_send_it_so_as_well(servers: Servers, destination: API) -> None:
     server = servers()
     asked = {"url": destination.url, "method": "POST", "body": "5"}

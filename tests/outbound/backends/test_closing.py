@@ -6,11 +6,12 @@ import asyncio
 import json
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
+from math import inf
 from typing import Any
 
 import pytest
@@ -20,8 +21,8 @@ from ezthrottle_provider import AsyncEZThrottle, EZThrottle
 from ezthrottle_provider.outbound.http.models import Failure
 from ezthrottle_provider.outbound.jobs.parsing import parse
 from tests.helpers import until
-from tests.outbound.apis import API, api
-from tests.outbound.conftest import Clients
+from tests.outbound.apis import API, api, held
+from tests.outbound.conftest import Clients, stores
 
 CLOSED = "the client (was|is) closed"
 WAITING = """
@@ -67,7 +68,7 @@ def close_below(client: EZThrottle, destination: API) -> None:
     )
     with started(*calls) as (listens, waits, queued, called):
         until(lambda: told and client.waiting == 2 and "/never" in destination.paths)
-        with started(client.close, client.close) as closed:  # whoever closes it second waits until it is closed
+        with started(*[partial(client.close, grace=0.2)] * 2) as closed:  # the second waits until it is closed
             assert [None, None] == [one.result(60) for one in closed]
         listens.result(60)
         assert "closed" == told[-1]
@@ -80,6 +81,7 @@ def close_below(client: EZThrottle, destination: API) -> None:
     client.close()
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_who_waits_hears_that_the_client_is_closed(client: EZThrottle, destination: API) -> None:
     close_below(client, destination)
 
@@ -94,18 +96,10 @@ def test_who_waits_for_an_idle_engine_hears_it_too(clients: Clients, destination
 
 
 def test_a_result_that_comes_while_the_engine_stops_is_still_told(client: EZThrottle, destination: API) -> None:
-    goes_on = threading.Event()
-
-    async def answer(_: web.Request) -> web.Response:
-        await asyncio.to_thread(goes_on.wait, 60)
-        return web.Response(text="done")
-
-    destination.always = answer
+    destination.always = held(lambda: client._backend.engine._draining)
     with started(lambda: client.queue_and_wait(destination.url)) as (waits,):
         until(lambda: destination.calls)
-        with started(client.close):
-            until(lambda: client._backend.engine._draining)
-            goes_on.set()
+        client.close(grace=60)
         assert "done" == waits.result(60).text
 
 
@@ -136,6 +130,8 @@ async def test_tasks_that_wait_hear_it_whoever_closes_the_client(
     assert "closed" == told[-1]
 
 
+@pytest.mark.promise
+@stores("sqlite", "redis")
 def test_the_interpreter_ends_while_a_thread_waits(kept_in: dict[str, Any]) -> None:
     command = [sys.executable, "-c", WAITING, json.dumps(kept_in)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -158,22 +154,17 @@ def test_who_waits_hears_that_the_server_tells_nothing_more() -> None:
             waits.result(60)
 
 
-def taking(seconds: float) -> Callable[[web.Request], Any]:
-    async def answer(_: web.Request) -> web.Response:
-        await asyncio.sleep(seconds)
-        return web.Response(text="paid")
-
-    return answer
-
-
+@stores("sqlite", "redis", promised=("cluster",))
 @pytest.mark.parametrize(("grace", "reason"), [(30, ""), (0, "outcome_unknown")])
 def test_a_payment_ends_within_the_grace_and_is_never_made_twice(
     clients: Clients, destination: API, grace: float, reason: str
 ) -> None:
-    destination.always = taking(1.0)
     client = clients(grace=0.1)
+    ends_at = inf
+    destination.always = held(lambda: time.monotonic() > ends_at)
     job_id = client.submit_job(url=destination.url, method="POST")["job_id"]
     until(lambda: destination.calls)
+    ends_at = time.monotonic() + (0.3 if grace else inf)
     client.close(grace=grace)
     assert (reason, 1) == (clients().wait(job_id, 30).reason, len(destination.calls))
 
@@ -189,11 +180,12 @@ def test_a_stop_does_not_wait_for_a_job_that_waits_for_its_budget(clients: Clien
 
 
 def test_jobs_are_accepted_while_the_last_calls_end(clients: Clients, destination: API) -> None:
-    destination.always = taking(1.5)
-    first, second = clients(), clients(idle=True)
+    receipts: list[dict[str, Any]] = []
+    destination.always = held(lambda: receipts)
+    first, second = clients(grace=60), clients(idle=True)
     first.submit_job(url=destination.url)
     until(lambda: destination.calls)
     with started(first.close):
         until(lambda: first._backend.engine._draining)
-        assert "queued" == second.submit_job(url=destination.url)["status"]
-    assert 1 == len(destination.calls)
+        receipts.append(second.submit_job(url=destination.url))
+    assert ("queued", 1) == (receipts[0]["status"], len(destination.calls))

@@ -19,7 +19,7 @@ from ezthrottle_provider.outbound.threads import DaemonPool
 from ezthrottle_provider.testing import OwnServer, find_server
 from tests.helpers import until
 from tests.outbound.apis import API
-from tests.outbound.conftest import Clients
+from tests.outbound.conftest import Clients, stores
 
 ARGUMENTS = """
 import json, sys
@@ -83,15 +83,16 @@ def run(program: str, options: dict[str, Any], url: str) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "prelude", ["sys.modules['uvloop'] = None", pytest.param("", marks=pytest.mark.promise)], ids=["asyncio", "uvloop"]
-)
+@pytest.mark.promise
+@stores("sqlite", "redis")
+@pytest.mark.parametrize("prelude", ["sys.modules['uvloop'] = None", ""], ids=["asyncio", "uvloop"])
 def test_jobs_are_done_after_the_main_thread_has_ended_and_in_an_exit_handler(
     kept_in: dict[str, Any], destination: API, prelude: str
 ) -> None:
     assert ["True"] * 4 == run(prelude + LATE, kept_in, destination.url.replace("127.0.0.1", "localhost"))
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_under_gevent_a_client_names_the_cure_and_the_cure_and_the_transports_work(
     kept_in: dict[str, Any], destination: API
@@ -130,6 +131,7 @@ async def test_a_client_that_is_made_while_redis_is_away_starts_by_itself(destin
             assert (await client.queue_and_wait(destination.url, timeout=60)).ok
 
 
+@stores("sqlite", "redis")
 def test_a_forked_child_gets_the_same_error_from_every_client(clients: Clients, destination: API) -> None:
     for client in (clients(), clients()):
         if not (child := os.fork()):

@@ -16,7 +16,7 @@ from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.errors import ServerUnreachableError, StoreInUseError
 from ezthrottle_provider.outbound.backends.shared_sqlite import StorePeer
 from tests.helpers import until
-from tests.outbound.apis import API
+from tests.outbound.apis import API, held
 from tests.outbound.backends.test_closing import close_below, started
 from tests.outbound.conftest import Clients
 
@@ -75,10 +75,12 @@ def test_who_uses_the_engine_of_another_process_hears_that_the_client_is_closed(
 def test_an_owner_closes_while_another_process_waits_and_that_one_goes_on(
     clients: Clients, destination: API, caplog: pytest.LogCaptureFixture
 ) -> None:
-    owner, second = clients(), clients()
-    job_id = second.submit_job(url=destination.url, retry_at=int(time.time() * 1000) + 1_000)["job_id"]
+    owner, second = clients(grace=0), clients()
+    destination.always = held(lambda: False)
+    job_id = second.submit_job(url=destination.url)["job_id"]
     with started(lambda: second.wait(job_id)) as (waits,):
-        until(lambda: owner._backend.engine.events.has_listener(job_id))  # type: ignore[union-attr]
+        until(lambda: owner._backend.engine.events.has_listener(job_id) and destination.calls)  # type: ignore[union-attr]
+        destination.always = None
         owner.close()
         assert waits.result(60).ok
     close_below(second, destination)
@@ -113,10 +115,8 @@ def test_a_store_opens_where_the_temporary_folder_has_a_long_path_too(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("within_s", [60.0, pytest.param(4.0, marks=pytest.mark.timed)])  # promised are two seconds
-def test_nothing_is_lost_when_the_owner_is_killed_and_the_next_takes_over(
-    tmp_path: Path, destination: API, within_s: float
-) -> None:
+@pytest.mark.timed
+def test_nothing_is_lost_when_the_owner_is_killed_and_the_next_takes_over(tmp_path: Path, destination: API) -> None:
     def start(name: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-c", WORKER, str(tmp_path / "jobs.db"), destination.url, name]
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -139,31 +139,26 @@ def test_nothing_is_lost_when_the_owner_is_killed_and_the_next_takes_over(
             made.append(submit(workers[-1], f"after-{len(ended)}"))
             while not any(call.at > killed for call in destination.calls):
                 time.sleep(0.01)
-            assert time.monotonic() - killed < within_s
+            assert time.monotonic() - killed < 4.0  # promised are two seconds
         assert len(made) == len(set(made))
-        for _ in range(6000):
-            if len(set(destination.paths)) == len(made):
-                break
-            time.sleep(0.01)
-        assert len(set(destination.paths)) == len(made)
+        until(lambda: len(set(destination.paths)) == len(made))
     finally:
         for worker in workers:
             worker.kill()
             worker.communicate()
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_the_workers_of_a_web_server_share_one_file(tmp_path: Path, destination: API) -> None:
     import httpx
 
-    (tmp_path / "site.py").write_text(GUNICORN % {"store": tmp_path / "jobs.db", "url": destination.url})
-    (tmp_path / "web.py").write_text((tmp_path / "site.py").read_text())
+    (tmp_path / "web.py").write_text(GUNICORN % {"store": tmp_path / "jobs.db", "url": destination.url})
     listening = tmp_path / "web.sock"
     command = [sys.executable, "-m", "gunicorn", "web:app", "--workers", "4", "--bind", f"unix:{listening}"]
     server = subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.DEVNULL)
     try:
-        while not listening.exists():
-            time.sleep(0.01)
+        until(listening.exists)
         made: dict[str, str] = {}
         pids: list[int] = []
         with httpx.Client(transport=httpx.HTTPTransport(uds=str(listening)), timeout=20) as client:
@@ -175,11 +170,7 @@ def test_the_workers_of_a_web_server_share_one_file(tmp_path: Path, destination:
                 if number == 30:
                     os.kill(pids[0], signal.SIGKILL)
         assert 60 == len(set(made.values()))
-        for _ in range(1000):
-            if len(set(destination.paths)) == 60:
-                break
-            time.sleep(0.01)
-        assert 60 == len(set(destination.paths))
+        until(lambda: 60 == len(set(destination.paths)))
     finally:
         server.terminate()
         server.wait(20)

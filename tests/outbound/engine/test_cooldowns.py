@@ -21,9 +21,9 @@ from ezthrottle_provider.outbound import adapters as client_calls
 from ezthrottle_provider.testing import RedisServer
 from tests.helpers import until
 from tests.outbound.apis import API
-from tests.outbound.conftest import Clients
+from tests.outbound.conftest import Clients, stores
 
-QUIET_S = 0.6  # in which a call that must not be made would have come
+QUIET_S = 0.25  # in which a call that must not be made would have come
 WHOSE = {
     "recipient in the path": lambda who, n: {"path": f"/codes/{who}"},
     "recipient in JSON": lambda who, n: {"body": {"to": who, "text": f"code {n}"}},
@@ -48,7 +48,8 @@ class Shop:
             self.served += 1
             return web.Response()
         self.refused += 1
-        await asyncio.sleep(60 * self.hangs)
+        while self.hangs:  # noqa: ASYNC110 - the test's thread ends it
+            await asyncio.sleep(0.05)
         return web.Response(status=429, headers=self.headers)
 
     def jobs(self, kind: str, *names: str) -> list[dict]:
@@ -63,9 +64,9 @@ class Shop:
             for one in made
         ]
 
-    def settles_at(self, served: int, refused: int) -> None:
+    def settles_at(self, served: int, refused: int, quiet_s: float = QUIET_S) -> None:
         until(lambda: self.served >= served and self.refused >= refused)
-        time.sleep(QUIET_S)
+        time.sleep(quiet_s)
         assert (served, refused) == (self.served, self.refused)
 
 
@@ -106,13 +107,14 @@ def send(request: pytest.FixtureRequest, store_server: RedisServer, monkeypatch:
 OTHERS = [f"ok{number}" for number in range(10)]
 
 
+@stores("sqlite")
 @pytest.mark.parametrize("kind", WHOSE)
 def test_one_that_is_refused_for_long_holds_up_only_its_own_jobs(clients: Clients, shop: Shop, kind: str) -> None:
     clients(rps=200).submit_many(shop.jobs(kind, "bad", "bad", *OTHERS, "bad", *OTHERS))
     shop.settles_at(served=20, refused=1)
 
 
-@pytest.mark.parametrize("kind", ["recipient in JSON", "tenant in a header"])
+@pytest.mark.parametrize("kind", ["recipient in JSON", pytest.param("tenant in a header", marks=pytest.mark.promise)])
 def test_it_holds_up_only_its_own_calls_of_another_client(send: Send, shop: Shop, kind: str) -> None:
     send(shop.jobs(kind, "bad"))
     until(lambda: shop.refused)
@@ -148,6 +150,7 @@ def test_and_in_all_clients(send: Send, shop: Shop, tmp_path: Path) -> None:
     shop.settles_at(served=1, refused=1)
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_where_the_whole_key_is_refused_one_other_job_tries(clients: Clients, shop: Shop) -> None:
     shop.bad = ""
     clients(rps=200).submit_many(shop.jobs("recipient in JSON", *OTHERS))
@@ -187,6 +190,7 @@ def test_two_that_are_refused_are_found_one_after_the_other(clients: Clients, sh
     shop.settles_at(served=20, refused=2)
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_jobs_that_were_held_go_on_when_the_pause_is_over(clients: Clients, shop: Shop) -> None:
     shop.headers = {"Retry-After": "1"}
     client = clients(rps=200)
@@ -199,6 +203,7 @@ def test_jobs_that_were_held_go_on_when_the_pause_is_over(clients: Clients, shop
     assert [2, 1] == [client.status(job["job_id"]).tries for job in (jobs[0], jobs[-1])]
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 @pytest.mark.parametrize(("bad", "served"), [("bad", 20), ("", 0)], ids=["of one recipient", "of the key"])
 def test_a_pause_outlives_a_restart(clients: Clients, shop: Shop, bad: str, served: int) -> None:
     shop.bad = bad
@@ -209,8 +214,9 @@ def test_a_pause_outlives_a_restart(clients: Clients, shop: Shop, bad: str, serv
     shop.settles_at(served=served, refused=1 + (not bad))
 
 
-def test_all_workers_leave_alone_who_is_refused(clients: Clients, shop: Shop, kept_in: dict) -> None:
-    workers = [clients(rps=100) for _ in range(4 if "namespace" in kept_in else 1)]
+@stores("redis", promised=("cluster",))
+def test_all_workers_leave_alone_who_is_refused(clients: Clients, shop: Shop) -> None:
+    workers = [clients(rps=100) for _ in range(4)]
     workers[0].submit_many(shop.jobs("recipient in JSON", "bad", *OTHERS, *["bad"] * 8, *OTHERS))
     shop.settles_at(served=20, refused=1)
 
@@ -218,35 +224,35 @@ def test_all_workers_leave_alone_who_is_refused(clients: Clients, shop: Shop, ke
 def test_calls_that_hang_leave_room_for_the_others(clients: Clients, shop: Shop) -> None:
     shop.hangs = True
     client = clients(rps=40)  # on a busy machine it takes half a second to know a hang
-    jobs = client.submit_many(shop.jobs("recipient in JSON", *["bad", *OTHERS[:3]] * 20))
+    client.submit_many(shop.jobs("recipient in JSON", *["bad", *OTHERS[:3]] * 20))
     until(lambda: shop.served == 60)
     assert shop.refused <= 16  # eight, and those that came until these were known to hang
-    for job in jobs[::-1]:
-        client.cancel(job["job_id"])
+    client.close(grace=0)
 
 
 def test_so_do_those_of_another_client(send: Send, shop: Shop) -> None:
     shop.hangs = True
     send(shop.jobs("recipient in JSON", *["bad", *OTHERS[:5]] * 6))
     until(lambda: shop.served == 30)
+    shop.hangs = False
 
 
 def test_an_api_that_hangs_as_a_whole_gets_two_calls_more(clients: Clients, shop: Shop) -> None:
     shop.bad, shop.hangs = "", True
     client = clients(rps=200)
-    jobs = client.submit_many(shop.jobs("recipient in JSON", *OTHERS))
-    shop.settles_at(served=0, refused=3)
-    for job in jobs[::-1]:
-        client.cancel(job["job_id"])
+    client.submit_many(shop.jobs("recipient in JSON", *OTHERS))
+    shop.settles_at(served=0, refused=3, quiet_s=0.6)
+    client.close(grace=0)
 
 
 @pytest.mark.parametrize("hangs", [False, True], ids=["refuses", "hangs"])
 def test_a_receiver_of_webhooks_holds_up_no_other_at_its_host(clients: Clients, shop: Shop, hangs: bool) -> None:
     shop.hangs = hangs
-    client, url = clients(timeout=3), shop.api.url
+    client, url = clients(), shop.api.url
     client.submit_many([{"url": url, "webhook_url": f"{url}/{name}"} for name in ["bad", "bad", "bad", "ok", "ok"]])
     until(lambda: shop.api.paths.count("/ok") == 2)
     assert shop.api.paths.count("/bad") <= (3 if hangs else 1)
+    client.close(grace=0)
 
 
 # --- budgets
@@ -286,10 +292,10 @@ def test_a_budget_holds_for_all_clients(send: Send, shop: Shop) -> None:
 
 
 def test_jobs_go_on_when_a_window_has_room_again(clients: Clients, shop: Shop) -> None:
+    began = time.monotonic()
     clients(destinations={"127.0.0.1": {"rps": 100, "budget": ["4/second"]}}).submit_many(shop.jobs("model", *OTHERS))
     until(lambda: shop.served == 10)
-    times = [call.at for call in shop.api.calls]
-    assert min(later - first for first, later in zip(times, times[4:], strict=False)) > 0.9
+    assert all(call.at - began > 0.9 * (number // 4) for number, call in enumerate(shop.api.calls))
 
 
 def small_model(api: API, *, says_so: bool) -> dict:

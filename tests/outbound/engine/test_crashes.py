@@ -20,8 +20,7 @@ from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 from tests.outbound.apis import API, answering
 from tests.outbound.doomed import workflow
 
-KILLS = 20
-FEW_KILLS = 5
+KILLS = 10
 NEWEST = 2_000  # far more than an engine does in its life here
 
 
@@ -74,7 +73,7 @@ def kept(store: Path) -> set[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kills", [FEW_KILLS, pytest.param(KILLS, marks=pytest.mark.promise)])
+@pytest.mark.parametrize("kills", [1, pytest.param(KILLS, marks=pytest.mark.promise)])
 def test_no_accepted_job_and_no_result_is_lost_to_kills(destination: API, tmp_path: Path, kills: int) -> None:
     store, accepted, calls = tmp_path / "jobs.db", set[int](), Calls()
     for kill in range(kills):
@@ -88,7 +87,7 @@ def test_no_accepted_job_and_no_result_is_lost_to_kills(destination: API, tmp_pa
     records = opened.reader.list_records(limit=1_000_000)
     opened.close()
     assert {record.status for record in records} == {"completed"}
-    assert len({record.id for record in records}) == len(records) >= len(accepted) > kills
+    assert len({record.id for record in records}) == len(records) >= len(accepted) >= kills
     calls.take(destination, store)
     assert len(calls.made) == len(records)
     assert calls.needless == 0

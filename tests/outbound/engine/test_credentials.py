@@ -17,7 +17,7 @@ from ezthrottle_provider.errors import ConfigError, CredentialsRevokedError, Job
 from ezthrottle_provider.outbound.retry import policy as retries
 from tests.helpers import until
 from tests.outbound.apis import API, answering, api
-from tests.outbound.conftest import Clients
+from tests.outbound.conftest import Clients, stores
 
 
 def with_function(clients: Clients, function: Callable, **entry: object) -> EZThrottle:
@@ -49,21 +49,29 @@ class Tokens:
 
 @pytest.mark.parametrize("is_asked", [True, False], ids=["asked", "control"])
 def test_no_job_ends_with_a_token_that_has_expired(clients: Clients, destination: API, is_asked: bool) -> None:
-    tokens = Tokens(good_for=20)
+    tokens = Tokens(good_for=8)
     destination.always = tokens.answer
     client = with_function(clients, tokens.headers if is_asked else None, rps=200, max_concurrent=1 + 3 * is_asked)
     job = {"url": destination.url, "method": "POST", "headers": {"authorization": "0"}}
-    statuses = [client.wait(receipt["job_id"], 30).status_code for receipt in client.submit_many([job] * 60)]
-    served = 60 if is_asked else 20
-    assert (served, served, 60 - served) == (tokens.served, statuses.count(200), statuses.count(401))
+    statuses = [client.wait(receipt["job_id"], 30).status_code for receipt in client.submit_many([job] * 24)]
+    served = 24 if is_asked else 8
+    assert (served, served, 24 - served) == (tokens.served, statuses.count(200), statuses.count(401))
 
 
-def test_a_second_401_is_the_result_and_its_call_keeps_the_pace(clients: Clients, destination: API) -> None:
+@stores("sqlite", "redis", promised=("cluster",))
+@pytest.mark.parametrize("stall_s", [0.0, 0.4], ids=["on time", "late"])
+def test_a_second_401_is_the_result_and_its_call_keeps_the_pace(
+    clients: Clients, destination: API, stall_s: float
+) -> None:
+    async def headers(call) -> dict[str, str]:
+        if call.refused:  # the engine stands still while the second call is due
+            asyncio.get_running_loop().call_later(0.1, time.sleep, stall_s)
+        return {"Authorization": "x"}
+
     destination.always = answering(closed=401)
-    client = with_function(clients, lambda call: {"Authorization": "x"}, rps=4)
+    client, began = with_function(clients, headers, rps=4), time.monotonic()
     assert 401 == client.queue_and_wait(f"{destination.url}/closed", timeout=30).status_code
-    first, second = destination.calls
-    assert second.at - first.at > 0.15
+    assert (2, True) == (len(destination.calls), destination.calls[1].at - began > 0.24)
 
 
 def test_a_call_that_was_served_is_not_repeated_for_a_401_of_where_it_leads(clients: Clients, destination: API) -> None:
@@ -73,6 +81,7 @@ def test_a_call_that_was_served_is_not_repeated_for_a_401_of_where_it_leads(clie
     assert ["POST", "GET"] == [call.method for call in destination.calls]
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_each_attempt_is_signed_anew_and_no_signature_is_stored(
     clients: Clients, destination: API, all_that_is_kept: Callable[[], bytes]
 ) -> None:
@@ -111,7 +120,7 @@ def test_a_job_waits_while_the_function_fails(
         await asyncio.sleep(60 * (mistake == "hangs"))
         return "a secret" if mistake == "returns a text" else {"Authorization": "a secret\r\nX: y"}
 
-    client = with_function(clients, headers, timeout=0.1)
+    client = with_function(clients, headers, timeout=0.05 if mistake == "hangs" else 30)
     assert client.queue_and_wait(destination.url, method="POST", timeout=30, timeout_ms=10_000).ok
     assert ["good"] == [call.headers["Authorization"] for call in destination.calls]
     assert 1 == caplog.text.count("its jobs wait") and "a secret" not in caplog.text
@@ -185,9 +194,9 @@ def test_only_the_config_names_functions(clients: Clients, destination: API) -> 
 
 
 def test_calls_that_have_waited_for_a_token_do_not_leave_together(clients: Clients, destination: API) -> None:
-    there_at = time.monotonic() + 1.5
+    there_at = time.monotonic() + 0.8
     client = with_function(
         clients, lambda call: time.sleep(max(0, there_at - time.monotonic())) or {}, rps=10, max_concurrent=8
     )
     assert all(client.wait(one["job_id"], 30).ok for one in client.submit_many([{"url": destination.url}] * 8))
-    assert destination.calls[-1].at - destination.calls[0].at > 0.4
+    assert destination.calls[-1].at - there_at > 0.4

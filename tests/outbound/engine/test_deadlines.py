@@ -12,12 +12,7 @@ from tests.helpers import until
 from tests.outbound.apis import API
 from tests.outbound.conftest import Clients
 
-DAY_S = 2.0
-
-
-@pytest.fixture(autouse=True)
-def short_day(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retries, "DEFAULT_RETRY_PERIOD_MS", int(DAY_S * 1000))
+DAY_S = 0.3
 
 
 async def refuse(_: web.Request) -> web.Response:
@@ -25,14 +20,25 @@ async def refuse(_: web.Request) -> web.Response:
 
 
 def test_the_day_begins_with_the_first_call_outlives_a_restart_and_begins_anew_with_a_retry(
-    clients: Clients, destination: API
+    clients: Clients, destination: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    destination.always = refuse
+    def set_day(seconds: float) -> None:
+        monkeypatch.setattr(retries, "DEFAULT_RETRY_PERIOD_MS", int(seconds * 1000))
+
+    async def refuse_at_leisure(request: web.Request) -> web.Response:
+        set_day(3_600)  # the job must not end before the restart
+        return await refuse(request)
+
+    set_day(DAY_S)
+    destination.answers.append(refuse)
+    destination.always = refuse_at_leisure
     client = clients()
     job_id = client.submit_job(url=destination.url, retry_at=(time.time() + DAY_S) * 1000)["job_id"]
     until(lambda: len(destination.calls) >= 2)
     client.close()
     calls = len(destination.calls)
+    destination.always = refuse
+    set_day(DAY_S)
     time.sleep(DAY_S)
     client = clients()
     assert ("execution_deadline_exceeded", calls + 1) == (client.wait(job_id, 30).reason, len(destination.calls))

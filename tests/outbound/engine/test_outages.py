@@ -24,7 +24,7 @@ from ezthrottle_provider.outbound.stores.sqlite.group_commit import GroupCommitt
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 from ezthrottle_provider.testing import OwnServer, Proxy, find_server
 from tests.helpers import until
-from tests.outbound.apis import API
+from tests.outbound.apis import API, held
 from tests.outbound.conftest import Clients
 
 
@@ -49,11 +49,7 @@ def test_a_full_disk_refuses_new_jobs_and_loses_no_accepted_one(
 ) -> None:
     answered = threading.Event()
 
-    async def late(_: web.Request) -> web.Response:
-        await asyncio.to_thread(answered.wait, 10)
-        return web.Response()
-
-    destination.always = late
+    destination.always = held(answered.is_set)
     client = clients(destinations={"127.0.0.1": {"max_concurrent": 1}})
     jobs = client.submit_many([{"url": f"{destination.url}/{n}", "method": "POST"} for n in range(20)])
     until(lambda: destination.calls)
@@ -76,11 +72,7 @@ def test_a_full_disk_refuses_new_jobs_and_loses_no_accepted_one(
 def test_an_engine_that_cannot_read_its_store_goes_on_when_it_can(clients: Clients, destination: API) -> None:
     asked = threading.Event()
 
-    async def late(_: web.Request) -> web.Response:
-        await asyncio.to_thread(asked.wait, 10)
-        return web.Response()
-
-    destination.always = late
+    destination.always = held(asked.is_set)
     client = clients(destinations={"127.0.0.1": {"max_concurrent": 1}})
     client.submit_many([{"url": destination.url}] * 80)  # more than are held in memory
     until(lambda: destination.calls)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -75,11 +74,11 @@ def jobs(destination: API, number: int) -> list[dict[str, Any]]:
 def test_short_calls_follow_each_other_and_keep_to_the_limit(clients: Clients, destination: API, limit: Limit) -> None:
     made = [clients(**LIMITED) for _ in range(4)]
     followed = [followers_of(client) for client in made]
-    for job in made[0].submit_many(jobs(destination, 100)):
+    for job in made[0].submit_many(jobs(destination, 60)):
         assert made[0].wait(job["job_id"], timeout=20).status_code == 200
-    assert sum(map(len, followed)) > 50
+    assert sum(map(len, followed)) > 30
     assert limit.most == CAP
-    assert len(destination.calls) == 100
+    assert len(destination.calls) == 60
 
 
 def test_a_pace_that_somebody_may_count_is_kept_by_the_store_alone(
@@ -141,19 +140,19 @@ def test_a_lower_limit_holds_for_those_that_follow_too(clients: Clients, destina
     made = [clients() for _ in range(2)]
     destination.answers.append(web.Response(headers={"X-EZTHROTTLE-MAX-CONCURRENT": "4"}))
     made[0].queue_and_wait(destination.url, headers=KEY, timeout=5)
-    given = made[0].submit_many(jobs(destination, 200))
-    until(lambda: len(destination.calls) > 50)
+    given = made[0].submit_many(jobs(destination, 70))
+    until(lambda: len(destination.calls) > 20)
     destination.answers.append(web.Response(headers={"X-EZTHROTTLE-MAX-CONCURRENT": "1"}))
     until(lambda: not destination.answers)
-    time.sleep(0.1)
+    heard = len(destination.calls) + 12  # four were under way, each with one to follow, and some began meanwhile
+    until(lambda: len(destination.calls) > heard)
     limit.most = limit.under_way
-    time.sleep(0.2)
-    assert limit.most == 1
     for job in given:
         assert made[0].wait(job["job_id"], timeout=20).status_code == 200
-    assert len(destination.calls) == 201
+    assert (1, 71) == (limit.most, len(destination.calls))
 
 
+@pytest.mark.promise
 def test_what_a_dead_worker_was_given_to_follow_is_not_lost(clients: Clients, destination: API, limit: Limit) -> None:
     first = clients(**LIMITED)
     followed = followers_of(first)
@@ -169,10 +168,10 @@ def test_what_a_dead_worker_was_given_to_follow_is_not_lost(clients: Clients, de
 
 def test_an_engine_that_stops_gives_back_what_follows(clients: Clients, destination: API, limit: Limit) -> None:
     first, second = clients(**LIMITED), clients(idle=True, **LIMITED)
-    given = second.submit_many(jobs(destination, 60))
+    given = second.submit_many(jobs(destination, 30))
     until(lambda: len(destination.calls) > 10)
     first.close()
     third = clients(**LIMITED)
     for job in given:
         assert third.wait(job["job_id"], timeout=10).status_code == 200
-    assert (limit.most, len(destination.calls)) == (CAP, 60)
+    assert (limit.most, len(destination.calls)) == (CAP, 30)

@@ -2,40 +2,40 @@
 
 from __future__ import annotations
 
-import asyncio
-import signal
+import threading
+import time
+from functools import partial
 from pathlib import Path
+from signal import SIGINT, SIGTERM
 
 import pytest
-from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
 from tests.helpers import until
-from tests.outbound.apis import API
+from tests.outbound.apis import API, held
 from tests.released.programs import TODAY, Programs
 
 COMMANDS = {"worker": ("worker",), "serve": ("serve", "--port", "0")}
+promised = partial(pytest.param, marks=pytest.mark.promise)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize(
-    ("options", "signals", "takes_s", "reason"),
+    ("command", "options", "signals", "reason"),
     [
-        ((), [signal.SIGTERM], 1.5, ""),
-        ((), [signal.SIGINT], 1.5, ""),
-        (("--grace", "0.2"), [signal.SIGTERM], 600, "outcome_unknown"),
-        (("--grace", "600"), [signal.SIGTERM, signal.SIGTERM], 600, "outcome_unknown"),
+        ("serve", (), [SIGTERM], ""),
+        promised("worker", ("--grace", "600"), [SIGTERM, SIGTERM], "outcome_unknown"),
+        promised("worker", (), [SIGTERM], ""),
+        promised("serve", ("--grace", "600"), [SIGTERM, SIGTERM], "outcome_unknown"),
+        *(promised(command, (), [SIGINT], "") for command in COMMANDS),
+        *(promised(command, ("--grace", "0.2"), [SIGTERM], "outcome_unknown") for command in COMMANDS),
     ],
 )
 def test_a_signal_lets_a_payment_end(
-    tmp_path: Path, destination: API, command: str, options: tuple, signals: list, takes_s: float, reason: str
+    tmp_path: Path, destination: API, command: str, options: tuple, signals: list, reason: str
 ) -> None:
-    async def pay(_: web.Request) -> web.Response:
-        await asyncio.sleep(takes_s)
-        return web.Response()
-
-    destination.always = pay
+    is_paid = threading.Event()
+    destination.always = held(is_paid.is_set)
     (tmp_path / "ezthrottle.toml").write_text("[outbound]\nallow_private = true")
     store = f"sqlite:///{tmp_path}/ezthrottle.db"
     with EZThrottle(store=store, idle=True) as client:
@@ -46,6 +46,9 @@ def test_a_signal_lets_a_payment_end(
         for number in signals:
             program.process.send_signal(number)
             until(lambda: "stopping" in program.said or "Shutting down" in program.said)
+        if not reason:
+            time.sleep(0.5)  # in which a program that does not wait would abort the call
+            is_paid.set()
         until(lambda: not program.runs)
         assert "Traceback" not in program.said
     with EZThrottle(store=store) as client:
@@ -53,6 +56,7 @@ def test_a_signal_lets_a_payment_end(
 
 
 @pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_store_that_cannot_be_opened_is_one_sentence(tmp_path: Path, command: str) -> None:
     (tmp_path / "ezthrottle.db").mkdir()

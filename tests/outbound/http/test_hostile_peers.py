@@ -10,6 +10,7 @@ import time
 import tracemalloc
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,7 @@ from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateLimi
 from ezthrottle_provider.outbound.webhooks import signatures
 from tests.helpers import ROOT
 from tests.outbound.apis import API
-from tests.outbound.conftest import Clients
+from tests.outbound.conftest import Clients, stores
 from tests.outbound.villains import Deed, Villain, answer, says, villain
 
 SECRET = "K9q~zW"
@@ -81,7 +82,7 @@ def attack(clients: Clients, destination: API, caplog: pytest.LogCaptureFixture)
     client = clients(encryption_key=KEY)
 
     def run(url: str, **job: Any) -> Result:
-        fields = {"timeout_ms": 400, "max_retries": 0, "headers": {"Authorization": SECRET}}
+        fields = {"timeout_ms": 20_000, "max_retries": 0, "headers": {"Authorization": SECRET}}
         result = client.queue_and_wait(url, timeout=30, **{**fields, **job})
         started = time.monotonic()
         assert client.queue_and_wait(destination.url, timeout=20).status_code == 200
@@ -95,6 +96,7 @@ def attack(clients: Clients, destination: API, caplog: pytest.LogCaptureFixture)
     return run
 
 
+@cache
 def documented() -> set[str]:
     """The reasons that the table in the documentation names."""
     text = (ROOT / "docs" / "outbound.md").read_text().partition("| `reason` |")[2].partition("\n\n")[0]
@@ -142,10 +144,11 @@ ANSWERS: dict[str, tuple[Deed, str]] = {
 }
 
 
+@stores("sqlite")
 @pytest.mark.parametrize(("deed", "reason"), ANSWERS.values(), ids=ANSWERS)
 def test_an_answer_that_is_none_ends_its_own_job_only(attack: Attack, deed: Deed, reason: str) -> None:
     with villain(deed) as server:
-        assert attack(server.url, timeout_ms=400 if reason == "timeout" else 10_000).reason in reason.split(", ")
+        assert attack(server.url, timeout_ms=200 if reason == "timeout" else 20_000).reason in reason.split(", ")
 
 
 def test_a_connection_may_close_at_every_stage_of_an_answer(clients: Clients, destination: API) -> None:
@@ -161,19 +164,20 @@ def test_a_connection_may_close_at_every_stage_of_an_answer(clients: Clients, de
     assert client._backend.engine._running == {}
 
 
-@pytest.mark.parametrize("encoding", ["gzip", "br"])
+@stores("sqlite")
+@pytest.mark.parametrize("encoding", [pytest.param("gzip", marks=pytest.mark.promise), "br"])
 def test_a_small_answer_that_unpacks_to_a_large_one_takes_little_memory(attack: Attack, encoding: str) -> None:
     if encoding == "br":
         best = brotli.Compressor(quality=5)
-        body = packed(best.process, best.finish, 256)
+        body = packed(best.process, best.finish, 128)
     else:
         pack = zlib.compressobj(1, zlib.DEFLATED, 31)
-        body = packed(pack.compress, pack.flush, 256)
+        body = packed(pack.compress, pack.flush, 128)
     said = says(answer(f"Content-Encoding: {encoding}", f"Content-Length: {len(body)}", body=body))
     with villain(said) as server:
         tracemalloc.start()
         try:
-            assert attack(server.url, timeout_ms=5_000).reason == "response_too_large"
+            assert attack(server.url).reason == "response_too_large"
             assert tracemalloc.get_traced_memory()[1] < 64 * 2**20
         finally:
             tracemalloc.stop()
@@ -197,6 +201,7 @@ def test_strange_bytes_in_headers_are_kept_as_they_are(attack: Attack) -> None:
         assert attack(server.url).headers["X"].encode("latin-1") == b"\xff\xed\xa0\x80"
 
 
+@stores("sqlite")
 @pytest.mark.parametrize("charset", ["undefined", "idna", "punycode", "zlib", "\xff", "none", "a" * 5_000])
 def test_a_body_can_be_read_whatever_charset_it_claims(attack: Attack, charset: str) -> None:
     body = b"9a" * 500_000
@@ -213,23 +218,27 @@ def test_json_that_is_too_deep_is_none(attack: Attack) -> None:
         result.json()
 
 
+@stores("sqlite")
 @pytest.mark.parametrize(
     ("location", "reason"),
     [
         ("/again", "too_many_redirects"),
         ("", "too_many_redirects"),
-        ("ftp://127.0.0.1/", ""),
+        ("ftp://127.0.0.1:{}/", ""),
         ("file:///etc/passwd", ""),
         ("javascript:alert(1)", ""),
         ("http://[::1", ""),
         ("http://a\\b/", ""),
-        ("http://user:password@127.0.0.1/", ""),
+        ("http://user:password@127.0.0.1:{}/", ""),
         ("http://\xff\xfe/", ""),
         ("http://127.0.0.1:0/", ""),
     ],
 )
 def test_a_redirect_that_leads_nowhere_is_the_answer(attack: Attack, location: str, reason: str) -> None:
-    with villain(says(answer(f"Location: {location}", "Content-Length: 0", status="302 Found"))) as server:
+    def redirect(server: Villain) -> list[bytes]:
+        return [answer(f"Location: {location.format(server.port)}", "Content-Length: 0", status="302 Found")]
+
+    with villain(redirect) as server:
         result = attack(server.url)
         assert (result.reason, result.status_code) == (reason, 0 if reason else 302)
         assert len(server.requests) == (6 if reason else 1)
@@ -271,6 +280,7 @@ def test_the_length_of_a_body_that_is_not_sent_does_not_matter(attack: Attack) -
 PACES: Iterable[str] = ["0", "-1", "NaN", "inf", "1e309", "1e300", "10abc", "", "٣", "9" * 500]
 
 
+@stores("sqlite")
 @pytest.mark.parametrize("value", PACES, ids=ascii)
 def test_a_pace_that_makes_no_sense_changes_none(attack: Attack, value: str) -> None:
     raw = value.encode("utf-8")
@@ -284,7 +294,7 @@ def test_a_pace_that_makes_no_sense_changes_none(attack: Attack, value: str) -> 
     assert limits.ready_at(1.0) <= 1.0
     with villain(says(answer("Content-Length: 0", *lines))) as server:
         started = time.monotonic()
-        assert [attack(server.url).status_code for _ in range(3)] == [200] * 3
+        assert [attack(server.url).status_code for _ in range(2)] == [200] * 2
         assert time.monotonic() - started < 10
 
 

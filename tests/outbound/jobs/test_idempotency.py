@@ -31,7 +31,7 @@ def frugal(destination: API, amount: int = 5) -> Step:
 
 
 async def slow(request: web.Request) -> web.Response:
-    await asyncio.sleep(0.3)
+    await asyncio.sleep(0.1)
     return web.Response(text=request.path)
 
 

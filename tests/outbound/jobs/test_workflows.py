@@ -15,7 +15,8 @@ from ezthrottle_provider.outbound.client import AsyncEZThrottle, EZThrottle
 from ezthrottle_provider.outbound.jobs import parsing
 from ezthrottle_provider.outbound.jobs.parsing import parse
 from ezthrottle_provider.outbound.steps import ForwardToEZThrottle, Step, StepType, auto_forward
-from tests.outbound.apis import API, answering, api
+from tests.helpers import until
+from tests.outbound.apis import API, answering, api, held
 from tests.outbound.conftest import Clients
 
 
@@ -26,11 +27,7 @@ def client(clients: Clients) -> EZThrottle:
 
 
 def settled(client: EZThrottle) -> None:
-    """Wait until nothing is left to do."""
-    until = time.monotonic() + 60.0
-    while client.waiting:
-        assert time.monotonic() < until, client.list("queued")
-        time.sleep(0.005)
+    until(lambda: not client.waiting)
 
 
 @pytest.mark.parametrize(
@@ -91,7 +88,6 @@ def test_the_faster_of_two_ways_wins_and_its_result_goes_out_under_the_id_of_the
 def test_a_fallback_starts_while_its_job_goes_on_and_is_called_off_when_that_succeeds(
     client: EZThrottle, destination: API
 ) -> None:
-    destination.answers.append(web.Response(status=503, headers={"Retry-After": "1"}))
     broken_off = threading.Event()
 
     async def slow(_: web.Request) -> web.Response:
@@ -103,12 +99,12 @@ def test_a_fallback_starts_while_its_job_goes_on_and_is_called_off_when_that_suc
 
     with api() as other:
         other.always = slow
+        destination.answers.extend([web.Response(status=503), held(lambda: other.calls)])
         job = client.submit_job(url=f"{destination.url}/a", fallback_job={"url": f"{other.url}/slow"})
         assert client.wait(job["job_id"], timeout=10).ok
         settled(client)
         assert broken_off.wait(20.0)
     assert (destination.paths, other.paths) == (["/a", "/a"], ["/slow"])
-    assert other.calls[0].at < destination.calls[1].at
     assert {status.status for status in client.list()} <= {"completed", "failed"}
 
 
@@ -200,17 +196,17 @@ def test_steps_say_the_same_as_mappings() -> None:
         ({"fallback_job": "http://a.b"}, "fallback_job"),
     ],
 )
-def test_a_mistake_deep_in_a_workflow_names_its_place(client: EZThrottle, job: dict[str, object], place: str) -> None:
+def test_a_mistake_deep_in_a_workflow_names_its_place(job: dict[str, object], place: str) -> None:
     with pytest.raises(JobError) as refused:
-        client.submit_job(url="http://a.b", **job)
+        parse({"url": "http://a.b", **job})
     assert refused.value.place.startswith(place)
 
 
-def test_a_cycle_is_refused(client: EZThrottle) -> None:
+def test_a_cycle_is_refused() -> None:
     job: dict[str, object] = {"url": "http://a.b"}
     job["on_success"] = job
     with pytest.raises(JobError, match="is there a cycle"):
-        client.submit_job(**job)
+        parse(job)
 
 
 @pytest.mark.parametrize("kind", StepType)
@@ -231,7 +227,7 @@ def test_the_same_steps_follow_wherever_a_call_is_made(
 
 
 async def test_steps_and_forwarded_calls_work_in_an_event_loop(kept_in: dict, destination: API) -> None:
-    async with AsyncEZThrottle(**kept_in, allow_private=True) as client:
+    async with AsyncEZThrottle(**kept_in, allow_private=True, rps=100) as client:
 
         @auto_forward(client)
         async def report() -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from statistics import median
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
@@ -32,7 +33,7 @@ from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.requests import EZThrottleAdapter
 from ezthrottle_provider.testing import OwnServer, RedisServer
 from tests.helpers import until
-from tests.outbound.apis import API, CHANCES, Gcra, bare_pacer, used
+from tests.outbound.apis import API, ROUNDS, Gcra, bare_pacer, used
 from tests.outbound.sdk_apis import OpenAIWire, StripeWire
 
 if TYPE_CHECKING:  # each worker would spend seconds on them, and one needs them
@@ -52,6 +53,7 @@ def silent_after(turned_away: list[float], arrived: list[float]) -> bool:
     return not any(0.1 < at - refused_at < 0.95 for refused_at in turned_away for at in arrived)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("library", [httpx, httpx2])
 def test_the_sdk_of_openai_works_as_it_is_and_a_refusal_is_waited_out(destination: API, library: type[httpx]) -> None:
     import openai
@@ -64,12 +66,11 @@ def test_the_sdk_of_openai_works_as_it_is_and_a_refusal_is_waited_out(destinatio
 
 
 @pytest.mark.timed
-@pytest.mark.parametrize("library", [httpx, httpx2])
-def test_the_sdk_of_openai_is_paced_by_what_openai_answers(destination: API, library: type[httpx]) -> None:
+def test_the_sdk_of_openai_is_paced_by_what_openai_answers(destination: API) -> None:
     import openai
 
     destination.always = wire = OpenAIWire(rps=40, burst=40, busy={5, 30})
-    http_client = library.Client(transport=EZThrottleTransport(rps=20))
+    http_client = httpx.Client(transport=EZThrottleTransport(rps=20))
     client = openai.OpenAI(api_key="sk-1", base_url=destination.url, http_client=http_client, max_retries=0)
     with client, ThreadPoolExecutor(8) as pool:
         answers = list(pool.map(lambda number: ask(client, number), range(120)))
@@ -99,6 +100,7 @@ async def test_the_async_sdk_of_openai_is_too(destination: API) -> None:
     assert silent_after(wire.turned_away, wire.arrived)
 
 
+@pytest.mark.promise
 def test_the_sdk_of_openai_alone_is_refused(destination: API) -> None:
     """The control."""
     import openai
@@ -215,22 +217,16 @@ def excess(times: list[float], rps: float) -> float:
 
 @pytest.mark.timed
 def test_two_processes_share_one_pace_through_redis(destination: API, store_server: RedisServer) -> None:
-    found = []
-    for _ in range(CHANCES):
-        destination.always = Gcra(RPS, 0.025)
-        destination.calls.clear()
-        with (
-            two_processes(destination.url, "125", str(RPS), store_server.url) as statuses,
-            bare_pacer(RPS) as possible,
-        ):
-            assert [200] * 250 == statuses()
-            times = [call.at for call in destination.calls]
-            found.append((excess(times, RPS), used(times, RPS) / possible()))
-        if found[-1][0] <= SLACK and found[-1][1] >= 0.95:
-            return
-    pytest.fail(f"calls above the pace, and the part of it that was used: {found}")
+    destination.always = Gcra(RPS, 0.025)
+    with two_processes(destination.url, "180", str(RPS), store_server.url) as statuses, bare_pacer(RPS) as possible:
+        assert [200] * 360 == statuses()
+        times = [call.at for call in destination.calls]
+        rounds = [times[start : start + 360 // ROUNDS] for start in range(0, 360, 360 // ROUNDS)]
+        assert median(excess(one, RPS) for one in rounds) <= SLACK
+        assert median(used(one, RPS) for one in rounds) >= 0.95 * possible()
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_no_call_fails_when_redis_is_killed(destination: API, own_server: OwnServer) -> None:
     destination.always = Gcra(RPS, 0.025)
@@ -245,13 +241,9 @@ def test_no_call_fails_when_redis_is_killed(destination: API, own_server: OwnSer
 @pytest.mark.timed
 def test_two_processes_without_redis_exceed_it(destination: API) -> None:
     """The control."""
-    for _ in range(CHANCES):  # one process may have ended before the other begins
-        destination.calls.clear()
-        with two_processes(destination.url, "75", str(RPS)) as statuses:
-            assert [200] * 150 == statuses()
-        if excess([call.at for call in destination.calls], RPS) > 5 * SLACK:
-            return
-    pytest.fail("two processes that know nothing of each other kept the pace of one")
+    with two_processes(destination.url, "120", str(RPS)) as statuses:
+        assert [200] * 240 == statuses()
+    assert excess([call.at for call in destination.calls], RPS) > 5 * SLACK
 
 
 @pytest.mark.timed
@@ -269,6 +261,7 @@ def test_an_outage_is_made_hardly_worse(destination: API) -> None:
         assert client.get(destination.url).status_code == 200  # as it serves again, a failure is worth another try
 
 
+@pytest.mark.usefixtures("short_backoff")
 def test_a_body_that_can_be_read_once_is_sent_once_and_costs_others_no_retry(destination: API) -> None:
     destination.answers.extend(web.Response(status=500) for _ in range(5))
     with httpx.Client(transport=EZThrottleTransport(allow_private=True, rps=10_000)) as client:
@@ -306,7 +299,7 @@ def test_a_key_whose_pace_is_used_up_delays_no_other(destination: API, store_ser
 
         get("slow", 60)
         slow = [pool.submit(get, "slow", 1) for _ in range(2)]  # in its turn after 100 seconds
-        assert {200} == {done.result() for done in [pool.submit(get, "fast", 60) for _ in range(100)]}
+        assert {200} == {done.result() for done in [pool.submit(get, "fast", 60) for _ in range(30)]}
         with pytest.raises(httpx.PoolTimeout):
             slow[-1].result()
 
@@ -351,19 +344,24 @@ def test_a_forked_child_goes_on_with_calls_of_its_own(destination: API) -> None:
 
 
 @pytest.mark.slow
-def test_clients_that_come_and_go_leave_no_threads(destination: API, store_server: RedisServer) -> None:
+def test_clients_that_come_and_go_leave_no_threads(
+    destination: API, store_server: RedisServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("pacer", "redis_link"):
+        monkeypatch.setattr(f"ezthrottle_provider.outbound.pacer.{module}.THREAD_IDLE_S", 0.2)
     before = set(threading.enumerate())
 
     def ours() -> int:
         return sum(thread.name.startswith("ezthrottle") for thread in set(threading.enumerate()) - before)
 
-    for _ in range(20):
+    for _ in range(5):
         with httpx.Client(transport=EZThrottleTransport(rps=500, redis_url=store_server.url)) as client:
             client.get(destination.url)
             client.get(destination.url)
     until(lambda: not ours())
 
 
+@pytest.mark.usefixtures("short_backoff")
 def test_each_try_of_a_post_carries_the_same_key(destination: API) -> None:
     options = {"rps": 10_000, "destinations": {"127.0.0.1": {"idempotent": True}}}
     destination.answers.extend([web.Response(status=500), web.Response(), web.Response(status=500)])
@@ -437,12 +435,12 @@ def call_with_a_new_client(kind: str, url: str, **options: object) -> int:
 def test_clients_of_one_process_share_a_pace_also_where_each_makes_one_call(destination: API, threads: int) -> None:
     def call(number: int) -> int:
         kind = ("httpx", "requests", "async")[number % 3]
-        return call_with_a_new_client(kind, destination.url, rps=4, timeout=20 + number)
+        return call_with_a_new_client(kind, destination.url, rps=10, timeout=20 + number)
 
     began = time.monotonic()
     with ThreadPoolExecutor(threads) as pool:
         assert [200] * 9 == list(pool.map(call, range(9)))
-    assert time.monotonic() - began > 0.9 * 8 / 4
+    assert time.monotonic() - began > 0.9 * 8 / 10
 
 
 def test_a_client_that_is_told_another_pace_keeps_it() -> None:

@@ -25,7 +25,7 @@ from ezthrottle_provider.config.schema import options_of
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound import adapters as known
 from ezthrottle_provider.requests import EZThrottleAdapter, _split_timeout
-from tests.outbound.apis import API, api
+from tests.outbound.apis import API, api, held
 
 PUBLIC = "93.184.215.14"
 Fetch = Callable[..., int]
@@ -216,16 +216,13 @@ def test_who_watches_connections_still_does(destination: API) -> None:
 
 
 @pytest.mark.parametrize(
-    "options", [{"timeout": 0.3}, {"destinations": {"127.0.0.1": {"timeout": 0.3}}}, {"timeout": 50, "patience": 0.3}]
+    "options", [{"timeout": 0.2}, {"destinations": {"127.0.0.1": {"timeout": 0.2}}}, {"timeout": 50, "patience": 0.2}]
 )
 def test_no_call_waits_for_longer_than_the_shorter_timeout(
     fetch: Fetch, destination: API, options: dict[str, Any]
 ) -> None:
-    async def never(_: web.Request) -> web.Response:
-        await asyncio.sleep(3600)
-        return web.Response()
 
-    destination.always = never
+    destination.always = held(lambda: False)
     with pytest.raises(TOO_SLOW):
         fetch(destination.url, **options)
 

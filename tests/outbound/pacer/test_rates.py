@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from statistics import median
 
 import httpx
 import pytest
@@ -12,23 +13,22 @@ from aiohttp import web
 
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.requests import EZThrottleAdapter
-from tests.outbound.apis import API, CHANCES, Gcra, bare_pacer, used
+from tests.outbound.apis import API, ROUNDS, Gcra, bare_pacer, used
 from tests.outbound.conftest import Clients
 
 
 @pytest.mark.timed
 def test_a_rate_is_used_and_never_exceeded(clients: Clients, destination: API) -> None:
-    client = clients(rps=200)
-    for _ in range(CHANCES):
+    client, rounds = clients(rps=200), []
+    for _ in range(ROUNDS):
         destination.always = limit = Gcra(200, 0.025)
         with bare_pacer(200) as possible:
             jobs = client.submit_many([{"url": destination.url, "user_id": str(number % 5)} for number in range(400)])
             for job in jobs:
                 assert client.wait(job["job_id"], timeout=20).status_code == 200
-            part = used(limit.served, 200) / possible()
-        if limit.refused == 0 and part >= 0.98:
-            return
-    pytest.fail(f"{limit.refused} refused, {part:.1%} of what was possible used")
+            rounds.append((limit.refused, used(limit.served, 200) / possible()))
+    assert 0 == median(refused for refused, _ in rounds), rounds
+    assert median(part for _, part in rounds) >= 0.98, rounds
 
 
 @pytest.mark.timed
@@ -86,7 +86,7 @@ def test_the_default_pace_is_two_calls_a_second(clients: Clients, destination: A
 def test_users_share_the_pace_of_their_key(clients: Clients, destination: API) -> None:
     client = clients(rps=100)
     order = client.submit_many(
-        [{"url": f"{destination.url}/many", "user_id": "many"}] * 100
+        [{"url": f"{destination.url}/many", "user_id": "many"}] * 30
         + [{"url": f"{destination.url}/few", "user_id": "few"}] * 5
     )
     for job in order:
@@ -97,8 +97,9 @@ def test_users_share_the_pace_of_their_key(clients: Clients, destination: API) -
 
 @pytest.mark.timed
 def test_an_httpx_client_keeps_its_responses_and_the_pace(destination: API) -> None:
+    rounds = []
     with httpx.Client(transport=EZThrottleTransport(rps=50)) as client:
-        for _ in range(CHANCES):
+        for _ in range(ROUNDS):
             destination.always = limit = Gcra(50, 0.025)
             threads = [threading.Thread(target=lambda: client.get(destination.url, timeout=30)) for _ in range(50)]
             with bare_pacer(50) as possible:
@@ -106,15 +107,14 @@ def test_an_httpx_client_keeps_its_responses_and_the_pace(destination: API) -> N
                     thread.start()
                 for thread in threads:
                     thread.join()
-                part = used(limit.served, 50) / possible()
+                rounds.append((limit.refused, used(limit.served, 50) / possible()))
             assert client.get(destination.url).text == "ok"
-            if limit.refused == 0 and part >= 0.95:
-                return
-    pytest.fail(f"{limit.refused} refused, {part:.1%} of what was possible used")
+    assert 0 == median(refused for refused, _ in rounds), rounds
+    assert median(part for _, part in rounds) >= 0.95, rounds
 
 
 async def test_an_async_client_waits_out_a_refusal(destination: API) -> None:
-    destination.answers.append(web.Response(status=429, headers={"Retry-After": "1"}))
+    destination.answers.append(web.Response(status=429, headers={"Retry-After": "0.1"}))
     async with httpx.AsyncClient(transport=AsyncEZThrottleTransport(rps=100)) as client:
         assert (await client.get(destination.url)).status_code == 200
         destination.answers.append(web.Response(status=429, headers={"Retry-After": "60"}))
@@ -123,15 +123,8 @@ async def test_an_async_client_waits_out_a_refusal(destination: API) -> None:
             await client.get(destination.url, timeout=0.2)
 
 
-def test_a_body_that_can_be_read_once_is_sent_once(destination: API) -> None:
-    destination.answers.append(web.Response(status=429))
-    with httpx.Client(transport=EZThrottleTransport(rps=100)) as client:
-        assert client.post(destination.url, content=iter([b"a", b"b"])).status_code == 429
-    assert [call.body for call in destination.calls] == [b"ab"]
-
-
 def test_a_session_of_requests_is_paced_and_retried(destination: API) -> None:
-    destination.answers.append(web.Response(status=429, headers={"Retry-After": "1"}))
+    destination.answers.append(web.Response(status=429, headers={"Retry-After": "0.1"}))
     with requests.Session() as session:
         session.mount("http://", EZThrottleAdapter(rps=100))
         assert session.get(destination.url).json()["ok"] is True

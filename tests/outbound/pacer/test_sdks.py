@@ -12,7 +12,9 @@ from aiohttp import web
 
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.requests import EZThrottleAdapter
-from tests.outbound.apis import API
+from tests.outbound.apis import API, api
+
+pytestmark = pytest.mark.promise  # importing the SDKs takes seconds
 
 FAST = {"rps": 10_000, "answer_429": True}
 
@@ -93,17 +95,11 @@ TROUBLE: dict[str, list[Any]] = {
     "told to stop": [answer(500, x_should_retry="false", stripe_should_retry="false")],
     "broken off": [lambda: break_off],
 }
-PLAIN = ("refused", "error")
 
 
 @pytest.mark.parametrize("call", [ask_openai, create_by_openai, ask_anthropic, charge_by_stripe])
-@pytest.mark.parametrize(
-    "trouble", [pytest.param(name, marks=[] if name in PLAIN else pytest.mark.promise) for name in TROUBLE]
-)
-def test_no_call_fails_that_the_sdk_makes_alone(
-    destination: API, call: Callable[[str, bool], object], trouble: str
-) -> None:
-    def outcome(ours: bool) -> object:
+def test_no_call_fails_that_the_sdk_makes_alone(call: Callable[[str, bool], object]) -> None:
+    def outcome(destination: API, trouble: str, *, ours: bool) -> object:
         destination.answers.extend(make() for make in TROUBLE[trouble])
         try:
             return call(destination.url, ours)
@@ -115,9 +111,11 @@ def test_no_call_fails_that_the_sdk_makes_alone(
     async def serve(request: web.Request) -> web.Response:
         return web.Response(text=json.dumps(ANSWER), content_type="application/json")
 
-    destination.always = serve
-    alone, ours = outcome(False), outcome(True)
-    assert isinstance(alone, type) or alone == ours
+    for trouble in TROUBLE:
+        with api() as destination:
+            destination.always = serve
+            alone, ours = (outcome(destination, trouble, ours=ours) for ours in (False, True))
+        assert isinstance(alone, type) or alone == ours, trouble
 
 
 async def streamed(request: web.Request) -> web.StreamResponse:

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 from aiohttp import web
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ezthrottle_provider import EZThrottle
@@ -34,7 +34,9 @@ from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import BUDGET
 from ezthrottle_provider.testing import RedisServer
 from ezthrottle_provider.token_usage import UsageReader
+from tests.helpers import until
 from tests.outbound.apis import API
+from tests.outbound.conftest import stores
 
 MINUTE = BudgetAmount("tokens", 60_000, 60.0)  # 1,000 a second
 
@@ -74,8 +76,8 @@ def test_a_large_call_lets_small_ones_pass_until_its_patience_is_over() -> None:
     ],
 )
 def test_a_budget_is_written_as_a_quota_is(text: str, budget: BudgetAmount) -> None:
-    settings = Settings(OutboundConfig(destinations={"a.example": DestinationEntry(budget=(text,))}))
-    assert (budget,) == settings.for_origin("https://a.example").budgets
+    known = Settings(OutboundConfig(destinations={"a.example": DestinationEntry(budget=(text,))}))
+    assert (budget,) == known.for_origin("https://a.example").budgets
 
 
 @pytest.mark.parametrize("text", ["0/minute", "0 tokens/minute", "5 tokens/month", "5", "tokens/day"])
@@ -176,6 +178,7 @@ def test_redis_decides_as_one_process_does(store_server: RedisServer, seed: int)
     client.close()
 
 
+@settings(max_examples=30)
 @given(st.lists(st.tuples(st.floats(0, 30), st.integers(0, 20), st.booleans()), max_size=80))
 def test_no_window_has_more_than_the_config_says(calls: list[tuple[float, int, bool]]) -> None:
     quotas = [BudgetAmount("points", 20, 10.0), BudgetAmount("points", 50, 60.0)]
@@ -338,6 +341,7 @@ async def test_cheap_calls_that_fit_into_the_budget_pass_a_costly_one_that_waits
     assert ["/600", *["/1"] * 5] == destination.paths
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_jobs_keep_to_a_configured_budget(destination: API, kept_in: dict[str, object]) -> None:
     limits = {"127.0.0.1": {"budget": ["600 points/minute"], "rps": 1_000}}  # 10 a second
     with EZThrottle(allow_private=True, destinations=limits, **kept_in) as client:
@@ -352,6 +356,7 @@ def test_jobs_keep_to_a_configured_budget(destination: API, kept_in: dict[str, o
     assert len(destination.calls) == 6
 
 
+@stores("sqlite", "redis")
 @pytest.mark.timed
 def test_users_of_a_key_get_tokens_by_weight_whatever_their_calls_cost(
     destination: API, kept_in: dict[str, object]
@@ -366,9 +371,7 @@ def test_users_of_a_key_get_tokens_by_weight_whatever_their_calls_cost(
                 for name, (weight, cost) in users.items()
                 for _ in range(400 * weight // cost)
             )
-        deadline = time.monotonic() + 90  # the first bucketful is gone at once
-        while time.monotonic() < deadline and len(destination.calls) < 3_000:
-            time.sleep(0.05)
+        until(lambda: len(destination.calls) >= 2_500)
         paths = destination.paths[500:2_500]
     served = {name: paths.count(f"/{name}") * cost / weight for name, (weight, cost) in users.items()}
     assert max(served.values()) - min(served.values()) < 0.02 * sum(served.values()) + 2 * 40, served

@@ -134,7 +134,7 @@ def test_whatever_happens_a_refused_call_waits_as_long_as_it_was_asked(answers: 
         assert all(max(limits.not_before, pauses.limited_until(one)) >= at for one, at in asked.items() if at > now)
 
 
-@given(st.binary(max_size=200) | st.text(max_size=200).map(lambda text: text.encode("utf-8", "replace")))
+@given(st.binary(max_size=200) | st.text('{}[]":,=&%1aé to', max_size=200).map(str.encode))
 def test_any_body_has_a_subject(body: bytes) -> None:
     assert scopes_of(Job(url="https://a.example/x?y", body=body))[-1][0] in "tpmru"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,8 @@ from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Reque
 from ezthrottle_provider.outbound.retry import failover as routes_module
 from ezthrottle_provider.outbound.retry.failover import HedgePolicy, RouteChoice, Routes
 from loadtests.bench_hedging import tail_of
-from tests.outbound.apis import API, answering, api
+from tests.helpers import until
+from tests.outbound.apis import API, answering, api, held
 from tests.outbound.conftest import Clients
 from tests.outbound.dying_routes import die
 
@@ -189,17 +191,16 @@ def test_calls_that_hang_get_a_second_try_within_a_budget() -> None:
 def test_only_what_may_be_repeated_gets_a_second_try(clients: Clients, destination: API) -> None:
     client = clients(destinations={"127.0.0.1": {"hedge": True, "max_concurrent": 10}})
     client.submit_many([{"url": destination.url} for _ in range(120)])  # so that it knows what is late
-    while client.waiting:
-        time.sleep(0.005)
+    until(lambda: not client.waiting)
 
     async def late(request: web.Request) -> web.Response:
         await asyncio.sleep(0.3)
         return web.Response()
 
-    destination.always = late
     for method, more, requests in (("POST", {}, 1), ("GET", {}, 2), ("POST", {"idempotent_key": "k"}, 2)):
         destination.calls.clear()
-        assert client.queue_and_wait(destination.url, method=method, timeout=5, **more).ok
+        destination.always = late if requests == 1 else held(lambda: len(destination.calls) == 2)
+        assert client.queue_and_wait(destination.url, method=method, timeout=30, **more).ok
         assert len(destination.calls) == requests
 
 
@@ -222,26 +223,24 @@ def test_each_try_is_explained(clients: Clients, destination: API) -> None:
 
 
 def test_in_a_race_the_fastest_wins_and_the_others_are_called_off(clients: Clients, destination: API) -> None:
-    gone: list[float] = []
+    gone = threading.Event()
 
     async def slow(request: web.Request) -> web.Response:
         try:
-            await asyncio.sleep(1)
+            await asyncio.sleep(60)
         finally:
-            gone.append(time.monotonic())
+            gone.set()
         return web.Response()
 
     destination.always = slow
     with api() as other:
+        other.always = held(lambda: destination.calls)
         known = [{"name": "slow"}, {"name": "fast", "url": other.url}]
-        client = clients(destinations={"127.0.0.1": {"routes": known, "max_concurrent": 4}})
+        client = clients(grace=0, destinations={"127.0.0.1": {"routes": known, "max_concurrent": 4}})
         job = client.submit_job(url=f"{destination.url}/x", regions=["slow", "fast"], execution_mode="race")
         assert job["status"] == "racing"
         assert client.wait(job["job_id"], timeout=5).ok
-        won = time.monotonic()
-        while not gone or client.waiting:
-            time.sleep(0.001)
-        assert gone[0] - won < 0.1
+        until(lambda: gone.is_set() and not client.waiting, within_s=20)  # its own time would be 30 s
         everywhere = client.submit_job(url=f"{destination.url}/y", regions=["fast", "slow"], execution_mode="fanout")
         assert client.wait(everywhere["job_id"], timeout=5).ok
         assert client.waiting == 1  # the other one goes on
@@ -308,6 +307,7 @@ def test_a_preferred_route_is_used_again_where_all_calls_are_such_that_must_not_
     assert posts.count("/first/pay") == 3  # the two that withdrew it, and the first after it was back
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("stall", ["before the requests are sent", "while the responses arrive"])
 def test_a_moment_in_which_this_process_stands_still_makes_no_route_suspicious(
     clients: Clients, destination: API, stall: str, monkeypatch: pytest.MonkeyPatch

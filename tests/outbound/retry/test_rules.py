@@ -169,8 +169,8 @@ def test_calls_that_leave_late_do_not_bring_the_next_ones_too_near(leave_first: 
 
 @pytest.mark.parametrize(("rps", "delay_s"), [(2, 0.3), (200, 0.05), (2_000, 0.05)])
 def test_a_pace_is_used_where_each_call_has_to_open_a_connection(rps: float, delay_s: float) -> None:
-    left = calls_at(RateLimiter(RateSettings(rps=rps)), 110.0, lambda now: delay_s)
-    assert len(left) >= (10 - delay_s) * rps * 0.98 - 1
+    left = calls_at(RateLimiter(RateSettings(rps=rps)), 103.05, lambda now: delay_s)
+    assert len(left) >= (3 - delay_s) * rps * 0.985 - 1
 
 
 def test_a_pace_that_falls_holds_up_no_call_that_had_started() -> None:

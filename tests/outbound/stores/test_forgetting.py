@@ -12,11 +12,10 @@ from ezthrottle_provider.outbound.jobs.job import Job, Webhook
 from ezthrottle_provider.outbound.jobs.states import FinishedJob, JobOutcome, Lane
 from ezthrottle_provider.outbound.stores.interface import settle
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
+from tests.outbound.conftest import stores
 
 LATER = 4_000_000_000_000
 URL = "https://api.example.com/"
-
-all_stores = pytest.mark.parametrize("kept_in", ["sqlite", "redis", "cluster"], indirect=True)
 
 
 @pytest.mark.parametrize("kind", ["file", "redis"])
@@ -45,7 +44,7 @@ def test_all_of_a_user_goes_and_nothing_of_another(kind, store_server, tmp_path)
         assert [False] == list(archive.jobs_of_customer("acme").values()), "its idempotency keys are gone too"
 
 
-@all_stores
+@stores("sqlite", promised=("redis", "cluster"))
 @pytest.mark.parametrize("how", ["forget", "cancel_many"])
 def test_jobs_that_are_cancelled_together_start_nothing(how, client, destination):
     after = {"webhook_url": f"{destination.url}/hook", "on_failure": {"url": f"{destination.url}/undo"}}
@@ -65,7 +64,6 @@ def test_jobs_that_are_cancelled_together_start_nothing(how, client, destination
     assert not client.list("queued")
 
 
-@all_stores
 def test_a_retried_job_is_not_started_by_the_cancellation_of_a_newer_one(client, destination):
     old = client.queue_and_wait(destination.url, order_key="k", timeout=10).job_id
     head = client.submit_job(url=destination.url, order_key="k", retry_at=LATER)["job_id"]
@@ -75,7 +73,6 @@ def test_a_retried_job_is_not_started_by_the_cancellation_of_a_newer_one(client,
     assert ["/", "/last"] == destination.paths
 
 
-@all_stores
 def test_a_user_of_a_tenant_is_forgotten_alone(clients):
     client = clients(idle=True)
     store = client._backend.store
@@ -88,6 +85,7 @@ def test_a_user_of_a_tenant_is_forgotten_alone(clients):
     assert 3 == client.waiting
 
 
+@stores("sqlite")
 def test_forgetting_takes_a_write_for_hundreds_of_jobs(clients):
     client = clients(idle=True)
     client.submit_many([{"url": URL, "user_id": "acme"}] * 1_000)

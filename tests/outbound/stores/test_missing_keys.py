@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import time
 
 import pytest
 
@@ -30,16 +31,17 @@ def submitted(client: EZThrottle, destination: API, *paths: str, **fields: objec
 
 
 def test_jobs_wait_for_their_key_and_others_go_on(
-    clients: Clients, destination: API, caplog: pytest.LogCaptureFixture
+    clients: Clients, destination: API, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("ezthrottle_provider.outbound.engine.outages._RECHECK_DELAY_MS", 300)
     locked = submitted(clients(idle=True, rps=50, encryption_key=KEY), destination, *"/a /b /c".split())
     plain = submitted(clients(idle=True, rps=50), destination, *(f"/{number}" for number in range(10)))
+    began = time.monotonic()
     worker = clients(rps=50)
     for job_id in plain:
         assert worker.wait(job_id, timeout=20).ok
-    times = [call.at for call in destination.calls]
-    assert times[-1] - times[0] > 9 / 50 * 0.9  # unreadable jobs do not change the rate
-    until(lambda: caplog.records)
+    assert destination.calls[-1].at - began > 9 / 50 * 0.9  # unreadable jobs do not change the rate
+    until(lambda: "set encryption_key to it" in caplog.text)
     assert ["queued"] * 3 == [worker.status(job_id).status for job_id in locked]
     assert 3 == worker.waiting
     worker.close()

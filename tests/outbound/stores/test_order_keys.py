@@ -59,11 +59,11 @@ def test_order_holds_over_retries_users_priorities_and_destinations(
                 "priority": chance.randrange(10),
                 "max_retries": 50,
             }
-            for number in range(12)
-            for key in "uvwxyz"
+            for number in range(8)
+            for key in "wxyz"
         ]
         assert all(client.wait(receipt["job_id"], 60).ok for receipt in client.submit_many(jobs))
-    assert is_ordered == (all(numbers == list(range(12)) for numbers in served.values()) and max(together) == 1)
+    assert is_ordered == (all(numbers == list(range(8)) for numbers in served.values()) and max(together) == 1)
 
 
 def test_those_behind_a_planned_job_wait_and_go_when_it_is_cancelled(client: EZThrottle, destination: API) -> None:

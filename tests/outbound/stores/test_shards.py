@@ -5,8 +5,8 @@ That all other promises hold there too is what the tests of ``OF_ALL_STORES`` sa
 
 from __future__ import annotations
 
-import asyncio
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 import redis
-from aiohttp import web
 from redis.crc import key_slot
 
 from ezthrottle_provider.errors import AdmissionError, IdempotencyError
@@ -27,7 +26,7 @@ from ezthrottle_provider.outbound.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.stores.redis.store import RedisStore
 from ezthrottle_provider.testing import Cluster, RedisServer, redis_cluster
 from tests.helpers import until
-from tests.outbound.apis import API, api
+from tests.outbound.apis import API, api, held
 from tests.outbound.conftest import Clients
 
 
@@ -66,6 +65,7 @@ def kept(client: EZThrottle, name: str) -> int:
         return sum(cluster.hlen(part._encoding.keys[place]) for part in store_of(client).shards)
 
 
+@pytest.mark.promise
 def test_queues_are_spread_over_the_nodes_by_their_destination(clients: Clients, kept_in: dict[str, Any]) -> None:
     def jobs(namespace: str) -> list[int]:
         with redis.RedisCluster.from_url(kept_in["store"]) as cluster:
@@ -88,21 +88,22 @@ def test_each_part_has_its_share_of_the_hash_slots(clients: Clients) -> None:
     assert [[slot * SHARDS // 16_384 for slot in of_part] for of_part in slots] == [[part] for part in range(SHARDS)]
 
 
+@pytest.mark.promise
 def test_what_follows_from_a_job_takes_its_turn_where_its_queue_is(
     clients: Clients, destination: API, elsewhere: API
 ) -> None:
-    client = clients(rps=50)
+    client, began = clients(rps=50), time.monotonic()
     follows = {"url": f"{elsewhere.url}/follows"}
     jobs = client.submit_many([{"url": destination.url, "on_success": follows}, {"url": elsewhere.url}] * 10)
     for job in jobs:
         assert client.wait(job["job_id"], timeout=10).status_code == 200
     until(lambda: not client.waiting)
     assert Counter(elsewhere.paths) == {"/": 10, "/follows": 10}
-    times = [call.at for call in elsewhere.calls]
-    assert times[-1] - times[0] >= 19 / 50 - 0.02
+    assert elsewhere.calls[-1].at - began >= 19 / 50 - 0.02
     until(lambda: not kept(client, "tickets"))
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("told", [True, False])
 def test_what_was_cancelled_is_not_called_when_its_turn_comes_in_another_part(
     clients: Clients, destination: API, elsewhere: API, monkeypatch: pytest.MonkeyPatch, told: bool
@@ -110,13 +111,9 @@ def test_what_was_cancelled_is_not_called_when_its_turn_comes_in_another_part(
     """Even if the other shard could not be notified (``told``)."""
     gate = threading.Event()
 
-    async def answer(_: web.Request) -> web.Response:
-        await asyncio.to_thread(gate.wait)
-        return web.Response()
-
     if not told:
         monkeypatch.setattr(Shard, "remove_tickets", lambda *_: None)
-    elsewhere.always = answer
+    elsewhere.always = held(gate.is_set)
     client = clients(destinations={"127.0.0.1": {"max_concurrent": 1}})
     client.submit_job(url=f"{elsewhere.url}/before")
     until(lambda: elsewhere.calls)
@@ -135,6 +132,7 @@ def test_what_was_cancelled_is_not_called_when_its_turn_comes_in_another_part(
     until(lambda: not (client.waiting or kept(client, "tickets")))
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(("lost", "calls"), [("end", 2), ("end_ticket", 1)])
 def test_an_engine_may_die_while_the_end_of_a_call_is_kept_in_two_parts(
     clients: Clients, destination: API, elsewhere: API, lost: str, calls: int
@@ -162,6 +160,7 @@ def test_an_engine_may_die_while_the_end_of_a_call_is_kept_in_two_parts(
         del part.batcher.post  # so that it can be closed
 
 
+@pytest.mark.promise
 def test_calls_go_on_once_each_while_their_queue_moves_to_another_node(clients: Clients, destination: API) -> None:
     with redis_cluster() as cluster, closing(clients(store=cluster.url, rps=100)) as client:
         jobs = client.submit_many([{"url": f"{destination.url}/{n}"} for n in range(100)])

@@ -32,7 +32,7 @@ from ezthrottle_provider.outbound.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.stores.redis.store import RedisStore
 from ezthrottle_provider.outbound.stores.sqlite.backup import back_up
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
-from tests.outbound.conftest import Clients
+from tests.outbound.conftest import Clients, stores
 
 # Any unfinished job can finish: by its own outcome, a cancellation or a linked job. A webhook job also finishes early
 # if a waiting client has received the result. Any unfinished job can become ON_HOLD, but only its copy in a backup.
@@ -60,7 +60,7 @@ URL = "https://api.example.com/"
 PAST_MS, FUTURE_MS = 1_000, 2**42
 SUCCESS, FAILURE = JobOutcome(200), JobOutcome(500, reason="retries_exhausted")
 
-all_stores = pytest.mark.parametrize("kept_in", ["sqlite", "redis", "cluster"], indirect=True)
+all_stores = stores("sqlite", "redis", promised=("cluster",))
 
 
 class Driver:

@@ -150,6 +150,7 @@ def synced(store: Path, synchronous: str) -> int:
     return sum(int(row[3]) for row in rows if row and row[-1] in ("fdatasync", "fsync"))
 
 
+@pytest.mark.promise
 @pytest.mark.skipif(shutil.which("strace") is None, reason="there is no strace here to count what reaches the disk")
 def test_each_accepted_job_is_on_the_disk_and_not_in_the_page_cache(tmp_path: Path) -> None:
     """A test with ``kill -9`` cannot show this, because the page cache survives it."""
@@ -342,6 +343,7 @@ def test_where_processes_cannot_share_a_file_the_second_hears_what_to_do(
     client: EZThrottle, clients: Clients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "uvicorn", None)
+    monkeypatch.setattr("ezthrottle_provider.outbound.backends.shared_sqlite._OPEN_TIMEOUT_S", 0.0)
     with pytest.raises(StoreInUseError, match=r"ezthrottle-provider\[server\].*ezthrottle serve"):
         clients().list()
 

@@ -21,7 +21,7 @@ from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
 from tests.helpers import until
 from tests.outbound.apis import API, answering, api
-from tests.outbound.conftest import SOON, Clients
+from tests.outbound.conftest import SOON, Clients, stores
 from tests.server.conftest import serving
 
 OURS, NEW, OLD = ("whsec_" + base64.b64encode(letter * 32).decode() for letter in (b"a", b"b", b"c"))
@@ -155,6 +155,7 @@ def test_a_stopped_receiver_gets_nothing_of_what_waits_for_it(sender: EZThrottle
     assert (calls, 2) == (destination.paths.count("/deleted"), sender.resend_events(url))
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_a_receiver_that_has_failed_for_long_is_paused_and_the_app_is_told(clients: Clients, destination: API) -> None:
     destination.always = answering(down=404)
     told, url = [], f"{destination.url}/down"
@@ -220,6 +221,7 @@ def test_secrets_and_headers_of_receivers_are_encrypted_and_never_shown(
     assert "hidden" not in shown and b"hidden" not in all_that_is_kept()
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_a_tenant_reaches_only_its_own_events_and_orders(tenants: Callable, destination: API) -> None:
     destination.always = answering(gone=410, bad=400)
     acme, other, receiver = tenants("acme"), tenants("other"), {"url": f"{destination.url}/gone", "secret": NEW}

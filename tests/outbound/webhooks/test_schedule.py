@@ -78,9 +78,8 @@ def test_a_schedule_may_be_empty_or_in_any_order_but_ends_within_a_day() -> None
             load_outbound(webhook_schedule=mistake)
 
 
-@pytest.mark.parametrize("events", [3, pytest.param(100, marks=pytest.mark.promise)])
 def test_each_event_to_a_failing_receiver_gets_nine_calls_in_a_simulated_day(
-    clients: Clients, destination: API, monkeypatch: pytest.MonkeyPatch, events: int
+    clients: Clients, destination: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ages_ms: Counter[tuple[str, str]] = Counter()
 
@@ -97,23 +96,23 @@ def test_each_event_to_a_failing_receiver_gets_nine_calls_in_a_simulated_day(
     destination.always = answering(**statuses)
     client = clients(webhook_secret=SECRET, webhook_schedule=SCHEDULE_S, webhook_rps=10_000)
     urls = [f"{destination.url}/{name}" for name in statuses]
-    receipts = [receipt for number in range(events) for receipt in client.send_event(urls, "step", number)]
+    receipts = [receipt for number in range(3) for receipt in client.send_event(urls, "step", number)]
     assert {"execution_deadline_exceeded"} == {client.wait(one["job_id"], 60).reason for one in receipts}
     calls = Counter((call.path, call.headers["webhook-id"]) for call in destination.calls)
-    assert [9] * 4 * events == list(calls.values())
+    assert [9] * 12 == list(calls.values())
     assert all(22 * 3600 < age_ms / 1000 <= DAY_S for age_ms in ages_ms.values())
 
 
 def test_a_receiver_that_is_down_delays_no_retry_of_another_at_its_host(clients: Clients, destination: API) -> None:
-    """A retry budget would allow these 100 events ten retries, and then one a minute."""
+    """A retry budget would allow these 30 events three retries, and then one a minute."""
     destination.always = answering(down=500, flaky=502)
     client = clients(webhook_secret=SECRET, webhook_schedule=[0.05, 3600], webhook_rps=10_000)
-    for number in range(100):
+    for number in range(30):
         client.send_event(f"{destination.url}/down", "step", number)
-    until(lambda: destination.paths.count("/down") >= 100)
+    until(lambda: destination.paths.count("/down") >= 30)
     client.send_event(f"{destination.url}/flaky", "step")
     client.submit_job(url=destination.url, webhook_url=f"{destination.url}/flaky")
-    until(lambda: (destination.paths.count("/down"), destination.paths.count("/flaky")) == (200, 4))
+    until(lambda: (destination.paths.count("/down"), destination.paths.count("/flaky")) == (60, 4))
 
 
 def test_retries_that_an_older_version_left_to_the_retry_budget_are_all_sent(

@@ -20,8 +20,9 @@ from ezthrottle_provider.outbound.webhooks.signatures import (
     verify_webhook_signature,
     verify_webhook_signature_strict,
 )
+from tests.helpers import until
 from tests.outbound.apis import API, Call, api
-from tests.outbound.conftest import Clients
+from tests.outbound.conftest import Clients, stores
 
 SECRET = "a secret of sixteen or more"
 OLD = "the secret before this one"
@@ -29,12 +30,11 @@ OLD = "the secret before this one"
 
 def delivered(receiver: API, calls: int) -> list[Call]:
     """Return what a receiver got, as soon as it has so much."""
-    until = time.monotonic() + 60
-    while len(receiver.calls) < calls and time.monotonic() < until:
-        time.sleep(0.01)
+    until(lambda: len(receiver.calls) >= calls)
     return receiver.calls
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_a_result_is_delivered_and_signed_for_both_secrets(clients: Clients, destination: API) -> None:
     client = clients(webhook_secret=f"{SECRET}\n", old_webhook_secret=OLD)  # as from a file
     with api() as receiver:
@@ -151,13 +151,11 @@ def test_a_receiver_that_is_gone_gets_no_other_result_until_somebody_asks(client
         receiver.answers.append(web.Response(status=410))
         client.queue_request(destination.url, receiver.url)
         delivered(receiver, 1)
-        until = time.monotonic() + 60
-        while not (gone := client.list("failed")) and time.monotonic() < until:
-            time.sleep(0.01)
+        until(lambda: client.list("failed"))
+        gone = client.list("failed")
         assert ["receiver_gone"] == [one.reason for one in gone]
         client.queue_request(destination.url, receiver.url)
-        while len(client.list("failed")) < 2 and time.monotonic() < until:
-            time.sleep(0.01)
+        until(lambda: len(client.list("failed")) == 2)
         assert (1, 0) == (len(receiver.calls), client.waiting)
         assert client.retry(gone[0].job_id)
         client.queue_request(destination.url, receiver.url)
@@ -174,12 +172,10 @@ def test_a_client_without_an_engine_knows_the_present_secret(clients: Clients, k
 
 
 def becomes(client: EZThrottle, job_id: str, delivery: str) -> None:
-    until = time.monotonic() + 60
-    while client.status(job_id).delivery != delivery and time.monotonic() < until:
-        time.sleep(0.01)
-    assert client.status(job_id).delivery == delivery
+    until(lambda: delivery == client.status(job_id).delivery)
 
 
+@stores("sqlite", "redis", promised=("cluster",))
 def test_a_quorum_counts_the_receivers_with_a_vote(clients: Clients, destination: API) -> None:
     async def away(request: web.Request) -> web.Response:
         return web.Response(status=503)
