@@ -100,8 +100,9 @@ def test_jobs_submit_stops_at_an_error_and_can_continue_there(run: Run, tmp_path
 
 @pytest.mark.parametrize("command", ["status", "top --once", "jobs list", "jobs retry 1", "keys list", "worker"])
 def test_a_store_that_cannot_be_reached_is_named_without_its_password(
-    run: Run, tmp_path: Path, closed_url: str, command: str
+    run: Run, tmp_path: Path, closed_url: str, command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("ezthrottle_provider.outbound.backends.shared_sqlite._OPEN_TIMEOUT_S", 0.0)
     store = closed_url.replace("http://", "redis://:hidden@")
     (tmp_path / "ezthrottle.toml").write_text(f'[outbound]\nstore = "{store}"\nplaintext = true\n')
     refused = run(*command.split())

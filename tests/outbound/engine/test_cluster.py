@@ -566,10 +566,10 @@ def test_what_a_busy_engine_has_done_does_not_hide_what_waits_for_it(clients: Cl
     store = store_of(client)
     store.capacity = 5  # it is never without work
     store.register_worker()
-    client.submit_many([{"url": destination.url, "headers": {"Authorization": f"Bearer {n}"}} for n in range(100)])
+    client.submit_many([{"url": destination.url, "headers": {"Authorization": f"Bearer {n}"}} for n in range(300)])
     until(lambda: not client.waiting)
     ready = dict(zip((name for name, _ in KEYS), store._encoding.keys, strict=True))["ready"]
-    until(lambda: not redis.Redis.from_url(client.store_path).zcard(ready))
+    until(lambda: not redis.Redis.from_url(client.store_path).zcard(ready), within_s=3.0)  # ten in each heartbeat: 7 s
 
 
 @pytest.mark.timed

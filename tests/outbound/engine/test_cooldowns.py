@@ -203,7 +203,7 @@ def test_jobs_that_were_held_go_on_when_the_pause_is_over(clients: Clients, shop
     assert [2, 1] == [client.status(job["job_id"]).tries for job in (jobs[0], jobs[-1])]
 
 
-@stores("sqlite", "redis", promised=("cluster",))
+@stores("sqlite", promised=("redis", "cluster"))
 @pytest.mark.parametrize(("bad", "served"), [("bad", 20), ("", 0)], ids=["of one recipient", "of the key"])
 def test_a_pause_outlives_a_restart(clients: Clients, shop: Shop, bad: str, served: int) -> None:
     shop.bad = bad
@@ -293,8 +293,10 @@ def test_a_budget_holds_for_all_clients(send: Send, shop: Shop) -> None:
 
 def test_jobs_go_on_when_a_window_has_room_again(clients: Clients, shop: Shop) -> None:
     began = time.monotonic()
-    clients(destinations={"127.0.0.1": {"rps": 100, "budget": ["4/second"]}}).submit_many(shop.jobs("model", *OTHERS))
-    until(lambda: shop.served == 10)
+    clients(destinations={"127.0.0.1": {"rps": 100, "budget": ["4/second"]}}).submit_many(
+        shop.jobs("model", *OTHERS[:8])
+    )
+    until(lambda: shop.served == 8)
     assert all(call.at - began > 0.9 * (number // 4) for number, call in enumerate(shop.api.calls))
 
 

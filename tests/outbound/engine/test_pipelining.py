@@ -140,16 +140,18 @@ def test_a_lower_limit_holds_for_those_that_follow_too(clients: Clients, destina
     made = [clients() for _ in range(2)]
     destination.answers.append(web.Response(headers={"X-EZTHROTTLE-MAX-CONCURRENT": "4"}))
     made[0].queue_and_wait(destination.url, headers=KEY, timeout=5)
-    given = made[0].submit_many(jobs(destination, 70))
-    until(lambda: len(destination.calls) > 20)
-    destination.answers.append(web.Response(headers={"X-EZTHROTTLE-MAX-CONCURRENT": "1"}))
-    until(lambda: not destination.answers)
-    heard = len(destination.calls) + 12  # four were under way, each with one to follow, and some began meanwhile
-    until(lambda: len(destination.calls) > heard)
-    limit.most = limit.under_way
+
+    async def count_anew(request: web.Request) -> web.Response:
+        limit.most = 0
+        return await limit(request)
+
+    lower = web.Response(headers={"X-EZTHROTTLE-MAX-CONCURRENT": "1"})
+    # When the limit falls four calls are under way, each with one to follow, and some begin until all have heard.
+    destination.answers.extend([*[limit] * 12, lower, *[limit] * 20, count_anew])
+    given = made[0].submit_many(jobs(destination, 50))
     for job in given:
         assert made[0].wait(job["job_id"], timeout=20).status_code == 200
-    assert (1, 71) == (limit.most, len(destination.calls))
+    assert (1, 51) == (limit.most, len(destination.calls))
 
 
 @pytest.mark.promise

@@ -246,6 +246,7 @@ def test_two_processes_without_redis_exceed_it(destination: API) -> None:
     assert excess([call.at for call in destination.calls], RPS) > 5 * SLACK
 
 
+@pytest.mark.usefixtures("short_backoff")
 @pytest.mark.timed
 def test_an_outage_is_made_hardly_worse(destination: API) -> None:
     async def fail(_: web.Request) -> web.Response:

@@ -276,8 +276,8 @@ def test_every_part_of_a_prompt_is_counted(path: str, asked: dict[str, object]) 
     assert (1_000, 300) == pytest.approx((cost["input-tokens"], cost["output-tokens"]), rel=0.01)
 
 
-def model(limit: float = 6_000) -> tuple[dict[str, float], object]:
-    """Return the handler of an API with 100 tokens a second, and what it saw."""
+def model(limit: float = 18_000) -> tuple[dict[str, float], object]:
+    """Return the handler of an API with 300 tokens a second, and what it saw."""
     seen = {"left": 600.0, "at": time.monotonic(), "refused": 0.0, "used": 0.0}
 
     async def answer(request: web.Request) -> web.Response:

@@ -104,11 +104,12 @@ def test_notes_may_be_merged_in_any_order() -> None:
         assert (True, 600.0) == (limits.not_before < 0.0, other.limited_until(ANNA))
 
 
-def test_notes_are_bounded_and_end() -> None:
+def test_notes_are_bounded_and_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ezthrottle_provider.outbound.ratelimit.cooldowns._MAX_DEADLINES", 100)
     pauses, limits = refused(about="job")
-    for number in range(1_100):
+    for number in range(200):
         refuse(pauses, 1.0, (f"r{number}",), "recipient")
-    assert (True, 601.0) == (len(pauses.deadlines) <= 1_000, limits.not_before)
+    assert (True, 601.0) == (len(pauses.deadlines) <= 100, limits.not_before)
     assert 601.0 <= pauses.expires_at(2.0) < 800.0
     assert pauses.expires_at(800.0) < 0.0
 
