@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 from typing import Any, Final
+
+from tests.released.names import identifiers_in
 
 __all__ = ["describe_config", "describe_problems"]
 
@@ -38,8 +41,8 @@ def describe_problems() -> dict[str, Any]:
     import django_ezthrottle.checks
     from ezthrottle_provider.config import PROBLEMS
 
-    checks = [line[:4] for line in (django_ezthrottle.checks.__doc__ or "").splitlines() if line[:1] in ("E", "W")]
-    return {id: {} for id in (*PROBLEMS, *(f"ezthrottle.{id}" for id in checks))}
+    checks = sorted(identifiers_in(inspect.getsource(django_ezthrottle.checks)))
+    return {id: {} for id in (*PROBLEMS, *(id for id in checks if id.startswith("ezthrottle.")))}
 
 
 def _keys(table: Any, prefix: str) -> Iterator[tuple[str, Any]]:

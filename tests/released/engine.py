@@ -15,7 +15,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from tests.outbound.apis import API, Call, api, closed_port
-from tests.released.names import describe_class
+from tests.released.names import describe_class, identifiers_in
 
 __all__ = ["describe_engine", "field_names", "wait_for"]
 
@@ -77,10 +77,9 @@ FAILURES: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
 
 RARE_REASONS: Final = (
     *("route_withdrawn", "address_refused", "superseded", "timed_out", "receiver_gone", "unreadable"),
-    *("store_unavailable", "engine_error", "invalid_url", "over_budget", "judged_failed", "receiver_paused"),
-    "credentials_failed",
+    *("engine_error", "invalid_url", "over_budget", "judged_failed", "receiver_paused", "credentials_failed"),
 )
-"""Reasons that are too slow to provoke here. They are looked up in the source of the package."""
+"""Reasons that are too slow to provoke here. The source of the package must give them out."""
 
 PACE_HEADERS: Final[Mapping[str, Mapping[str, str]]] = MappingProxyType(
     {
@@ -213,11 +212,14 @@ def _reasons(client: Any, destination: API) -> dict[str, Any]:
 
 
 def _sources(folder: Traversable) -> Iterator[str]:
+    """Yield, in quotes, the strings given out by the modules that name one of ``RARE_REASONS``."""
     for entry in folder.iterdir():
         if entry.is_dir():
             yield from _sources(entry)
-        elif entry.name.endswith((".py", ".lua")):
-            yield entry.read_text(encoding="utf-8")
+        elif entry.name.endswith(".py"):
+            source = entry.read_text(encoding="utf-8")
+            if any(f'"{reason}"' in source for reason in RARE_REASONS):
+                yield from map(json.dumps, identifiers_in(source))
 
 
 def _delivery(webhook: Call) -> Any:

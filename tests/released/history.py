@@ -6,34 +6,46 @@ import os
 import subprocess
 import sys
 import tarfile
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
-__all__ = ["EARLY", "FIRST", "RELEASES", "environment_of", "run", "source_of"]
+__all__ = ["EARLY", "FIRST", "LATEST", "RELEASES", "environment_of", "run", "source_of"]
 
 ROOT = Path(__file__).resolve().parents[2]
 FIRST = "c4fe2bd"  # the first commit that counts as released
+LATEST = "af22e2c"  # `make test` runs this one beside today's, and `make promises` the others
 EARLY = (FIRST, "d84a26c")  # they know no order keys, do not compare their configs, and send shorter lease messages
 RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/surface.json"))
 
 
-def source_of(commit: str, folder: Path) -> Path:
-    """Write the packages of a commit below ``folder`` and return it. Skips the test where there is no such history."""
+def source_of(commit: str) -> Path:
+    """Return a folder with the packages of a commit. Skips the test where there is no such history.
+
+    The folder is kept in ``build/``, so that all test processes and later runs compile its modules only once.
+    """
+    folder = ROOT / "build" / "released" / commit
+    if folder.exists():
+        return folder
     packages = ("ezthrottle_provider", "integrations")
     archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"the history of this checkout does not reach back to {commit}: git fetch --unshallow")
-    with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
-        files.extractall(folder, filter="data")
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=folder.parent) as partial, tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
+        files.extractall(Path(partial, commit), filter="data")
+        with suppress(OSError):  # another test process was first
+            Path(partial, commit).rename(folder)
     return folder
 
 
 def environment_of(source: Path) -> dict[str, str]:
     """The variables with which this Python imports the packages below ``source`` and not today's."""
     path = os.pathsep.join([str(source), str(source / "integrations")])
-    return {**os.environ, "PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
+    return {**os.environ, "PYTHONPATH": path, "PYTHONSAFEPATH": "1", "PYTHONDONTWRITEBYTECODE": ""}
 
 
 def run(source: Path, *arguments: str) -> str:

@@ -5,6 +5,7 @@ Every name is looked up by import, as a program does it, so its definition may m
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import dis
 import enum
@@ -14,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final, Generic, Protocol
 
-__all__ = ["describe_class", "describe_names", "documented_names"]
+__all__ = ["describe_class", "describe_names", "documented_names", "identifiers_in"]
 
 ALL: Final = ("*",)
 DOCUMENTED: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
@@ -114,6 +115,31 @@ def describe_class(cls: type) -> dict[str, Any]:
             name for name, member in members.items() if name not in methods and not isinstance(member, classmethod)
         ],
     }
+
+
+def identifiers_in(source: str) -> Iterator[str]:
+    """Yield the strings that code gives out as reasons or ids, and none that it only mentions or compares with."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case (
+                ast.Call(func=ast.Name("Failure"), args=[value, *_])
+                | ast.keyword("reason" | "id", value)
+                | ast.Return(value)
+                | ast.AnnAssign(annotation=ast.Name("Final"), value=value)
+            ):
+                yield from _strings(value)
+
+
+def _strings(value: ast.expr | None) -> list[str]:
+    """Return the literal strings that an expression may evaluate to."""
+    match value:
+        case ast.Constant(str(text)):
+            return [text]
+        case ast.IfExp(body=body, orelse=other):
+            return _strings(body) + _strings(other)
+        case ast.BoolOp(values=values):
+            return [text for one in values for text in _strings(one)]
+    return []
 
 
 def _look_up(path: str) -> Any:

@@ -111,8 +111,7 @@ def _main(arguments: list[str]) -> None:
         from tests.released.history import environment_of, source_of
 
         (commit,) = arguments
-        with TemporaryDirectory() as folder:
-            surface = surface_of(environment_of(source_of(commit, Path(folder))))
+        surface = surface_of(environment_of(source_of(commit)))
         assert FAILED not in surface, "".join(surface[FAILED])
         (HERE / commit).mkdir(exist_ok=True)
         (HERE / commit / "surface.json").write_text(_to_json(surface) + "\n", encoding="utf-8")

@@ -13,21 +13,15 @@ import pytest
 from aiohttp import web
 
 from tests.outbound.apis import API, api
-from tests.released.history import environment_of, source_of
+from tests.released.history import environment_of
 from tests.released.server import serving, wait_until_ready
 
-RELEASED: Final = sorted({path.parent for path in Path(__file__).parent.glob("*/remote.py")})
+HERE: Final = Path(__file__).parent
 
 # All programs share a process: most of the time goes into imports.
 RUN_ALL: Final = "import runpy, sys; [runpy.run_path(path, run_name='__main__') for path in sys.argv[2:]]"
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(params=RELEASED, ids=lambda folder: folder.name)
-def released(request: pytest.FixtureRequest) -> Path:
-    folder: Path = request.param
-    return folder
 
 
 @pytest.fixture
@@ -45,17 +39,18 @@ def destination() -> Iterator[API]:
         yield made
 
 
-def test_the_programs_of_a_release_still_run(released: Path, destination: API, tmp_path: Path) -> None:
-    programs = sorted(str(path) for path in released.glob("*.py") if path.name != "remote.py")
+def test_the_programs_of_every_release_still_run(destination: API, tmp_path: Path) -> None:
+    programs = sorted(str(path) for path in HERE.glob("*/*.py") if path.name != "remote.py")
     command = [sys.executable, "-W", "error", "-c", RUN_ALL, destination.url, *programs]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert 0 == done.returncode, done.stderr
 
 
+@pytest.mark.promise
 def test_a_released_client_works_with_todays_server(released: Path, destination: API, tmp_path: Path) -> None:
-    theirs = environment_of(source_of(released.name, tmp_path))
+    theirs = environment_of(released)
     with serving(tmp_path) as server:
         wait_until_ready(server)
-        command = [sys.executable, str(released / "remote.py"), destination.url, str(server.base_url)]
+        command = [sys.executable, str(HERE / released.name / "remote.py"), destination.url, str(server.base_url)]
         done = subprocess.run(command, env=theirs, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert 0 == done.returncode, done.stderr

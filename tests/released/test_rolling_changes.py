@@ -41,7 +41,7 @@ until(lambda: False)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.parametrize("released", [one for one in RELEASES if one != FIRST], indirect=True)  # it shares none
 def test_changed_limits_go_both_ways(released, store_server, tmp_path):
     def start(source, me, other):

@@ -49,7 +49,7 @@ def agree(jobs: dict[str, list[object]], old: Client, new: Client) -> None:
         assert old.ask("status", job_id).items() <= new.ask("status", job_id).items()
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_either_version_works_through_the_engine_of_the_other(programs: Programs, released: Path) -> None:
     options = {"store": "sqlite:///jobs.db", "allow_private": True, "rps": 1_000}
     with api() as called:

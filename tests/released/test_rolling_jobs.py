@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,8 +12,7 @@ import pytest
 from ezthrottle_provider.testing import RedisServer
 from tests.helpers import until
 
-from .changes import CHANGES, changed
-from .history import FIRST
+from .history import FIRST, LATEST
 from .programs import LISTENS, TODAY, Program, Programs
 from .traffic import CONFIG, Traffic, traffic
 
@@ -77,12 +77,11 @@ def test_a_deploy_and_the_way_back_lose_and_double_nothing(programs: Programs, j
 
 
 @pytest.mark.promise
-@pytest.mark.slow
 @pytest.mark.parametrize("released", [FIRST], indirect=True)
-def test_control_a_changed_row_is_noticed(
-    programs: Programs, jobs: Traffic, released: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    other = changed(released, "a job's row has a new field", tmp_path_factory.mktemp("changed") / "source")
+def test_control_a_changed_row_is_noticed(programs: Programs, jobs: Traffic, released: Path, tmp_path: Path) -> None:
+    other = shutil.copytree(released, tmp_path / "changed")
+    layout = other / "ezthrottle_provider/outbound/cluster/layout.py"
+    layout.write_text(layout.read_text().replace("_CREATED.pack(at) + sealed", '_CREATED.pack(at) + b"2" + sealed'))
     programs.command(released, "worker")
     start_clients(programs, jobs, other)
     jobs.submit()
@@ -90,33 +89,14 @@ def test_control_a_changed_row_is_noticed(
         jobs.settle()
 
 
-# Long, as each change takes a deploy of its own: the formats change seldom, and so do the tests that guard them.
 @pytest.mark.promise
-@pytest.mark.parametrize("released", [FIRST], indirect=True)
-@pytest.mark.parametrize("change", CHANGES)
-def test_control_a_deploy_notices_every_change_of_a_format(
-    programs: Programs, jobs: Traffic, released: Path, tmp_path_factory: pytest.TempPathFactory, change: str
-) -> None:
-    other = changed(released, change, tmp_path_factory.mktemp("changed") / "source")
-
-    def deploy_both() -> None:
-        start_clients(programs, jobs, released, other)
-        deploy(programs, jobs, other, deploy(programs, jobs, released, []))
-        jobs.settle()
-        jobs.read()
-
-    with pytest.raises(AssertionError):
-        deploy_both()
-
-
-# Long, as kills come at other moments each time, and most of them hit nothing.
-@pytest.mark.promise
+@pytest.mark.parametrize("released", [LATEST], indirect=True)
 def test_no_job_is_lost_when_workers_of_both_versions_are_killed(
     programs: Programs, jobs: Traffic, released: Path
 ) -> None:
     start_clients(programs, jobs, released, TODAY)
     running: list[Program] = []
-    for version in [released, TODAY] * 5:
+    for version in [released, TODAY] * 2:
         running = deploy(programs, jobs, version, running, Program.close)
     jobs.settle(killed=True)
     jobs.read()

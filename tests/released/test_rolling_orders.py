@@ -17,13 +17,14 @@ from .history import EARLY, RELEASES
 from .programs import LISTENS, Programs
 from .traffic import CONFIG
 
+pytestmark = pytest.mark.promise
+
 
 async def answer(request: web.Request) -> web.Response:
     is_refused = request.path == "/bad" or (request.path == "/hook" and "X-Token" not in request.headers)
     return web.Response(status=401 if is_refused else 200)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("released", EARLY, indirect=True)
 @pytest.mark.parametrize("store", ["file", "redis"])
 def test_jobs_behind_one_that_an_older_worker_has_ended_go_on_with_a_newer_one(
@@ -55,7 +56,6 @@ def test_jobs_behind_one_that_an_older_worker_has_ended_go_on_with_a_newer_one(
     assert 6 == len([path for path in destination.paths if path != "/hook"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("released", EARLY, indirect=True)
 def test_an_older_server_does_not_take_a_job_whose_order_it_would_lose(programs: Programs, released: Path) -> None:
     server = programs.command(released, "serve", "--port", "0")
@@ -66,7 +66,6 @@ def test_an_older_server_does_not_take_a_job_whose_order_it_would_lose(programs:
         assert 0 == client.waiting
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("released", [one for one in RELEASES if one not in EARLY], indirect=True)
 @pytest.mark.parametrize("store", ["file", "redis"])
 def test_an_order_key_that_a_released_worker_has_stopped_goes_on_in_order_with_a_newer_one(

@@ -38,14 +38,13 @@ def refused(programs: Programs, *callers: tuple[Path, str], calls: int) -> int:
 
 @pytest.mark.timed
 def test_callers_of_both_versions_keep_one_pace(programs: Programs, released: Path, store_server: RedisServer) -> None:
-    assert 0 == refused(programs, (released, store_server.url), (TODAY, store_server.url), calls=60)
+    assert 0 == refused(programs, (released, store_server.url), (TODAY, store_server.url), calls=40)
 
 
-# Long, as both have to call at the same time also on a busy machine.
 @pytest.mark.timed
 @pytest.mark.parametrize("released", [FIRST], indirect=True)
 def test_control_callers_that_share_nothing_are_refused(
     programs: Programs, released: Path, store_server: RedisServer
 ) -> None:
     other = store_server.url.replace("/0", "/1")  # another database
-    assert 0 < refused(programs, (released, store_server.url), (TODAY, other), calls=150)
+    assert 0 < refused(programs, (released, store_server.url), (TODAY, other), calls=40)

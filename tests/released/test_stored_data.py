@@ -25,11 +25,21 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.errors import EZThrottleError
 from ezthrottle_provider.testing import RedisServer
 from tests.outbound.apis import API, api
-from tests.released.history import FIRST
+from tests.released.history import FIRST, LATEST
 from tests.released.stored_data import OPERATOR, Place, answer, calls_of, end_of, jobs_in, load, proceed
 
 HERE = Path(__file__).parent
 FOLDERS = sorted(path.parent for path in HERE.glob("*/*/recorded.json"))
+
+
+def name_of(folder: Path) -> str:
+    return f"{folder.parent.name}/{folder.name}"
+
+
+def quick_with(*names: str) -> pytest.MarkDecorator:
+    """Run a test that starts a process with these stores, and in `make promises` with the others."""
+    stores = [pytest.param(one, marks=() if name_of(one) in names else pytest.mark.promise) for one in FOLDERS]
+    return pytest.mark.parametrize("stored", stores, indirect=True, ids=name_of)
 
 
 class Stored(NamedTuple):
@@ -40,7 +50,7 @@ class Stored(NamedTuple):
     destination: API
 
 
-@pytest.fixture(params=FOLDERS, ids=lambda folder: f"{folder.parent.name}-{folder.name}")
+@pytest.fixture(params=FOLDERS, ids=name_of)
 def stored(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stored]:
     """Each store of each released commit as it was left, in the current folder."""
     server = request.getfixturevalue("own_server").url if request.param.name == "redis" else ""
@@ -91,6 +101,7 @@ def released(call: list[Any]) -> list[Any]:
 
 
 @pytest.mark.slow
+@quick_with(f"{FIRST}/sqlite", "d84a26c/redis", f"{LATEST}/sqlite-plaintext")
 def test_each_waiting_job_runs_once_and_ends_as_with_the_released_commit(stored: Stored) -> None:
     place, recorded, destination = stored
     proceed(place, recorded["own"]["operator"])
@@ -109,12 +120,13 @@ def test_each_waiting_job_runs_once_and_ends_as_with_the_released_commit(stored:
 
 
 @pytest.mark.slow
+@quick_with(f"{LATEST}/redis")
 def test_the_same_tenants_may_use_the_server_and_nobody_else(stored: Stored) -> None:
     keys, own = stored.recorded["keys"], stored.recorded["own"]
-    with stored.place.serve() as url:
+    with stored.place.serve() as url, httpx.Client(base_url=url, timeout=60, verify=False) as server:
 
         def look(key: str, job_id: str) -> int:
-            return httpx.get(f"{url}/jobs/{job_id}", headers={"x-api-key": key}).status_code
+            return server.get(f"/jobs/{job_id}", headers={"x-api-key": key}).status_code
 
         assert [200, 404, 404] == [look(keys["acme"], own[whose]) for whose in ("acme", "globex", "operator")]
         assert [200, 404, 404] == [look(keys["globex"], own[whose]) for whose in ("globex", "acme", "operator")]
@@ -166,6 +178,7 @@ def test_a_loss_in_a_file_is_noticed(stored: Stored, statement: str, check: Chec
         check(stored)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("stored", [HERE / FIRST / "redis"], indirect=True, ids=["redis"])
 @pytest.mark.parametrize(("lost", "check"), each(LOST_IN_A_REDIS))
 def test_a_loss_in_a_redis_is_noticed(stored: Stored, own_server: RedisServer, lost: str, check: Check) -> None:
@@ -174,7 +187,7 @@ def test_a_loss_in_a_redis_is_noticed(stored: Stored, own_server: RedisServer, l
         check(stored)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.parametrize("stored", [HERE / FIRST / "sqlite"], indirect=True, ids=["sqlite"])
 @pytest.mark.parametrize(
     "statement",
@@ -189,7 +202,7 @@ def test_a_loss_that_changes_calls_is_noticed(stored: Stored, statement: str) ->
         test_each_waiting_job_runs_once_and_ends_as_with_the_released_commit(stored)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.parametrize("stored", [HERE / FIRST / "sqlite"], indirect=True, ids=["sqlite"])
 def test_a_key_that_was_lost_is_noticed(stored: Stored) -> None:
     (stored.place.folder / "jobs.db.keys").write_text("[]")

@@ -16,6 +16,7 @@ import pytest
 
 from tests.released.compare import breaking_changes
 from tests.released.history import FIRST, RELEASES
+from tests.released.names import identifiers_in
 from tests.released.surface import FAILED, Surface, load_surface, surface_of
 
 CHANGED_DEFAULTS: Final = MappingProxyType(
@@ -26,6 +27,9 @@ CHANGED_DEFAULTS: Final = MappingProxyType(
 )
 """Defaults that were changed on purpose, each with its reason: ``{"THING: default of NAME": "..."}``."""
 
+RETIRED: Final = MappingProxyType({"store_unavailable: this reason is gone": "jobs wait for the store instead"})
+"""What no longer happens, and so breaks no program that is prepared for it; each with its reason."""
+
 MISSING: Final = object()
 
 
@@ -34,15 +38,29 @@ def released(request: pytest.FixtureRequest) -> Surface:
     return load_surface(request.param)
 
 
+@pytest.fixture(scope="module")
+def today() -> Surface:
+    return surface_of(dict(os.environ), names={name for one in RELEASES for name in load_surface(one)["names"]})
+
+
 @pytest.mark.slow
-def test_everything_that_a_release_documents_is_still_there(released: Surface) -> None:
-    today = surface_of(dict(os.environ), names=released["names"])
-    failed = today.pop(FAILED, {})
+def test_everything_that_a_release_documents_is_still_there(released: Surface, today: Surface) -> None:
+    failed = today.get(FAILED, {})
     described = {kind: things for kind, things in released.items() if kind in today or not failed}
-    changes = [
-        line for line in breaking_changes(described, today) if line.partition(" was ")[0] not in CHANGED_DEFAULTS
-    ]
+    intended = CHANGED_DEFAULTS.keys() | RETIRED.keys()
+    changes = [line for line in breaking_changes(described, today) if line.partition(" was ")[0] not in intended]
     assert not (changes or failed), "\n".join(["", *changes, *failed])
+
+
+@pytest.mark.slow
+def test_control_what_was_retired_is_missed(today: Surface) -> None:
+    assert list(RETIRED) == list(breaking_changes({"reasons": load_surface(FIRST)["reasons"]}, today))
+
+
+def test_control_a_word_that_code_only_mentions_does_not_count() -> None:
+    gives = 'A: Final = "a"\ndef f():\n    g(Failure("b"), reason=r or "c", id="d")\n    return "e" if r else None'
+    mentions = '"""z"""\n__all__ = ["z"]  # "z"\nHINTS = {"z": 1}\ndef z():\n    log("z")\n    return r == "z"'
+    assert set("abcde") == set(identifiers_in(f"{mentions}\n{gives}"))
 
 
 def test_only_defaults_may_be_changed_on_purpose() -> None:
@@ -117,8 +135,7 @@ ERRORS: Final = "ezthrottle_provider.outbound"
     ],
 )
 def test_a_breaking_change_is_reported_in_plain_words(line: str, path: tuple[str, ...], value: Any) -> None:
-    before = load_surface(FIRST)
-    after = copy.deepcopy(before)
+    before, after = load_surface(FIRST), load_surface(FIRST)
     with changed(after, path, value):
         changes = list(breaking_changes(before, after))
     assert any(change.endswith(line) for change in changes), changes

@@ -72,7 +72,7 @@ class Traffic:
         self._by_http: list[str] = []
         self.calls: Counter[str] = Counter()
         self.webhooks: Counter[str] = Counter()
-        self._http = httpx.Client(timeout=PATIENCE_S)
+        self._http = httpx.Client(timeout=PATIENCE_S, verify=False)
         called.always = self._serve
         strict.always = self.strict = _Strict()
 

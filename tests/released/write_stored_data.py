@@ -194,8 +194,7 @@ def main(commit: str, *, inside: bool) -> None:
             write(kind, target / kind)
         print(f"written by {ezthrottle_provider.__file__}")
         return
-    with tempfile.TemporaryDirectory() as folder:
-        print(run(source_of(commit, Path(folder)), "-m", __spec__.name, commit, "inside"))
+    print(run(source_of(commit), "-m", __spec__.name, commit, "inside"))
 
 
 if __name__ == "__main__":
