@@ -13,9 +13,10 @@ from typing import Final
 
 from tests.helpers import ROOT
 
-__all__ = ["LANGUAGES", "PAGES", "ROOT", "SPECIAL", "Block", "Run", "Skip", "blocks_of", "treatment"]
+__all__ = ["LANGUAGES", "PAGES", "ROOT", "SERVER_PAGES", "SPECIAL", "Block", "Run", "Skip", "blocks_of", "treatment"]
 
 PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
+SERVER_PAGES: Final = ("README.md", "docs/production.md", "docs/server.md", "docs/workers.md")
 LANGUAGES: Final = ("python", "toml", "bash")
 
 

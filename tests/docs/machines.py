@@ -16,8 +16,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
+import ezthrottle_provider
 from ezthrottle_provider.config import examine
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.testing import redis_sentinel, redis_server
@@ -28,6 +30,7 @@ from .blocks import Block, Run
 __all__ = ["HOSTS", "Machine", "internet"]
 
 HERE: Final = Path(__file__).resolve().parent / "machine"
+SOURCE: Final = Path(ezthrottle_provider.__file__).parents[1]  # of the tests' own process, whatever else is installed
 HOSTS: Final = ("localhost", "*.example.com", "example.com", "api.openai.com", "api.stripe.com")
 """The names in the examples that have a certificate."""
 
@@ -62,7 +65,7 @@ class _Api(BaseHTTPRequestHandler):
 
 @contextmanager
 def internet(folder: Path) -> Iterator[dict[str, Any]]:
-    """Serve the API of all names in the examples; yields its ports and the certificate to trust."""
+    """Serve the API of all names in the examples; yields its ports, and the variables that all machines have."""
     certificate = Certificate.make(folder, names=HOSTS)
     with ExitStack() as stack:
         ports = {}
@@ -78,7 +81,17 @@ def internet(folder: Path) -> Iterator[dict[str, Any]]:
             thread.start()
             stack.callback(server.shutdown)
             ports[port] = server.server_address[1]
-        yield {"ports": ports, "certificate": str(certificate.certificate)}
+        variables = {
+            "LANG": "C.UTF-8",
+            "PYTHONPATH": os.pathsep.join(map(str, [HERE, SOURCE, SOURCE / "integrations"])),
+            "SSL_CERT_FILE": str(certificate.certificate),
+            "REQUESTS_CA_BUNDLE": str(certificate.certificate),
+            "DOCS_WARM": f"{stack.enter_context(TemporaryDirectory())}/warm",  # short enough for a socket
+        }
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        warm = stack.enter_context(subprocess.Popen([sys.executable, HERE / "warm.py"], env=variables, **pipes))
+        assert warm.stdout.readline()  # type: ignore[union-attr]
+        yield {"ports": ports, "variables": variables}
 
 
 class Machine:
@@ -103,18 +116,16 @@ class Machine:
         (self.folder / "myapp" / "__init__.py").touch()
         shutil.copy(HERE / "auth.py", self.folder / "myapp" / "auth.py")
         self._environment = {
+            **net["variables"],
             "HOME": str(self._own),
             "PATH": f"{self._own}/bin:/usr/bin:/bin",
-            "LANG": "C.UTF-8",
-            "PYTHONPATH": os.pathsep.join([str(HERE), str(self.folder)]),
+            "PYTHONPATH": f"{net['variables']['PYTHONPATH']}{os.pathsep}{self.folder}",
             "DOCS_MACHINE": str(self._own),
             "DOCS_PORTS": json.dumps(ports),
-            "SSL_CERT_FILE": net["certificate"],
-            "REQUESTS_CA_BUNDLE": net["certificate"],
             "REDIS_URL": "redis://localhost:6379/0",
             **{f"EZTHROTTLE_{name}": 32 * "k" for name in ("SECRET", "ENCRYPTION_KEY", "WEBHOOK_SECRET")},
         }
-        self._make_programs(ports, net["certificate"])
+        self._make_programs(ports, self._environment["SSL_CERT_FILE"])
 
     def _make_programs(self, ports: dict[int, int], certificate: str) -> None:
         environment = Path(sys.executable).parent
@@ -174,7 +185,7 @@ class Machine:
         if self._session is None:
             with (self._own / "session.log").open("w") as log:
                 self._session = subprocess.Popen(
-                    [sys.executable, str(HERE / "session.py")],
+                    [sys.executable, "-IS", HERE / "warm.py", HERE / "session.py"],
                     cwd=self.folder,
                     env=self._environment,
                     stdin=subprocess.PIPE,

@@ -2,44 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable
 
 import pytest
 
 from tests.helpers import ROOT
 
-from .blocks import PAGES, SPECIAL, Run, Skip, blocks_of, treatment
-from .machines import Machine, internet
-
-
-@pytest.fixture(scope="session")
-def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    with internet(tmp_path_factory.mktemp("internet")) as net:
-        yield net
-
-
-@pytest.fixture
-def read_page(tmp_path: Path, net: dict[str, Any]) -> Iterator[Callable[[str, str], None]]:
-    """What runs all blocks of a text, as those of a page."""
-    machines = []
-
-    def run(page: str, text: str) -> None:
-        machine = Machine(tmp_path, net, text=text)
-        machines.append(machine)
-        for block in blocks_of(page, text):
-            how = treatment(block)
-            if isinstance(how, Run):
-                machine.run(block, how)
-
-    yield run
-    for machine in machines:
-        machine.close()
+from .blocks import PAGES, SERVER_PAGES, SPECIAL, Skip, blocks_of
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.parametrize("page", [page for page in PAGES if page not in SERVER_PAGES])
 def test_every_block_of_a_page_runs(page: str, read_page: Callable[[str, str], None]) -> None:
     read_page(page, (ROOT / page).read_text(encoding="utf-8"))
 

@@ -13,10 +13,7 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
-from importlib.metadata import metadata
 from pathlib import Path
-
-from packaging.requirements import Requirement
 
 PROJECT = "ezthrottle-provider"
 SERVERS = ("uvicorn", "gunicorn", "waitress-serve", "granian", "hypercorn", "daphne")
@@ -28,6 +25,10 @@ STARTS_WITHIN_S = 20.0
 
 def install(arguments: list[str]) -> None:
     """Check what ``pip install`` is asked for: each of our extras exists, and options are known."""
+    from importlib.metadata import metadata  # not at the top: every command would wait for these
+
+    from packaging.requirements import Requirement
+
     assert "install" == arguments[0], arguments
     known = set(metadata(PROJECT).get_all("Provides-Extra") or ())
     wanted = [argument for argument in arguments[1:] if not argument.startswith("-")]
@@ -70,19 +71,26 @@ def stop(pid: int) -> None:
             time.sleep(0.1)
 
 
+def run(program: str, arguments: tuple[str, ...]) -> None:
+    """Become a program that ends by itself."""
+    if Path(program).name == "ezthrottle":
+        os.execv(sys.executable, [sys.executable, "-IS", Path(__file__).with_name("warm.py"), program, *arguments])
+    os.execv(program, [program, *arguments])
+
+
 def main(environment: str, name: str, *arguments: str) -> None:
     program = f"{environment}/bin/{name}"
     if name.startswith("pip"):
         install(list(arguments))
     elif name in SERVERS or (name, *arguments[:1]) in SERVING | ENDLESS:
         if {"--help", "--drain", "--once"} & set(arguments):
-            os.execv(program, [program, *arguments])
+            run(program, arguments)
         serve(program, list(arguments))
     elif name.startswith("python") and arguments[:2] == ("-m", "venv"):
         Path(arguments[2]).mkdir()
         Path(arguments[2], "bin").symlink_to(Path(os.environ["DOCS_MACHINE"], "bin"))
     else:
-        os.execv(program, [program, *arguments])
+        run(program, arguments)
 
 
 main(*sys.argv[1:])

@@ -29,4 +29,3 @@ for request in sys.stdin:
         )
     else:
         print(json.dumps(""), file=answers)
-os._exit(0)  # engines and pools of the examples have no business any more

@@ -14,7 +14,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-_PORTS = {int(port): real for port, real in json.loads(os.environ["DOCS_PORTS"]).items()}
 _ELSEWHERE = "8.8.8.8"  # a public address, so that what guards private ones has nothing to object to
 
 _connect, _connect_ex, _find = socket.socket.connect, socket.socket.connect_ex, socket.getaddrinfo
@@ -26,7 +25,7 @@ sys.modules["uvloop"] = None  # type: ignore[assignment]  # it has sockets of it
 def _here(connection: socket.socket, address: Any) -> Any:
     if connection.family not in (socket.AF_INET, socket.AF_INET6):
         return address
-    return ("127.0.0.1", _PORTS.get(address[1], address[1]))
+    return ("127.0.0.1", json.loads(os.environ["DOCS_PORTS"]).get(str(address[1]), address[1]))
 
 
 def _is_here(host: Any) -> bool:
