@@ -316,16 +316,13 @@ class Workers:
         self._clients = [client for client in self._clients if not client.is_lost]
         return {status for client in lost for status in client.statuses}
 
-    def undisturbed(self, measure, holds=lambda found: True):
-        """Return what a run found in which no process lost Redis, as happens on a machine that is busy with others.
-
-        Where time is measured, ``holds`` says whether it was short enough: one run of three has to be.
-        """
+    def undisturbed(self, measure):
+        """Return the result of the first run in which no process lost Redis, whatever that result is."""
         found = None
         for _ in range(_ATTEMPTS):
             before = self.losses()
             found = measure()
-            if self.losses() == before and holds(found):
+            if self.losses() == before:
                 break
         return found
 

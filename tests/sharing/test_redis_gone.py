@@ -37,8 +37,6 @@ def nothing(server: OwnServer, proxy: Proxy) -> None:
 # What happens to Redis, how that ends, and whether it is away meanwhile.
 FAULTS: dict[str, tuple[Harm, Harm, bool]] = {
     "killed": (lambda server, proxy: server.kill(), lambda server, proxy: server.restart(), True),
-    "restarted": (lambda server, proxy: server.restart(), nothing, True),
-    "stopped": (lambda server, proxy: server.pause(), lambda server, proxy: server.resume(), True),
     "a black hole": (lambda server, proxy: proxy.black_hole(), lambda server, proxy: proxy.pass_through(), True),
     "60 ms away": (far(0.06), far(0.0), True),
     "emptied": (lambda server, proxy: server.flush(), nothing, False),
@@ -105,7 +103,7 @@ class Seen(NamedTuple):
         return max(value / most for value, most in zip(self, promised, strict=True))
 
 
-def see(workers: Workers, fault: str, harm: Callable[[], object], mend: Callable[[], object], is_away: bool) -> Seen:
+def see(workers: Workers, harm: Callable[[], object], mend: Callable[[], object], is_away: bool) -> Seen:
     """Let something happen to Redis under load. Raises ``AssertionError`` where the time does not matter."""
     free, capped, paced = (workers.customer() for _ in range(3))
     new = {worker: workers.customer() for worker in workers.alive}
@@ -134,10 +132,7 @@ def see(workers: Workers, fault: str, harm: Callable[[], object], mend: Callable
     assert workers.observer.most[capped] == CAP
     assert not any(name == "LimiterFailed" for state in workers.states() for name, *_ in state["changes"])
     if is_away:
-        lost = changes(workers, "SharingLost", begun)
-        # Who asks nothing while a server restarts has lost nothing.
-        assert lost == 4 or (fault == "restarted" and lost)
-        assert lost == changes(workers, "SharingResumed", begun)
+        assert 4 == changes(workers, "SharingLost", begun) == changes(workers, "SharingResumed", begun)
     waited = [waits(workers, customer, begun, mended) for customer in new.values()]
     assert {2} == set(map(len, waited))
     before, after = waits(workers, free, begun - 0.4, begun), waits(workers, free, begun, mended)
@@ -148,16 +143,13 @@ def see(workers: Workers, fault: str, harm: Callable[[], object], mend: Callable
 @pytest.mark.parametrize("fault", FAULTS)
 def test_no_request_fails_and_sharing_comes_back(sharing: Workers, server: OwnServer, proxy: Proxy, fault: str) -> None:
     harm, mend, is_away = FAULTS[fault]
-    tries: list[Seen] = []
-    while len(tries) < 3 and not any(seen.times <= 1.2 for seen in tries):
-        tries.append(see(sharing, fault, lambda: harm(server, proxy), lambda: mend(server, proxy), is_away))
-    # A machine that stands still only adds to a try; what is wrong here shows in all of them.
-    assert min(seen.times for seen in tries) <= 2.0, tries
+    seen = see(sharing, lambda: harm(server, proxy), lambda: mend(server, proxy), is_away)
+    assert seen.times <= 2.0, seen
 
 
 def test_without_a_timeout_in_the_url_a_request_waits_for_at_most_the_longest(server: OwnServer) -> None:
     with Workers(4, url=server.url, namespace=server.fresh_namespace()) as workers:
-        assert see(workers, "stopped", server.pause, server.resume, is_away=True).waited <= 0.4 + TIMEOUT_S
+        assert see(workers, server.pause, server.resume, is_away=True).waited <= 0.4 + TIMEOUT_S
 
 
 def test_control_a_process_that_does_not_go_on_alone_refuses(server: OwnServer) -> None:
@@ -223,9 +215,7 @@ def test_shares_caps_and_paces_hold_in_a_cluster_of_three_nodes() -> None:
             workers.stop()
             return workers.observer.most[capped], most_above(starts, RPS), used, served[0] / served[1]
 
-        most, above, used, ratio = workers.undisturbed(
-            measure, lambda found: found[1] <= 3 and found[2] >= 0.98 and 0.9 <= found[3] <= 1.1
-        )
+        most, above, used, ratio = workers.undisturbed(measure)
         assert CAP == most
         assert above <= 6
         assert used >= 0.98

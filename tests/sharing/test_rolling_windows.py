@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 import redis
@@ -19,18 +17,10 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.quota_admin import forget_counts, reset_counts
 from ezthrottle_provider.testing import OwnServer, Proxy, RedisServer
+from tests.helpers import until
 
 STRATEGIES = ("moving-window", "sliding-window-counter")
 ACL = "~ez:{shop}* +@read +@write +@scripting +@pubsub +@connection -@dangerous +info +time"
-WORKER = """
-import sys
-from concurrent.futures import ThreadPoolExecutor
-from tests.sharing.test_rolling_windows import STRATEGIES, Rate, shared
-windows = shared(*sys.argv[1:])
-print(flush=True), input()
-for rate in (Rate(strategy, 10, 60, "m") for strategy in STRATEGIES):
-    print(sum(ThreadPoolExecutor(4).map(lambda _: windows.hit("id:a", rate).allowed, range(40))))
-"""
 
 
 def shared(url: str, namespace: str, timeout_s: float | None = 5.0) -> RollingWindows:
@@ -38,19 +28,12 @@ def shared(url: str, namespace: str, timeout_s: float | None = 5.0) -> RollingWi
     return RollingWindows(time.time, lambda: RedisClient(url, None, names=names, timeout_s=timeout_s), names)
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-
-
 @pytest.fixture(params=STRATEGIES)
 def rate(request: pytest.FixtureRequest) -> Rate:
     return Rate(request.param, 3, 60, "m")
 
 
-@pytest.fixture(params=["memory", "redis", "cluster", "acl"])
+@pytest.fixture(params=["memory", "redis", pytest.param("cluster", marks=pytest.mark.promise), "acl"])
 def windows(request: pytest.FixtureRequest, server: OwnServer) -> Iterator[RollingWindows]:
     if request.param == "memory":
         yield RollingWindows(time.time)
@@ -118,13 +101,11 @@ def test_random_addresses_evict_only_addresses(rate: Rate) -> None:
 
 
 @pytest.mark.parametrize(("namespaces", "admitted"), [("aaa", 10), ("bcd", 30)], ids=["shared", "control"])
-def test_three_processes_admit_ten_in_all(server: OwnServer, namespaces: str, admitted: int) -> None:
-    commands = [[sys.executable, "-c", WORKER, server.url, namespace] for namespace in namespaces]
-    workers = [subprocess.Popen(one, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for one in commands]
-    assert ["\n"] * 3 == [worker.stdout and worker.stdout.readline() for worker in workers]
-    with ThreadPoolExecutor(3) as threads:
-        counts = list(threads.map(lambda worker: map(int, worker.communicate("\n", 60)[0].split()), workers))
-    assert [admitted] * 2 == [sum(column) for column in zip(*counts, strict=True)]
+def test_three_clients_admit_ten_in_all(server: OwnServer, rate: Rate, namespaces: str, admitted: int) -> None:
+    rate = rate._replace(amount=10, length_s=3_600)
+    with ExitStack() as stack, ThreadPoolExecutor(12) as threads:
+        clients = [stack.enter_context(closing(shared(server.url, namespace))) for namespace in namespaces]
+        assert admitted == sum(threads.map(lambda windows: windows.hit("id:a", rate).allowed, clients * 40))
 
 
 def test_other_processes_see_a_release_and_forget_and_reset_delete_windows(server: OwnServer, rate: Rate) -> None:
@@ -137,7 +118,7 @@ def test_other_processes_see_a_release_and_forget_and_reset_delete_windows(serve
         for account in ("id:a", "id:a", "id:b"):
             one.hit(account, rate)
         one.release("id:a", rate)
-        wait_until(lambda: 2 == other.peek("id:a", rate).remaining)
+        until(lambda: 2 == other.peek("id:a", rate).remaining)
         assert 1 == forget_counts(client, names, "id:a")
         assert [3, 2] == [one.peek(account, rate).remaining for account in ("id:a", "id:b")]
         reset_counts(client, names)
@@ -152,7 +133,7 @@ def test_memory_takes_over_while_redis_is_killed(own_server: OwnServer, rate: Ra
         assert [True, True, False] == [windows.hit("id:a", rate).allowed for _ in range(3)]
         assert not windows.may_block
         own_server.restart()
-        wait_until(lambda: windows.may_block)
+        until(lambda: windows.may_block)
         windows.hit("id:b", rate)
         with closing(shared(own_server.url, "shop")) as other:
             assert 2 == other.peek("id:b", rate).remaining
@@ -169,4 +150,4 @@ def test_many_threads_wait_for_one_timeout_when_redis_hangs(server: OwnServer, r
             assert 2 == sum(threads.map(lambda _: windows.hit("id:a", rate).allowed, range(400)))
             assert time.monotonic() - started < 1
             proxy.pass_through()
-            wait_until(lambda: windows.may_block)
+            until(lambda: windows.may_block)

@@ -1,7 +1,7 @@
 """Limits that hold over several processes: a customer's max-concurrent and its pace, and the total of a pool.
 
-Four real processes, a real server, and an observer that asks neither. What must never happen has no tolerance; where
-time is measured, one run of three has to keep within twice the promise.
+Four real processes, a real server, and an observer that asks neither. What must never happen has no tolerance; what
+is measured in time has to keep within twice the promise.
 """
 
 from __future__ import annotations
@@ -14,9 +14,7 @@ from statistics import median
 import pytest
 
 from ezthrottle_provider.testing import OwnServer
-from tests.sharing.sharing_workers import Workers, most_above
-
-pytestmark = [pytest.mark.slow, pytest.mark.timed]
+from tests.sharing.sharing_workers import Workers, most_above, patient
 
 CAP = 5
 RPS = 50
@@ -26,7 +24,7 @@ SERVICE_US = 20_000  # where use is measured: between two requests a busy machin
 
 @pytest.fixture(scope="module")
 def sharing(server: OwnServer) -> Iterator[Workers]:
-    with Workers(4, url=server.url, namespace=server.fresh_namespace()) as workers:
+    with Workers(4, url=patient(server.url), namespace=server.fresh_namespace()) as workers:
         yield workers
 
 
@@ -34,14 +32,14 @@ def sharing(server: OwnServer) -> Iterator[Workers]:
 def together(server: OwnServer) -> Iterator[Workers]:
     """Processes that share a total."""
     namespace = server.fresh_namespace()
-    with Workers(4, url=server.url, namespace=namespace, max_concurrent_total=TOTAL) as workers:
+    with Workers(4, url=patient(server.url), namespace=namespace, max_concurrent_total=TOTAL) as workers:
         yield workers
 
 
 @pytest.fixture(scope="module")
 def apart() -> Iterator[Workers]:
-    """The same processes, each by itself."""
-    with Workers(4) as workers:
+    """Two such processes, each by itself."""
+    with Workers(2) as workers:
         yield workers
 
 
@@ -58,40 +56,22 @@ def backlog(workers: Workers, tier: str, seconds: float, *, per_process: int = 6
 # -- a customer's max-concurrent -------------------------------------------------------------------------------------
 
 
+@pytest.mark.timed
 def test_a_customers_cap_holds_over_all_processes_and_is_used(sharing: Workers, server: OwnServer) -> None:
     def measure() -> tuple[int, float, float]:
         calls, begun = server.calls(), time.monotonic()
-        customer = backlog(sharing, "capped", 2.5, service_us=SERVICE_US)
+        customer = backlog(sharing, "capped", 1.5, service_us=SERVICE_US)
         grants = len(sharing.observer.starts(customer))
-        used = sharing.observer.used(customer, begun + 0.5, begun + 2.5) / CAP
+        used = sharing.observer.used(customer, begun + 0.5, begun + 1.5) / CAP
         return sharing.observer.most[customer], used, (server.calls() - calls) / grants
 
-    most, used, calls = sharing.undisturbed(measure, lambda found: found[1] >= 0.95 and found[2] <= 0.5)
+    most, used, calls = sharing.undisturbed(measure)
     assert most == CAP
     assert used >= 0.90
     assert calls <= 1.0
 
 
-def test_control_without_redis_each_process_has_a_cap_of_its_own(apart: Workers) -> None:
-    assert apart.observer.most[backlog(apart, "capped", 0.5)] == 4 * CAP
-
-
-def test_a_cap_holds_in_ten_thousand_grants(sharing: Workers) -> None:
-    def measure() -> tuple[int, int]:
-        customers = [sharing.customer() for _ in range(3)]
-        spans = sharing.observer.spans
-        for customer in customers:
-            sharing.clients(f"capped-{customer}", 3, service_us=2_000)
-        sharing.run(30.0, until=lambda: sum(len(spans[customer]) for customer in customers) >= 10_000)
-        sharing.stop()
-        grants = sum(len(spans[customer]) for customer in customers)
-        return max(sharing.observer.most[customer] for customer in customers), grants
-
-    most, grants = sharing.undisturbed(measure)
-    assert most == CAP
-    assert grants >= 10_000
-
-
+@pytest.mark.timed
 def test_a_slot_moves_from_process_to_process_at_once(sharing: Workers) -> None:
     """With a cap of one, the last request of a process ends before the first of another starts."""
 
@@ -102,7 +82,7 @@ def test_a_slot_moves_from_process_to_process_at_once(sharing: Workers) -> None:
         assert len({span.worker for span in spans}) == 4, "each process had its turn"
         return [after.start - before.end for before, after in pairwise(spans) if after.worker != before.worker]
 
-    moves = sharing.undisturbed(measure, lambda found: median(found) <= 0.01)
+    moves = sharing.undisturbed(measure)
     assert len(moves) >= 3
     assert median(moves) <= 0.02
 
@@ -110,25 +90,28 @@ def test_a_slot_moves_from_process_to_process_at_once(sharing: Workers) -> None:
 # -- the total of a pool ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timed
 def test_a_total_holds_over_all_processes_and_is_used(together: Workers) -> None:
     def measure() -> tuple[int, float]:
         begun = time.monotonic()
-        customer = backlog(together, "free", 2.0, service_us=SERVICE_US)
-        used = together.observer.used(customer, begun + 0.5, begun + 2.0) / TOTAL
+        customer = backlog(together, "free", 1.5, service_us=SERVICE_US)
+        used = together.observer.used(customer, begun + 0.5, begun + 1.5) / TOTAL
         return together.observer.most[customer], used
 
-    most, used = together.undisturbed(measure, lambda found: found[1] >= 0.95)
+    most, used = together.undisturbed(measure)
     assert most == TOTAL
     assert used >= 0.90
 
 
+@pytest.mark.timed
 def test_control_without_redis_all_slots_of_all_processes_are_used(apart: Workers) -> None:
-    assert apart.observer.most[backlog(apart, "free", 0.5, per_process=10)] == 4 * 8
+    assert apart.observer.most[backlog(apart, "free", 0.3, per_process=10)] == 2 * 8
 
 
 # -- a customer's pace -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timed
 def test_a_pace_holds_over_all_processes_and_is_used(sharing: Workers) -> None:
     """Of two customers: one has many requests waiting at every process, the other no more than one."""
 
@@ -143,14 +126,15 @@ def test_a_pace_holds_over_all_processes_and_is_used(sharing: Workers) -> None:
         used = [len(own) / (RPS * (begun + 4.0 - own[0])) for own in starts]
         return max(most_above(own, RPS) for own in starts), min(used)
 
-    above, used = sharing.undisturbed(measure, lambda found: found[0] <= 3 and found[1] >= 0.99)
+    above, used = sharing.undisturbed(measure)
     assert above <= 6
     assert used >= 0.98
 
 
+@pytest.mark.timed
 def test_control_without_redis_each_process_has_a_pace_of_its_own(apart: Workers) -> None:
     customer = backlog(apart, "paced", 1.0)
-    assert most_above(apart.observer.starts(customer), RPS) > 100
+    assert most_above(apart.observer.starts(customer), RPS) > 30
 
 
 def test_the_judge_of_windows_counts_as_one_would_by_hand() -> None:

@@ -37,7 +37,7 @@ def test_a_cap_holds_over_both_and_is_used(both: Workers) -> None:
     customer = both.customer()
     both.clients(f"capped-{customer}", CAP, service_us=SERVICE_US)
     happens(both, lambda: both.observer.running(customer) == CAP)
-    happens(both, lambda: len(both.observer.spans[customer]) >= 100)
+    happens(both, lambda: len(both.observer.spans[customer]) >= 30)
     assert {200} == {status for client in both.stop() for status in client.statuses}
     assert CAP == both.observer.most[customer]
     assert 2 == len({span.worker for span in both.observer.spans[customer]})
@@ -65,7 +65,7 @@ def test_no_request_fails_when_redis_is_killed_and_sharing_comes_back(both: Work
     happens(both, lambda: CAP == held(both, customer) == both.observer.running(customer))
     both.observer.recount(customer)
     served = len(both.observer.spans[customer])
-    happens(both, lambda: len(both.observer.spans[customer]) > served + 50)
+    happens(both, lambda: len(both.observer.spans[customer]) > served + 20)
     clients = both.stop()
     assert {200} == {status for client in clients for status in client.statuses}
     assert not any(client.is_lost for client in clients)

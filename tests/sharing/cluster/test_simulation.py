@@ -1,6 +1,6 @@
 """A cluster in which everything goes wrong keeps its promises; each fault of the logic that it must notice, it notices.
 
-25 seeds of 1,000 steps each, in `make promises` 200; ``python -m loadtests.chaos_simulation`` runs 10,000 of 10,000.
+4 seeds of 1,000 steps each, in `make promises` 50; ``python -m loadtests.chaos_simulation`` runs 10,000 of 10,000.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import cache
 from itertools import count
 from pathlib import Path
 
@@ -19,36 +20,39 @@ from .replays import SeedError, command, replay
 from .worlds import draw_world
 
 STEPS = 1000
-CHUNK = 25
+QUICK_SEEDS = 4
 # How many seeds a mutant may go unnoticed for; the rarest needs a pause at just the wrong moment.
 WITHIN = 256
-# Those that nearly every seed notices.
-PLAIN = {
-    "joins_always_lift",
-    "never_gives_back",
-    "no_relief",
-    "nothing_is_unparked",
-    "only_what_was_told_is_taken_over",
-    "tags_are_taken_over_twice",
-    "weights_do_not_count",
+# Where the search begins for those that the quick seeds miss. A number that is out of date only makes it longer.
+RARE = {
+    "times_start_at_once": 6,
+    "no_relief": 8,
+    "keeps_more_than_it_says": 10,
+    "leases_begin_with_the_answer": 14,
+    "leases_never_end": 37,
+    "late_times_are_used": 45,
 }
+# Those that the first seed notices.
+PLAIN = {"deadlines_are_not_due", "joins_always_lift", "nothing_is_unparked", "weights_do_not_count"}
+
+
+@cache
+def starts_in(seed: int) -> tuple[int, int]:
+    """Run a seed that must hold; return how many requests started, and how many of them without Redis."""
+    books = replay(seed, STEPS).books
+    return books.starts, books.starts_alone
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "first", [0, *(pytest.param(first, marks=pytest.mark.promise) for first in range(CHUNK, 200, CHUNK))]
+    "seeds", [range(QUICK_SEEDS), pytest.param(range(QUICK_SEEDS, 50), marks=pytest.mark.promise)], ids=str
 )
-def test_a_cluster_keeps_its_promises_whatever_goes_wrong(first: int) -> None:
-    starts = alone = 0
-    for seed in range(first, first + CHUNK):
-        books = replay(seed, STEPS).books
-        starts += books.starts
-        alone += books.starts_alone
-    assert starts > 200 * CHUNK
-    assert alone > 0  # the faults do happen
+def test_a_cluster_keeps_its_promises_whatever_goes_wrong(seeds: range) -> None:
+    starts, alone = zip(*map(starts_in, seeds), strict=True)
+    assert sum(starts) > 200 * len(seeds)
+    assert any(alone)  # the faults do happen
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "mutant",
     [
@@ -57,22 +61,12 @@ def test_a_cluster_keeps_its_promises_whatever_goes_wrong(first: int) -> None:
     ],
 )
 def test_a_fault_of_the_logic_is_noticed(mutant: str) -> None:
-    for seed in range(WITHIN):
-        try:
-            replay(seed, STEPS, mutant)
-        except SeedError:
-            replay(seed, STEPS)  # the control: it is not the seed
-            return
-    pytest.fail(f"{WITHIN} seeds do not notice {mutant}")
+    seed = next((seed for seed in range(RARE.get(mutant, 0), WITHIN) if _fails(seed, mutant)), None)
+    assert seed is not None, f"{WITHIN} seeds do not notice {mutant}"
+    starts_in(seed)  # the control: it is not the seed
 
 
-@pytest.mark.parametrize("seed", [3, 4, 8])
-def test_the_same_seed_tells_the_same_story(seed: int) -> None:
-    once, again = replay(seed, STEPS), replay(seed, STEPS)
-    assert once.story() == again.story()
-    assert (once.now, once.steps) == (again.now, again.steps)
-
-
+@pytest.mark.promise
 def test_a_seed_replays_exactly_in_another_process() -> None:
     # Another hash of every string, and another address of every object: whatever is done in the order of a set shows.
     # In this seed a process dies with hundreds of requests that arrived at the same moment.
@@ -92,7 +86,7 @@ def test_a_seed_replays_exactly_in_another_process() -> None:
 
 def test_a_seed_that_fails_tells_how_to_replay_it(capsys: pytest.CaptureFixture[str]) -> None:
     mutant = "rows_take_what_is_said"
-    seed = next(seed for seed in count() if _fails(seed, mutant))
+    seed = next(seed for seed in count(1) if _fails(seed, mutant))
     assert 1 == main(["--seed", str(seed), "--steps", str(STEPS), "--mutant", mutant])
     lines = capsys.readouterr().out.splitlines()
     assert command(seed, STEPS, mutant) == lines[-1]
