@@ -7,6 +7,7 @@ and the metadata does not name is missing there as it would be for a user.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -18,9 +19,9 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.helpers import ROOT
+from tests.helpers import ROOT, unit_tests
 
-__all__ = ["QUICKLY", "ROOT", "copy_tests", "make_environment", "run"]
+__all__ = ["QUICKLY", "ROOT", "SAMPLE", "copy_tests", "make_environment", "run"]
 
 # For pytest, where it runs the tests of this project once more: none that takes long, and few generated examples.
 QUICKLY = (
@@ -32,6 +33,13 @@ QUICKLY = (
     "no:cacheprovider",
     "--hypothesis-profile=quick",
 )
+
+# The tests that run again in other environments. What differs there: threads, loops, imports and the adapters.
+SAMPLE = [
+    name
+    for name in unit_tests()
+    if re.search(r"test_(asgi|wsgi|event_loops|gate|resolver|boundaries|django|flask|same_answers)", name)
+]
 
 PROJECT = "ezthrottle-provider"
 
