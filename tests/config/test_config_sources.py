@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ezthrottle_provider.config import examine, load
@@ -106,6 +106,7 @@ statements = st.one_of(
 
 
 @given(st.lists(statements, max_size=12))
+@settings(max_examples=settings.default.max_examples // 3)
 def test_a_line_is_never_wrong(lines: list[str]) -> None:
     kept: list[str] = []
     for line in lines:

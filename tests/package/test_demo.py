@@ -125,7 +125,7 @@ def test_the_paying_customer_gets_more_in_fair_queues_only(played: tuple[dict[Ac
     assert results[FAIR].served[IMPORTER] > 2 * results[FAIR].served[SCRAPER]
 
 
-@pytest.mark.promise
+@pytest.mark.timed  # it shares their run
 def test_without_a_terminal_there_are_lines_and_no_control_codes(played: tuple[dict[Act, ActResult], str]) -> None:
     _, output = played
     assert ESCAPE not in output
@@ -222,8 +222,8 @@ def test_a_terminal_gets_the_live_table_unless_it_wants_it_plain(plain: bool) ->
 # How it ends
 
 
+@pytest.mark.promise
 @needs_proc
-@pytest.mark.slow
 def test_ctrl_c_ends_it_with_130_and_leaves_nothing_running() -> None:
     with started(plain=True) as demo:
         read_until(demo, "Prologue")
@@ -246,7 +246,7 @@ def test_what_it_started_dies_with_it_even_when_it_is_killed() -> None:
         until(lambda: not any(map(is_running, children)))
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_serve_keeps_a_fair_api_up_until_ctrl_c() -> None:
     with started(serve=True, port=0) as demo:
         port = int(read_until(demo, r"is up at http://127\.0\.0\.1:(\d+)").group(1))
@@ -279,7 +279,7 @@ def test_a_server_that_does_not_start_says_why(
     assert re.search(r"(?s)half installed.*The demo API did not start", capfd.readouterr().err)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_a_config_of_the_users_does_not_change_what_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("EZTHROTTLE_CONFIG", "/nowhere/ezthrottle.toml")
     *_, result = play(FAIR, 1.0)

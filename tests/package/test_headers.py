@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import http_sf
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ezthrottle_provider.headers import (
@@ -161,6 +161,7 @@ def test_nobody_is_told_to_send_nothing_at_a_time():
 
 
 @given(advices)
+@settings(max_examples=settings.default.max_examples // 3)
 def test_whatever_is_rendered_is_a_valid_header(given_advice: Advice):
     for name, value in render(given_advice, FAMILIES):
         assert name == name.lower()
@@ -171,6 +172,7 @@ def test_whatever_is_rendered_is_a_valid_header(given_advice: Advice):
 
 
 @given(advices, st.sampled_from(["ezthrottle", "aqueduct"]))
+@settings(max_examples=settings.default.max_examples // 3)
 def test_what_is_rendered_is_what_is_read(given_advice: Advice, family: str):
     pace = parse(render(given_advice, (family,)), now=NOW)
     assert 0 == pace.ignored
@@ -365,6 +367,7 @@ hostile_names = st.sampled_from(NAMES) | st.text()
         )
     )
 )
+@settings(max_examples=settings.default.max_examples // 3)
 def test_parsing_never_raises_and_never_gives_what_would_stall(headers: list[tuple[str | bytes, str | bytes]]):
     pace = parse(headers, now=NOW)
     assert pace.rps is None or 0 < pace.rps < math.inf

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 import ezthrottle_provider
-from tests.package.test_boundaries import imports_of, modules_of
+from tests.package.sources import modules_of
+from tests.package.test_boundaries import imports_of
 
 pytestmark = pytest.mark.unit
 

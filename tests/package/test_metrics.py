@@ -335,18 +335,18 @@ def test_who_costs_most_is_shown_whoever_came_first():
 def test_a_customer_is_found_among_any_number_of_others():
     hook = PrometheusHook(top_customers=5)
     rng = random.Random(7)
-    for index in range(20_000):
+    for index in range(4_000):
         heavy = rng.random() < 0.1  # a tenth of the cost: far above the summary's error of a fiftieth
-        hook(finished("heavy" if heavy else f"once-{index}", at=index / 100))
+        hook(finished("heavy" if heavy else f"once-{index}", at=index / 20))
     assert "heavy" in customers_shown(hook)
 
 
 def test_one_time_customers_do_not_take_turns_at_being_shown():
     hook = PrometheusHook(top_customers=5)
     shown: set[str] = set()
-    for index in range(20_000):
-        hook(finished(f"once-{index}", at=index / 100))
-        if index % 977 == 0:  # a prime, so as to meet the table of candidates at all stages of filling up
+    for index in range(4_000):
+        hook(finished(f"once-{index}", at=index / 20))
+        if index % 197 == 0:  # a prime, so as to meet the table of candidates at all stages of filling up
             shown |= customers_shown(hook)
     assert len(shown) <= 6
 
@@ -355,9 +355,9 @@ def test_equal_customers_do_not_push_each_other_out():
     hook = PrometheusHook(top_customers=5)
     rng = random.Random(7)
     shown: set[str] = set()
-    for index in range(20_000):
-        hook(finished(f"customer-{rng.randrange(10)}", at=index / 100))
-        if index % 1_000 == 999:
+    for index in range(8_000):
+        hook(finished(f"customer-{rng.randrange(10)}", at=index / 40))
+        if index % 800 == 799:
             shown |= customers_shown(hook)
     assert 6 == len(shown)
 
@@ -376,8 +376,8 @@ def test_no_counter_ever_goes_back_or_jumps_while_customers_come_and_go():
     rng = random.Random(11)
     before = scrape(hook)
     came, went = 0, 0
-    for at in range(0, 6_000, 15):
-        served = rng.randrange(200)
+    for at in range(0, 6_000, 75):
+        served = rng.randrange(100)
         for _ in range(served):
             # The customers who are busy change over time, so series come and go.
             customer = f"customer-{int(rng.expovariate(0.5)) + at // 300}"

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import ezthrottle_provider
-from tests.package.test_house_style import PACKAGES, modules_of, name_of
+from tests.package.sources import modules_of, statements
+from tests.package.test_house_style import PACKAGES, name_of
 
 pytestmark = pytest.mark.unit
 
@@ -40,7 +41,7 @@ def count_branches(node: ast.AST) -> int:
 def complex_functions() -> Iterator[str]:
     for package in PACKAGES:
         for path in modules_of(package):
-            for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            for node in statements(ast.parse(path.read_text(encoding="utf-8"))):
                 if isinstance(node, _FUNCTIONS) and count_branches(node) > MAX_BRANCHES:
                     yield f"{name_of(path, package)}.{node.name}"
 
