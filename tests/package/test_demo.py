@@ -125,7 +125,15 @@ def test_the_paying_customer_gets_more_in_fair_queues_only(played: tuple[dict[Ac
     assert results[FAIR].served[IMPORTER] > 2 * results[FAIR].served[SCRAPER]
 
 
-@pytest.mark.timed  # it shares their run
+@pytest.mark.timed
+def test_alone_a_request_takes_the_time_of_its_handler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "uvloop.py").write_text("raise ImportError")  # uvloop sets TCP_NODELAY itself; the demo extra lacks it
+    monkeypatch.syspath_prepend(tmp_path)
+    *_, result = play(BASELINE, 2.0)
+    assert result.percentile(0.5) < 40.0  # the handler takes 10 to 30 ms, a delayed ACK 40 more
+
+
+@pytest.mark.timed  # it shares the run of the timed tests above
 def test_without_a_terminal_there_are_lines_and_no_control_codes(played: tuple[dict[Act, ActResult], str]) -> None:
     _, output = played
     assert ESCAPE not in output

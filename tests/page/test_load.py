@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from loadtests.bench_live_page import QUICK, measure
+from loadtests.bench_dashboard import QUICK, measure
 from loadtests.harness.servers import Placement
 
 

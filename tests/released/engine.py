@@ -194,7 +194,6 @@ async def _respond(request: web.Request) -> web.StreamResponse:
 def _reasons(client: Any, destination: API) -> dict[str, Any]:
     """Let jobs fail, and return the reasons with their causes."""
     source = "".join(_sources(importlib.resources.files("ezthrottle_provider")))
-    source += '"store_unavailable"'  # no job fails with this reason any more: jobs wait for the store instead
     reasons: dict[str, Any] = {reason: {} for reason in RARE_REASONS if f'"{reason}"' in source}
     with closed_port() as closed:
         jobs: dict[str, dict[str, Any]] = {

@@ -18,7 +18,6 @@ from ezthrottle_provider.outbound.http.client import HTTPTransport
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
 from ezthrottle_provider.outbound.retry import failover as routes_module
 from ezthrottle_provider.outbound.retry.failover import HedgePolicy, RouteChoice, Routes
-from loadtests.bench_hedging import tail_of
 from tests.helpers import until
 from tests.outbound.apis import API, answering, api, held
 from tests.outbound.conftest import Clients

@@ -1,6 +1,6 @@
 """A cluster in which everything goes wrong keeps its promises; each fault of the logic that it must notice, it notices.
 
-4 seeds of 1,000 steps each, in `make promises` 50; ``python -m loadtests.chaos_simulation`` runs 10,000 of 10,000.
+4 seeds of 1,000 steps each, in `make promises` 50.
 """
 
 from __future__ import annotations
