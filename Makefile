@@ -21,7 +21,7 @@ help: ## show this list
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
 
-test: $(VENV)/.dev ## all tests, with real servers, on all cores (about a quarter of an hour on two)
+test: $(VENV)/.dev ## all tests, with real servers, on all cores (some minutes on two)
 	@$(BIN)/python -m pytest -m "not promise and not timed" --numprocesses auto --dist loadfile --no-loadscope-reorder $(ARGS)
 
 promises: $(VENV)/.dev ## what runs long or measures time; other Pythons, lowest versions, the wheel (20 to 25 minutes)
