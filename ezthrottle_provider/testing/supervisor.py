@@ -19,7 +19,7 @@ import signal
 import sys
 
 _POLL_INTERVAL_S = 0.5  # not `Final`: loading typing takes longer than all the rest
-_SIGNALS = {b"p": signal.SIGSTOP, b"r": signal.SIGCONT, b"k": signal.SIGKILL}
+_SIGNALS = {b"p": "SIGSTOP", b"r": "SIGCONT", b"k": "SIGKILL"}  # by name, because Windows lacks them
 
 
 class Supervisor:
@@ -52,7 +52,7 @@ class Supervisor:
 
     def _execute(self, command: bytes) -> str:
         if command in _SIGNALS:
-            return self._signal(_SIGNALS[command])
+            return self._signal(signal.Signals[_SIGNALS[command]])
         return self._start() if command == b"s" else str(int(self._is_running()))
 
     def _start(self) -> str:
