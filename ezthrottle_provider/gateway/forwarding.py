@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
@@ -57,16 +58,24 @@ def check_request(scope: Scope, max_body: int) -> HeaderList:
 
 def forwarded_headers(scope: Scope, *, is_trusted: bool, user_header: bytes) -> HeaderList:
     """Return the headers of a request for the upstream. Only a trusted proxy may say who is calling."""
-    headers = []
-    for name, value in end_to_end(scope["headers"]):
-        plain = name.replace(b"_", b"-")  # CGI and WSGI servers read both alike
-        is_claim = plain == user_header.replace(b"_", b"-") or _PROXY_CLAIM.fullmatch(plain)
-        if not _NOT_FORWARDED.fullmatch(plain) and (not is_claim or (is_trusted and name in (plain, user_header))):
-            headers.append((name, value))
-    chain = [value for name, value in headers if name == b"x-forwarded-for"] + [scope["client"][0].encode()]
+    headers, chain = [], []
     own = {b"x-forwarded-host": dict(scope["headers"]).get(b"host", b""), b"x-forwarded-proto": b"http"}
-    headers += [pair for pair in own.items() if pair[0] not in dict(headers)]
-    return [pair for pair in headers if pair[0] != b"x-forwarded-for"] + [(b"x-forwarded-for", b", ".join(chain))]
+    for name, value in end_to_end(scope["headers"]):
+        if not _is_forwarded(name, is_trusted, user_header):
+            continue
+        own.pop(name, None)
+        if name == b"x-forwarded-for":
+            chain.append(value)
+        else:
+            headers.append((name, value))
+    return [*headers, *own.items(), (b"x-forwarded-for", b", ".join([*chain, scope["client"][0].encode()]))]
+
+
+@lru_cache(maxsize=128)
+def _is_forwarded(name: bytes, is_trusted: bool, user_header: bytes) -> bool:
+    plain = name.replace(b"_", b"-")  # CGI and WSGI servers read both alike
+    is_claim = plain == user_header.replace(b"_", b"-") or _PROXY_CLAIM.fullmatch(plain)
+    return not _NOT_FORWARDED.fullmatch(plain) and (not is_claim or (is_trusted and name in (plain, user_header)))
 
 
 def without_keys(scope: Scope, headers: HeaderList) -> HeaderList:
@@ -75,6 +84,6 @@ def without_keys(scope: Scope, headers: HeaderList) -> HeaderList:
     def clean(text: bytes, separator: bytes) -> bytes:
         return separator.join(part for part in text.split(separator) if not KEY_PATTERN.search(unquote_to_bytes(part)))
 
-    scope["query_string"] = clean(scope["query_string"], b"&")
+    scope["query_string"] = scope["query_string"] and clean(scope["query_string"], b"&")
     headers = [(name, clean(value, b",") if name == KEY_HEADERS[2] else value) for name, value in headers]
     return [pair for pair in headers if pair[0] not in KEY_HEADERS[:2] and not KEY_PATTERN.search(pair[1])]

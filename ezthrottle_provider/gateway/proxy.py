@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from typing import Any, Final
 
 from aiohttp import ClientError, WSMsgType
@@ -20,7 +22,28 @@ from .forwarding import CUSTOMER_HEADER, MAX_HEAD_BYTES, GatewayError, HeaderLis
 from .upstreams import Upstream, connect
 
 _CLOSE_CODES: Final = {0: 1000, 1005: 1000, 1006: 1001}  # in place of those that may not be sent (RFC 6455, 7.4.1)
+_LEFT: Final = 499  # nginx's status for a client that has left; it is never sent
 _PARSING: Final = {"read_until_eof": True, "auto_decompress": False, "max_field_size": MAX_HEAD_BYTES}
+
+
+class _Watchdog:
+    """Aborts a connection that has been silent since ``active_at``. aiohttp would start a new timer for each chunk."""
+
+    def __init__(self, transport: asyncio.WriteTransport, timeout_s: float) -> None:
+        self._transport, self._timeout_s, self._loop = transport, timeout_s, asyncio.get_running_loop()
+        self.active_at = time.monotonic()
+        self.error: GatewayError | None = None  # why the connection was aborted
+        self.timer = self._loop.call_later(timeout_s, self._check)
+
+    def abort(self, status: int, detail: str) -> None:
+        self.error = self.error or GatewayError(status, detail)
+        self._transport.abort()
+
+    def _check(self) -> None:
+        if (silent_s := max(0.0, time.monotonic() - self.active_at)) < self._timeout_s:
+            self.timer = self._loop.call_later(self._timeout_s - silent_s, self._check)
+        else:
+            self.abort(504, f"the upstream has the request, but is silent for {self._timeout_s} s")
 
 
 @dataclass(eq=False)
@@ -56,6 +79,7 @@ class ReverseProxy:
     ) -> None:
         protocol: Any = connection.protocol
         method, size, is_sent, is_started = scope["method"].encode(), 0, False, False
+        watchdog = _Watchdog(protocol.transport, self.timeout_s)
 
         async def upload() -> None:  # ends when the client leaves, or has sent too much
             nonlocal size, is_sent
@@ -66,37 +90,39 @@ class ReverseProxy:
                     chunk = (chunk and b"%x\r\n%b\r\n" % (len(chunk), chunk)) + b"0\r\n\r\n" * is_sent
                 if chunk and protocol.is_connected():  # without a connection, reading the response fails
                     protocol.transport.write(chunk)
-                    protocol.start_timeout()
+                    watchdog.active_at = time.monotonic()
                     with suppress(OSError):
                         await protocol._drain_helper()
-            interrupt.reschedule(0)
+            if size > self.max_body:
+                watchdog.abort(413, f"the body must not exceed {self.max_body:,} bytes")
+            watchdog.abort(_LEFT, "the client has left")
 
-        protocol.set_response_params(skip_payload=method == b"HEAD", read_timeout=self.timeout_s, **_PARSING)
+        protocol.set_response_params(skip_payload=method == b"HEAD", **_PARSING)
         fields = b"".join([b"%b: %b\r\n" % pair for pair in [(b"host", upstream.host), *scope["headers"]]])
         protocol.transport.write(b"%b %b HTTP/1.1\r\n%b\r\n" % (method, target, fields))
-        protocol.start_timeout()
         uploading = asyncio.create_task(upload())
         try:
-            async with asyncio.timeout(None) as interrupt:
-                while (response := await protocol.read())[0].code < 200:
-                    pass
-                head, body = response
-                if head.code > 599:
-                    raise HttpProcessingError
-                headers, is_started = _response_headers(scope, upstream, head.code, head.raw_headers), True
-                await send({"type": "http.response.start", "status": head.code, "headers": headers})
-                while (chunk := await body.readany()) and not body.at_eof():
-                    await send({"type": "http.response.body", "body": chunk, "more_body": True})
-        except (ClientError, HttpProcessingError, OSError) as error:
-            if is_started or (interrupt.expired() and size <= self.max_body):
-                return  # the server cuts the connection, so a client knows that the response is incomplete
-            if interrupt.expired():
-                raise GatewayError(413, f"the body must not exceed {self.max_body:,} bytes") from None
-            if isinstance(error, TimeoutError):
-                raise GatewayError(504, f"the upstream has the request, but is silent for {self.timeout_s} s") from None
-            raise GatewayError(502, "the upstream has the request, but sent no valid response") from None
+            while (response := await protocol.read())[0].code < 200:
+                pass
+            head, body = response
+            if head.code > 599:
+                raise HttpProcessingError
+            headers, is_started = _response_headers(scope, upstream, head.code, head.raw_headers), True
+            await send({"type": "http.response.start", "status": head.code, "headers": headers})
+            watchdog.active_at = time.monotonic()
+            while (chunk := await body.readany()) and not body.at_eof():
+                watchdog.active_at = inf  # a slow client is not a silent upstream
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+                watchdog.active_at = time.monotonic()
+        except (ClientError, HttpProcessingError, OSError):
+            watchdog.abort(502, "the upstream has the request, but sent no valid response")
         finally:
             uploading.cancel()
+            watchdog.timer.cancel()
+        if watchdog.error is not None:
+            if is_started or watchdog.error.args[0] == _LEFT:
+                return  # the server cuts the connection, so a client knows that the response is incomplete
+            raise watchdog.error
         if is_sent and self.reuses_connections:
             connection.release()
         await send({"type": "http.response.body", "body": chunk})

@@ -109,6 +109,31 @@ async def test_a_silent_upstream_gives_504(rig: Rig) -> None:
     await soon(lambda: not upstream.running)
 
 
+async def test_a_stream_that_falls_silent_is_cut_even_if_only_the_connection_marks_its_end(rig: Rig) -> None:
+    async def handler(request: web.BaseRequest) -> web.StreamResponse:
+        request.transport.write(b"HTTP/1.1 200 OK\r\n\r\nfirst")
+        return await asyncio.Future()
+
+    gateway = await rig.gateway((await rig.upstream(handler)).url, timeout_s=0.5)
+    async with gateway.client.post("/") as response:
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await response.read()
+
+
+@pytest.mark.timed
+async def test_a_stream_may_last_longer_than_the_timeout(rig: Rig) -> None:
+    async def handler(request: web.BaseRequest) -> web.StreamResponse:
+        await (response := web.StreamResponse()).prepare(request)
+        for _ in range(20):
+            await response.write(b".")
+            await asyncio.sleep(0.05)
+        return response
+
+    gateway = await rig.gateway((await rig.upstream(handler)).url, timeout_s=0.4)
+    async with gateway.client.post("/") as response:
+        assert b"." * 20 == await response.read()
+
+
 async def test_requests_go_to_the_least_busy_upstream_that_accepts(rig: Rig, closed_url: str) -> None:
     upstreams = [await rig.upstream(hang) for _ in range(2)]
     gateway = await rig.gateway(closed_url.rstrip("/"), *(one.url for one in upstreams), slots=9)
