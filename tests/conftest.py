@@ -7,6 +7,7 @@ import os
 import signal
 from collections.abc import Iterator
 
+import certifi
 import pytest
 from hypothesis import HealthCheck, settings
 
@@ -68,6 +69,18 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("timed"):
         gc.collect()
         gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _one_certificate(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Each httpx client, and each process that imports aiohttp, would spend 0.1 s loading all root certificates."""
+    path = tmp_path_factory.getbasetemp() / "one.pem"
+    if not path.exists():
+        path.write_text("".join(certifi.contents().partition("-----END CERTIFICATE-----\n")[:2]))
+    with pytest.MonkeyPatch.context() as patch:
+        if request.path.parent.name not in ("packaging", "benchmarks"):  # these download packages
+            patch.setenv("SSL_CERT_FILE", str(path))
+        yield
 
 
 @pytest.fixture

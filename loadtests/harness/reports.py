@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import starmap, zip_longest
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from .legs import Leg
-    from .servers import Placement
 
 __all__ = [
     "ANYHOW",
@@ -23,7 +22,6 @@ __all__ = [
     "Calm",
     "Check",
     "Report",
-    "first_that_holds",
 ]
 
 REPORT_HEADING: Final = "### Results"
@@ -149,18 +147,6 @@ class Report:
             parts.append(f"The run is invalid because the machine was busy: {self.invalid}.")
         print("", *parts, sep="\n\n", flush=True)
         return INVALID if self.invalid else 0 if self.ok else FAILED
-
-
-def first_that_holds(measure: Callable[[Placement], Report], *, attempts: int = 3) -> Report:
-    """Measure again when a run did not hold: on a machine that others use, a bad run may be theirs; three are not."""
-    from .servers import Placement  # it loads uvicorn, which must not weigh on benchmarks without a server
-
-    with Placement() as placement:
-        for _ in range(attempts - 1):
-            report = measure(placement)
-            if report.ok:
-                return report
-        return measure(placement)
 
 
 def _format(value: float) -> str:

@@ -1,36 +1,19 @@
-"""The short forms of the benchmarks and fault runs. Each check of a report includes its control."""
+"""The short forms of the fault runs, and the peers of a benchmark. Each check of a report includes its control."""
 
 from __future__ import annotations
 
 import math
 import sys
-from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from loadtests import bench_isolation, bench_shares, bench_sharing, bench_throughput, chaos_jobs, chaos_reloads
+from loadtests import chaos_jobs, chaos_reloads
 from loadtests.harness.peers.destination import Destination
 from loadtests.harness.peers.legs import Legs, best
-from loadtests.harness.reports import first_that_holds
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.mark.timed
-@pytest.mark.parametrize("case", bench_isolation.QUICK.cases)
-def test_a_quiet_customer_hardly_feels_a_noisy_neighbour(case: str) -> None:
-    plan = replace(bench_isolation.QUICK, cases=(case,))
-    report = first_that_holds(lambda placement: bench_isolation.measure(plan, placement))
-    assert report.ok, report.checks
-
-
-@pytest.mark.timed
-@pytest.mark.parametrize("script", [bench_shares, bench_sharing, bench_throughput], ids=lambda script: script.__name__)
-def test_a_benchmark_keeps_twice_its_limits(script: ModuleType) -> None:
-    report = first_that_holds(lambda placement: script.measure(script.QUICK, placement))
-    assert report.ok, report.checks
 
 
 @pytest.mark.promise

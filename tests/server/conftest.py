@@ -16,13 +16,11 @@ from ezthrottle_provider.server.app import make_app
 from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
 from tests.outbound.apis import API, api
-from tests.outbound.conftest import few_certificates, kept_in, one_certificate, pytest_generate_tests, short_backoff
+from tests.outbound.conftest import kept_in, pytest_generate_tests, short_backoff
 
 __all__ = [
     "Servers",
-    "few_certificates",
     "kept_in",
-    "one_certificate",
     "pytest_generate_tests",
     "serving",
     "short_backoff",
