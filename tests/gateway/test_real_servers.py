@@ -12,14 +12,17 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from statistics import median
+from typing import TYPE_CHECKING
 
 import aiohttp
 import httpx
-import openai
 import pytest
 
 from loadtests.bench_gateway import EZTHROTTLE, Listening, create_key, gateway, listening
 from tests.helpers import until, unused_port
+
+if TYPE_CHECKING:
+    import openai
 
 pytestmark = [pytest.mark.promise, pytest.mark.timed]
 
@@ -82,6 +85,8 @@ async def ask(client: openai.AsyncOpenAI, tokens: int) -> tuple[float, int]:
 
 
 def client_of(server: Listening, key: str) -> openai.AsyncOpenAI:
+    import openai  # here, because it takes a second in each process that collects the tests
+
     return openai.AsyncOpenAI(base_url=f"{server.url}/v1", api_key=key, max_retries=0)
 
 

@@ -15,8 +15,6 @@ from django.http import HttpResponse
 from django.urls import path
 from fastapi import FastAPI, Request
 from flask import Flask, request
-from mcp.server.auth.middleware.bearer_auth import BearerAuthBackend
-from mcp.server.auth.provider import AccessToken
 from rest_framework.authentication import BaseAuthentication
 from rest_framework.decorators import api_view, authentication_classes
 from rest_framework.response import Response
@@ -138,6 +136,9 @@ def test_the_named_organisation_is_served_when_the_users_own_quota_is_used_up(cl
 
 @pytest.mark.parametrize("is_outside", [False, True])
 def test_the_users_of_one_mcp_client_have_a_quota_each(is_outside):
+    from mcp.server.auth.middleware.bearer_auth import BearerAuthBackend  # here, because it takes 1.5 s
+    from mcp.server.auth.provider import AccessToken
+
     class Verifier:
         async def verify_token(self, token):
             return AccessToken(token=token, client_id="desktop", scopes=[], subject=token.partition(".")[0])
