@@ -18,9 +18,7 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from loadtests.harness.peers.destination import Destination
@@ -55,9 +53,9 @@ QUICK = Plan(pairs=1, rounds=1, jobs=2_000, peer_jobs=300, slack=2.0)
 def measure(plan: Plan) -> Report:
     """Run all legs."""
     rates: defaultdict[str, list[float]] = defaultdict(list)
-    with Destination() as destination, TemporaryDirectory() as folder:
+    with Destination() as destination:
         legs = Legs(destination, peers_python())
-        versions = [("ours", None), (_RELEASE, environment_of(source_of(_RELEASE, Path(folder))))]
+        versions = [("ours", None), (_RELEASE, environment_of(source_of(_RELEASE)))]
         for number in range(max(plan.pairs, plan.rounds)):
             if number < plan.pairs:
                 for name, environment in versions[:: -1 if number % 2 else 1]:  # so that a drift favours no side

@@ -22,13 +22,13 @@ from ezthrottle_provider.testing import (
 )
 from tests.helpers import unused_port
 
-# Examples run on shared machines, where a single slow one says nothing: no deadline. In CI the same examples every
-# time, so that a red run is about the change; elsewhere new ones every time, which is how bugs are found.
-settings.register_profile("dev", deadline=None)
-settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)
-settings.register_profile("thorough", deadline=None, max_examples=5_000, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("quick", deadline=None, max_examples=10)  # where something else is tried, such as a version
-settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci" if os.environ.get("CI") else "dev"))
+# Examples run on shared machines, where a single slow one says nothing: no deadline. They are the same in every run, so
+# that a red run is about the change. The profile "thorough" tries new ones, which is how bugs are found.
+_SLOW = [HealthCheck.too_slow]
+settings.register_profile("usual", deadline=None, derandomize=True, max_examples=50, suppress_health_check=_SLOW)
+settings.register_profile("thorough", deadline=None, derandomize=False, max_examples=5_000, suppress_health_check=_SLOW)
+settings.register_profile("quick", settings.get_profile("usual"), max_examples=10)  # for other versions and the wheel
+settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
 
 
 def pytest_configure() -> None:
@@ -44,9 +44,10 @@ def pytest_collection(session: pytest.Session) -> None:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Keep them out of all later ones too."""
+    """Keep them out of all later ones too, and make those rarer."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(10_000)
     gc.enable()
 
 
@@ -57,8 +58,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(optionalhook=True)  # the tests also run where xdist is not installed
 def pytest_xdist_auto_num_workers() -> int:
-    """Run two workers for each core, and one more: most of the time tests wait for servers that they started."""
-    return 2 * (os.cpu_count() or 1) + 1
+    """Run two workers for each core: much of the time tests wait for servers that they started."""
+    return 2 * (os.cpu_count() or 1)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

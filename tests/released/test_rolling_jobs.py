@@ -57,7 +57,7 @@ def deploy(
     return [worker, server]
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 def test_a_deploy_and_the_way_back_lose_and_double_nothing(programs: Programs, jobs: Traffic, released: Path) -> None:
     key = programs.command(released, "keys", "create", "acme")
     start_clients(programs, jobs, released, TODAY)

@@ -49,6 +49,7 @@ def test_the_others_p95_is_predicted(name):
     assert error < 0.1
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(
     "name",
     [

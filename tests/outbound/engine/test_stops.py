@@ -19,7 +19,7 @@ COMMANDS = {"worker": ("worker",), "serve": ("serve", "--port", "0")}
 promised = partial(pytest.param, marks=pytest.mark.promise)
 
 
-@pytest.mark.slow
+@pytest.mark.promise
 @pytest.mark.parametrize(
     ("command", "options", "signals", "reason"),
     [

@@ -59,7 +59,8 @@ def refused_by_customer(policy: Policy) -> dict[str, int]:
     return {name: sum(account.refused.values()) for name, account in simulator.accounts.items()}
 
 
-@pytest.mark.parametrize("max_queue_total", [300, pytest.param(10_000, marks=pytest.mark.promise)])
+@pytest.mark.promise
+@pytest.mark.parametrize("max_queue_total", [300, 10_000])
 def test_a_quiet_customer_is_never_refused_because_others_flood(max_queue_total: int) -> None:
     refused = refused_by_customer(Scheduler(slots=SLOTS, max_queue_total=max_queue_total))
     assert {f"quiet{number}": 0 for number in range(5)} == {n: c for n, c in refused.items() if n.startswith("quiet")}
