@@ -30,7 +30,7 @@ from loadtests.harness.runner import run
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _SETTLE_S: Final = 22.0  # two rounds of the engine's housekeeping
-_ROUNDS: Final = 3
+_MAX_GROWTH: Final = 20  # linear is 10, and quadratic 100; the larger event misses the caches more often
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,10 +69,9 @@ def measure(plan: Plan) -> Report:
 def _measure(plan: Plan, report: Report, url: str, store: str, redis: RedisServer | None) -> None:
     name, limits = "Redis" if redis else "SQLite", {"127.0.0.1": {"max_concurrent_total": 50}}
     with EZThrottle(store=store, plaintext=True, allow_private=True, destinations=limits) as client:
-        growth = median(
-            _event_cpu_s(client, url, plan.keys) / _event_cpu_s(client, url, plan.keys // 10) for _ in range(_ROUNDS)
-        )
-        report.at_most(f"{name}: CPU time of an event, 10 times the receivers", growth, 12)
+        small_s = median(_event_cpu_s(client, url, plan.keys // 10) for _ in range(3))
+        growth = _event_cpu_s(client, url, plan.keys) / small_s
+        report.at_most(f"{name}: CPU time of an event, 10 times the receivers", growth, _MAX_GROWTH)
 
         started, cpu_s = time.monotonic(), _cpu_s(redis)
         client.submit_many({"url": url, "headers": {"Authorization": f"Bearer {key}"}} for key in range(plan.keys))
@@ -81,7 +80,10 @@ def _measure(plan: Plan, report: Report, url: str, store: str, redis: RedisServe
         time.sleep(_SETTLE_S)
         cpu_s, read = _cpu_s(redis), _bytes_read()
         time.sleep(plan.idle_s)
-        report.below(f"{name}: idle, % of a core", 100 * (_cpu_s(redis) - cpu_s) / plan.idle_s, 1.0, control=100 * busy)
+        limit = 2.0 if redis else 1.0  # on Redis a worker sends four heartbeats a second
+        report.below(
+            f"{name}: idle, % of a core", 100 * (_cpu_s(redis) - cpu_s) / plan.idle_s, limit, control=100 * busy
+        )
         report.below(f"{name}: idle, MB read", (_bytes_read() - read) / 1e6, 1.0)
 
 

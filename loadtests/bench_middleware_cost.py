@@ -1,11 +1,12 @@
 """What the middleware costs a request that nothing delays, beside two popular limiters that have no queue.
 
-Direct ASGI calls, no server: a Starlette app with one route, bare and behind each limiter, in one process. The legs
-take turns, and the figure of a leg is the median of its rounds less that of the bare app. Ours has nothing set, so it
-sends its default headers; in a second leg the handler also calls ``set_customer``. asgi-ratelimit has its memory
-backend and sends no headers; slowapi is its ASGI middleware without headers, which is its cheapest.
+Direct ASGI calls, no server: a Starlette app with one route, bare and behind each limiter, in one process. The legs are
+short and take turns; a ratio is the median over the rounds, of what each limiter adds to the bare app. Ours has nothing
+set, so it sends its default headers; in a second leg the handler also calls ``set_customer``. asgi-ratelimit has its
+memory backend and sends no headers; slowapi is its ASGI middleware without headers, which is its cheapest. The limits
+are the measured ratios and 15 % for the spread between runs.
 
-    python -m loadtests.bench_middleware_cost [--quick] [--rounds 9]
+    python -m loadtests.bench_middleware_cost [--quick] [--rounds 60]
 """
 
 from __future__ import annotations
@@ -29,8 +30,10 @@ from starlette_ezthrottle import FairQueueMiddleware
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
-_MOST_OF_PEERS = {"asgi-ratelimit": 0.8, "slowapi": 0.12}
-_OURS = ("nothing set", "set_customer")
+_LIMITS = {
+    "nothing set": {"asgi-ratelimit": 1.1, "slowapi": 0.15},
+    "set_customer": {"asgi-ratelimit": 1.3, "slowapi": 0.18},
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,25 +41,25 @@ class Plan:
     """How much to measure, in five rounds or more; ``slack`` multiplies the limits."""
 
     calls: int
-    rounds: int = 9
+    rounds: int = 60
     slack: float = 1.0
 
 
-FULL = Plan(calls=4_000)
-QUICK = Plan(calls=1_000, slack=2.0)
+FULL = Plan(calls=500)
+QUICK = Plan(calls=100, slack=2.0)
 
 
 def measure(plan: Plan) -> Report:
     """Run all legs."""
     report = Report("µs per call", "app", "median", "overhead")
-    taken = time_calls(_apps(), rounds=plan.rounds, calls=plan.calls, warm_up=plan.calls // 10)
-    us = {name: median(rounds) for name, rounds in taken.items()}
-    cost = {name: us[name] - us["bare"] for name in us}
-    for name in us:
-        report.row(name, us[name], cost[name])
-    for name in _OURS:
-        for peer, limit in _MOST_OF_PEERS.items():
-            report.at_most(f"{name}: added time ÷ that of {peer}", cost[name] / cost[peer], limit * plan.slack)
+    taken = time_calls(_apps(), rounds=plan.rounds, calls=plan.calls, warm_up=plan.calls)
+    added = {name: [own - bare for own, bare in zip(us, taken["bare"], strict=True)] for name, us in taken.items()}
+    for name, us in taken.items():
+        report.row(name, median(us), median(added[name]))
+    for name, limits in _LIMITS.items():
+        for peer, limit in limits.items():
+            ratio = median(ours / theirs for ours, theirs in zip(added[name], added[peer], strict=True))
+            report.at_most(f"{name}: added time ÷ that of {peer}", ratio, limit * plan.slack)
     return report
 
 

@@ -21,7 +21,7 @@ from loadtests.harness.fleets import Fleet
 from loadtests.harness.impatience import Crowd
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
-from loadtests.harness.servers import Placement, Serve, pinned
+from loadtests.harness.servers import Placement, Serve
 from loadtests.harness.sources import work
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
@@ -73,20 +73,20 @@ FULL: Final = Plan(
         Case("gunicorn with threads", 3.0, limit=0.85, timeout_s=1.0),
     ),
     calm_s=30.0,
-    warm_up_s=30.0,
+    warm_up_s=25.0,
     seconds=30.0,
 )
 QUICK: Final = Plan(cases=(Case("uvicorn", 3.0, limit=0.8, timeout_s=1.0),), calm_s=0.0, warm_up_s=2.0, seconds=4.0)
 
 
-def measure(plan: Plan, placement: Placement) -> Report:
-    """Overload the servers of all cases and of their controls at once."""
+def measure(plan: Plan) -> Report:
+    """Overload the servers of all cases and of their controls at once. Pinned, they would fill their one core."""
     report = Report("Requests a second", "Server", "Load", "Timeout s", "Served in time", "Rejected", "Timed out")
     each = (work(f"free-{number}", seed=1, mean_s=_SERVICE_S, sigma=0.3) for number in range(_CUSTOMERS))
     requests = list(chain(*zip(*each, strict=True)))  # the customers in turn
     with ExitStack() as stack:
         cases = dict.fromkeys([*plan.cases, *(case.control for case in plan.cases)])
-        ports = {case: stack.enter_context(Fleet(_SERVERS[case.server], placement)).port for case in cases}
+        ports = {case: stack.enter_context(Fleet(_SERVERS[case.server], Placement())).port for case in cases}
         generator = stack.enter_context(Generator(0))  # each connection is given its port
         crowds = {
             case: Crowd(generator, requests, port=port, per_s=_CAPACITY_PER_S / 2, patience_s=case.timeout_s, seed=1)
@@ -111,4 +111,4 @@ def measure(plan: Plan, placement: Placement) -> Report:
 
 
 if __name__ == "__main__":
-    run(pinned(measure), FULL, QUICK)
+    run(measure, FULL, QUICK)

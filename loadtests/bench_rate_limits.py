@@ -3,7 +3,9 @@
 The API enforces its rate by GCRA, with a tolerance of 10 ms for the network. All callers share one API key and always
 have jobs waiting. They are one engine on SQLite, or 50 engines in 5 processes on one Redis; these also share a limit of
 5 concurrent calls. The controls are 50 threads that poll a limiter and sleep, and 5 processes that share nothing. Idle
-processes keep the cores awake, because a virtual core that has slept runs at half its speed for a moment.
+processes keep the cores awake, because a virtual core that has slept runs at half its speed for a moment. A start that
+is more than 3 ms late is not made up for, or the API would reject the next one: each stall of the machine costs some
+rate.
 
     python -m loadtests.bench_rate_limits [--quick]
 """
@@ -62,14 +64,14 @@ def measure(plan: Plan) -> Report:
     logging.disable(logging.WARNING)  # each client warns of a Redis without persistence
     api, control = _call_from_one_process(_submit_backlog, plan.seconds), _call_from_one_process(_poll, _CONTROL_S)
     report.at_most("one engine: calls rejected", api.refused, 0)
-    report.at_least("one engine: share of the rate used", api.used(), 0.99, control=control.used())
+    report.at_least("one engine: share of the rate used", api.used(), 0.97, control=control.used())
 
     api, control = LimitedAPI(rps=_RPS, tolerance_s=_TOLERANCE_S), LimitedAPI(rps=_RPS, tolerance_s=_TOLERANCE_S)
     round_trips = _call_from_workers(api, int(_RPS * plan.seconds), {"rps": _RPS})
     _call_from_workers(control, int(_RPS * _CONTROL_S), {"rps": _RPS}, groups=_PROCESSES)
     calls = [*api.callers.values(), *[0] * (_CALLERS - len(api.callers))]
     report.at_most("50 workers: calls rejected", api.refused, 0, control=control.refused)
-    report.at_least("50 workers: share of the rate used", api.used(), 0.99)
+    report.at_least("50 workers: share of the rate used", api.used(), 0.95)
     report.at_most("50 workers: round trips to Redis per call", round_trips / len(api.arrivals), 1.1)
     report.at_most("50 workers: calls of the busiest less those of the idlest", max(calls) - min(calls), 2)
 

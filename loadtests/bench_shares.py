@@ -29,7 +29,7 @@ __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _SLOTS: Final = 8
 _CONNECTIONS: Final = 64  # of each customer: ten times the largest share
-_WARM_UP_S: Final = 2.0  # the headers count the previous leg's customers for this long
+_WARM_UP_S: Final = 5.0  # until the mean cost of the customer with few requests has settled
 _CONTROL_S: Final = 1.0
 _HEADER_ERROR: Final = 0.1
 
@@ -66,7 +66,7 @@ class Plan:
     slack: float = 1.0
 
 
-FULL = Plan(rounds=3, seconds=8)
+FULL = Plan(rounds=3, seconds=6)
 QUICK = Plan(rounds=1, seconds=2, slack=2.0)
 
 

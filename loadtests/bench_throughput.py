@@ -2,7 +2,8 @@
 
 There are 8 slots, and a request takes 10 ms on average, so the slots are the bottleneck. The legs are short and
 alternate. Of each third of the rounds the best legs are compared, because other programs disturb some legs and not all;
-the figure is the median of the three ratios. The control is a semaphore with 7 slots.
+the figure is the median of the three ratios. A slot is also held while the queue passes it on and adds its headers, 0.1
+to 0.3 ms. The control is a semaphore with 7 slots.
 
     python -m loadtests.bench_throughput [--quick]
 """
@@ -42,8 +43,8 @@ class Plan:
     calm: Calm = CALM
 
 
-FULL = Plan(rounds=18, best_of=6, limit=0.98)
-QUICK = Plan(rounds=4, best_of=4, limit=0.96, calm=ANYHOW)
+FULL = Plan(rounds=18, best_of=6, limit=0.95)
+QUICK = Plan(rounds=4, best_of=4, limit=0.92, calm=ANYHOW)
 
 
 def measure(plan: Plan, placement: Placement) -> Report:

@@ -79,7 +79,7 @@ class Plan:
     seconds: float
 
 
-FULL = Plan(cases=tuple(_CASES), seconds=75.0)  # in a shorter run the start counts for too much
+FULL = Plan(cases=tuple(_CASES), seconds=120.0)  # in a shorter run the start counts for too much
 
 
 def measure(plan: Plan) -> Report:

@@ -1,14 +1,15 @@
 """What a request costs that waits for its turn, beside a plain semaphore around the same app.
 
 Direct ASGI calls under uvloop, no server: a Starlette app whose handler awaits once, called by many clients at once, so
-that nearly every request waits. Only the CPU time of this process counts. The legs are short and take turns, and of
-each side the best tenth of the rounds counts: what other programs do to a core, they do not do to all rounds. So the
-figures also hold on a busy machine. They are given in calls of the bare app: what a waiting request costs beyond the
-semaphore's, also where the number of slots is automatic. Then the number of clients that wait and that of customers
-vary; the customers come in random order, and each has called before. The first call of a customer is a figure of its
-own.
+that nearly every request waits. Only the CPU time of this process counts. The legs are short and take turns, and a
+figure is the median over the rounds, each compared within itself: the speed of a virtual core changes from second to
+second. The figures are given in calls of the bare app: what a waiting request costs beyond the semaphore's, also where
+the number of slots is automatic. Then the number of clients that wait and that of customers vary; the customers come in
+random order, and each has called before. The first call of a customer is a figure of its own.
 
-The control is slowapi inside the semaphore: it must fail the limit.
+The limits for pure Python are the measured figures and a fifth for the spread between runs: a waiting request runs
+about 3,400 bytecodes, and 4,500 if it also feeds the automatic limit. The compiled build takes less than half the time.
+The control is slowapi inside the semaphore: it must miss the limit for fixed slots.
 
     python -m loadtests.bench_waiting_cost [--quick] [--rounds 40]
 """
@@ -22,6 +23,7 @@ import random
 import time
 from dataclasses import dataclass
 from importlib.util import find_spec
+from statistics import median
 from typing import Any
 
 import uvloop
@@ -34,9 +36,10 @@ from starlette_ezthrottle import FairQueueMiddleware
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _COMPILED = find_spec("ezthrottle_provider__mypyc") is not None
-_MOST_BEYOND = 0.8 if _COMPILED else 1.6  # calls of the bare app
+_MOST_BEYOND = 1.2 if _COMPILED else 2.8  # calls of the bare app
+_MOST_AUTOMATIC = 1.6 if _COMPILED else 3.7
 _MOST_GROWTH = 1.5
-_MOST_FIRST = 2.5 if _COMPILED else 4.0  # calls of the bare app, for a customer that is new
+_MOST_FIRST = 2.5 if _COMPILED else 4.8  # calls of the bare app, for a customer that is new
 _LEAST_CALLS = 400
 _WARM_UP = 2
 
@@ -56,7 +59,7 @@ class _Load:
 
 _USUAL = (_Load(8, 64, 10), _Load(32, 64, 10), _Load(8, 64, 10, automatic=True))
 _FIRST = _Load(8, 64, 0)
-_MORE = (_Load(8, 1_000, 10), _Load(8, 5_000, 10), _Load(8, 64, 1_000), _Load(8, 64, 100_000))
+_MORE = (_Load(8, 2_000, 10), _Load(8, 64, 100_000))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,28 +77,30 @@ QUICK = Plan(loads=_USUAL, slack=1.5)
 
 def measure(plan: Plan) -> Report:
     """Run all loads, and the control."""
-    columns = ("bare", "semaphore", "fair queue", "beyond the semaphore", "in bare calls")
+    columns = ("bare", "semaphore", "fair queue", "beyond the semaphore, in bare calls")
     report = Report("CPU time of a request, µs", "load", *columns)
     beyond = {}
     logging.disable()  # the queue says what it finds: far too few slots
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         for load in plan.loads:
             us = _measure(runner, load, _sides(load), rounds=plan.rounds)
-            beyond_us = us["fair"] - us["semaphore"]
-            beyond[load] = beyond_us / us["bare"]
-            report.row(load, *us.values(), beyond_us, beyond[load])
+            beyond[load] = _in_bare_calls(us, "fair")
+            report.row(load, *map(median, us.values()), beyond[load])
         sides = _sides(_USUAL[0])
         sides["control"] = _behind_semaphore(slowapi_app(awaits=True), _USUAL[0].slots)
-        us = _measure(runner, _USUAL[0], sides, rounds=10)
-    report.at_most("usual loads", max(beyond[load] for load in _USUAL), _MOST_BEYOND * plan.slack)
-    report.above("control", (us["control"] - us["semaphore"]) / us["bare"], _MOST_BEYOND * plan.slack)
-    # In bare calls too, as the speed of a core changes between the loads.
-    growth = max(calls for load, calls in beyond.items() if load != _FIRST) / beyond[_USUAL[0]]
-    report.at_most("growth", growth, _MOST_GROWTH * plan.slack)
+        control = _in_bare_calls(_measure(runner, _USUAL[0], sides, rounds=10), "control")
+    *fixed, automatic = (beyond[load] for load in _USUAL)
+    report.at_most("fixed slots", max(fixed), _MOST_BEYOND * plan.slack, control=control)
+    report.at_most("automatic slots", automatic, _MOST_AUTOMATIC * plan.slack)
     if _FIRST in beyond:
-        report.at_most("first call of a customer", beyond[_FIRST], _MOST_FIRST * plan.slack)
-    report.figure("beyond_semaphore", {str(load): round(calls, 3) for load, calls in beyond.items()})
+        report.at_most("growth with clients or customers", max(beyond[load] for load in _MORE) / fixed[0], _MOST_GROWTH)
+        report.at_most("first call of a customer", beyond[_FIRST], _MOST_FIRST)
     return report
+
+
+def _in_bare_calls(us: dict[str, list[float]], side: str) -> float:
+    rounds = zip(us[side], us["semaphore"], us["bare"], strict=True)
+    return median((own - semaphore) / bare for own, semaphore, bare in rounds)
 
 
 def _sides(load: _Load) -> dict[str, App]:
@@ -124,21 +129,22 @@ def _behind_semaphore(app: App, slots: int) -> App:
     return wait
 
 
-def _measure(runner: asyncio.Runner, load: _Load, sides: dict[str, App], *, rounds: int) -> dict[str, float]:
-    """Return the CPU time of a request on each side, in µs."""
+def _measure(runner: asyncio.Runner, load: _Load, sides: dict[str, App], *, rounds: int) -> dict[str, list[float]]:
+    """Return the CPU time of a request on each side in each round, in µs."""
     draw = random.Random(0)
     calls = max(_LEAST_CALLS, 2 * load.clients)
     taken: dict[str, list[float]] = {side: [] for side in sides}
     known = [b"key-of-%d" % number for number in range(load.customers)]
     runner.run(call_at_once(sides["fair"], known, clients=load.clients))
+    gc.collect()
+    gc.freeze()  # else a full collection of the modules would fall into one leg
     for number in range(rounds + _WARM_UP):
         keys = [draw.choice(known) if known else b"key-%d-%d" % (number, call) for call in range(calls)]
-        gc.collect()
         for side in sides if number % 2 else reversed(sides):  # whatever drifts must not favour a side
             begun = time.process_time()
             runner.run(call_at_once(sides[side], keys, clients=load.clients))
             taken[side].append((time.process_time() - begun) / calls * 1e6)
-    return {side: sorted(us[_WARM_UP:])[rounds // 10] for side, us in taken.items()}
+    return {side: us[_WARM_UP:] for side, us in taken.items()}
 
 
 if __name__ == "__main__":

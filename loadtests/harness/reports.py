@@ -7,6 +7,7 @@ import operator
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import starmap, zip_longest
+from statistics import median
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
@@ -125,9 +126,9 @@ class Report:
 
     def disturbed(self, legs: Iterable[Leg]) -> None:
         """Mark the run as invalid if the load generator was late in these legs, or other processes took the cores."""
-        for leg in legs:
-            self._lag_s = max(self._lag_s, leg.lag_s)
-            self._others = max(self._others, leg.others)
+        legs = list(legs)
+        self._lag_s = max(self._lag_s, *(leg.lag_s for leg in legs))
+        self._others = max(self._others, median(leg.others for leg in legs))  # the kernel counts in steps of 10 ms
         self.figure("lag of the load generator, p99 in ms", round(self._lag_s * 1e3, 3))
         self.figure("cores taken by other processes", round(self._others, 3))
         if self._lag_s > self._calm.lag_s:
