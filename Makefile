@@ -21,10 +21,10 @@ help: ## show this list
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
 
-test: $(VENV)/.dev ## all tests, with real servers, on all cores (some minutes on two)
+test: $(VENV)/.dev ## all tests, with real servers, on all cores (four minutes on two)
 	@$(BIN)/python -m pytest -m "not promise and not timed" --numprocesses auto --dist loadfile --no-loadscope-reorder $(ARGS)
 
-promises: $(VENV)/.dev ## what runs long or measures time; other Pythons, lowest versions, the wheel (20 to 25 minutes)
+promises: $(VENV)/.dev ## what runs long or measures time; other Pythons, lowest versions, the wheel (20 minutes)
 	@echo "==> Running what runs long, on all cores"
 	@$(BIN)/python -m pytest -m "promise and not timed" --timeout 1200 --override-ini faulthandler_timeout=1300 \
 	     --numprocesses auto --dist load --maxschedchunk 1 $(ARGS); all=$$?; \
@@ -40,10 +40,10 @@ lint: $(VENV)/.dev ## style, formatting and strict types
 format: $(VENV)/.dev ## put the code into the house format
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
-bench: $(VENV)/.dev ## all benchmarks (half an hour); continues a stopped run, and writes loadtests/RESULTS.md
+bench: $(VENV)/.dev ## all benchmarks (40 minutes); continues a stopped run, and writes loadtests/RESULTS.md
 	@$(BIN)/python -m loadtests.run_all bench $(ARGS)
 
-chaos: $(VENV)/.dev ## all fault runs (a quarter of an hour); likewise
+chaos: $(VENV)/.dev ## all fault runs (20 minutes); likewise
 	@$(BIN)/python -m loadtests.run_all chaos $(ARGS)
 
 soak: $(VENV)/.dev ## 1,000 kills and 200 full disks of the outbound engine (20 minutes); no job may be lost

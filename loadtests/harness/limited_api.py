@@ -4,8 +4,8 @@
         ...  # GET api.url
     api.arrivals, api.refused
 
-GCRA, stamped when the request's last byte was read; nothing but a header is answered, so it is never what is slow. With
-``takes_s`` a call is under way for so long.
+GCRA, by the time at which the request's last byte arrived; nothing but a header is answered, so it is never what is
+slow. With ``takes_s`` a call is under way for so long.
 """
 
 from __future__ import annotations
@@ -13,9 +13,12 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import socket
+import struct
 import sys
 import time
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 from .api_process import ApiProcess
@@ -23,7 +26,7 @@ from .api_process import ApiProcess
 __all__ = ["LimitedAPI"]
 
 _END = b"\r\n\r\n"
-_REPORT = b"GET /report "
+_SO_TIMESTAMP = 29  # of Linux
 
 
 class LimitedAPI(ApiProcess):
@@ -46,31 +49,35 @@ class LimitedAPI(ApiProcess):
         return (len(arrivals) - 1) / (arrivals[-1] - arrivals[0]) / self._rps
 
 
-class _Connection(asyncio.Protocol):
-    def __init__(self, limit: _Limit) -> None:
-        self._limit = limit
-        self._read = b""
+class _Connection:
+    def __init__(self, listener: socket.socket, limit: _Limit) -> None:
+        self._socket, _ = listener.accept()
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._limit, self._loop, self._read = limit, asyncio.get_running_loop(), b""
+        self._loop.add_reader(self._socket, self._receive)
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport
-
-    def data_received(self, data: bytes) -> None:
+    def _receive(self) -> None:
+        data, stamps = b"", []
+        with suppress(ConnectionError):
+            data, stamps, *_ = self._socket.recvmsg(65536, 64)
+        if not data:
+            self._loop.remove_reader(self._socket)
+            self._socket.close()
+        # The kernel's time of arrival: if this process is held up, calls that came apart would look like a burst.
+        seconds, microseconds = struct.unpack("ll", stamps[0][2]) if stamps else (time.time(), 0)
         self._read += data
         while _END in self._read:
             head, _, self._read = self._read.partition(_END)
             caller = head.partition(b"User-Agent: ")[2].partition(b"\r\n")[0].decode()
-            status = b"200 OK" if self._limit.serves(time.monotonic(), caller) else b"429 Too Many Requests"
+            status = b"200 OK" if self._limit.serves(seconds + microseconds / 1e6, caller) else b"429 Too Many Requests"
             answer = b"HTTP/1.1 " + status + b"\r\nContent-Length: 2\r\nContent-Type: text/plain\r\n\r\nok"
-            if self._limit.takes_s:
-                self._limit.enter(1)
-                asyncio.get_running_loop().call_later(self._limit.takes_s, self._end, answer)
-            else:
-                self._transport.write(answer)  # type: ignore[attr-defined]
+            self._limit.enter(1)
+            self._loop.call_later(self._limit.takes_s, self._end, answer)
 
     def _end(self, answer: bytes) -> None:
         self._limit.enter(-1)
-        if not self._transport.is_closing():
-            self._transport.write(answer)  # type: ignore[attr-defined]
+        with suppress(OSError):  # the caller was killed
+            self._socket.sendall(answer)
 
 
 class _Limit:
@@ -86,7 +93,7 @@ class _Limit:
 
     def enter(self, calls: int) -> None:
         """Note that a call has begun, or ended (-1)."""
-        now = time.monotonic()
+        now = time.time()
         self._spent += self.under_way * (now - self._changed_at)
         self._changed_at = now
         self.under_way += calls
@@ -117,8 +124,11 @@ class _Limit:
 async def _main(order: dict[str, float]) -> None:
     limit = _Limit(**order)
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(lambda: _Connection(limit), "127.0.0.1", 0, backlog=1024)
-    print(server.sockets[0].getsockname()[1], flush=True)
+    listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
+    if sys.platform == "linux":
+        listener.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMP, 1)  # its connections inherit this
+    loop.add_reader(listener, _Connection, listener, limit)
+    print(listener.getsockname()[1], flush=True)
     gc.freeze()
     await loop.run_in_executor(None, sys.stdin.read, 1)
     print(json.dumps(limit.report()))
