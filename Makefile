@@ -27,7 +27,7 @@ test: $(VENV)/.dev ## all tests, with real servers, on all cores (four minutes o
 promises: $(VENV)/.dev ## what runs long or measures time; other Pythons, lowest versions, the wheel (20 minutes)
 	@echo "==> Running what runs long, on all cores"
 	@$(BIN)/python -m pytest -m "promise and not timed" --timeout 1200 --override-ini faulthandler_timeout=1300 \
-	     --numprocesses auto --dist load --maxschedchunk 1 $(ARGS); all=$$?; \
+	     --numprocesses $$((3 * $$(getconf _NPROCESSORS_ONLN))) --dist load --maxschedchunk 1 $(ARGS); all=$$?; \
 	 echo "==> Running what measures time, one by one"; \
 	 $(BIN)/python -m pytest -m timed $(ARGS); one=$$?; \
 	 case "$$all $$one" in "0 0"|"0 5"|"5 0") ;; *) exit 1 ;; esac # 5: ARGS asked for none of these

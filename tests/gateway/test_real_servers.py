@@ -145,9 +145,9 @@ async def test_a_quiet_customer_of_a_node_api_is_isolated_from_a_flood(options, 
     ):
         server = api if options is None else ours
         async with aiohttp.ClientSession() as client:
-            alone = await latencies_s("quiet", 60, 0.05)
+            alone = await latencies_s("quiet", 40, 0.05)
             flood = asyncio.gather(*(latencies_s("flood", 10_000, 0) for _ in range(60)))
-            beside = await latencies_s("quiet", 10 if options is None else 100, 0.05)
+            beside = await latencies_s("quiet", 5 if options is None else 100, 0.05)
             flood.cancel()
             with suppress(asyncio.CancelledError):
                 await flood

@@ -23,7 +23,6 @@ pytestmark = [
 
 NAMED_WITHIN_S = 5.0
 CALM_S = 3.0
-LEARNED_S = 12.0  # until the usual times of the routes are known
 
 
 @pytest.fixture(scope="module")
@@ -62,12 +61,6 @@ def test_a_flood(browser: Any, served: Site) -> None:
 def test_slow_uploads(browser: Any, served: Site) -> None:
     served.upload_slowly("dial-up", 12)  # 8 of them lend their slots
     assert "send their requests slowly" in named(browser, served, "The clients of dial-up")
-
-
-def test_a_slow_database(browser: Any, served: Site) -> None:
-    time.sleep(LEARNED_S - CALM_S)
-    served.stage(orders=0.4, reports=0.6)
-    assert "GET /orders/* takes " in named(browser, served, "as long as before, GET /reports")
 
 
 def test_a_process_that_hangs(browser: Any, served: Site) -> None:

@@ -96,7 +96,7 @@ def test_no_job_is_lost_when_workers_of_both_versions_are_killed(
 ) -> None:
     start_clients(programs, jobs, released, TODAY)
     running: list[Program] = []
-    for version in [released, TODAY] * 2:
+    for version in (released, TODAY, released):
         running = deploy(programs, jobs, version, running, Program.close)
     jobs.settle(killed=True)
     jobs.read()

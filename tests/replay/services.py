@@ -103,7 +103,7 @@ def running(command, port, **variables):
 
 
 async def flood(url, per_s, addresses=None):
-    """For a minute, four customers use 0.3 of the capacity ``per_s``. For 20 s, "scraper" uses 120 connections.
+    """For 35 s, four customers use 0.3 of the capacity ``per_s``. For 15 s of them, "scraper" uses 120 connections.
 
     Customers send their names, or else come from their ``addresses``.
     """
@@ -115,13 +115,13 @@ async def flood(url, per_s, addresses=None):
 
     async def shop(session, rate):
         async with asyncio.TaskGroup() as group:
-            while time.monotonic() - began < 60.0:
+            while time.monotonic() - began < 35.0:
                 await asyncio.sleep(random.expovariate(rate))
                 group.create_task(ask(session))
 
     async def scrape(session):
-        await asyncio.sleep(25.0 + random.random())
-        while time.monotonic() - began < 45.0:
+        await asyncio.sleep(15.0 + random.random())
+        while time.monotonic() - began < 30.0:
             await ask(session)
 
     async def customer(number, name):

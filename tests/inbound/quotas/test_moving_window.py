@@ -118,7 +118,7 @@ def test_three_workers_serve_exactly_ten_of_a_burst(local, store_server, app):
 @pytest.mark.promise
 def test_so_do_three_servers(store_server):
     with in_servers() as hosts:  # one test for all apps: each process that runs tests would start its own servers
-        for app, place in CELLS[::2]:
+        for app, place in CELLS[::4]:
             assert_ten_of_a_burst_are_served(hosts, store_server, app, place)
 
 

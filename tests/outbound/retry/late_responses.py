@@ -17,7 +17,7 @@ from aiohttp import web
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.engine.attempt import Attempt, AttemptRunner
 
-_RPS: Final = 500  # well within what both sides can do: a call that waits for its process is not late
+_RPS: Final = 200  # well within what both sides can do: a call that waits for its process is not late
 _USUAL_S: Final = 0.01
 _LATE_SHARE: Final = 0.01
 

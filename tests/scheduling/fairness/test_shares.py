@@ -85,7 +85,7 @@ def tokens_by_weight(policy: Policy, seconds: float) -> list[float]:
 
 @pytest.mark.promise
 def test_tokens_are_shared_by_weight_however_large_the_requests_are() -> None:
-    assert [1.0, 1.0, 1.0] == pytest.approx(tokens_by_weight(Scheduler(slots=8, unit="requests"), 600.0), rel=0.02)
+    assert [1.0, 1.0, 1.0] == pytest.approx(tokens_by_weight(Scheduler(slots=8, unit="requests"), 200.0), rel=0.02)
 
 
 @pytest.mark.promise

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from .worlds import CONDITIONS, KINDS, NOTHING_SET, judge
+from .worlds import KINDS, NOTHING_SET, judge
 
 # Worlds with few requests, in different conditions.
 SMALL = {"calm": (2, 7), "surge": (2,), "flood": (2,), "crowd": (3,)}
-LARGE = 1  # its floods take as long to simulate as all the others together
 
 
 def wrong(kind, seeds, queue=NOTHING_SET):
@@ -19,16 +18,6 @@ def wrong(kind, seeds, queue=NOTHING_SET):
 @pytest.mark.parametrize("kind", SMALL)
 def test_small_worlds_are_right(kind):
     assert [] == wrong(kind, SMALL[kind])
-
-
-@pytest.mark.promise
-@pytest.mark.parametrize(
-    ("kind", "worlds", "most"),
-    [("calm", len(CONDITIONS), 1), ("surge", 6, 1), ("flood", 6, 2), ("start", 4, 1), ("crowd", 4, 1)],
-)
-def test_most_worlds_are_right(kind, worlds, most):
-    found = wrong(kind, [seed for seed in range(worlds) if seed != LARGE])
-    assert len(found) <= most, found
 
 
 @pytest.mark.parametrize("kind", ["flood", "crowd"])

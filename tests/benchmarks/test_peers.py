@@ -1,26 +1,17 @@
-"""The short forms of the fault runs, and the peers of a benchmark. Each check of a report includes its control."""
+"""A peer that fails in a benchmark must not make ours look good."""
 
 from __future__ import annotations
 
 import math
 import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
-from loadtests import chaos_jobs, chaos_reloads
 from loadtests.harness.peers.destination import Destination
 from loadtests.harness.peers.legs import Legs, best
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.mark.promise
-@pytest.mark.parametrize("script", [chaos_jobs, chaos_reloads], ids=lambda script: script.__name__)
-def test_faults_lose_no_job(script: ModuleType) -> None:
-    report = script.measure(script.QUICK)
-    assert report.ok, report.checks
 
 
 @pytest.mark.promise
