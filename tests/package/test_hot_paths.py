@@ -116,4 +116,4 @@ def test_a_job(tmp_path):
     with api() as destination, counting_calls() as calls, EZThrottle(store=store, **options) as client:
         client.submit_many([{"url": destination.url} for _ in range(TIMES)])
         until(lambda: len(destination.calls) == TIMES)
-    assert 50 < calls_each(calls) <= 230
+    assert 50 < calls_each(calls) <= 225
