@@ -3,8 +3,10 @@
 The API has a pool of 8 connections, and a request holds one for 50 ms, 0.3 s or 1 s. It runs on uvicorn, on gunicorn
 with threads, and in four workers with Redis that share the pool. The flood has 64 connections. Over the whole flood,
 the quiet customer's median latency and the throughput are compared with those of a server that has
-``max_concurrent = 8``. The handlers only sleep, so all servers run at the same time. The control is the same app
-without the middleware.
+``max_concurrent = 8``. The control is the same app without the middleware.
+
+The cases with slow requests run at the same time. Those with 50 ms would fill two cores, so they run one by one, each
+for half as long.
 
     python -m loadtests.bench_auto_limit [--quick] [--service-s 0.3 1]
 """
@@ -13,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import product
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -44,6 +46,7 @@ _NORMAL_LOAD: Final = 0.2  # of the capacity: what the flooding customer sends b
 _MAX_WAIT_S: Final = 10.0  # the default
 _MAX_LAG_S: Final = 0.025  # half of the shortest request: a generator that is often so late shows a busy machine
 _STAGGER_S: Final = 0.02  # between the starts of two floods: the generator reads no response while it connects
+_SLOW_REQUEST_S: Final = 0.1
 _MAX_SLOWDOWN: Final = 2.0
 _MIN_THROUGHPUT: Final = 0.85
 
@@ -59,7 +62,7 @@ class Plan:
 
 
 FULL: Final = Plan(servers=tuple(_SERVERS), service_s=(0.05, 0.3, 1.0), calm_s=60.0, flood_s=60.0)
-QUICK: Final = Plan(servers=("uvicorn",), service_s=(0.05,), calm_s=5.0, flood_s=15.0)
+QUICK: Final = Plan(servers=("uvicorn",), service_s=(0.05,), calm_s=10.0, flood_s=30.0)
 
 
 class Traffic:
@@ -111,10 +114,21 @@ class Traffic:
 
 
 def measure(plan: Plan) -> Report:
-    """Start a server for each leg of each case, and flood all of them at once."""
+    """Run all cases."""
     columns = ("Case", "Leg", "Quiet p50 ms", "Quiet p95 ms", "Quiet lost", "Responses/s")
     report = Report("During the flood", *columns)
     cases = list(product(plan.servers, plan.service_s))
+    slow = [case for case in cases if case[1] >= _SLOW_REQUEST_S]
+    for case in cases:
+        if case not in slow:
+            _flood([case], replace(plan, calm_s=plan.calm_s / 2, flood_s=plan.flood_s / 2), report)
+    if slow:
+        _flood(slow, plan, report)
+    return report
+
+
+def _flood(cases: Sequence[tuple[str, float]], plan: Plan, report: Report) -> None:
+    """Start a server for each leg of each case, and flood all of them at once."""
     with ExitStack() as stack:
         folder, redis = stack.enter_context(TemporaryDirectory()), stack.enter_context(redis_server())
         ports = {}
@@ -143,7 +157,6 @@ def measure(plan: Plan) -> Report:
         report.invalid = f"the load generator itself was late (p90 {lag_s * 1e3:.0f} ms)"
     for server, service_s in cases:
         _judge(f"{server}, {service_s:g} s", [traffic[server, service_s, leg] for leg in _LEGS], plan, report)
-    return report
 
 
 def _judge(case: str, legs: Sequence[Traffic], plan: Plan, report: Report) -> None:
