@@ -5,12 +5,13 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
+VERSIONS := tests/packaging/test_versions.py tests/packaging/test_compiled.py
 
 # The tests start hundreds of processes, and each would compile all that it imports anew.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test promises lint format bench chaos soak loadtest clean
+.PHONY: help demo test promises versions lint format bench chaos soak loadtest clean
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -24,13 +25,18 @@ demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal 
 test: $(VENV)/.dev ## all tests, with real servers, on all cores (four minutes on two)
 	@$(BIN)/python -m pytest -m "not promise and not timed" --numprocesses auto --dist loadfile --no-loadscope-reorder $(ARGS)
 
-promises: $(VENV)/.dev ## what runs long or measures time; other Pythons, lowest versions, the wheel (20 minutes)
+promises: $(VENV)/.dev ## the tests that run long, start many servers or measure time (20 minutes)
 	@echo "==> Running what runs long, on all cores"
 	@$(BIN)/python -m pytest -m "promise and not timed" --timeout 1200 --override-ini faulthandler_timeout=1300 \
-	     --numprocesses $$((3 * $$(getconf _NPROCESSORS_ONLN))) --dist load --maxschedchunk 1 $(ARGS); all=$$?; \
+	     --numprocesses $$((3 * $$(getconf _NPROCESSORS_ONLN))) --dist load --maxschedchunk 1 \
+	     $(addprefix --ignore ,$(VERSIONS)) $(ARGS); all=$$?; \
 	 echo "==> Running what measures time, one by one"; \
 	 $(BIN)/python -m pytest -m timed $(ARGS); one=$$?; \
 	 case "$$all $$one" in "0 0"|"0 5"|"5 0") ;; *) exit 1 ;; esac # 5: ARGS asked for none of these
+
+versions: $(VENV)/.dev ## the wheel on other Pythons, on the lowest versions, and compiled (4 minutes; needs PyPI)
+	@$(BIN)/python -m pytest $(VERSIONS) --timeout 1200 --override-ini faulthandler_timeout=1300 \
+	     --numprocesses auto --dist load --maxschedchunk 1 $(ARGS)
 
 lint: $(VENV)/.dev ## style, formatting and strict types
 	@echo "==> ruff check" && $(BIN)/ruff check .

@@ -13,7 +13,7 @@ import pytest
 from tests.helpers import ROOT, unit_tests
 from tests.packaging.environments import QUICKLY, copy_tests, run
 
-pytestmark = pytest.mark.promise
+pytestmark = pytest.mark.promise  # run by `make versions`
 
 TESTS = ("test_scheduler", "test_gate", "test_asgi", "test_event_loops", "test_directory", "test_told_limits")
 # These replace a method of an internal class, or of a dict in it, to make a thread late: compiled code calls its own.

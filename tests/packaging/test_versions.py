@@ -1,8 +1,8 @@
 """The oldest and the newest that ``pyproject.toml`` promises to run on, each tried in an environment of its own.
 
-One leg has the lowest version that each requirement admits, on the lowest Python. The other has the newest of
-everything, on the newest Python that is present, or on those in ``EZTHROTTLE_TEST_PYTHONS``. Both run tests against the
-wheel, without the source. pip fills them from its cache and the package index, so a machine without either skips them.
+One leg has the lowest version that each requirement admits, on the lowest Python. The others have the newest of
+everything, on each other Python that is present. pip fills them from its cache and the package index, so a machine
+without either skips them.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from tests.packaging.environments import QUICKLY, SAMPLE, copy_tests, run
 
 PROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 PYTHONS: Final = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
+HERE: Final = f"3.{sys.version_info.minor}"
 
 EXTRAS: Final = ("demo", "django", "fast", "flask", "metrics", "outbound", "redis", "starlette")
 COMPANIONS: Final = frozenset(  # of the extra "dev": what the tests below import or are run with
@@ -42,7 +43,7 @@ ON_LOWEST: Final = (  # what stands on others' code
     "tests/docs/test_examples.py::test_the_starlette_example_tells_each_customer_its_pace",
 )
 
-pytestmark = pytest.mark.promise
+pytestmark = pytest.mark.promise  # run by `make versions`
 
 
 @pytest.fixture(scope="module")
@@ -68,20 +69,20 @@ def lowest(requirement: Requirement) -> str:
     return f"{requirement.name}=={bound.version}{marker}"
 
 
-def interpreter(*versions: str) -> str:
-    """Find the first of these Pythons that is on PATH or among pyenv's, or skip the test."""
+def interpreter(version: str) -> str:
+    """Find a Python of this version, on PATH or among pyenv's, or skip the test."""
+    name = f"python{version}"
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
-    for name in (f"python{version}" for version in versions):
-        for found in filter(None, (shutil.which(name), *sorted(pyenv.glob(f"versions/*/bin/{name}")))):
-            # Run it: pyenv puts a stand-in on PATH for versions that are not switched on.
-            if subprocess.run([found, "-c", ""], capture_output=True, check=False).returncode == 0:
-                return str(found)
-    pytest.skip(f"there is no Python {' or '.join(versions)} here")
+    for found in (shutil.which(name), *sorted(pyenv.glob(f"versions/*/bin/{name}"))):
+        # Run it: pyenv puts a stand-in on PATH for versions that are not switched on.
+        if found is not None and subprocess.run([found, "-c", ""], capture_output=True, check=False).returncode == 0:
+            return str(found)
+    pytest.skip(f"there is no Python {version} here")
 
 
-def make_environment(folder: Path, base: str, requirements: Iterable[str]) -> Path:
+def make_environment(folder: Path, version: str, requirements: Iterable[str]) -> Path:
     """Make an environment with what pip finds for these requirements, and return its Python."""
-    run([base, "-m", "venv", "--without-pip", folder], cwd=folder.parent)
+    run([interpreter(version), "-m", "venv", "--without-pip", folder], cwd=folder.parent)
     python = folder / "bin" / "python"
     tools = [line for line in PROJECT["optional-dependencies"]["dev"] if Requirement(line).name in COMPANIONS]
     install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile", "--retries", "1"]
@@ -95,17 +96,16 @@ def make_environment(folder: Path, base: str, requirements: Iterable[str]) -> Pa
 def test_the_lowest_versions_that_are_promised_work(wheel: Path, elsewhere: Path, tmp_path: Path) -> None:
     pins = [lowest(requirement) for requirement in promised()]
     pins.append("fastapi<0.134")  # later ones need a later Starlette: saves pip the search
-    python = make_environment(tmp_path / "venv", interpreter(PYTHONS[0]), [*pins, str(wheel)])
+    python = make_environment(tmp_path / "venv", PYTHONS[0], [*pins, str(wheel)])
     checked = run([python.with_name("ezthrottle"), "check", "examples/flask_app/ezthrottle.toml"], cwd=elsewhere)
     assert "no errors, no warnings" in checked
     run([python, "-m", "pytest", *QUICKLY, *ON_LOWEST], cwd=elsewhere)
 
 
-@pytest.mark.parametrize("version", os.environ.get("EZTHROTTLE_TEST_PYTHONS", "newest").split())
+@pytest.mark.parametrize("version", [version for version in PYTHONS if version != HERE])
 def test_another_python_works_with_the_newest_that_it_admits(
     wheel: Path, elsewhere: Path, tmp_path: Path, version: str
 ) -> None:
-    base = interpreter(*(reversed(PYTHONS) if version == "newest" else [version]))
-    python = make_environment(tmp_path / "venv", base, [f"{wheel}[gateway,{','.join(EXTRAS)}]"])
+    python = make_environment(tmp_path / "venv", version, [f"{wheel}[gateway,{','.join(EXTRAS)}]"])
     run([python, "-c", "import ezthrottle_provider.gateway.server"], cwd=elsewhere)
     run([python, "-m", "pytest", *QUICKLY, *SAMPLE], cwd=elsewhere)
