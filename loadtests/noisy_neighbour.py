@@ -17,13 +17,13 @@ from http import HTTPStatus
 from itertools import count
 from typing import Any, Final
 
-from locust import FastHttpUser, LoadTestShape, constant_throughput, events, task
+from locust import FastHttpUser, LoadTestShape, between, events, task
 
 __all__ = ["Everybody", "Flood", "Quiet"]
 
 _FLOOD_CONNECTIONS: Final = 64
 _QUIET_CUSTOMERS: Final = 20
-_QUIET_PER_S: Final = 1.0  # of each: together an eighth of what 8 workers can do
+_QUIET_PAUSE_S: Final = 1.0  # of each, on average: together an eighth of what 8 workers can do
 _SERVICE_US: Final = (30_000, 70_000)
 _ONSET_S: Final = 8.0  # of the flood: the limit is found, and frees threads by rejections only after 4 s more
 
@@ -73,13 +73,13 @@ class Quiet(Customer):
     """A customer far below its share."""
 
     fixed_count = _QUIET_CUSTOMERS
-    wait_time = constant_throughput(_QUIET_PER_S)
+    wait_time = between(0.5 * _QUIET_PAUSE_S, 1.5 * _QUIET_PAUSE_S)  # locust's constant pacing sends all at once
     numbers = count(1)
 
     def on_start(self) -> None:
         """Take a key, and start at a random moment: together they would be a burst."""
         self.key = f"free-{next(self.numbers)}"
-        time.sleep(random.uniform(0.0, 1.0 / _QUIET_PER_S))
+        time.sleep(random.uniform(0.0, _QUIET_PAUSE_S))
 
     @task
     def use(self) -> None:
