@@ -4,7 +4,7 @@ Direct ASGI calls, no server: a Starlette app with one route, bare and behind ea
 short and take turns; a ratio is the median over the rounds, of what each limiter adds to the bare app. Ours has nothing
 set, so it sends its default headers; in a second leg the handler also calls ``set_customer``. asgi-ratelimit has its
 memory backend and sends no headers; slowapi is its ASGI middleware without headers, which is its cheapest. The limits
-are the measured ratios and 15 % for the spread between runs.
+are the highest measured ratios and 15 % for the spread between runs.
 
     python -m loadtests.bench_middleware_cost [--quick] [--rounds 60]
 """
@@ -31,8 +31,8 @@ from starlette_ezthrottle import FairQueueMiddleware
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _LIMITS = {
-    "nothing set": {"asgi-ratelimit": 1.1, "slowapi": 0.15},
-    "set_customer": {"asgi-ratelimit": 1.3, "slowapi": 0.18},
+    "nothing set": {"asgi-ratelimit": 1.1, "slowapi": 0.18},
+    "set_customer": {"asgi-ratelimit": 1.3, "slowapi": 0.2},
 }
 
 

@@ -1,7 +1,8 @@
 """How right ``ezthrottle replay`` is in 36 simulated worlds, and what a log of a million lines costs.
 
 Where a log can tell, it must name a number in 90 %; the error of the others' p95 must be at most 10 % in half of these
-and 30 % in 95 %; where a log cannot tell, it must say so.
+and 30 % in 95 %; where a log cannot tell, it must say so. The latest release replays the long log at the same time, on
+another core, so that the machine's speed cancels out of the ratio of their CPU times.
 
     python -m loadtests.bench_replay [--seeds SEED...]
 """
@@ -14,6 +15,7 @@ import random
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass
 from heapq import heapreplace
 from pathlib import Path
@@ -22,11 +24,12 @@ from tempfile import TemporaryDirectory
 
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
+from tests.released.history import LATEST, environment_of, source_of
 from tests.replay.worlds import EPOCH_S, WORLDS, replayed
 
 __all__ = ["FULL", "Plan", "measure"]
 
-_MOST_S, _MOST_MB = 60.0, 500.0
+_MAX_CPU_RATIO, _MAX_MB = 1.15, 500.0  # two cores of a shared machine differ by a tenth
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +47,7 @@ def measure(plan: Plan) -> Report:
     """Replay the long log, and then each world with each seed."""
     report = Report("Replays of simulated worlds", "world", "verdict", "error")
     logging.disable()
-    took_s, megabytes, sentence = _million(plan.lines)
+    cpu_s, release_cpu_s, megabytes, sentence = _million(plan.lines)
     answered, unfounded, errors = list[bool](), list[str](), list[float]()
     for seed in plan.seeds:
         for name, world in WORLDS.items():
@@ -59,15 +62,19 @@ def measure(plan: Plan) -> Report:
     report.at_most("median_error", median(errors), 0.1)
     report.at_least("within_30", sum(error <= 0.3 for error in errors) / len(errors), 0.95)
     report.at_most("unfounded verdicts", len(unfounded), 0)
-    report.at_most("million_s", took_s, _MOST_S)
-    report.at_most("million_mb", megabytes, _MOST_MB)
+    report.at_most(f"long log: CPU time ÷ {LATEST}", cpu_s / release_cpu_s, _MAX_CPU_RATIO)
+    report.at_most("long log: MB", megabytes, _MAX_MB)
+    report.figure("long log: CPU seconds", round(cpu_s))
     report.exactly("names the scraper", sentence.startswith("scraper made"), True)
     report.figures(worst_error=round(max(errors), 3), unfounded=unfounded, sentence=sentence)
     return report
 
 
-def _million(lines: int) -> tuple[float, float, str]:
-    """Replay four hours of 2,000 customers with a flood of five minutes; return seconds, megabytes and the sentence."""
+def _million(lines: int) -> tuple[float, float, float, str]:
+    """Replay four hours of 2,000 customers with a flood of five minutes.
+
+    Return the CPU seconds of this code and of the release, and this code's megabytes and verdict.
+    """
     dice, free_at, at = random.Random(1), [0.0] * 8, 0.0
     with TemporaryDirectory() as folder:
         path = Path(folder, "access.log")
@@ -83,17 +90,16 @@ def _million(lines: int) -> tuple[float, float, str]:
                     f'10.0.0.1 - {name} [{when}] "GET /orders/{number}?page=2 HTTP/1.1" 200 512 "-" "httpx/0.28" '
                     f"{ended - at:.3f} {EPOCH_S + ended:.3f}\n"
                 )
-        began = time.monotonic()
         command = [sys.executable, "-c", "from ezthrottle_provider.cli import main; main()", "replay", str(path)]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-            assert process.stdout is not None
-            said = process.stdout.read()
-            usage = os.wait4(process.pid, 0)[2]
-    return (
-        time.monotonic() - began,
-        usage.ru_maxrss / (1e6 if sys.platform == "darwin" else 1e3),
-        said.partition("\n")[0],
-    )
+        with ExitStack() as stack:
+            processes = [
+                stack.enter_context(subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True))
+                for environment in (None, environment_of(source_of(LATEST)))
+            ]
+            said = [process.stdout.read() for process in processes if process.stdout]
+            ours, release = (os.wait4(process.pid, 0)[2] for process in processes)
+    megabytes = ours.ru_maxrss / (1e6 if sys.platform == "darwin" else 1e3)
+    return ours.ru_utime + ours.ru_stime, release.ru_utime + release.ru_stime, megabytes, said[0].partition("\n")[0]
 
 
 if __name__ == "__main__":

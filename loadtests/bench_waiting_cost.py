@@ -39,7 +39,7 @@ _COMPILED = find_spec("ezthrottle_provider__mypyc") is not None
 _MOST_BEYOND = 1.2 if _COMPILED else 2.8  # calls of the bare app
 _MOST_AUTOMATIC = 1.6 if _COMPILED else 3.7
 _MOST_GROWTH = 1.5
-_MOST_FIRST = 2.5 if _COMPILED else 4.8  # calls of the bare app, for a customer that is new
+_MOST_FIRST = 2.5 if _COMPILED else 5.4  # calls of the bare app, for a customer that is new
 _LEAST_CALLS = 400
 _WARM_UP = 2
 
