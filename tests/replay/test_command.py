@@ -49,11 +49,10 @@ def test_the_others_p95_is_predicted(name):
     assert error < 0.1
 
 
-@pytest.mark.promise
 @pytest.mark.parametrize(
     "name",
     [
-        "a fifth of the speed, and no flood",
+        pytest.param("a fifth of the speed, and no flood", marks=pytest.mark.promise),
         pytest.param("cores that choke", marks=pytest.mark.promise),
         "clients give up after 3 s",
     ],
