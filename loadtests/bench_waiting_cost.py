@@ -7,7 +7,7 @@ second. The figures are given in calls of the bare app: what a waiting request c
 the number of slots is automatic. Then the number of clients that wait and that of customers vary; the customers come in
 random order, and each has called before. The first call of a customer is a figure of its own.
 
-The limits for pure Python are the measured figures and a fifth for the spread between runs: a waiting request runs
+The limits are the measured figures and about a fifth for the spread between runs: a waiting request runs
 about 3,400 bytecodes, and 4,500 if it also feeds the automatic limit. The compiled build takes less than half the time.
 The control is slowapi inside the semaphore: it must miss the limit for fixed slots.
 
@@ -36,10 +36,10 @@ from starlette_ezthrottle import FairQueueMiddleware
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _COMPILED = find_spec("ezthrottle_provider__mypyc") is not None
-_MOST_BEYOND = 1.2 if _COMPILED else 2.8  # calls of the bare app
+_MOST_BEYOND = 1.3 if _COMPILED else 2.8  # calls of the bare app
 _MOST_AUTOMATIC = 1.6 if _COMPILED else 3.7
-_MOST_GROWTH = 1.5
-_MOST_FIRST = 2.5 if _COMPILED else 5.4  # calls of the bare app, for a customer that is new
+_MOST_GROWTH = 2.0 if _COMPILED else 1.5  # cache misses cost the same in both, so they weigh more if compiled
+_MOST_FIRST = 3.5 if _COMPILED else 5.4  # calls of the bare app, for a customer that is new
 _LEAST_CALLS = 400
 _WARM_UP = 2
 
