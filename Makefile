@@ -34,7 +34,7 @@ promises: $(VENV)/.dev ## the tests that run long, start many servers or measure
 	 $(BIN)/python -m pytest -m timed $(ARGS); one=$$?; \
 	 case "$$all $$one" in "0 0"|"0 5"|"5 0") ;; *) exit 1 ;; esac # 5: ARGS asked for none of these
 
-versions: $(VENV)/.dev ## the wheel on other Pythons, on the lowest versions, and compiled (4 minutes; needs PyPI)
+versions: $(VENV)/.dev ## the wheel on other Pythons, on the lowest versions, and compiled (needs PyPI)
 	@$(BIN)/python -m pytest $(VERSIONS) --timeout 1200 --override-ini faulthandler_timeout=1300 \
 	     --numprocesses auto --dist load --maxschedchunk 1 $(ARGS)
 

@@ -31,7 +31,7 @@ from tests.released.history import environment_of, source_of
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _RELEASE: Final = "d84a26c"
-# Measured: 0.93 to 1.08. A job runs about 6 % more bytecodes than in that release, which neither searched for a rate
+# Measured: 0.93 to 1.08. That release did less for each job: it neither searched for a rate
 # nor knew what the responses of particular APIs mean.
 _MIN_OF_RELEASE: Final = 0.87
 _MANY_USERS: Final = "ours, 64 users"

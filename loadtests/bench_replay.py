@@ -29,7 +29,7 @@ from tests.replay.worlds import EPOCH_S, WORLDS, replayed
 
 __all__ = ["FULL", "Plan", "measure"]
 
-_MAX_CPU_RATIO, _MAX_MB = 1.15, 500.0  # two cores of a shared machine differ by a tenth
+_MAX_CPU_RATIO, _MAX_MB = 1.05, 500.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
