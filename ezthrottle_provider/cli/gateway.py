@@ -18,13 +18,13 @@ from .common.stores import open_keyrings
 @click.command("gateway")
 @click.argument("urls", nargs=-1, required=True, metavar="URL...")
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
-@click.option("--port", type=click.IntRange(1, 65535), default=4100, show_default=True)
+@click.option("--port", type=click.IntRange(1, 65535), default=4100, show_default=True, help="The port to listen on.")
 @click.option("--config", type=click.Path(), metavar="FILE", help="The config file with [inbound].")
 @click.option("--slots", type=click.IntRange(0), default=0, help="Requests that each upstream runs at once.")
 @click.option("--keys", is_flag=True, help="Accept only requests with a key of `ezthrottle keys`.")
 @click.option("--user-header", default="", metavar="NAME", help="The header in which trusted_proxies name the user.")
 @click.option("--timeout", type=click.IntRange(1), default=600, show_default=True, help="Seconds of silence until 504.")
-@click.option("--max-body", type=click.IntRange(1), default=1024, show_default=True, help="Of a request, in MiB.")
+@click.option("--max-body", type=click.IntRange(1), default=1024, show_default=True, help="Request size limit in MiB.")
 def command(*, urls: tuple[str, ...], host: str, port: int, **options: Any) -> None:
     """Pass requests on to the servers at these URLs, each customer in its turn.
 

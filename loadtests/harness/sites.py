@@ -70,7 +70,7 @@ def django_wsgi() -> App:
 
 
 def django_asgi() -> Any:
-    """Return the API in Django, with views that are coroutines, and the queue around it: as ``docs/django.md`` says.
+    """Return the API in Django, with views that are coroutines, and the queue around it: as the manual says.
 
     This load is more than Django can serve on one core: as a middleware the queue would stand behind what is scarce.
     And Django's ASGI handler leaves each request to the garbage collector (its ticket 36700), which has little to do

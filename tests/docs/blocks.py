@@ -1,4 +1,4 @@
-"""What the code blocks of the documents need to run, and which of them cannot.
+"""What the code blocks of the documents need to run.
 
 A page's blocks run in the order in which they stand, in one folder: Python as if it were pasted into one session, toml
 as ``ezthrottle.toml`` for whoever reads that afterwards, bash as a script whose servers go on until the page ends. A
@@ -13,10 +13,10 @@ from typing import Final
 
 from tests.helpers import ROOT
 
-__all__ = ["LANGUAGES", "PAGES", "ROOT", "SERVER_PAGES", "SPECIAL", "Block", "Run", "Skip", "blocks_of", "treatment"]
+__all__ = ["LANGUAGES", "PAGES", "ROOT", "SERVER_PAGES", "SPECIAL", "Block", "Run", "blocks_of", "treatment"]
 
-PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
-SERVER_PAGES: Final = ("README.md", "docs/production.md", "docs/server.md", "docs/workers.md")
+PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
+SERVER_PAGES: Final = ("README.md", "docs/production.md", "docs/outbound/operations.md")
 LANGUAGES: Final = ("python", "toml", "bash")
 
 
@@ -44,90 +44,80 @@ class Run:
     file: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Skip:
-    """Do not run a block, for this reason."""
-
-    reason: str
-
-
 # What a reader has whose framework is already there.
 FASTAPI: Final = "from fastapi import Depends, FastAPI, Request\nfrom asking import *\napp = FastAPI()"
 FLASK: Final = "from flask import Flask\nfrom asking import *\napp = Flask('shop')"
 DJANGO: Final = "from mysite import *"
+ACCOUNTS: Final = "from asking import *\naccounts = {'key-of-anna': 'anna'}"
+PLANS: Final = """
+from asking import *
+from types import SimpleNamespace
+from fastapi import FastAPI, Response
+from starlette_ezthrottle import FairQueueMiddleware
+accounts = {"key-of-anna": SimpleNamespace(id="anna", plan="pro")}
+"""
 
-DJANGO_CUSTOMER: Final = """
-assert "staff" == customer("anna").tier
-assert customer("nobody") is None
+EXPORTS_FOR_ANNA: Final = """
+assert [200, 401] == [ask(app, "/export", x_api_key=key).status_code for key in ("key-of-anna", "made-up")]
+assert paced(ask(app, "/export", x_api_key="key-of-anna"))
+"""
+FLASK_REJECTS: Final = """
+queue.provider_of(app).pause("anna")
+rejected = ask(app, "/export", x_api_key="key-of-anna")
+assert {"limit": "paused", "retry_in": int(rejected.headers["retry-after"])} == rejected.json()
 """
 DJANGO_VIEWS: Final = """
-assert {"export": True, "events": True, "ping": False} == site_of(export=export, events=events, ping=ping)
+assert {"export": True, "login": True, "ping": False} == site_of(export=export, login=login, ping=ping)
 """
-FLASK_CUSTOMERS: Final = """
-app.secret_key = "for tests"
-app.config["ACCOUNTS"] = {"key": {"id": "acme", "plan": "pro"}}
-with app.test_request_context():
-    session["account"] = "acme"
-    assert "acme" == account([], {})
-    assert [Customer("acme", tier="pro"), None] == [customer(key) for key in ("key", "other")]
+PLAN_APPLIES: Final = """
+app = FastAPI()
+app.add_middleware(FairQueueMiddleware, tiers={"pro": {"quota": "2/day"}})
+app.add_route("/", lambda request: authenticate(request) or Response())
+assert [200, 200, 429] == [ask(app, x_api_key="key-of-anna").status_code for _ in range(3)]
 """
-FLASK_VIEWS: Final = """
-from asking import ask, paced, verifies
-verifies(app)
-answers = {path: ask(app, path) for path in ("/export", "/events", "/ping")}
-assert ["rows", "event", "pong"] == [answer.text for answer in answers.values()]
-assert [True, True, False] == [paced(answer) for answer in answers.values()]
-provider = queue.provider_of(app)
-assert 8 == provider.config.max_concurrent
-provider.update(max_concurrent=1, max_wait=0)
-kept, refused = (app.test_client().get("/export") for _ in range(2))
-assert refused.headers["retry-after"] == str(refused.json["try_again_in_s"])
+UNITS_ARE_CHARGED: Final = """
+from asking import ask
+from fastapi import FastAPI, Response
+from ezthrottle_provider import ASGIFairQueue, Provider
+provider = Provider(trust_keys=True, tiers={"default": {"quota": "1000 tokens/day;1 signups/day"}})
+for handler in (summarize, sign_up):
+    app = FastAPI()
+    app.add_route(f"/{handler.__name__}", lambda request: handler(request) or Response())
+    queue = ASGIFairQueue(app, provider=provider)
+    assert [200, 429] == [ask(queue, f"/{handler.__name__}", x_api_key="key").status_code for _ in range(2)]
 """
-FASTAPI_ROUTES: Final = """
-from starlette_ezthrottle import FairQueueMiddleware
-app.add_middleware(FairQueueMiddleware)
-assert ["event", True] == [(answer := ask(app, "/events")).text, paced(answer)]
-assert {"rows": 10_000} == ask(app, "/export").json()
+MOUNTED: Final = """
+assert 200 == ask(app, "/-/queue/").status_code
+assert "ezthrottle_inbound_slots" in ask(app, "/metrics").text
 """
-STARLETTE_USERS: Final = """
-from asking import more_slots
-from starlette.routing import Route
-from starlette.responses import PlainTextResponse
-from starlette.testclient import TestClient
-
-
-def log_in(request):
-    request.session["user"] = "anna"
-    return PlainTextResponse("hello")
-
-
-app.routes.append(Route("/login", log_in))
-client, stranger = TestClient(app), TestClient(app, client=("192.0.2.7", 50_000))
-client.get("/login")
-more_slots(client.get("/"), stranger.get("/"))
-"""
-
-CLIENT_CERTIFICATE: Final = """
-import pathlib, shutil, tempfile
-from ezthrottle_provider.testing.certificates import Certificate
-made = Certificate.make(pathlib.Path(tempfile.mkdtemp(dir=".")))
-shutil.copy(made.certificate, "client.pem"), shutil.copy(made.key, "client.key")
-"""
+GETS_A_REPORT: Final = "assert client.queue_and_wait('https://api.example.com/report', timeout=30).ok"
 TASK_WORKERS: Final = """
-from rq import SimpleWorker
+from redis import Redis
+from rq import Queue, SimpleWorker
+Queue(connection=Redis()).enqueue("myapp.tasks.send_invoice", 17)
 SimpleWorker.subscribe = lambda self: None  # to stop its thread for commands may take RQ a minute
 SimpleWorker(["default"], connection=Redis()).work(burst=True)
 with EZThrottle(config="ezthrottle.toml") as client:
     [job] = client.list()
     assert client.wait(job.job_id, 30).ok
-worker = dramatiq.Worker(dramatiq.get_broker(), worker_timeout=100)
-worker.start()
-dramatiq.get_broker().join("default", timeout=30_000)
-worker.stop()
-assert job.job_id == send_invoice(17)["job_id"]
-"""
 
-SERVES_METRICS: Final = "assert 'ezthrottle_inbound_slots' in ask(app, '/metrics').text"
+import celery, dramatiq
+assert job.job_id == celery.Celery().task(send_invoice).apply([17]).get()["job_id"]
+assert job.job_id == dramatiq.actor(send_invoice)(17)["job_id"]
+"""
+CLIENTS_CALL: Final = """
+assert [200, 200] == [one.get("https://api.example.com/report").status_code for one in (client, session)]
+
+import anthropic, stripe
+anthropic.Anthropic(api_key="...", http_client=anthropic.DefaultHttpxClient(transport=EZThrottleTransport()))
+stripe.StripeClient("sk_test_...", http_client=stripe.RequestsClient(session=session))
+"""
+SIGNATURE_IS_CHECKED: Final = """
+import hmac, time
+now = int(time.time())
+signed = {"X-EZThrottle-Signature": f"t={now},v1={hmac.digest(secret.encode(), b'%d.{}' % now, 'sha256').hex()}"}
+assert [True, False] == [is_genuine(body, signed) for body in (b"{}", b"[]")]
+"""
 
 # One file for both servers of the page.
 PRODUCTION_APP: Final = """
@@ -150,70 +140,44 @@ sleep 2
 until curl http://localhost:8000/ && ezthrottle status; do sleep 0.2; done
 """
 
-SPECIAL: Final[dict[tuple[str, str], Run | Skip]] = {
-    ("README.md", "PlainTextResponse"): Run(file="app.py"),
-    ("README.md", "FairQueueMiddleware, resolve="): Run(given=FASTAPI, then="verifies(app)", alone=True),
-    ("README.md", "MIDDLEWARE +="): Run(given=DJANGO, then="verifies(serve(globals()))", alone=True),
-    ("README.md", "FairQueue(app"): Run(given=FLASK, then="verifies(app)", alone=True),
-    ("docs/coming-from.md", "throttle_classes([FivePerMinute])"): Run(given="from mysite import *\nserve(globals())"),
-    ("docs/django.md", '"resolve": "myapp.auth:customer"'): Run(given=DJANGO, then="verifies(serve(globals()))"),
-    ("docs/django.md", '"corsheaders"'): Run(given=DJANGO, then="serve(globals())\nknows_users()", alone=True),
-    ("docs/django.md", "get_user_model()"): Run(then=DJANGO_CUSTOMER),
-    ("docs/django.md", "def export(request)"): Run(then=DJANGO_VIEWS),
-    ("docs/django.md", "get_asgi_application()"): Run(then="assert 200 == ask(application).status_code"),
-    ("docs/django.md", "class PaceTest"): Run(then="passes(PaceTest)"),
-    ("docs/flask.md", "def account("): Run(then=FLASK_CUSTOMERS),
-    ("docs/flask.md", "errorhandler(429)"): Run(then=FLASK_VIEWS),
-    ("docs/flask.md", "FakeClock"): Run(then="test_a_customer_has_one_request_a_second()"),
-    ("docs/outbound.md", "load_cert_chain"): Run(given=CLIENT_CERTIFICATE),
-    ("docs/task-queues.md", "import Celery"): Run(then="assert '/report' == fetch_report.apply().get()['path']"),
-    ("docs/task-queues.md", "def send_invoice"): Run(file="myapp/tasks.py"),
-    ("docs/task-queues.md", "import dramatiq"): Run(then=TASK_WORKERS),
-    ("docs/task-queues.md", "def hourly"): Run(then="assert 'duplicate' in [*hourly(), *hourly(), *hourly()]"),
-    ("docs/page.md", "app.mount("): Run(
-        given=FASTAPI, then="verifies(app)\nassert 200 == ask(app, '/-/queue/').status_code", alone=True
+SPECIAL: Final[dict[tuple[str, str], Run]] = {
+    ("README.md", "make demo"): Run(given=f'make() {{ command make --dry-run -C {ROOT} "$@"; }}'),
+    ("README.md", "FairQueueMiddleware"): Run(file="app.py"),
+    ("docs/client-guide.md", "def get("): Run(then="assert get('https://api.example.com/items', 'key').ok"),
+    ("docs/customers.md", "def authenticate"): Run(given=PLANS, then=PLAN_APPLIES),
+    ("docs/customers.md", "def customer"): Run(
+        then="assert [Customer('anna', tier='pro'), None] == [customer(key) for key in ('key-of-anna', 'other')]"
     ),
-    ("docs/page.md", "urlpatterns +="): Run(given="urlpatterns = []", then="assert 1 == len(urlpatterns)", alone=True),
-    ("docs/page.md", "DispatcherMiddleware"): Run(
-        given=f"{FLASK}\nfrom flask_ezthrottle import FairQueue\nqueue = FairQueue(app, trust_keys=True)",
-        then="assert 200 == ask(app, '/-/queue/').status_code",
-        alone=True,
+    ("docs/customers.md", "def key_of"): Run(then="assert 'anna' == key_of([], {'query_string': b'api_key=anna'})"),
+    ("docs/frameworks.md", "FastAPI()"): Run(given=ACCOUNTS, then=EXPORTS_FOR_ANNA),
+    ("docs/frameworks.md", "MIDDLEWARE +="): Run(given=DJANGO, then="serve(globals())\nknows_users()", alone=True),
+    ("docs/frameworks.md", "@exempt"): Run(then=DJANGO_VIEWS),
+    ("docs/frameworks.md", "get_asgi_application()"): Run(then="assert 200 == ask(application).status_code"),
+    ("docs/frameworks.md", "Flask("): Run(given=ACCOUNTS, then=EXPORTS_FOR_ANNA + FLASK_REJECTS, alone=True),
+    ("docs/frameworks.md", "WSGIFairQueue"): Run(
+        given=f"{FASTAPI}\nasgi_app = app\n{FLASK}\nwsgi_app = app", then="verifies(asgi_app)\nverifies(wsgi_app)"
     ),
-    ("docs/server.md", "from ezthrottle import"): Skip("the published client is somebody else's package"),
-    ("docs/sharing.md", "import Sentinel"): Run(then="provider.close()"),
-    ("docs/starlette.md", "app = FastAPI()\napp.add_middleware(\n    FairQueueMiddleware"): Run(
-        then="from asking import verifies\nverifies(app)"
+    ("docs/limits.md", "def summarize"): Run(then=UNITS_ARE_CHARGED),
+    ("docs/migrating.md", "@api_view"): Run(given=f"{DJANGO}\nserve(globals())"),
+    ("docs/monitoring.md", "app.mount("): Run(given=FASTAPI, then=MOUNTED),
+    ("docs/monitoring.md", "urlpatterns +="): Run(
+        given=f"{DJANGO}\nserve(globals())\nurlpatterns = []",
+        then="assert b'ezthrottle_inbound_slots' in urlpatterns[1].callback(None).content",
     ),
-    ("docs/starlette.md", "BySession"): Run(then=STARLETTE_USERS),
-    ("docs/starlette.md", "dependencies="): Run(given=FASTAPI, then=FASTAPI_ROUTES, alone=True),
-    ("docs/starlette.md", 'exempt=["/status"]'): Run(
-        given=f"{FASTAPI}\nfrom starlette_ezthrottle import FairQueueMiddleware",
-        then="verifies(app)\nassert not paced(ask(app, '/status'))",
-        alone=True,
+    ("docs/monitoring.md", "DispatcherMiddleware"): Run(
+        given=f"{FLASK}\nfrom flask_ezthrottle import FairQueue\nqueue = FairQueue(app)", then=MOUNTED
     ),
-    ("docs/starlette.md", "FakeClock"): Run(then="test_a_customer_has_one_request_a_second()"),
-    ("docs/provider.md", "WSGIFairQueue"): Run(
-        given=f"{FASTAPI}\nasgi_app = app\n{FLASK}\nwsgi_app = app",
-        then="verifies(asgi_app)\nverifies(wsgi_app)",
-    ),
+    ("docs/outbound/jobs.md", "def judge"): Run(then=GETS_A_REPORT),
+    ("docs/outbound/jobs.md", "def headers"): Run(then=f"{GETS_A_REPORT}\nassert tokens"),
+    ("docs/outbound/jobs.md", "def send_invoice"): Run(file="myapp/tasks.py", then=TASK_WORKERS),
+    ("docs/outbound/rate-limits.md", "session.mount"): Run(then=CLIENTS_CALL),
+    ("docs/outbound/webhooks.md", "def is_genuine"): Run(then=SIGNATURE_IS_CHECKED),
+    ("docs/outbound/workflows.md", "fallback_job="): Run(then="assert client.wait(job['job_id'], 30).ok"),
     ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
     ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
     ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
-    ("docs/operating.md", "provider=provider"): Run(given=FASTAPI),
-    ("docs/operating.md", "MetricsApp(provider)"): Run(given="app = FastAPI()", then=SERVES_METRICS),
-    ("docs/flask.md", "MetricsApp("): Run(
-        given=f"{FLASK}\nfrom flask_ezthrottle import FairQueue\nqueue = FairQueue(app)",
-        then=SERVES_METRICS,
-        alone=True,
-    ),
-    ("docs/django.md", "metrics_view()"): Run(
-        given="urlpatterns = []", then="assert b'ezthrottle_inbound_slots' in urlpatterns[0].callback(None).content"
-    ),
-    ("docs/quotas.md", "provider.credit("): Run(
-        given="from ezthrottle_provider import Provider\n"
-        "quotas = ['9/hour', '9 tokens/hour']\n"
-        "provider = Provider(tiers={'default': {'quota': quotas}}, routes=[{'path': '/login', 'quota': '5/hour'}])"
-    ),
+    ("docs/reference/redis.md", "import Sentinel"): Run(then="provider.close()"),
+    ("docs/testing.md", "FakeClock"): Run(then="test_daily_quota()"),
 }
 
 
@@ -227,7 +191,7 @@ def blocks_of(page: str, text: str) -> list[Block]:
     ]
 
 
-def treatment(block: Block) -> Run | Skip:
+def treatment(block: Block) -> Run:
     """Return how a block is to be treated."""
     for (page, text), special in SPECIAL.items():
         if page == block.page and text in block.code:

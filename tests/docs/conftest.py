@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from .blocks import Run, blocks_of, treatment
+from .blocks import blocks_of, treatment
 from .machines import Machine, internet
 
 
@@ -27,9 +27,7 @@ def read_page(tmp_path: Path, net: dict[str, Any]) -> Iterator[Callable[[str, st
         machine = Machine(tmp_path, net, text=text)
         machines.append(machine)
         for block in blocks_of(page, text):
-            how = treatment(block)
-            if isinstance(how, Run):
-                machine.run(block, how)
+            machine.run(block, treatment(block))
 
     yield run
     for machine in machines:

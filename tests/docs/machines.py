@@ -14,14 +14,13 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import ezthrottle_provider
-from ezthrottle_provider.config import examine
-from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.testing import redis_sentinel, redis_server
 from ezthrottle_provider.testing.certificates import Certificate
 
@@ -145,14 +144,9 @@ class Machine:
         getattr(self, f"_{block.language}")(block, how)
 
     def _toml(self, block: Block, how: Run) -> None:
-        """Load a config, and leave it there for what follows."""
-        file = self.folder / "ezthrottle.toml"
-        file.write_text(block.code)
-        if "[inbound" in block.code:
-            found = examine(file, environ=self._environment)
-            assert not (found.problems or found.warnings), (*found.problems, *found.warnings)
-        if "[outbound" in block.code:
-            load_outbound(file, environ=self._environment)
+        """Check a config, and leave it there for what follows."""
+        (self.folder / "ezthrottle.toml").write_text(block.code)
+        self._bash(replace(block, code="ezthrottle check --strict --no-import"), how)
 
     def _bash(self, block: Block, how: Run) -> None:
         """Run a script, with an error wherever a command has one."""

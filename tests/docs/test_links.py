@@ -1,4 +1,4 @@
-"""Every link between the documents leads somewhere, and the README leads to every page."""
+"""Every link between the documents leads somewhere, and the table of contents leads to every page."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.helpers import ROOT
 
 from .blocks import PAGES
 
-ALL_PAGES = [*PAGES, "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md"]
+ALL_PAGES = [*PAGES, "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "examples/README.md", "loadtests/README.md"]
 
 
 def text_of(page: str) -> str:
@@ -44,5 +44,5 @@ def test_every_link_leads_somewhere(page: str) -> None:
         assert not anchor or anchor in anchors_of(path), link
 
 
-def test_the_readme_leads_to_every_page() -> None:
-    assert set() == set(PAGES) - {"README.md"} - {link.partition("#")[0] for link in links_of("README.md")}
+def test_the_table_of_contents_leads_to_every_page() -> None:
+    assert {"docs/README.md"} == set(PAGES) - {link.partition("#")[0] for link in links_of("docs/README.md")}

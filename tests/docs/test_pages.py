@@ -8,7 +8,7 @@ import pytest
 
 from tests.helpers import ROOT
 
-from .blocks import PAGES, SERVER_PAGES, SPECIAL, Skip, blocks_of
+from .blocks import PAGES, SERVER_PAGES, SPECIAL, blocks_of
 
 
 @pytest.mark.slow
@@ -21,7 +21,6 @@ def test_every_special_block_stands_on_its_page_once() -> None:
     blocks = [block for page in PAGES for block in blocks_of(page, (ROOT / page).read_text(encoding="utf-8"))]
     found = {key: sum(key[0] == block.page and key[1] in block.code for block in blocks) for key in SPECIAL}
     assert dict.fromkeys(SPECIAL, 1) == found
-    assert all(special.reason for special in SPECIAL.values() if isinstance(special, Skip))
 
 
 @pytest.mark.slow

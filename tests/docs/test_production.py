@@ -90,8 +90,8 @@ class Site(NamedTuple):
         return {row["metric"]["alertname"] for row in rows}
 
 
-def from_page(pattern: str) -> str:
-    [found] = re.findall(pattern, (ROOT / "docs/production.md").read_text(), flags=re.DOTALL)
+def from_page(pattern: str, page: str = "production.md") -> str:
+    [found] = re.findall(pattern, (ROOT / "docs" / page).read_text(), flags=re.DOTALL)
     return str(found)
 
 
@@ -116,7 +116,7 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, own_server: OwnServer) 
         "myapp/auth.py": AUTH,
         "ezthrottle.toml": from_page("```toml\n(.*?)```"),
         "nginx.conf": f"daemon off; pid nginx.pid; events {{}} http {{ access_log off; {folders} {nginx} }}",
-        "prometheus.yml": from_page("```yaml\n(.*?)```").replace("15s", f"{MINUTE_S * 250}ms"),
+        "prometheus.yml": from_page("```yaml\n(.*?)```", "monitoring.md").replace("15s", f"{MINUTE_S * 250}ms"),
         "ezthrottle.rules.yml": re.sub(r"\b(\d+)m\b", lambda found: f"{int(found[1]) * MINUTE_S}s", rules),
     }
     (tmp_path / "myapp").mkdir()

@@ -61,14 +61,15 @@ def run(command: Iterable[str | Path], *, cwd: Path) -> str:
     return done.stdout
 
 
-def make_environment(folder: Path, wheel: Path, *, extras: frozenset[str]) -> Path:
-    """A virtual environment with the wheel and the packages that it asks for, and no others."""
+def make_environment(folder: Path, wheel: Path, *, extras: frozenset[str], also: str = "") -> Path:
+    """A virtual environment with the wheel, the package ``also``, and what they ask for; nothing else."""
     venv.create(folder, with_pip=False, symlinks=True)
     pip = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python"]
     run([*pip, "install", "--quiet", "--no-index", "--no-deps", wheel], cwd=folder)
     (site,) = folder.glob("lib/python*/site-packages")
     (project,) = distributions(path=[str(site)])
-    for needed in needed_by(project, extras):
+    others = [distribution(also), *needed_by(distribution(also), frozenset())] if also else []
+    for needed in (*needed_by(project, extras), *others):
         for top in {file.parts[0] for file in needed.files or ()} - {"..", "__pycache__"}:
             if not (site / top).exists():  # packages of one namespace share its folder
                 (site / top).symlink_to(needed.locate_file(top))

@@ -38,9 +38,9 @@ def test_the_address_of_the_repository_stands_in_one_place() -> None:
 def test_three_commands_lead_from_an_empty_directory_to_a_fair_queue(tmp_path: Path, wheel: Path) -> None:
     make_venv, install, serve = block("bash").splitlines()
     assert make_venv == "python3 -m venv venv"
-    asked = re.fullmatch(r'venv/bin/pip install "git\+https://\S+" starlette uvicorn', install)
+    asked = re.fullmatch(r'venv/bin/pip install "git\+https://\S+" fastapi uvicorn', install)
     assert asked is not None
-    make_environment(tmp_path / "venv", wheel, extras=frozenset({"demo"}))  # which is these two
+    make_environment(tmp_path / "venv", wheel, extras=frozenset({"demo"}), also="fastapi")
     (tmp_path / "app.py").write_text(block("python"), encoding="utf-8")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -52,16 +52,16 @@ def test_three_commands_lead_from_an_empty_directory_to_a_fair_queue(tmp_path: P
         stderr=subprocess.STDOUT,
     )
     try:
-        response = ask(port, {"x-api-key": "key-of-anna"})
-        assert response.status == 200
-        assert float(response.headers["x-ezthrottle-rps"]) > 0
-        assert response.headers["x-ezthrottle-max-concurrent"] == "4"  # the initial window: nothing is measured yet
+        status, body = ask(port, {"x-api-key": "key-of-anna"})
+        assert 200 == status
+        assert f"this prints `{body}`" in QUICK_START
+        assert 401 == ask(port, {"x-api-key": "made-up"})[0]
     finally:
         server.terminate()
         server.communicate(timeout=10)
 
 
-def ask(port: int, headers: dict[str, str]) -> http.client.HTTPResponse:
+def ask(port: int, headers: dict[str, str]) -> tuple[int, str]:
     """Ask the app as soon as the server answers."""
     give_up = time.monotonic() + 60
     while True:
@@ -69,12 +69,10 @@ def ask(port: int, headers: dict[str, str]) -> http.client.HTTPResponse:
         try:
             connection.request("GET", "/", headers=headers)
             response = connection.getresponse()
-            response.read()
+            return response.status, response.read().decode()
         except ConnectionRefusedError:
             if time.monotonic() > give_up:
                 raise
             time.sleep(0.05)
-        else:
-            return response
         finally:
             connection.close()

@@ -73,8 +73,8 @@ def take_pictures(chromium: Any, url: str) -> None:
     for name, (width, height, scheme) in PICTURES.items():
         page.set_viewport_size({"width": width, "height": height})
         page.emulate_media(color_scheme=scheme)
-        page.screenshot(path=ROOT / "docs" / name, animations="disabled")
-        print(f"docs/{name}: {page.inner_text('h1')}")
+        page.screenshot(path=ROOT / "docs" / "images" / name, animations="disabled")
+        print(f"docs/images/{name}: {page.inner_text('h1')}")
 
 
 def main() -> None:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final, Generic, Protocol
 
-__all__ = ["describe_class", "describe_names", "documented_names", "identifiers_in"]
+__all__ = ["describe_class", "describe_names", "documented_names", "identifiers_in", "signature_of"]
 
 ALL: Final = ("*",)
 DOCUMENTED: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
@@ -26,7 +26,7 @@ DOCUMENTED: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "ezthrottle_provider.httpx": ALL,
         "ezthrottle_provider.requests": ALL,
         "ezthrottle_provider.instrumentation": ALL,
-        "ezthrottle_provider.metrics": ("PrometheusHook",),
+        "ezthrottle_provider.metrics": ("MetricsApp", "PrometheusHook"),
         "ezthrottle_provider.otel": ALL,
         "ezthrottle_provider.testing": ALL,
         "ezthrottle_provider.outbound.metrics": ALL,
@@ -59,7 +59,7 @@ DOCUMENTED_MEMBERS: Final = MappingProxyType(
         "Provider": frozenset(
             {
                 *("close", "config", "credit", "hooks", "limit", "page", "pause", "reload", "resume", "sharing"),
-                *("change", "off", "on", "snapshot", "update", "usage"),
+                *("change", "off", "on", "reset_quotas", "snapshot", "update", "usage"),
             }
         ),
     }
@@ -101,7 +101,7 @@ def describe_class(cls: type) -> dict[str, Any]:
         if name in _SPECIAL or not name.startswith("_")
     }
     methods = {
-        name: _signature(
+        name: signature_of(
             member.__func__ if isinstance(member, staticmethod) else member, bound=inspect.isfunction(member)
         )
         for name, member in members.items()
@@ -109,7 +109,7 @@ def describe_class(cls: type) -> dict[str, Any]:
     }
     constructor = any("__init__" in vars(one) for one in own) and _is_created_by_users(cls)
     return {
-        **({"signature": _signature(cls)} if constructor else {}),
+        **({"signature": signature_of(cls)} if constructor else {}),
         "methods": methods,
         "attributes": [
             name for name, member in members.items() if name not in methods and not isinstance(member, classmethod)
@@ -152,7 +152,7 @@ def _look_up(path: str) -> Any:
 
 def _describe(path: str, thing: Any, found: Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(thing, type):
-        return {"signature": _signature(thing)} if inspect.isroutine(thing) else {}
+        return {"signature": signature_of(thing)} if inspect.isroutine(thing) else {}
     # Compared by identity, as an `except` clause does: a second class of the same name would not be caught.
     bases = [name for name, other in found.items() if name != path and other in thing.__mro__]
     bases += [base.__name__ for base in thing.__mro__[1:] if not _is_ours(base) and base not in _TRIVIAL]
@@ -177,7 +177,7 @@ def _assigned(cls: type) -> Iterator[str]:
         yield from (step.argval for step in dis.get_instructions(constructor) if step.opname == "STORE_ATTR")
 
 
-def _signature(function: Any, *, bound: bool = False) -> str:
+def signature_of(function: Any, *, bound: bool = False) -> str:
     """Return a signature as Python writes it, without types: ``async (job_id, timeout=None)``.
 
     ``bound`` leaves out ``self``. A default that is not a plain value is shown as ``...``.

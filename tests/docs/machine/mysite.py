@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import unittest
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import django
-from asking import ask, more_slots, paced, verifies
+from asking import ask, paced, verifies
 from django.conf import settings
 from django.core.checks import run_checks
 from django.core.management import call_command
@@ -16,7 +15,9 @@ from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
-__all__ = ["BASE_DIR", "INSTALLED_APPS", "MIDDLEWARE", "ask", "knows_users", "passes", "serve", "site_of", "verifies"]
+from ezthrottle_provider import get_customer
+
+__all__ = ["BASE_DIR", "INSTALLED_APPS", "MIDDLEWARE", "ask", "knows_users", "serve", "site_of", "verifies"]
 
 BASE_DIR = Path.cwd()
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"]
@@ -30,8 +31,8 @@ MIDDLEWARE = [
 
 
 def hello(request: HttpRequest) -> HttpResponse:
-    """Answer any request."""
-    return HttpResponse("hello")
+    """Say whom a request counts for, in a view that looks at its user."""
+    return HttpResponse(f"{request.user} {get_customer(request)}")
 
 
 urlpatterns = [path("", hello)]
@@ -56,14 +57,14 @@ def serve(names: Mapping[str, Any]) -> Any:
 
 
 def knows_users() -> None:
-    """Check that whoever is logged in is a customer; leaves ``anna`` in the database, a member of the staff."""
+    """Check that whoever is logged in is a customer."""
     from django.contrib.auth.models import User
     from django.test import Client
 
     call_command("migrate", verbosity=0)
     client, stranger = Client(), Client()
-    client.force_login(User.objects.create_user("anna", is_staff=True))
-    more_slots(client.get("/"), stranger.get("/"))
+    client.force_login(User.objects.create_user("anna"))
+    assert ["anna id:1", "AnonymousUser ip:127.0.0.1"] == [one.get("/").text for one in (client, stranger)]
 
 
 def site_of(**views: Any) -> dict[str, bool]:
@@ -72,12 +73,3 @@ def site_of(**views: Any) -> dict[str, bool]:
 
     with override_settings(ROOT_URLCONF=tuple(path(name, view) for name, view in views.items())):
         return {name: paced(Client().get(f"/{name}")) for name in views}
-
-
-def passes(case: type[unittest.TestCase]) -> None:
-    """Run an example that is a test."""
-    from django.test import override_settings
-
-    with override_settings(ROOT_URLCONF=(path("export", hello),)):
-        result = unittest.defaultTestLoader.loadTestsFromTestCase(case).run(unittest.TestResult())
-    assert (1, [], []) == (result.testsRun, result.errors, result.failures), result

@@ -99,7 +99,7 @@ def attack(clients: Clients, destination: API, caplog: pytest.LogCaptureFixture)
 @cache
 def documented() -> set[str]:
     """The reasons that the table in the documentation names."""
-    text = (ROOT / "docs" / "outbound.md").read_text().partition("| `reason` |")[2].partition("\n\n")[0]
+    text = (ROOT / "docs/reference/python.md").read_text().partition("| `reason` |")[2].partition("\n\n")[0]
     return set(re.findall(r"^\| `([a-z_]+)` \|", text, re.MULTILINE))
 
 

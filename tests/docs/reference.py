@@ -1,0 +1,156 @@
+"""Generate the reference pages from the code: ``python -m tests.docs.reference``.
+
+The text between ``<!-- NAME -->`` and ``<!-- end -->`` on a page is replaced; the text around it is written by hand.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import json
+import re
+from collections.abc import Iterator
+from pkgutil import resolve_name
+
+import click
+
+from ezthrottle_provider import cli, config, errors, instrumentation
+from ezthrottle_provider.config.outbound import OutboundConfig
+from ezthrottle_provider.metrics import PrometheusHook
+from ezthrottle_provider.outbound.metrics import OutboundCollector
+from tests.helpers import ROOT
+from tests.released.names import describe_class, signature_of
+
+PAGES = sorted((ROOT / "docs" / "reference").glob("*.md"))
+COMMON_OPTIONS = ("--config", "--store", "--redis-url", "--namespace")  # the page explains them once
+TYPES = {"quota": "tiers.NAME.quota", "strategy": "tiers.NAME.strategy", "function": "resolve", "secret": "secret"}
+
+
+def regenerate(page: str) -> str:
+    """Return a page with its generated parts up to date."""
+
+    def replace(found: re.Match[str]) -> str:
+        name, *arguments = found[1].split()
+        return "\n".join([f"<!-- {found[1]} -->", "", *GENERATORS[name](*arguments), "", "<!-- end -->"])
+
+    return re.sub(r"<!-- (?!end)(.+?) -->\n.*?<!-- end -->", replace, page, flags=re.DOTALL)
+
+
+def paragraphs(text: str | None) -> list[str]:
+    """Return the paragraphs of a docstring as Markdown, without examples."""
+    parts = inspect.cleandoc(text or "").replace("``", "`").replace("::\n", ".\n").split("\n\n")
+    return [" ".join(part.split()) for part in parts if part and not part.startswith(("\b", " ", "."))]
+
+
+def summary(thing: object) -> str:
+    return paragraphs(inspect.getdoc(thing))[0]
+
+
+def call(name: str, signature: str) -> str:
+    return f"`{'await ' if signature.startswith('async ') else ''}{name}{signature.removeprefix('async ')}`"
+
+
+def names(*paths: str) -> Iterator[str]:
+    """Functions and classes. A name without a module is that of the package."""
+    for path in paths:
+        thing = resolve_name(path if "." in path else f"ezthrottle_provider.{path}")
+        signature = describe_class(thing).get("signature", "") if isinstance(thing, type) else signature_of(thing)
+        yield f"- {call(path, signature)}: {summary(thing)}"
+
+
+def methods(path: str) -> Iterator[str]:
+    cls = resolve_name(path)
+    for name, signature in describe_class(cls)["methods"].items():
+        if not name.startswith("_"):
+            yield f"- {call(name, signature)}: {summary(getattr(cls, name))}"
+
+
+def fields(path: str) -> Iterator[str]:
+    """The fields of a dataclass with their comments, and then its properties and methods."""
+    cls = resolve_name(path)
+    found = re.findall(r"^    ([a-z]\w*): [^#\n]+(?:# (.+))?$", inspect.getsource(cls), re.MULTILINE)
+    if plain := [f"`{name}`" for name, comment in found if not comment]:
+        yield f"- {', '.join(plain)}"
+    yield from (f"- `{name}`: {paragraphs(comment)[0]}" for name, comment in found if comment)
+    yield from (f"- `{name}`: {summary(one)}" for name, one in vars(cls).items() if isinstance(one, property))
+    yield from methods(path)
+
+
+def exceptions() -> Iterator[str]:
+    for name, cls in vars(errors).items():
+        if name in errors.__all__ and issubclass(cls, Exception):
+            bases = ", ".join(base.__name__ for base in cls.__bases__ if base is not errors.EZThrottleError)
+            yield f"- `{name}{bases and f'({bases})'}`: {summary(cls)}"
+
+
+def events() -> Iterator[str]:
+    for name, cls in vars(instrumentation).items():
+        if isinstance(cls, type) and issubclass(cls, instrumentation.Event) and not cls.__subclasses__():
+            yield f"- `{name}`: {re.split(r'(?<=[.]) ', summary(cls))[0]}"
+
+
+def config_types() -> Iterator[str]:
+    options = dict(config.reference(config.InboundConfig))
+    yield from (f"- *{name}*: {options[key].kind.expects}" for name, key in TYPES.items())
+
+
+def config_keys(half: str) -> Iterator[str]:
+    inbound = dict(config.reference(config.InboundConfig))
+    short = {inbound[key].kind.expects: f"*{name}*" for name, key in TYPES.items()}
+    yield from ("| Key | Type | Default | Meaning |", "|---|---|---|---|")
+    for key, option in config.reference(OutboundConfig if half == "outbound" else config.InboundConfig):
+        kind = short.get(option.kind.expects) or option.kind.expects.removeprefix("a ").replace("*", r"\*")
+        default = "required" if option.required else "" if option.default is None else f"`{json.dumps(option.default)}`"
+        yield f"| `{key}` | {kind} | {default} | {option.doc} |"
+
+
+def messages(letter: str) -> Iterator[str]:
+    yield from (f"- **{id}** {text}" for id, text in config.PROBLEMS.items() if id.startswith(letter))
+
+
+def commands(group: click.Group = cli.main, *path: str) -> Iterator[str]:
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        arguments = [one for one in command.params if isinstance(one, click.Argument)]
+        options = [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
+        usage = [*path, name, *(piece for one in arguments for piece in one.get_usage_pieces(context))]
+        usage += [f"[{one.opts[0]}]" for one in options if one.opts[0] in COMMON_OPTIONS]
+        yield from (f"{'###' if path else '##'} {' '.join([*path, name])}", "")
+        yield f"`ezthrottle {' '.join(filter(None, usage))}`"
+        yield from (line for text in paragraphs(command.help) for line in ("", text))
+        own = [one for one in options if one.opts[0] not in COMMON_OPTIONS]
+        yield from ("", *map(_option, own), "") if own else ("",)
+        if isinstance(command, click.Group):
+            yield from commands(command, name)
+
+
+def _option(option: click.Option) -> str:
+    """Describe an option without ``get_help_record``, whose format depends on the version of click."""
+    value = option.metavar or "|".join(getattr(option.type, "choices", ())) or option.name.upper()
+    default = f"Default: {option.default}." if option.show_default else ""
+    text = " ".join(filter(None, [option.help, default]))
+    return f"- `{option.opts[0]}{'' if option.is_flag else f' {value}'}`: {text}"
+
+
+def metrics(half: str) -> Iterator[str]:
+    collectors = [OutboundCollector(None)]
+    if half == "inbound":
+        collectors = list(PrometheusHook().registry._collector_to_names)
+    yield from ("| Name | Labels | Meaning |", "|---|---|---|")
+    for collector in collectors:
+        for family in collector.describe():
+            labels = getattr(family, "_labelnames", None) or getattr(collector, "_labelnames", ())
+            name = family.name + ("_total" if family.type == "counter" else "")
+            yield f"| `{name}` | {', '.join(labels)} | {family.documentation} |"
+
+
+GENERATORS = {
+    one.__name__: one
+    for one in (names, methods, fields, exceptions, events, config_types, config_keys, messages, commands, metrics)
+}
+
+if __name__ == "__main__":
+    importlib.import_module("tests.integrations.django_project")  # configures Django
+    for file in PAGES:
+        file.write_text(regenerate(file.read_text(encoding="utf-8")), encoding="utf-8")
