@@ -6,12 +6,13 @@ VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
 VERSIONS := tests/packaging/test_versions.py tests/packaging/test_compiled.py
+MANUAL := *.md docs examples loadtests/*.md ezthrottle_provider/outbound/ratelimit/apis.toml
 
 # The tests start hundreds of processes, and each would compile all that it imports anew.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test promises versions lint format bench chaos soak loadtest clean
+.PHONY: help demo test promises versions lint format docs bench chaos soak loadtest clean
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -46,6 +47,11 @@ lint: $(VENV)/.dev ## style, formatting and strict types
 format: $(VENV)/.dev ## put the code into the house format
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
+docs: $(VENV)/.docs ## the manual as a site with search, in build/site
+	@rm -rf build/manual && mkdir -p build/manual
+	@tar -cf - --exclude __pycache__ --exclude '*.db*' $(MANUAL) | tar -xf - -C build/manual
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build && echo "==> View it: $(BIN)/mkdocs serve"
+
 bench: $(VENV)/.dev ## all benchmarks (40 minutes); continues a stopped run, and writes loadtests/RESULTS.md
 	@$(BIN)/python -m loadtests.run_all bench $(ARGS)
 
@@ -65,6 +71,10 @@ clean: ## remove the environment and everything that was built
 # The stamps are rewritten when pyproject.toml changes. A demo needs a fifth of what the tests need.
 $(VENV)/.demo: pyproject.toml
 	$(call install,demo,the demo (some seconds))
+	@touch $@
+
+$(VENV)/.docs: pyproject.toml
+	$(call install,docs,MkDocs (some seconds))
 	@touch $@
 
 $(VENV)/.dev: pyproject.toml

@@ -1,0 +1,60 @@
+# `make docs` copies docs/ and the files that it links to into build/manual, so that links work as in a checkout.
+site_name: ezthrottle-provider
+docs_dir: build/manual
+site_dir: build/site
+strict: true
+use_directory_urls: false # <picture> elements keep their relative paths
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+plugins: [search]
+markdown_extensions: [pymdownx.superfences, toc: { permalink: true }]
+theme:
+  name: material
+  font: false # no request to another host
+  features: [content.code.copy, navigation.sections, search.highlight]
+  palette:
+    - { media: "(prefers-color-scheme: light)", scheme: default }
+    - { media: "(prefers-color-scheme: dark)", scheme: slate }
+
+nav:
+  - Overview: README.md
+  - Contents: docs/README.md
+  - Protect your API:
+      - docs/frameworks.md
+      - docs/customers.md
+      - docs/production.md
+      - docs/limits.md
+      - docs/monitoring.md
+      - Gateway: docs/gateway.md
+      - docs/troubleshooting.md
+      - docs/testing.md
+      - Migrating: docs/migrating.md
+      - docs/replay.md
+      - For your customers: docs/client-guide.md
+      - docs/how-it-works.md
+  - Call other APIs:
+      - docs/outbound/jobs.md
+      - docs/outbound/rate-limits.md
+      - docs/outbound/webhooks.md
+      - docs/outbound/workflows.md
+      - docs/outbound/operations.md
+  - Reference:
+      - docs/reference/python.md
+      - docs/reference/config.md
+      - docs/reference/messages.md
+      - docs/reference/cli.md
+      - docs/reference/http.md
+      - docs/reference/metrics.md
+      - docs/reference/redis.md
+  - Project:
+      - docs/benchmarks.md
+      - Running benchmarks: loadtests/README.md
+      - Full results: loadtests/RESULTS.md
+      - examples/README.md
+      - CHANGELOG.md
+      - CONTRIBUTING.md
+      - SECURITY.md
