@@ -1,13 +1,15 @@
-"""One proxy for all destinations: nothing goes around it without a warning."""
+"""One proxy for all destinations: nothing goes around it, or around the address guard, without a warning."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from ezthrottle_provider import Step, StepType
 from ezthrottle_provider.config.outbound import examine_outbound
+from ezthrottle_provider.errors import JobError
 from tests.helpers import until
 from tests.outbound.apis import API, api
 from tests.outbound.conftest import Clients
@@ -51,3 +53,15 @@ def test_a_host_with_a_direct_route_is_exempt(
 def test_a_route_around_the_proxy_gets_a_warning(pattern: str, routes: list[Any], expected: list[str]) -> None:
     destinations = {"api.example.com": {"routes": routes}, pattern: {"routes": [PROXY]}}
     assert expected == [one.id for one in examine_outbound(environ={}, destinations=destinations).warnings]
+
+
+@pytest.mark.parametrize(
+    "guard", [{"allow_private": False}, {"deny_hosts": ["127.0.0.1"]}, {"allow_hosts": ["a.test"]}]
+)
+def test_frugal_steps_obey_the_address_guard_in_every_client_of_a_store(
+    clients: Clients, destination: API, guard: dict[str, Any]
+) -> None:
+    for client in (clients(**guard), clients(**guard)):
+        with suppress(JobError):
+            Step(client).url(destination.url).type(StepType.FRUGAL).execute()
+    assert [] == destination.paths
