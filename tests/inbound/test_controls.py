@@ -18,7 +18,7 @@ from ezthrottle_provider.sharing.connection.key_names import CREDIT, KeyNames
 from ezthrottle_provider.sharing.control_messages import FORGET, PLAN, ControlMessages, account_digest
 from ezthrottle_provider.sharing.control_store import ControlStore
 from flask_ezthrottle import FairQueue
-from tests.helpers import lines_run_by, until
+from tests.helpers import lines_run_by, until, unused_port
 
 
 @pytest.fixture(autouse=True)
@@ -183,3 +183,21 @@ def test_a_paused_customer_is_rejected_when_the_app_names_it(options):
     assert provider.enforce != ("acme" in served)
     provider.off()
     assert (200, False) == ask("acme")
+
+
+def test_changes_from_a_script_that_serves_no_request_reach_the_workers(store_server):
+    options = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace(), "secret": "s" * 32}
+    with closing(Provider(**options)) as worker:
+        worker.sync_thread.ensure_started()
+        with closing(Provider(**options)) as script:
+            script.pause("anna")
+            script.limit("ben", rps=5)
+            script.change(Customer("cleo", weight=2))
+        until(lambda: PLAN + "cleo" in worker.controls.messages.entries)
+        until(lambda: ({"id:anna"}, ["ben"]) == (worker.paused, list(worker.limit_overrides)))
+
+
+def test_a_script_is_told_if_its_change_cannot_be_sent(caplog):
+    with closing(Provider(redis_url=f"redis://127.0.0.1:{unused_port()}", secret="s" * 32)) as script:
+        script.pause("anna")
+    assert "the change has not reached the other processes" in caplog.text
