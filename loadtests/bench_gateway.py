@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from operator import truediv
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -165,11 +166,9 @@ async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitSta
             await asyncio.gather(*(post(server, query, times) for _ in range(clients)))
             costs_us[name].append((server.cpu_s() - before_s) * 1e6 / (clients * times * chunks))
         for name, costs in costs_us.items():
-            report.row(
-                f"{unit}, {name}",
-                median(costs),
-                ratio := median(costs) / median(costs_us[name.replace("gateway", "nginx")]),
-            )
+            # Each round against nginx's in the same round, because the machine's speed drifts.
+            ratio = median(map(truediv, costs, costs_us[name.replace("gateway", "nginx")]))
+            report.row(f"{unit}, {name}", median(costs), ratio)
             if name.startswith("gateway"):
                 report.at_most(f"CPU for a {unit} / nginx, {name}", ratio, limit)
 

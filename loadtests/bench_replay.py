@@ -1,8 +1,8 @@
 """How right ``ezthrottle replay`` is in 36 simulated worlds, and what a log of a million lines costs.
 
 Where a log can tell, it must name a number in 90 %; the error of the others' p95 must be at most 10 % in half of these
-and 30 % in 95 %; where a log cannot tell, it must say so. The latest release replays the long log at the same time, on
-another core, so that the machine's speed cancels out of the ratio of their CPU times.
+and 30 % in 95 %; where a log cannot tell, it must say so. The latest release replays the long log at the same time, and
+the two keep swapping cores, so that the speed of each core cancels out of the ratio of their CPU times.
 
     python -m loadtests.bench_replay [--seeds SEED...]
 """
@@ -96,10 +96,21 @@ def _million(lines: int) -> tuple[float, float, float, str]:
                 stack.enter_context(subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True))
                 for environment in (None, environment_of(source_of(LATEST)))
             ]
+            _swap_cores([process.pid for process in processes])
             said = [process.stdout.read() for process in processes if process.stdout]
             ours, release = (os.wait4(process.pid, 0)[2] for process in processes)
     megabytes = ours.ru_maxrss / (1e6 if sys.platform == "darwin" else 1e3)
     return ours.ru_utime + ours.ru_stime, release.ru_utime + release.ru_stime, megabytes, said[0].partition("\n")[0]
+
+
+def _swap_cores(pids: list[int]) -> None:
+    """Move two children between two cores until one of them has ended. Does nothing where that is not possible."""
+    cores = sorted(os.sched_getaffinity(0))[:2] if hasattr(os, "sched_getaffinity") else []
+    while len(cores) == 2 and not any(os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) for pid in pids):
+        cores.reverse()
+        for pid, core in zip(pids, cores, strict=True):
+            os.sched_setaffinity(pid, {core})
+        time.sleep(0.2)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """The dashboard's status message in twelve situations on real servers.
 
 Each situation begins after 20 s of normal traffic. The message must name it after 15 s, and at every second from 60 s
-on; after 5 s it may still say that the cause is not known. It may change at most once a minute. The situations are each
-other's controls, because they need different messages.
+on; after 5 s it may still say that the cause is not known. Silence is seen only after 5 s without a request, so that
+situation is first looked at after 8 s. The message may change at most once a minute. The situations are each other's
+controls, because they need different messages.
 
     python -m loadtests.chaos_page [--seconds 120] [--situations "a flood"]
 """
@@ -29,7 +30,7 @@ __all__ = ["FULL", "Plan", "measure"]
 
 _AT_ONCE = 6  # more would fill two cores
 _BEFORE_S = 20.0
-_LOOKS_S = (5, 15, 60)
+_LOOKS_S = (15, 60)
 
 
 class Situation(NamedTuple):
@@ -38,6 +39,7 @@ class Situation(NamedTuple):
     begin: Callable[[Site], object]
     says: str
     slots: int = 8
+    first_look_s: int = 5
 
 
 def _calls(*names: str, connections: int = 1, pause_s: float = 0.0) -> Callable[[Site], object]:
@@ -56,7 +58,7 @@ SITUATIONS = {
     "one slow route": Situation(lambda served: served.stage(reports=0.8), "GET /reports takes"),
     "every key is refused": Situation(lambda served: served.stage(status=401), "are 401"),
     "a quota is used up": Situation(_calls("acme", connections=3), "acme has used up"),
-    "no requests arrive": Situation(Site.hush, "No requests come"),
+    "no requests arrive": Situation(Site.hush, "No requests come", first_look_s=8),
 }
 
 
@@ -73,15 +75,15 @@ FULL = Plan(seconds=70, situations=tuple(SITUATIONS))
 
 def measure(plan: Plan) -> Report:
     """Watch the page in each situation, some of them at once."""
-    report = Report("Status messages", "Situation", "After 5 s", "At the end", "Wrong")
+    report = Report("Status messages", "Situation", "At first", "At the end", "Wrong")
     for first in range(0, len(plan.situations), _AT_ONCE):
         for name, said in _watch(plan.situations[first : first + _AT_ONCE], plan.seconds).items():
             pattern, later = SITUATIONS[name].says, said[_LOOKS_S[-1] - 1 :]
-            wrong = {one for one in (said[_LOOKS_S[1] - 1], *later) if pattern not in one}
-            wrong |= {
-                one for one in said[_LOOKS_S[0] - 1 : _LOOKS_S[0]] if pattern not in one and "not known" not in one
-            }
-            report.row(name, said[4], said[-1], wrong or "")
+            wrong = {one for one in (said[_LOOKS_S[0] - 1], *later) if pattern not in one}
+            early = said[SITUATIONS[name].first_look_s - 1]
+            if pattern not in early and "not known" not in early:
+                wrong.add(early)
+            report.row(name, early, said[-1], wrong or "")
             report.at_most(f"{name}: wrong messages", len(wrong), 0)
             report.at_most(
                 f"{name}: changes", sum(one != other for one, other in pairwise(later)), ceil(len(later) / 60)

@@ -1,4 +1,4 @@
-"""Workers on Redis are killed and stopped: no job is lost, the rate limit holds, and others take over within 2 seconds.
+"""Workers on Redis are killed and stopped: no job is lost, the rate limit holds, and others take over promptly.
 
 * A worker is killed every second while 1,000 jobs of 50 users run. Only calls that were in flight may be repeated.
 * Workers are killed, or stopped for longer than their lease, while they share a rate of 200 calls a second.
@@ -43,7 +43,7 @@ TAKES_S: Final = 0.2
 LATE_S: Final = 0.1  # how late a kill, a call or its response may be where everything shares two cores
 DESTINATIONS: Final = 8
 AT_ONCE: Final = 10
-AGAIN_WITHIN_S: Final = 2.0
+AGAIN_WITHIN_S: Final = 2.0 + TAKES_S + LATE_S  # to count a worker as dead, and for a running call to free its slot
 DURABLE: Final = (("appendonly", "yes"), ("appendfsync", "always"))
 
 
