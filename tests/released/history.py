@@ -17,7 +17,7 @@ __all__ = ["EARLY", "FIRST", "LATEST", "RELEASES", "environment_of", "run", "sou
 
 ROOT = Path(__file__).resolve().parents[2]
 FIRST = "c4fe2bd"  # the first commit that counts as released
-LATEST = "af22e2c"  # `make test` runs this one beside today's, and `make promises` the others
+LATEST = "2583a42"  # `make test` runs this one beside today's, and `make promises` the others
 EARLY = (FIRST, "d84a26c")  # they know no order keys, do not compare their configs, and send shorter lease messages
 RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/surface.json"))
 

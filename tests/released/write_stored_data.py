@@ -190,6 +190,8 @@ def main(commit: str, *, inside: bool) -> None:
     target = Path(__file__).parent / commit
     if inside:
         os.environ["EZTHROTTLE_OUTBOUND_GRACE"] = "1"  # the server is stopped during a call that has no end
+        # The failing webhook must be due again soon, however often it was tried.
+        os.environ["EZTHROTTLE_OUTBOUND_WEBHOOK_SCHEDULE"] = ",".join(map(str, [*range(3, 46, 3), 86_400]))
         for kind in STORES:
             write(kind, target / kind)
         print(f"written by {ezthrottle_provider.__file__}")
