@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from ezthrottle_provider import Step, StepType
 from ezthrottle_provider.config.outbound import examine_outbound
-from ezthrottle_provider.errors import JobError
 from tests.helpers import until
 from tests.outbound.apis import API, api
 from tests.outbound.conftest import Clients
@@ -62,6 +60,5 @@ def test_frugal_steps_obey_the_address_guard_in_every_client_of_a_store(
     clients: Clients, destination: API, guard: dict[str, Any]
 ) -> None:
     for client in (clients(**guard), clients(**guard)):
-        with suppress(JobError):
-            Step(client).url(destination.url).type(StepType.FRUGAL).execute()
+        Step(client).url(destination.url).type(StepType.FRUGAL).execute()
     assert [] == destination.paths
