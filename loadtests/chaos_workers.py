@@ -1,4 +1,4 @@
-"""Workers on Redis are killed and stopped: no job is lost, the rate limit holds, and others take over promptly.
+"""Workers on Redis are killed and stopped: no job is lost, the rate limit holds, and others take over within 2.3 s.
 
 * A worker is killed every second while 1,000 jobs of 50 users run. Only calls that were in flight may be repeated.
 * Workers are killed, or stopped for longer than their lease, while they share a rate of 200 calls a second.

@@ -52,8 +52,10 @@ def test_three_commands_lead_from_an_empty_directory_to_a_fair_queue(tmp_path: P
         stderr=subprocess.STDOUT,
     )
     try:
-        status, body = ask(port, {"x-api-key": "key-of-anna"})
+        status, headers, body = ask(port, {"x-api-key": "key-of-anna"})
         assert 200 == status
+        assert float(headers["x-ezthrottle-rps"]) > 0
+        assert "4" == headers["x-ezthrottle-max-concurrent"]  # the initial window: nothing is measured yet
         assert f"this prints `{body}`" in QUICK_START
         assert 401 == ask(port, {"x-api-key": "made-up"})[0]
     finally:
@@ -61,7 +63,7 @@ def test_three_commands_lead_from_an_empty_directory_to_a_fair_queue(tmp_path: P
         server.communicate(timeout=10)
 
 
-def ask(port: int, headers: dict[str, str]) -> tuple[int, str]:
+def ask(port: int, headers: dict[str, str]) -> tuple[int, http.client.HTTPMessage, str]:
     """Ask the app as soon as the server answers."""
     give_up = time.monotonic() + 60
     while True:
@@ -69,7 +71,7 @@ def ask(port: int, headers: dict[str, str]) -> tuple[int, str]:
         try:
             connection.request("GET", "/", headers=headers)
             response = connection.getresponse()
-            return response.status, response.read().decode()
+            return response.status, response.headers, response.read().decode()
         except ConnectionRefusedError:
             if time.monotonic() > give_up:
                 raise

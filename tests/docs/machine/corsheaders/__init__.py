@@ -1,1 +1,0 @@
-"""Stands for django-cors-headers: an app and a middleware by the same names, which do nothing."""
