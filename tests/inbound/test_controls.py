@@ -1,6 +1,8 @@
 """Operators' changes get through however many there are, and cost requests nothing however many customers there are."""
 
 import sqlite3
+import subprocess
+import sys
 import threading
 from contextlib import closing
 from uuid import uuid4
@@ -195,6 +197,20 @@ def test_changes_from_a_script_that_serves_no_request_reach_the_workers(store_se
             script.change(Customer("cleo", weight=2))
         until(lambda: PLAN + "cleo" in worker.controls.messages.entries)
         until(lambda: ({"id:anna"}, ["ben"]) == (worker.paused, list(worker.limit_overrides)))
+
+
+def test_a_refund_from_a_script_is_sent_before_it_exits(store_server):
+    options = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace(), "secret": "s" * 32}
+    options["tiers"] = {"default": {"quota": "10/day"}}
+    script = f"from ezthrottle_provider import Provider; provider = Provider(**{options}); provider.credit('acme', 2)"
+    app = Flask(__name__)
+    app.get("/")(lambda: "")
+    with closing(FairQueue(app, resolve=lambda key: Customer("acme"), **options).provider_of(app)) as worker:
+        for _ in range(6):
+            app.test_client().get("/", headers={"x-api-key": "key"}).close()
+        worker.sync_thread.stop()  # sends the counts
+        assert "" == subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stderr
+        assert 4 == worker.usage("acme")[0].used
 
 
 def test_a_script_is_told_if_its_change_cannot_be_sent(caplog):
