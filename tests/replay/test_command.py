@@ -5,8 +5,11 @@ from __future__ import annotations
 import gzip
 import json
 import re
+from collections import deque
 from dataclasses import replace
+from heapq import heappop, heappush
 from pathlib import Path
+from random import Random
 
 import pytest
 from click.testing import CliRunner
@@ -47,6 +50,37 @@ def test_the_others_p95_is_predicted(name):
         report.culprits,
     )
     assert error < 0.1
+
+
+def barging_log(random, slots):
+    """Yield the lines of a pool like ``queue.Queue``: one time in five, a flood's next request takes the freed slot."""
+    events = [(random.uniform(0.0, 40.0), "shop", None) for _ in range(200 * slots)]  # (time, customer, arrival)
+    events = sorted(events + [(15.0 + random.random(), "flood", None) for _ in range(60)])
+    waiting, running = deque(), 0
+    while events:
+        now, customer, arrived = heappop(events)
+        if arrived is None:
+            waiting.append((customer, now))
+        else:
+            running -= 1
+            yield f'{customer} "GET /" 200 {now - arrived:.3f} {EPOCH_S + now:.3f}\n'
+            if customer == "flood" and now < 25.0:
+                if random.random() < 0.2:
+                    waiting.rotate(-1)
+                    waiting.appendleft((customer, now))
+                else:
+                    waiting.append((customer, now))
+        if waiting and running < slots:
+            running += 1
+            heappush(events, (now + random.lognormvariate(-3.12, 0.5), *waiting.popleft()))
+
+
+@pytest.mark.parametrize("slots", [2, 5])
+def test_a_pool_in_which_newcomers_overtake_is_recognised(tmp_path, slots):
+    (path := tmp_path / "access.log").write_text("".join(barging_log(Random(slots), slots)))
+    report = document(path, "--format", '$remote_user "$request" $status $request_time $msec')
+    assert (slots, True, ["flood"]) == (report["capacity"], report["in_line"], report["culprits"])
+    assert report["others"]["fair"]["p95_s"] < 0.25 < 1.0 < report["others"]["was"]["p95_s"]
 
 
 @pytest.mark.parametrize(
