@@ -1,6 +1,6 @@
 """Real services, and a flood for them: a pool of connections with threads and with asyncio, and two that need the CPU.
 
-``SLOTS`` in the environment puts a fair queue in front of them.
+``SLOTS`` in the environment puts a fair queue in front of them. A request's query is the time that it takes.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ import asyncio
 import hashlib
 import os
 import queue
-import random
 import socket
 import subprocess
 import time
 from base64 import b64encode
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from random import Random
 
 import aiohttp
 
@@ -28,20 +28,16 @@ for _ in range(CONNECTIONS):
 _connections = asyncio.Semaphore(CONNECTIONS)
 
 
-def _query_s():
-    return random.lognormvariate(-3.12, 0.5)
-
-
 def _threads(environ, start_response):
     connection = _pool.get()
-    time.sleep(_query_s())
+    time.sleep(float(environ["QUERY_STRING"]))
     _pool.put(connection)
     start_response("200 OK", [("content-length", "2")])
     return [b"ok"]
 
 
 def _hashing(environ, start_response):
-    until = time.thread_time() + 0.4 * _query_s()
+    until = time.thread_time() + 0.4 * float(environ["QUERY_STRING"])
     while time.thread_time() < until:
         hashlib.pbkdf2_hmac("sha256", b"word", b"salt", 4000)  # without Python's lock
     start_response("200 OK", [("content-length", "2")])
@@ -49,7 +45,7 @@ def _hashing(environ, start_response):
 
 
 def _python(environ, start_response):
-    until = time.thread_time() + 0.4 * _query_s()
+    until = time.thread_time() + 0.4 * float(environ["QUERY_STRING"])
     while time.thread_time() < until:
         sum(range(2000))
     start_response("200 OK", [("content-length", "2")])
@@ -58,7 +54,7 @@ def _python(environ, start_response):
 
 async def _async(scope, receive, send):
     async with _connections:
-        await asyncio.sleep(_query_s())
+        await asyncio.sleep(float(scope["query_string"]))
     await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"2")]})
     await send({"type": "http.response.body", "body": b"ok"})
 
@@ -102,33 +98,37 @@ def running(command, port, **variables):
             process.terminate()
 
 
-async def flood(url, per_s, addresses=None):
-    """For 35 s, four customers use 0.3 of the capacity ``per_s``. For 15 s of them, "scraper" uses 120 connections.
+async def flood(url, per_s, addresses=None, *, calm_s=15.0, seed=0):
+    """Four customers use 0.3 of the capacity ``per_s``. After ``calm_s``, "scraper" uses 120 connections for 15 s.
 
-    Customers send their names, or else come from their ``addresses``.
+    Customers send their names, or else come from their ``addresses``. The ``seed`` fixes the requests of the four.
     """
     began = time.monotonic()
 
-    async def ask(session):
-        async with session.get(url) as answer:
+    async def ask(session, random):
+        async with session.get(f"{url}?{random.lognormvariate(-3.12, 0.5):.4f}") as answer:
             await answer.read()
 
-    async def shop(session, rate):
+    async def shop(session, random, rate):
         async with asyncio.TaskGroup() as group:
-            while time.monotonic() - began < 35.0:
+            while time.monotonic() - began < calm_s + 20.0:
                 await asyncio.sleep(random.expovariate(rate))
-                group.create_task(ask(session))
+                group.create_task(ask(session, Random(random.random())))
 
-    async def scrape(session):
-        await asyncio.sleep(15.0 + random.random())
-        while time.monotonic() - began < 30.0:
-            await ask(session)
+    async def scrape(session, random):
+        await asyncio.sleep(calm_s + random.random())
+        while time.monotonic() - began < calm_s + 15.0:
+            await ask(session, random)
 
     async def customer(number, name):
         connector = aiohttp.TCPConnector(limit=0, local_addr=addresses and (addresses[name], 0))
         named = {"x-api-key": name, "authorization": "Basic " + b64encode(f"{name}:".encode()).decode()}
         headers = {"user-agent": "client"} | ({} if addresses else named)
         async with aiohttp.ClientSession(connector=connector, headers=headers) as session:
-            await (shop(session, 0.03 * number * per_s) if number else asyncio.gather(*map(scrape, [session] * 120)))
+            random = Random(f"{name} {seed}")
+            if number:
+                await shop(session, random, 0.03 * number * per_s)
+            else:
+                await asyncio.gather(*(scrape(session, random) for _ in range(120)))
 
     await asyncio.gather(*map(customer, range(5), ("scraper", "anna", "ben", "cleo", "dora")))
