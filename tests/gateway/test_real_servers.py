@@ -101,13 +101,12 @@ async def test_a_second_user_of_llama_cpp_is_served_sooner_and_no_throughput_is_
 
     keys = [create_key(tmp_path, name) for name in ("anna", "ben")]
     with gateway(tmp_path, llama.url, "--keys") as ours:
-        rounds = [(*await beside_a_flood(llama), *await beside_a_flood(ours)) for _ in range(3)]
-    direct_s, direct_rate, fair_s, fair_rate = map(median, zip(*rounds, strict=True))
-    print(
-        f"first token {fair_s:.2f} s, direct {direct_s:.2f} s; tokens per CPU second {fair_rate:.0f}, {direct_rate:.0f}"
-    )
+        rounds = [(*await beside_a_flood(llama), *await beside_a_flood(ours)) for _ in range(7)]
+    direct_s, _, fair_s, _ = map(median, zip(*rounds, strict=True))
+    throughput = median(fair / direct for _, direct, _, fair in rounds)  # within each round: a core's speed drifts
+    print(f"first token {fair_s:.2f} s, direct {direct_s:.2f} s; tokens per CPU second {throughput:.2f} of direct")
     assert direct_s >= 5 * fair_s
-    assert fair_rate >= 0.9 * direct_rate
+    assert throughput >= 0.9
 
 
 async def test_200_calls_to_llama_cpp_all_succeed_and_are_charged_its_own_count(llama, tmp_path: Path) -> None:
