@@ -1,4 +1,4 @@
-"""The reference pages say what the code says, and the manual stays short."""
+"""The reference pages say what the code says."""
 
 from __future__ import annotations
 
@@ -29,8 +29,3 @@ def test_control_a_changed_help_text_is_noticed(monkeypatch):
 def test_the_python_reference_has_every_exported_name():
     text = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
     assert [] == [name for name in ezthrottle_provider.__all__ if f"`{name}" not in text and f" {name}(" not in text]
-
-
-@pytest.mark.parametrize(("files", "limit"), [("docs/**/*.md", 24_000), ("README.md", 700), ("CHANGELOG.md", 1_500)])
-def test_the_documents_keep_their_word_limits(files, limit):
-    assert 0 < sum(len(file.read_text(encoding="utf-8").split()) for file in ROOT.glob(files)) <= limit

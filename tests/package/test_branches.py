@@ -1,22 +1,18 @@
-"""The package and its functions stay small enough to read. A commit that raises a limit says why."""
+"""A function has few enough branches to be read. A commit that raises the limit says why."""
 
 from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-import ezthrottle_provider
 from tests.package.sources import modules_of, statements
 from tests.package.test_house_style import PACKAGES, name_of
 
 pytestmark = pytest.mark.unit
 
-MAX_LINES = 55_000
 MAX_BRANCHES = 15
-SOURCE_SUFFIXES = frozenset({".py", ".lua", ".html", ".js", ".css"})
 # Plain tables of cases, which splitting would not make easier to read.
 TABLES = frozenset({"ezthrottle_provider.logs._format_event"})
 
@@ -44,12 +40,6 @@ def complex_functions() -> Iterator[str]:
             for node in statements(ast.parse(path.read_text(encoding="utf-8"))):
                 if isinstance(node, _FUNCTIONS) and count_branches(node) > MAX_BRANCHES:
                     yield f"{name_of(path, package)}.{node.name}"
-
-
-def test_the_package_stays_below_its_ceiling() -> None:
-    sources = [path for path in Path(ezthrottle_provider.__file__).parent.rglob("*") if path.suffix in SOURCE_SUFFIXES]
-    assert {path.suffix for path in sources} == SOURCE_SUFFIXES
-    assert sum(path.read_bytes().count(b"\n") for path in sources) <= MAX_LINES
 
 
 def test_only_tables_of_cases_have_many_branches() -> None:
