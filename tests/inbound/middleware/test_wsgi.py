@@ -132,6 +132,60 @@ def test_a_body_that_breaks_or_is_never_read_gives_its_slot_back():
     assert 0 == house.in_flight
 
 
+class LazyBody:
+    """An app that starts its response only when it is read, and counts how often it is closed."""
+
+    def __init__(self, *, fails=False):
+        self.fails = fails
+        self.closed = 0
+
+    def __call__(self, environ, start_response):
+        self.start_response = start_response
+        return self
+
+    def __iter__(self):
+        self.start_response("200 OK", [])
+        yield b"some"
+        if self.fails:
+            raise LookupError("its own")
+
+    def close(self):
+        self.closed += 1
+
+
+with_and_without_quota = pytest.mark.parametrize("tier", [{}, {"quota": "9/day"}], ids=["no quota", "quota"])
+
+
+@with_and_without_quota
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_slot_is_free_when_the_body_ends_although_the_server_does_not_close_it(tier, fails):
+    app = LazyBody(fails=fails)
+    house = House(app, tiers={"default": tier})
+    response = house.ask(key="acme")
+    assert 1 == house.in_flight
+
+    with contextlib.suppress(LookupError):
+        list(response.body)
+
+    assert 0 == house.in_flight
+    response.close()
+    assert 1 == app.closed
+
+
+@with_and_without_quota
+@pytest.mark.parametrize("server_closes", [False, True])
+def test_a_body_that_is_never_read_is_closed_once(tier, server_closes):
+    app = LazyBody()
+    house = House(app, tiers={"default": tier})
+    response = house.ask(key="acme")
+
+    if server_closes:
+        response.close()
+    del response.body
+
+    assert (1, 0) == (app.closed, house.in_flight)
+
+
 def test_what_the_garbage_collector_finds_is_released_by_the_next_request_and_not_in_its_middle():
     house = House(max_wait=0.0)
     forgotten = house.ask()
@@ -228,8 +282,8 @@ def test_a_stream_keeps_its_slot_until_its_first_byte_where_its_route_says_so():
     house = House(app, routes=[{"path": "/first*", "hold": "first-byte"}, {"path": "/none*", "hold": "none"}])
     for path, held in (("/", [1, 1, 1]), ("/first", [1, 0, 0]), ("/none", [0, 0, 0])):
         response = house.ask(path)
-        assert held == [house.in_flight for _ in response.body], path
         assert (0 if path == "/" else 1) == house.provider.streams.total()
+        assert held == [house.in_flight for _ in response.body], path
         response.close()
         assert (0, 0) == (house.in_flight, house.provider.streams.total())
 
