@@ -12,6 +12,7 @@ import pytest
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.worker_count import count_processes
 from ezthrottle_provider.instrumentation import Hinted
+from tests.helpers import lines_run_by
 
 pytestmark = pytest.mark.unit
 
@@ -90,3 +91,10 @@ def test_what_is_assumed_is_said_once_and_only_where_nothing_tells(
     assert 1 == hosting.processes
     assert [(1.0, "W033")] * (advice is not None) == [(hint.at, hint.id) for hint in said]
     assert all(advice is not None and f"et {advice}" in hint.text for hint in said)
+
+
+def test_an_unknown_number_is_not_searched_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "orig_argv", SPAWNED)
+    monkeypatch.delattr(sys, "_current_frames")
+    first = lines_run_by(count_processes)
+    assert lines_run_by(count_processes) < 5 < first
