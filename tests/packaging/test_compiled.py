@@ -16,6 +16,8 @@ from tests.packaging.environments import QUICKLY, copy_tests, run
 pytestmark = pytest.mark.promise  # run by `make versions`
 
 TESTS = ("test_scheduler", "test_gate", "test_asgi", "test_event_loops", "test_directory", "test_told_limits")
+# Floods under the automatic limit. Compiled code checks types as it runs, so each state has to be reached.
+FLOODS = ("tests/scheduling/slots/test_worlds.py",)
 # These replace a method of an internal class, or of a dict in it, to make a thread late: compiled code calls its own.
 REPLACE_METHODS = (
     "leaves_it_its_slot",
@@ -64,3 +66,4 @@ def test_the_compiled_build_passes_the_tests_of_the_queue(tmp_path: Path) -> Non
     assert "(compiled)" in run([*command, "-c", source, "--version"], cwd=elsewhere)
     tests = [name for name in unit_tests() if Path(name).stem in TESTS]
     run([*command, "-m", "pytest", *QUICKLY, "-k", f"not ({' or '.join(REPLACE_METHODS)})", *tests], cwd=elsewhere)
+    run([*command, "-m", "pytest", *QUICKLY, *FLOODS], cwd=elsewhere)

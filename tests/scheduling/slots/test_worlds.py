@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+
 import pytest
 
 from .worlds import KINDS, NOTHING_SET, judge
@@ -16,8 +18,9 @@ def wrong(kind, seeds, queue=NOTHING_SET):
 
 
 @pytest.mark.parametrize("kind", SMALL)
-def test_small_worlds_are_right(kind):
+def test_small_worlds_are_right(kind, caplog):
     assert [] == wrong(kind, SMALL[kind])
+    assert [] == [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
 
 
 @pytest.mark.parametrize("kind", ["flood", "crowd"])
