@@ -84,6 +84,14 @@ def _one_certificate(request: pytest.FixtureRequest, tmp_path_factory: pytest.Te
         yield
 
 
+@pytest.fixture(autouse=True)
+def no_failed_tick(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """An error in the periodic work is only logged, so it would fail no test by itself."""
+    yield
+    messages = [record.getMessage() for record in caplog.get_records("call") if record.levelname == "ERROR"]
+    assert [] == [message for message in messages if "a periodic task of the limiter failed" in message]
+
+
 @pytest.fixture
 def free_port() -> int:
     """A loopback port that nobody listens on. For servers that take no socket: who can hand one over should."""

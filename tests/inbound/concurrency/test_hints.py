@@ -21,7 +21,7 @@ def hinted(*windows: tuple[int, float], cpu: float, route: str = "/{seconds}") -
     found: list[Hinted] = []
     scheduler, now = Scheduler(slots=SLOTS), 0.0
     gate = Gate(scheduler, hooks=Hooks(), clock=lambda: now)
-    monitor = Monitor(gate, sending={}, state=lambda: (True, False), cost_is_time=True)
+    monitor = Monitor(gate, sending={}, state=lambda: (True, False), cost_is_time=True, on_error=pytest.fail)
     hints = TuningHints(scheduler, found.append, samples=monitor.samples, cpu_s=lambda: cpu * now)
     callers = [Caller(f"c{number}", f"k{number}", verified=True, limits=Limits()) for number in range(MANY)]
     for at_once, seconds in windows:
