@@ -6,9 +6,11 @@ user in an attribute of the request. So while the view runs, the request belongs
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
+from django.conf import settings
 from django.http import HttpRequest
 
 from ezthrottle_provider.customers import name_of_user
@@ -16,12 +18,18 @@ from ezthrottle_provider.inbound.middleware.steps import run_blocking
 from ezthrottle_provider.inbound.scope import USER_ATTRIBUTES, User, loaded_user, ticket_of
 from ezthrottle_provider.loops import is_in_loop
 
-__all__ = ["stop_watching", "watch_user"]
+__all__ = ["may_load_user_late", "stop_watching", "watch_user"]
 
 
 def watch_user(request: HttpRequest) -> None:
     """From now on, authenticating a user whose quota is used up raises ``QuotaExceededError``."""
     request.__class__ = _watching_class(request.__class__)  # type: ignore[arg-type]
+
+
+def may_load_user_late(request: HttpRequest, view: Callable[..., Any]) -> bool:
+    """Return whether a view could do its work first, and only then read the session's user, as in a template."""
+    authenticates_first = hasattr(view, "cls")  # REST framework
+    return not authenticates_first and settings.SESSION_COOKIE_NAME in request.COOKIES
 
 
 def stop_watching(request: HttpRequest) -> None:

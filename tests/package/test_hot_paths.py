@@ -75,7 +75,7 @@ async def calls_of_request(app, clients=1):
 
 
 @pytest.mark.parametrize(
-    ("options", "ceiling"), [({}, 13), ({"names_customer": True}, 21), ({"names_customer": True, **QUOTA}, 185)]
+    ("options", "ceiling"), [({}, 13), ({"names_customer": True}, 21), ({"names_customer": True, **QUOTA}, 187)]
 )
 async def test_an_asgi_request_that_does_not_wait(options, ceiling):
     assert await calls_of_request(asgi_app(**options)) <= ceiling

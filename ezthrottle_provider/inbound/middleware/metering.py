@@ -11,17 +11,19 @@ arrives: its address, or the account that its key had last time. Four rules keep
 4. Once ``set_customer`` or ``take_quota`` has raised, the error response is replaced by the 429 too, whichever handler
    or middleware has caught the exception.
 
-A 429 says that the request had no effect. So a request with an unsafe method that has run and succeeded keeps its
-response, and is counted.
+A 429 says that the request had no effect. So once the handler of a request with an unsafe method has run, the request
+keeps its response, whatever the status, and is counted.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from http import HTTPStatus
 from typing import Any, Final
 
 from ezthrottle_provider.errors import QuotaExceededError
+from ezthrottle_provider.inbound.identity.key_owners import AUTH_FAILURES
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.quotas.charging import NO_SHORTAGE, Shortage
 from ezthrottle_provider.inbound.quotas.counters import Presumption
@@ -41,8 +43,8 @@ _NO_EFFECT: Final = (
     'set_customer has no effect, because the config identifies callers: remove resolve, trust_keys or identify = "ip"'
 )
 _NO_WAIT: Final = (
-    "set_customer cannot wait for Redis in an event loop, so a request above a quota with a strategy may run before it "
-    "is rejected: use await set_customer_async(...)"
+    "set_customer was called in an event loop, and a quota with a strategy has to ask Redis. An unsafe request blocks "
+    "the loop for that, and a safe one may run before it is rejected: use await set_customer_async(...)"
 )
 
 
@@ -54,6 +56,7 @@ class Meter:
     # Class-level defaults, which cost nothing until a request sets them.
     refusal: Refusal | None = None  # what was raised in the handler
     would_reject = False  # a dry run has reported the request; it is charged nothing, as if it had been rejected
+    has_handler_run = False  # set by adapters that can tell; only middleware and response hooks are left to run
     _reported: Any = None  # what the app or the framework has last named
     _is_named = False  # the caller is certain, because the app has called ``set_customer``
     _presumption: Presumption | None = None  # set while the charges are holds
@@ -73,12 +76,18 @@ class Meter:
         if provider.learns_customers and (reported := reported_customer(scope)) is not None:
             self.caller = self._caller_of(reported, is_named=not isinstance(reported, User))
 
+    @property
+    def is_safe(self) -> bool:
+        """Whether the request's method promises that it has no effect, so that its response may be replaced."""
+        return self._scope.get("method") in _SAFE_METHODS
+
+    @property
+    def _has_had_effect(self) -> bool:
+        return self.has_handler_run and not self.is_safe
+
     def check(self) -> Refusal | None:
         """Return a refusal if a quota is used up, before the request queues."""
-        if not self._is_selected():
-            return None
-        policy, presumption = self._policy, self._presume()
-        wait_s = self._provider.quotas.check(self.caller, policy.quota, policy.route, presumption)
+        wait_s = self._known_wait_s(self._presume())
         if wait_s is None:
             return None
         self._provider.directory.expire_key(self._scope)  # look the key up again: the customer may have upgraded
@@ -109,6 +118,8 @@ class Meter:
             if is_call and self.caller.account != f"id:{getattr(reported, 'id', reported)}":
                 provider.warn_once("W041", _NO_EFFECT)
             return
+        if self._has_had_effect:  # too late to reject; ``settle`` moves the charges
+            return
         if is_call:
             provider.auto_identify.record_naming(self._policy.route, is_named=True)
         wait_s = yield from self._move(reported, is_named=is_named, may_wait=may_wait)
@@ -118,7 +129,9 @@ class Meter:
 
     def take(self, amounts: Mapping[str, int], *, may_wait: bool) -> Steps[None]:
         """Charge amounts by unit to the caller: all of them, or none. Raises ``QuotaExceededError``."""
-        provider, quotas, is_enforced = self._provider, self._provider.quotas, self._is_selected()
+        provider = self._provider
+        quotas = provider.quotas
+        is_enforced = self._is_selected() and not self._has_had_effect
         reservations = quotas.reserve(self.ticket, amounts, is_enforced=is_enforced)
         sharing = provider.sharing()
         if may_wait and is_enforced and provider.enforce and sharing is not None and not sharing.alone:
@@ -140,22 +153,41 @@ class Meter:
 
     def settle(self, status: int) -> Steps[Refusal | None]:
         """Make the charges final, as the response begins. Return the refusal to send in its place, if any."""
-        quotas, route, method = self._provider.quotas, self._policy.quota, self._scope.get("method")
-        may_replace = status >= 400 or method in _SAFE_METHODS
         if self.refusal is not None:
             self.close()
-            is_error = status >= 500 if self._may_be_caught else may_replace and status != self.refusal.status
-            return self.refusal if is_error else None
+            return self.refusal if self._is_caused_by_refusal(status) else None
+
         refusal = None
         if wait_s := (yield from self._catch_up(status)):
-            if self._is_selected() and (may_replace or (method and quotas.is_exact(self.caller, route))):
-                quotas.cancel(self.ticket, failed=self._presumption)
-                self._presumption, self._is_charged = None, False
+            if self.is_safe and self._is_selected():
+                self._provider.quotas.cancel(self.ticket, failed=self._presumption)
+                self._presumption = None
+                self._is_charged = False
                 refusal = self._reject(wait_s, in_handler=True)
-            elif not self._is_charged:  # it was named too late to be rejected, so it counts
-                quotas.charge(self.caller, self.ticket, route, enforces=False)
+            elif not self._is_charged:
+                yield from self._charge_above_quota()
         self.close()
         return refusal
+
+    def _is_caused_by_refusal(self, status: int) -> bool:
+        """Return whether a response is what an error handler has made of our exception (rule 4).
+
+        Any other response comes from an app that has caught the exception and gone on.
+        """
+        if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            return True
+        if self._may_be_caught or status == HTTPStatus.TOO_MANY_REQUESTS:
+            return False
+        return self.is_safe or status in AUTH_FAILURES
+
+    def _charge_above_quota(self) -> Steps[None]:
+        """Count a request whose customer was named too late for a rejection."""
+        quotas = self._provider.quotas
+        charge = partial(quotas.charge, self.caller, self.ticket, self._policy.quota, enforces=False)
+        if quotas.may_block(self.caller, self._policy.quota):
+            yield from self._in_thread(charge)
+        else:
+            charge()
 
     def close(self) -> None:
         """Confirm the holds that remain. Idempotent."""
@@ -214,9 +246,13 @@ class Meter:
         if limit_checks.is_paused(provider, caller) and not self._is_over and self._is_selected():
             return Shortage(PAUSED_RETRY_AFTER_S)
         needs_redis = quotas.may_block(caller, route)
-        is_deferred = self._is_deferred = needs_redis and not may_wait
-        if is_deferred:
+        would_block_loop = needs_redis and not may_wait
+        if would_block_loop:
             provider.warn_once("W041", _NO_WAIT)
+        # Only a safe request can still be rejected after its handler. Any other has to ask Redis now.
+        is_deferred = self._is_deferred = would_block_loop and self.is_safe
+        if would_block_loop and not is_deferred and (wait_s := self._known_wait_s(presumption)):
+            return Shortage(wait_s)
 
         def consume() -> Shortage:
             is_enforced = not self._is_over and self._is_selected()
@@ -233,6 +269,12 @@ class Meter:
         shortage = (yield from self._in_thread(consume)) if needs_redis and may_wait else consume()
         provider.has_custom_costs |= quotas.has_post_paid  # a decorator or a ``Customer`` may have added such a quota
         return shortage
+
+    def _known_wait_s(self, presumption: Presumption | None) -> float | None:
+        """Return the seconds until a retry, if this process knows without Redis that a quota rejects the request."""
+        if self._is_over or not self._is_selected():
+            return None
+        return self._provider.quotas.check(self.caller, self._policy.quota, self._policy.route, presumption)
 
     def _in_thread(self, function: Callable[[], Shortage]) -> Steps[Shortage]:
         results: list[Shortage] = []
@@ -252,7 +294,7 @@ class Meter:
         if is_named_here is False:
             return None
         if not identify.has_naming:  # this request may be the first to call ``set_customer``
-            is_harmless = scope.get("method") in _SAFE_METHODS or identify.is_new(self.caller)
+            is_harmless = self.is_safe or identify.is_new(self.caller)
             if not is_harmless or provider.quotas.is_exact(self.caller, self._policy.quota):
                 return None
         return Presumption("account" if is_http else "", bool(is_named_here))

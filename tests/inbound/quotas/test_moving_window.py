@@ -103,11 +103,9 @@ def assert_ten_of_a_burst_are_served(hosts, redis, app, place):
         bursts = [pool.submit(send, site, 5, url, kind="new token", method="POST") for _ in range(8)]
         statuses = sorted(status for burst in bursts for status in burst.result())
         assert [200] * 10 + [429] * 30 == statuses, (app, place)
-        if app in IN_LOOP:  # Redis is asked after the handler, and the log says so
-            assert site.runs <= 10 * site.size
+        assert 10 == site.runs
+        if app in IN_LOOP:
             assert all("W041" in dict(state["warnings"]) for state in site.control())
-        else:
-            assert 10 == site.runs
 
 
 @pytest.mark.parametrize("app", [FASTAPI[0], IN_LOOP[0]])
@@ -134,7 +132,7 @@ def test_no_request_fails_when_redis_is_killed_and_each_worker_keeps_the_quota(l
 
 @pytest.mark.slow
 @pytest.mark.parametrize("app", promised_except([*FASTAPI, *IN_LOOP], IN_LOOP[0]))
-def test_the_event_loop_never_waits_for_a_redis_that_hangs(local, own_server, monkeypatch, app):
+def test_a_safe_request_never_blocks_the_loop_for_a_redis_that_hangs(local, own_server, monkeypatch, app):
     waits = []  # for each call to Redis: whether it is made in the event loop
     original = RedisClient.call
     monkeypatch.setattr(RedisClient, "call", lambda *args, **kw: waits.append(is_in_loop()) or original(*args, **kw))
