@@ -120,17 +120,26 @@ def test_only_an_app_that_names_nobody_is_told_that_keys_and_tiers_have_no_effec
     assert [not names] * 3 == [words in caplog.text for words in told]
 
 
-def test_only_who_is_refused_and_never_served_is_unverified():
+def test_in_an_app_that_names_nobody_only_an_address_that_is_never_served_is_unverified():
+    provider = Provider()
+    app = fast_api(provider, names=False)
+    asker(TestClient(app, client=("192.0.2.2", 1)))("ben")
+    for address in ("192.0.2.2", "192.0.2.3"):
+        assert {401} == {asker(TestClient(app, client=(address, 1)))(f"invented-{number}") for number in range(5)}
+
+    assert [True, False] == [caller_of(provider, "new", f"192.0.2.{n}").verified for n in (2, 3)]
+
+
+def test_a_new_key_queues_like_a_customer_unless_its_address_has_sent_an_invented_one():
     provider = Provider()
     app = fast_api(provider)
     asker(TestClient(app, client=("192.0.2.1", 1)))("ben")
     TestClient(app, client=("192.0.2.2", 1)).get("/public")
-    for address in ("192.0.2.2", "192.0.2.3"):
-        assert {401} == {asker(TestClient(app, client=(address, 1)))(f"invented-{number}") for number in range(5)}
+    asker(TestClient(app, client=("192.0.2.3", 1)))("invented")
 
-    callers = [caller_of(provider, "ben", "192.0.2.3"), *(caller_of(provider, "new", f"192.0.2.{n}") for n in (2, 3))]
-    expected = [("id:42", True), ("ip:192.0.2.2", True), ("ip:192.0.2.3", False)]
-    assert expected == [(caller.account, caller.verified) for caller in callers]
+    assert "id:42" == caller_of(provider, "ben", "192.0.2.3").account
+    assert [True, False] == [caller_of(provider, "new", f"192.0.2.{n}").verified for n in (2, 3)]
+    assert not caller_of(provider, None, "192.0.2.2").verified
 
 
 def test_what_is_taken_counts_once_and_stops_nothing_else(serve):
