@@ -1,9 +1,11 @@
-"""Creates and locks the files of a store, so that its owner can still use them after root has run a command."""
+"""Files that only their owner can read. Those of a store stay with its owner after root has run a command."""
 
 from __future__ import annotations
 
 import errno
 import os
+import stat
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 
@@ -57,3 +59,53 @@ def give(file: Path | int, owner: tuple[int, int]) -> None:
     if _user() == 0:
         with suppress(OSError):  # root may lack this right in a container, and the file system may have no owners
             os.chown(file, *owner, follow_symlinks=isinstance(file, int))
+
+
+def state_folder(configured: str) -> Path:
+    """Return the folder for the setting ``state_dir``. Other users may be able to create files in it."""
+    preferred = "/var/tmp" if os.access("/var/tmp", os.W_OK) else ""  # noqa: S108 - readers check the owner
+    fallback = tempfile.gettempdir() if os.name == "nt" else "/tmp"  # noqa: S108
+    return Path(configured or os.environ.get("TMPDIR") or preferred or fallback).absolute()
+
+
+def own_state_file(state_dir: str, name: str, suffix: str) -> Path:
+    """Return the path of a file in ``state_dir`` that each user of the machine has for itself."""
+    return state_folder(state_dir) / f"ezthrottle-{name}-{_user() or 0}{suffix}"
+
+
+def read_own(path: Path) -> bytes | None:
+    """Return the content of a file, or None if there is none. Raises ``OSError``, also if it is not private."""
+    # Another user may have put a link there, or a pipe that would block.
+    flags = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
+    try:
+        descriptor = os.open(path, flags)
+    except FileNotFoundError:
+        return None
+    try:
+        status = os.fstat(descriptor)
+        is_private = status.st_uid == _user() and not status.st_mode & stat.S_IRWXO
+        if _user() is not None and not is_private:
+            raise PermissionError(errno.EPERM, "it belongs to another user, or is open to all users")
+        with os.fdopen(descriptor, "rb", closefd=False) as file:
+            return file.read()
+    finally:
+        os.close(descriptor)
+
+
+def write_own(path: Path, content: bytes, *, replace: bool) -> None:
+    """Write a private file atomically. Without ``replace``, an existing file is kept. Raises ``OSError``."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    descriptor, name = tempfile.mkstemp(prefix=path.name, dir=path.parent)
+    temporary = Path(name)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        if replace:
+            temporary.replace(path)
+        else:
+            with suppress(FileExistsError):
+                path.hardlink_to(temporary)
+    finally:
+        temporary.unlink(missing_ok=True)

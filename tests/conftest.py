@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import certifi
 import pytest
@@ -90,6 +91,15 @@ def no_failed_tick(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     yield
     messages = [record.getMessage() for record in caplog.get_records("call") if record.levelname == "ERROR"]
     assert [] == [message for message in messages if "a periodic task of the limiter failed" in message]
+
+
+@pytest.fixture
+def state_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The default ``state_dir`` of this test alone, so that it finds no keys and no token of another."""
+    folder = tmp_path / "state"
+    folder.mkdir()
+    monkeypatch.setenv("TMPDIR", str(folder))
+    return folder
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from typing import Any
 
 import click
@@ -58,8 +58,9 @@ def command(*, urls: tuple[str, ...], host: str, port: int, **options: Any) -> N
             click.echo(f"{host}:{port} -> {', '.join(urls)}; slots: {gateway.provider.config.max_concurrent or 'auto'}")
             await server.make_server(gateway, host, port).serve()
 
+    syncing_keys = keys.syncing() if keys else nullcontext()
     try:
-        with suppress(KeyboardInterrupt), asyncio.Runner(loop_factory=auto_loop_factory()) as runner:
+        with suppress(KeyboardInterrupt), syncing_keys, asyncio.Runner(loop_factory=auto_loop_factory()) as runner:
             runner.run(serve())
     except ValueError as error:  # an invalid port in a URL, or a token that is too short
         raise CommandError(str(error)) from None

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 from aiohttp import web
 
-from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.server.app import make_app
-from ezthrottle_provider.server.key_storage import key_storage_of
+from ezthrottle_provider.server.key_storage import FileKeyStorage
 from ezthrottle_provider.server.keys import Keyring
 from tests.helpers import until
 from tests.outbound.apis import API
@@ -66,10 +66,10 @@ def test_the_proxy_waits_for_a_slow_answer_and_relays_even_a_500(
 
 
 def test_a_new_tier_counts_at_once_and_unreadable_keys_are_not_accepted(
-    kept_in: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+    kept_in: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ezthrottle_provider.server.keys._REFRESH_INTERVAL_S", 0.0)
-    storage = key_storage_of(load_outbound(None, **kept_in))
+    storage = FileKeyStorage(tmp_path / "keys")
     key = Keyring(storage).create("acme", tier="small")[1]
     with_key = storage.read() or b""
     storage.change(lambda _: b"[]")

@@ -15,11 +15,12 @@ from ezthrottle_provider.config.outbound import OutboundConfig, load_outbound
 from ezthrottle_provider.errors import ConfigError
 
 from .config import find_config_file, load_app_config
-from .output import TextTable, pluralize
+from .output import CommandError, TextTable, pluralize
 
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.client import EZThrottle
     from ezthrottle_provider.outbound.stores.interface import Reader
+    from ezthrottle_provider.server.key_storage import RedisKeyStorage
     from ezthrottle_provider.server.keys import Keyring
 
 Command = Callable[..., None]
@@ -67,13 +68,41 @@ def open_keyrings(config_path: str | None, store: str | None = None) -> Iterator
     from ezthrottle_provider.server.keys import Keyring
 
     config = outbound_config(config_path, store=store)
-    yield (own := Keyring(key_storage_of(config)))  # before Redis is asked, so that its outage delays no revocation
-    if not (store or config.in_redis) and (redis := load_app_config(config_path)[1]) is not None:
-        shared = load_outbound({}, environ={}, store=redis.url, namespace=redis.config.namespace, plaintext=True)
-        (copy := Keyring(key_storage_of(shared))).merge(own.entries())
-        own_ids = {one.id for one in own.entries()}  # `serve` reads only these, which another machine may have revoked
-        own.merge([one for one in copy.entries() if one.id in own_ids])
-        yield copy
+    own = Keyring(key_storage_of(config, state_dir=state_dir_of(config_path)))
+    # This comes before ``redis_url`` is asked, so that its outage delays no revocation.
+    yield own
+
+    storage = shared_key_storage(config_path, store)
+    if storage is not None:
+        shared = Keyring(storage)
+        # A sync prefers the entry in Redis, so only this passes on a tier that was edited in the key file.
+        shared.merge([entry for entry in own.entries() if entry.revoked_at is None])
+        yield shared
+
+
+def shared_key_storage(config_path: str | None, store: str | None) -> RedisKeyStorage | None:
+    """Return the storage that shares the keys of the configured SQLite store through ``redis_url``, if there is one."""
+    from ezthrottle_provider.server.key_storage import FileKeyStorage, RedisKeyStorage, key_storage_of
+
+    if store:
+        return None
+    key_file = key_storage_of(outbound_config(config_path))
+    if not isinstance(key_file, FileKeyStorage):
+        return None
+    inbound, redis = load_app_config(config_path)
+    if redis is None:
+        return None
+    config = load_outbound({}, environ={}, store=redis.url, namespace=inbound.namespace, plaintext=True)
+    return RedisKeyStorage(config, state_dir=inbound.state_dir, key_file=key_file)
+
+
+def state_dir_of(config_path: str | None) -> str:
+    """Return the setting ``state_dir``; its default if ``[inbound]`` has errors, which must not stop a revocation."""
+    try:
+        config, _ = load_app_config(config_path)
+    except CommandError:
+        return ""
+    return config.state_dir
 
 
 @dataclass(frozen=True, slots=True)
