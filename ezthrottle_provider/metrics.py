@@ -35,6 +35,8 @@ from . import instrumentation as events
 from .inbound.provider import Provider
 from .instrumentation import Event, Snapshot
 from .loops import run_in_thread
+from .page.auth import Access
+from .page.token_file import TokenFile
 from .sharing.control_messages import ControlFile
 from .worker_totals import Values, WorkerTotals
 
@@ -189,10 +191,12 @@ class PrometheusHook:
 class MetricsApp:
     """An ASGI and WSGI app that serves the metrics of all workers on this machine with the provider's ``namespace``.
 
-    Create one for a provider. The other workers' values are up to a second old. It has no access control.
+    Create one for a provider. The other workers' values are up to a second old. Anybody may read the totals. The
+    series of customers need a bearer token: ``token``, else ``EZTHROTTLE_PAGE_TOKEN``, else the generated one.
     """
 
-    def __init__(self, provider: Provider, *, top_customers: int = 20) -> None:
+    def __init__(self, provider: Provider, *, top_customers: int = 20, token: str | None = None) -> None:
+        self._access = Access(TokenFile(provider.config), token=token)
         self._hook = PrometheusHook(snapshot=provider.snapshot, sharing=provider.sharing, top_customers=top_customers)
         self._totals = WorkerTotals(ControlFile(provider.config).path.with_suffix(".metrics"))
         self._lock = threading.Lock()
@@ -203,18 +207,28 @@ class MetricsApp:
     def __call__(self, *args: Any) -> Any:
         """Serve a scrape: three arguments are an ASGI call, two a WSGI call."""
         if len(args) == 3:
-            return self._asgi(args[2])
-        args[1]("200 OK", [("content-type", CONTENT_TYPE_LATEST)])
-        return [self.render()[0]]
+            return self._asgi(args[0], args[2])
+        environ, start_response = args
+        body, content_type = self.render_for(environ.get("HTTP_AUTHORIZATION", ""))
+        start_response("200 OK", [("content-type", content_type)])
+        return [body]
 
-    async def _asgi(self, send: Callable[..., Any]) -> None:
-        body, content_type = await run_in_thread(self.render)
+    async def _asgi(self, scope: Any, send: Callable[..., Any]) -> None:
+        authorization = dict(scope.get("headers", ())).get(b"authorization", b"").decode("latin-1")
+        body, content_type = await run_in_thread(lambda: self.render_for(authorization))
         headers = [(b"content-type", content_type.encode())]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 
+    def render_for(self, authorization: str) -> tuple[bytes, str]:
+        """Like ``render``, but name customers only if this value of the header ``Authorization`` has the token."""
+        body, content_type = self.render()
+        if not self._access.has_bearer_token(authorization):
+            body = without_customers(body)
+        return body, content_type
+
     def render(self) -> tuple[bytes, str]:
-        """Return the body and the Content-Type of a scrape. Blocks briefly. Raises ``OSError``."""
+        """Return the body and the Content-Type of a full scrape. Blocks briefly. Raises ``OSError``."""
         own, values, workers = self._exchange()
         for series in {series for gauges in workers for series in gauges}:
             combine = _COMBINE.get(json.loads(series)[0].rpartition("_")[2], sum)
@@ -255,6 +269,12 @@ class MetricsApp:
         if reporter and reporter.is_alive():  # not in a forked child, whose counts are its parent's
             with suppress(OSError):
                 self._exchange(is_last=True)
+
+
+def without_customers(scrape: bytes) -> bytes:
+    """Remove the series of customers from the body of a scrape. Their names all have the same prefix."""
+    prefix = f"{_PREFIX}customer_".encode()
+    return b"\n".join(line for line in scrape.split(b"\n") if not line.startswith(prefix))
 
 
 class _BoundedLabel(dict[str, str]):

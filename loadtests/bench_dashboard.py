@@ -24,7 +24,7 @@ from loadtests.harness.reports import ANYHOW, CALM, Calm, Report
 from loadtests.harness.runner import run
 from loadtests.harness.servers import Placement, Server, pinned
 from loadtests.harness.sources import Flood, Steady, work
-from loadtests.harness.watched import NAIVE, PAGE, Watched
+from loadtests.harness.watched import NAIVE, PAGE, TOKEN, Watched
 from tests.outbound.apis import closed_port
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
@@ -94,7 +94,8 @@ class Visitor:
             return
         connection.intended = self._generator.clock()
         known = b"if-none-match: %s\r\n" % self._seen if self._seen else b""
-        connection.send(b"GET %s HTTP/1.1\r\nhost: localhost\r\nx-part: 1\r\n%s\r\n" % (self._path, known))
+        headers = b"authorization: Bearer %s\r\n%s" % (TOKEN.encode(), known)
+        connection.send(b"GET %s HTTP/1.1\r\nhost: localhost\r\nx-part: 1\r\n%s\r\n" % (self._path, headers))
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from tests.helpers import unused_port
 from tests.page.crowds import Site, site
+from tests.page.serving import LOGGED_IN
 
 __all__ = ["FULL", "Plan", "measure"]
 
@@ -109,7 +110,7 @@ def _watch(names: Sequence[str], seconds: int) -> dict[str, list[str]]:
 
 
 def _sentence(served: Site) -> str:
-    with urllib.request.urlopen(served.page, timeout=10) as answer:
+    with urllib.request.urlopen(urllib.request.Request(served.page, headers=LOGGED_IN), timeout=10) as answer:
         first = answer.read().decode().partition("<h1>")[2].partition("</h1>")[0]
     return html.unescape(re.sub(r"<[^>]+>", "", first))
 

@@ -56,6 +56,8 @@ def command(*, urls: tuple[str, ...], host: str, port: int, **options: Any) -> N
             if gateway.serves_models and not (gateway.slots or configured.max_concurrent):
                 raise CommandError("the model server does not tell its slots: pass --slots (OLLAMA_NUM_PARALLEL).")
             click.echo(f"{host}:{port} -> {', '.join(urls)}; slots: {gateway.provider.config.max_concurrent or 'auto'}")
+            if gateway.access.token_file is not None:
+                gateway.access.token_file.log_hint()
             await server.make_server(gateway, host, port).serve()
 
     syncing_keys = keys.syncing() if keys else nullcontext()

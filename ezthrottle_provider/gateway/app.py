@@ -16,7 +16,7 @@ from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.routes import is_preflight
 from ezthrottle_provider.inbound.scope import CUSTOMER, VERIFIED, Receive, Scope, Send
 from ezthrottle_provider.metrics import MetricsApp
-from ezthrottle_provider.page.auth import LOCAL_HOST, Access, PageRequest
+from ezthrottle_provider.page.auth import LOCAL_HOST, PageRequest
 from ezthrottle_provider.server.key_storage import KeyStorageError
 from ezthrottle_provider.server.keys import KEY_PATTERN, Keyring
 
@@ -39,8 +39,8 @@ class Gateway:
         self.provider = provider = Provider(config, defaults=self._defaults, is_proxy=True, **options)
         self._queue = ASGIFairQueue(proxy, provider=provider)
         self._metered_queue = ASGIFairQueue(TokenMeter(proxy, provider), provider=provider)
-        token = os.environ.get("EZTHROTTLE_PAGE_TOKEN") or None
-        self._page, self._access = provider.page(token=token), Access(token=token, authorize=None)
+        self._page = provider.page()
+        self.access = self._page.access
         self._metrics = MetricsApp(provider)
 
     async def probe(self) -> None:
@@ -93,10 +93,12 @@ class Gateway:
             scope["root_path"] = "/-/queue"
             return self._page
         headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
-        peer, version = scope["client"][0], scope["http_version"]
-        if self._access.allows(PageRequest(method="GET", path="", headers=headers, client=peer, http_version=version)):
+        peer = scope["client"][0]
+        request = PageRequest(method="GET", path="", headers=headers, client=peer, http_version=scope["http_version"])
+        # ``MetricsApp`` leaves out the customers unless the request has the token.
+        if self.access.allows_totals(request) or self.access.allows(request):
             return self._metrics
-        raise GatewayError(401, "the metrics need EZTHROTTLE_PAGE_TOKEN as a bearer token")
+        raise GatewayError(401, "the metrics need the dashboard's token (EZTHROTTLE_PAGE_TOKEN) as a bearer token")
 
     def _model_app(self, scope: Scope, *, is_known: bool) -> App:
         # Ollama checks the Host against DNS rebinding, but it sees only the one that we send.

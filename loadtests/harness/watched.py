@@ -16,8 +16,9 @@ from ezthrottle_provider.scheduling import Caller, Limits
 from .apps import OPTIONS, Api, App, Message, Receive, Scope, Send
 from .servers import run
 
-__all__ = ["NAIVE", "PAGE", "Watched"]
+__all__ = ["NAIVE", "PAGE", "TOKEN", "Watched"]
 
+TOKEN: Final = "the-token-of-the-benchmark"
 PAGE: Final = "/-/queue/"
 NAIVE: Final = "/-/naive"
 """A page that is made for each visitor, in the event loop."""
@@ -75,7 +76,7 @@ def _open_streams(provider: Provider, customers: int) -> None:
 def _make(order: dict[str, Any]) -> App:
     provider = Provider(**{**OPTIONS, "max_concurrent": order["slots"]})
     _open_streams(provider, order["customers"])
-    page: Any = provider.page(outbound=EZThrottle(store=order["store"]))
+    page: Any = provider.page(token=TOKEN, outbound=EZThrottle(store=order["store"]))
     return ASGIFairQueue(_Site(provider, page), provider=provider)
 
 

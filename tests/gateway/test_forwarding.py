@@ -170,9 +170,7 @@ async def test_a_client_that_stalls_is_disconnected(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("path", ["/-/queue/", "/-/metrics"])
-async def test_the_dashboard_and_the_metrics_are_for_this_machine_or_the_token(
-    rig: Rig, path: str, monkeypatch
-) -> None:
+async def test_totals_are_for_this_machine_until_a_token_is_set(rig: Rig, path: str, monkeypatch) -> None:
     local = await rig.gateway((upstream := await rig.upstream()).url)
     assert 200 == await local.status(path)
     assert await local.status(path, "X-Forwarded-For: 192.0.2.7") in (401, 403)

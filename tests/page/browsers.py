@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-__all__ = ["browser", "why_not"]
+from tests.page.serving import TOKEN
+
+__all__ = ["browser", "log_in", "why_not"]
 
 # Nothing but the page itself is asked for.
 ARGUMENTS = (
@@ -39,3 +41,9 @@ def browser() -> Iterator[Any]:
             yield started
         finally:
             started.close()
+
+
+def log_in(page: Any, url: str) -> None:
+    """Open the dashboard at this URL with a session cookie."""
+    page.request.post(f"{url}login", form={"key": TOKEN})
+    page.goto(url)

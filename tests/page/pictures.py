@@ -23,8 +23,9 @@ from starlette.routing import Mount, Route
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider
 from ezthrottle_provider.testing import redis_server
 from tests.helpers import ROOT
-from tests.page.browsers import browser
+from tests.page.browsers import browser, log_in
 from tests.page.crowds import Site
+from tests.page.serving import TOKEN
 
 PICTURES = {
     "page.png": (1400, 960, "light"),
@@ -52,7 +53,9 @@ def shop() -> ASGIFairQueue:
         secret="a secret that only tests have",
     )
     routes = [Route(path, query) for path in ("/orders", "/reports", "/search")]
-    return ASGIFairQueue(Starlette(routes=[Mount("/-/queue", provider.page(actions=True)), *routes]), provider=provider)
+    return ASGIFairQueue(
+        Starlette(routes=[Mount("/-/queue", provider.page(actions=True, token=TOKEN)), *routes]), provider=provider
+    )
 
 
 def stage(site: Site) -> None:
@@ -67,7 +70,7 @@ def stage(site: Site) -> None:
 
 def take_pictures(chromium: Any, url: str) -> None:
     page = chromium.new_page(device_scale_factor=1.5)
-    page.goto(url)
+    log_in(page, url)
     page.wait_for_selector("#live:visible")
     page.evaluate("() => { window.fetch = () => new Promise(() => {}); }")  # all pictures show the same moment
     for name, (width, height, scheme) in PICTURES.items():

@@ -9,7 +9,10 @@ from typing import Any
 
 from ezthrottle_provider.cli.page import PageServer
 
-__all__ = ["served"]
+__all__ = ["LOGGED_IN", "TOKEN", "served"]
+
+TOKEN = "a-token-of-sixteen-and-more"
+LOGGED_IN = {"authorization": f"Bearer {TOKEN}"}
 
 
 @contextmanager

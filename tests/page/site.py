@@ -14,6 +14,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Mount, Route
 
 from ezthrottle_provider import ASGIFairQueue, AsyncEZThrottle, Customer, Provider
+from tests.page.serving import TOKEN
 
 stage: dict[str, Any] = {"orders": 0.04, "reports": 0.06, "share": 0, "status": 200}
 running = 0
@@ -59,7 +60,7 @@ provider = Provider(
     secret="a secret that only tests have",
 )
 client = AsyncEZThrottle(store=os.environ["STORE"], allow_private=True) if "STORE" in os.environ else None
-page = provider.page(outbound=client, actions=bool(os.environ.get("ACTIONS")), token=os.environ.get("PAGE_TOKEN"))
+page = provider.page(outbound=client, actions=bool(os.environ.get("ACTIONS")), token=TOKEN)
 app = ASGIFairQueue(
     Starlette(
         routes=[

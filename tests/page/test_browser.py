@@ -9,7 +9,7 @@ import pytest
 
 from tests.monitor.worlds import World
 from tests.page import browsers
-from tests.page.serving import served
+from tests.page.serving import TOKEN, served
 
 pytestmark = [pytest.mark.promise, pytest.mark.skipif(bool(browsers.why_not()), reason=browsers.why_not())]
 
@@ -26,7 +26,7 @@ def world() -> World:
 
 @pytest.fixture(scope="module")
 def url(world: World) -> Iterator[str]:
-    with served(world.provider.page(actions=True)) as url:
+    with served(world.provider.page(actions=True, token=TOKEN)) as url:
         yield url
 
 
@@ -40,7 +40,7 @@ def browser() -> Iterator[Any]:
 def test_the_first_screen_names_the_culprit_and_fits(browser: Any, url: str, width: int, script: bool) -> None:
     context = browser.new_context(java_script_enabled=script, viewport={"width": width, "height": 900})
     page = context.new_page()
-    page.goto(url)
+    browsers.log_in(page, url)
     assert page.inner_text("h1").startswith("scraper-7 sends ")
     assert page.locator("h1").bounding_box()["y"] < 300
     if script:
@@ -52,7 +52,7 @@ def test_it_updates_itself_and_keeps_the_focus(browser: Any, url: str, world: Wo
     page = browser.new_page()
     problems: list[str] = []
     page.on("console", lambda message: problems.append(message.text))
-    page.goto(url)
+    browsers.log_in(page, url)
     page.focus("text=ben")
     world.client("late-8", pause_s=0.01, connections=3)
     world.run(3.0)
@@ -64,7 +64,7 @@ def test_it_updates_itself_and_keeps_the_focus(browser: Any, url: str, world: Wo
 
 def test_by_keyboard_only_a_limit_is_changed(browser: Any, url: str, world: World) -> None:
     page = browser.new_page()
-    page.goto(url)
+    browsers.log_in(page, url)
     page.keyboard.press("Tab")  # home
     page.keyboard.press("Tab")  # the culprit
     page.keyboard.press("Enter")

@@ -13,8 +13,7 @@ from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
 from ezthrottle_provider import ASGIFairQueue, Provider
-
-TOKEN = "a-token-of-sixteen-and-more"
+from tests.page.serving import LOGGED_IN, TOKEN
 
 
 def test_under_asgi_it_is_mounted_and_does_not_queue() -> None:
@@ -22,7 +21,10 @@ def test_under_asgi_it_is_mounted_and_does_not_queue() -> None:
     inner = Starlette()
     inner.mount("/-/queue", provider.page())
     client = TestClient(
-        ASGIFairQueue(inner, provider=provider), base_url="http://127.0.0.1", client=("127.0.0.1", 50000)
+        ASGIFairQueue(inner, provider=provider),
+        base_url="http://127.0.0.1",
+        client=("127.0.0.1", 50000),
+        headers=LOGGED_IN,
     )
     answer = client.get("/-/queue/")
     assert 200 == answer.status_code
@@ -34,7 +36,9 @@ def test_under_asgi_it_is_mounted_and_does_not_queue() -> None:
 def test_it_runs_by_itself_as_uvicorn_loads_it() -> None:
     config = uvicorn.Config(Provider().page(), log_config=None)
     config.load()
-    with TestClient(config.loaded_app, base_url="http://127.0.0.1", client=("127.0.0.1", 50000)) as client:
+    with TestClient(
+        config.loaded_app, base_url="http://127.0.0.1", client=("127.0.0.1", 50000), headers=LOGGED_IN
+    ) as client:
         assert 200 == client.get("/").status_code
 
 

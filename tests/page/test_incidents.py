@@ -42,7 +42,7 @@ def served(free_port: int) -> Iterator[Site]:
 def named(browser: Any, served: Site, text: str, within_s: float = NAMED_WITHIN_S) -> str:
     """Wait until the page says it, as somebody who looks at it; return the whole sentence."""
     page = browser.new_page()
-    page.goto(served.page)
+    browsers.log_in(page, served.page)
     try:
         page.wait_for_function(
             "text => document.querySelector('.finding').innerText.includes(text)", arg=text, timeout=1000 * within_s

@@ -15,10 +15,10 @@ from tests.helpers import until
 from .conftest import Servers
 
 
-def test_the_page_is_open_to_this_machine_until_the_server_needs_keys(servers: Servers, keyring: Keyring) -> None:
+def test_the_totals_are_open_to_this_machine_until_the_server_needs_keys(servers: Servers, keyring: Keyring) -> None:
     client = servers()
     assert "Fair queue" in client.get("/-/queue/").text
-    assert 403 == client.get("/-/queue/", headers={"host": "evil.example"}).status_code
+    assert 401 == client.get("/-/queue/", headers={"host": "evil.example"}).status_code
     _, key = Keyring(keyring._storage).create("shop")  # by `ezthrottle keys`, in another process
     until(lambda: 200 != client.get("/-/queue/").status_code)
     assert 401 == client.get("/-/queue/").status_code
@@ -27,10 +27,10 @@ def test_the_page_is_open_to_this_machine_until_the_server_needs_keys(servers: S
 
 def test_the_page_is_closed_to_forwarded_requests_as_the_api_is(servers: Servers) -> None:
     client = servers()
-    for path, refused in (("/-/queue/", 403), ("/client/jobs", 401)):
+    for path in ("/-/queue/", "/client/jobs"):
         assert 200 == client.get(path).status_code
         for name in ("x-envoy-external-address", "x-client-ip", "x-original-forwarded-for"):
-            assert refused == client.get(path, headers={name: "203.0.113.9"}).status_code, name
+            assert 401 == client.get(path, headers={name: "203.0.113.9"}).status_code, name
 
 
 def test_pages_that_may_call_the_api_with_a_key_cannot_read_the_live_page(tmp_path: Path) -> None:
@@ -39,4 +39,13 @@ def test_pages_that_may_call_the_api_with_a_key_cannot_read_the_live_page(tmp_pa
     )
     with TestClient(app, base_url="http://localhost", client=("127.0.0.1", 1)) as client:
         assert 200 == client.get("/-/queue/", headers={"Origin": "http://localhost"}).status_code
-        assert 403 == client.get("/-/queue/", headers={"Origin": "https://evil.example"}).status_code
+        assert 401 == client.get("/-/queue/", headers={"Origin": "https://evil.example"}).status_code
+
+
+def test_the_operators_key_is_the_only_token_of_a_server_that_has_one(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("EZTHROTTLE_PAGE_TOKEN", "t" * 16)
+    keyring = Keyring(FileKeyStorage(tmp_path / "keys"), own="mine")
+    _, tenants_key = keyring.create("shop")
+    with TestClient(make_app(keyring, store=f"sqlite:///{tmp_path}/a")) as client:
+        keys = ("", "t" * 16, tenants_key, "mine")
+        assert [403, 403, 403, 200] == [client.post("/-/queue/login", data={"key": key}).status_code for key in keys]

@@ -1,0 +1,12 @@
+"""Every dashboard of these tests has a known token, unless a test removes it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.page.serving import TOKEN
+
+
+@pytest.fixture(autouse=True)
+def _known_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("EZTHROTTLE_PAGE_TOKEN", TOKEN)
