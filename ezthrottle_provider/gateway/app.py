@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from fnmatch import fnmatchcase
 from ipaddress import ip_address
@@ -21,18 +22,33 @@ from ezthrottle_provider.server.key_storage import KeyStorageError
 from ezthrottle_provider.server.keys import KEY_PATTERN, Keyring
 
 from . import forwarding
+from .detection import Kind
 from .forwarding import GatewayError, HeaderList
-from .models import INFERENCE, LISTINGS, TokenMeter
+from .models import ADMIN_PATHS, INFERENCE, LISTINGS, TokenMeter
 from .proxy import ReverseProxy
+
+_log = logging.getLogger(__name__)
 
 
 class Gateway:
     """The ASGI app; its options are those of the command. Raises ``ConfigError``, and ``ValueError`` for a token."""
 
-    def __init__(self, proxy: ReverseProxy, config: Any, *, slots: int, keys: Keyring | None, user_header: str) -> None:
-        self._proxy, self._keys, self._user_header = proxy, keys, user_header.lower().encode()
+    def __init__(
+        self,
+        proxy: ReverseProxy,
+        config: Any,
+        *,
+        slots: int,
+        keys: Keyring | None,
+        user_header: str,
+        kind: Kind | None = None,
+    ) -> None:
+        self._proxy = proxy
+        self._keys = keys
+        self._user_header = user_header.lower().encode()
         self.slots = slots * len(proxy.upstreams)  # 0: not known
-        self.serves_models: bool | None = None  # None until an upstream has answered
+        self._declared_kind = kind
+        self._kind: Kind | None = None  # None until an upstream has answered
         self._probing: asyncio.Task[None] | None = None
         self._upstream_key = os.environ.get("EZTHROTTLE_UPSTREAM_KEY", "").strip()
         options: dict[str, Any] = {"max_concurrent": self.slots} if slots else {}
@@ -43,15 +59,30 @@ class Gateway:
         self.access = self._page.access
         self._metrics = MetricsApp(provider)
 
+    @property
+    def serves_models(self) -> bool:
+        return self._kind is Kind.MODEL
+
     async def probe(self) -> None:
         """Ask the upstreams what they are. One that is away is taken to be like the others."""
         upstreams = self._proxy.upstreams
-        if kinds := set(await asyncio.gather(*(one.probe(self._upstream_key) for one in upstreams))) - {None}:
-            self.serves_models = any(kinds)
-            # llama.cpp offers to keep a connection, but closes it after a stream: just when the next request is sent.
-            self._proxy.reuses_connections = not self.serves_models
-            self.slots = self.slots or sum(one.slots or max(other.slots for other in upstreams) for one in upstreams)
-            self.provider.reload()
+        answers = await asyncio.gather(*(one.probe(self._upstream_key) for one in upstreams))
+        kinds = [kind for kind in answers if kind is not None]
+        if not kinds:
+            return
+
+        self._kind = self._declared_kind or max(kinds)
+        if self._kind is Kind.UNKNOWN:
+            _log.warning(
+                "the upstream does not say whether it is a model server. It is treated as an ordinary API, but the "
+                "admin paths of known model servers are closed. Set EZTHROTTLE_UPSTREAM_KEY to its key, or pass --kind"
+            )
+
+        # llama.cpp offers to keep a connection, but closes it after a stream: just when the next request is sent.
+        self._proxy.reuses_connections = not self.serves_models
+        most_slots = max(one.slots for one in upstreams)
+        self.slots = self.slots or sum(one.slots or most_slots for one in upstreams)
+        self.provider.reload()
 
     def _defaults(self, config: InboundConfig) -> dict[str, Any]:
         slots = config.max_concurrent or self.slots
@@ -80,13 +111,24 @@ class Gateway:
         is_trusted = any(one != "unix" and ip_address(peer) in one for one in self.provider.config.trusted_proxies)
         headers = forwarding.forwarded_headers(scope, is_trusted=is_trusted, user_header=self._user_header)
         scope["headers"] = self._identify(scope, headers) + framing
-        if self.serves_models is None:
-            if self._probing is None or self._probing.done():
-                self._probing = asyncio.create_task(self.probe())
-            await asyncio.shield(self._probing)
-        if self.serves_models is None:
+
+        if self._kind is None:
+            await self._wait_for_probe()
+        if self._kind is Kind.MODEL:
+            return self._model_app(scope, is_known=is_trusted or bool(self._keys))
+        if self._kind is Kind.UNKNOWN and ADMIN_PATHS.fullmatch(scope["path"]) and not self._is_opened(scope["path"]):
+            raise GatewayError(403, "this path may control a model server; the operator can open it with --kind api")
+        return self._queue
+
+    async def _wait_for_probe(self) -> None:
+        if self._probing is None or self._probing.done():
+            self._probing = asyncio.create_task(self.probe())
+        await asyncio.shield(self._probing)
+        if self._kind is None:
             raise GatewayError(502, "no upstream is ready; the request was not sent")
-        return self._model_app(scope, is_known=is_trusted or bool(self._keys)) if self.serves_models else self._queue
+
+    def _is_opened(self, path: str) -> bool:
+        return any(fnmatchcase(path, pattern) for pattern in self.provider.config.open_paths)
 
     def _operator_app(self, scope: Scope) -> App:
         if scope["path"].startswith("/-/queue"):
@@ -108,9 +150,7 @@ class Gateway:
         scope["headers"] = [pair for pair in scope["headers"] if pair[0] != b"accept-encoding"]  # to read the tokens
         if LISTINGS.fullmatch(request := f"{scope.get('method')} {scope['path']}") or request.startswith("OPTIONS"):
             return self._proxy
-        if INFERENCE.fullmatch(request) or any(
-            fnmatchcase(scope["path"], one) for one in self.provider.config.open_paths
-        ):
+        if INFERENCE.fullmatch(request) or self._is_opened(scope["path"]):
             return self._metered_queue
         raise GatewayError(403, "only the paths for inference are open; the operator can add others to open_paths")
 

@@ -19,6 +19,12 @@ INFERENCE: Final = re.compile(
     r"POST (/api/(chat|generate|embed|embeddings)|(/v1)?/(chat/completions|completions?|responses|infill"
     r"|embeddings?|messages(/count_tokens)?|rerank|(de)?tokenize|audio/(speech|transcriptions|translations)))"
 )
+# The paths that control vLLM, Ollama and llama.cpp. They are closed on an upstream that may be one of these.
+ADMIN_PATHS: Final = re.compile(
+    r"/(pause|resume|sleep|wake_up|abort_requests|collective_rpc|scale_elastic_ep|server_info|invocations"
+    r"|reset_\w+_cache|(start|stop)_profile|update_weights|init_weight_transfer_engine|v1/(un)?load_lora_adapter"
+    r"|api/(pull|push|create|copy|delete|blobs/sha256.+)|props|lora-adapters|models/(un)?load)/?"
+)
 _BASE64: Final = (string.ascii_letters + string.digits + "+/").encode()
 
 

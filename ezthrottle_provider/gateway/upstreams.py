@@ -8,12 +8,13 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import ClientError, ClientRequest, ClientResponse, ClientSession, ClientTimeout, DummyCookieJar
 from aiohttp.connector import Connection, TCPConnector
 from yarl import URL
 
+from .detection import Detector, Kind
 from .forwarding import GatewayError
 
 _CONNECT_TIMEOUT: Final = ClientTimeout(sock_connect=10.0)
@@ -43,24 +44,13 @@ class Upstream:
         logging.getLogger(__name__).warning("cannot connect to the upstream %s", self.url)
         return None
 
-    async def probe(self, key: str, timeout_s: float = 10.0) -> bool | None:
-        """Return whether this is a model server, and note its slots. Return None if it is not ready to tell."""
-        headers = {"authorization": f"Bearer {key}"} if key else {}
-
-        async def get(path: str, field: str) -> Any:
-            async with self.session.get(
-                self.url + path, headers=headers, allow_redirects=False, middlewares=()
-            ) as reply:
-                if reply.status in (502, 503, 504):  # llama.cpp while it loads, or a proxy in front of it
-                    raise ConnectionError
-                with suppress(AttributeError, ValueError):
-                    return (await reply.json()).get(field) if reply.content_type == "application/json" else None
-
-        with suppress(OSError, ClientError):
-            async with asyncio.timeout(timeout_s):
-                self.slots = slots if isinstance(slots := await get("/props", "total_slots"), int) else 0  # llama.cpp
-                return bool(self.slots or await get("/v1/models", "object") == "list")
-        return None
+    async def probe(self, key: str) -> Kind | None:
+        """Return what this server is, and note its slots. Return None if it is not ready to tell."""
+        try:
+            kind, self.slots = await Detector(self.session, self.url, key).detect()
+        except (OSError, ClientError):
+            return None
+        return kind
 
 
 async def _shake_hands(request: ClientRequest, send: Callable[..., Awaitable[ClientResponse]]) -> ClientResponse:

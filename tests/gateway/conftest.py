@@ -37,13 +37,14 @@ class Recorder:
     """An upstream. ``about`` has its answers to the gateway's own questions, which are not recorded."""
 
     handler: Handler
-    about: dict[str, Any]
+    about: dict[str, Any] | None  # None: the handler answers these too
     url: str = ""
     requests: list[web.BaseRequest] = field(default_factory=list)
     running: int = 0
 
     async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
-        if "x-forwarded-for" not in request.headers and request.path in ("/props", "/v1/models"):
+        is_question = "x-forwarded-for" not in request.headers and request.path in ("/props", "/v1/models")
+        if is_question and self.about is not None:
             return web.json_response(self.about.get(request.path))
         self.requests.append(request)
         self.running += 1
