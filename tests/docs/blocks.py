@@ -162,7 +162,9 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/monitoring.md", "app.mount("): Run(given=FASTAPI, then=MOUNTED),
     ("docs/monitoring.md", "urlpatterns +="): Run(
         given=f"{DJANGO}\nserve(globals())\nurlpatterns = []",
-        then="assert b'ezthrottle_inbound_slots' in urlpatterns[1].callback(None).content",
+        then="from django.http import HttpRequest\n"
+        "body = urlpatterns[1].callback(HttpRequest()).content\n"
+        "assert b'ezthrottle_inbound_slots' in body and b'customer=' not in body",
     ),
     ("docs/monitoring.md", "DispatcherMiddleware"): Run(
         given=f"{FLASK}\nfrom flask_ezthrottle import FairQueue\nqueue = FairQueue(app)", then=MOUNTED

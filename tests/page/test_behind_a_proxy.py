@@ -60,7 +60,9 @@ class Servers(ExitStack):
             port = unused_port()
             config = self.folder / f"{port}.conf"
             config.write_text(NGINX % (port, server.url))
-            server = self.enter_context(listening(self.folder, port, nginx, "-p", self.folder, "-c", config))
+            user = f"user {self.folder.owner()} {self.folder.group()};"
+            options = ("-p", self.folder, "-c", config, "-g", user)
+            server = self.enter_context(listening(self.folder, port, nginx, *options))
         return self.enter_context(httpx.Client(base_url=server.url, timeout=60))
 
     def check(self, client: httpx.Client, path: str, *, name: str = NAME, traffic=lambda: None) -> None:

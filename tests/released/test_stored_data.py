@@ -121,6 +121,7 @@ def test_each_waiting_job_runs_once_and_ends_as_with_the_released_commit(stored:
 
 @pytest.mark.slow
 @quick_with(f"{LATEST}/redis")
+@pytest.mark.usefixtures("state_dir")
 def test_the_same_tenants_may_use_the_server_and_nobody_else(stored: Stored) -> None:
     keys, own = stored.recorded["keys"], stored.recorded["own"]
     with stored.place.serve() as url, httpx.Client(base_url=url, timeout=60, verify=False) as server:
