@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -38,6 +39,8 @@ def script(folder: Path, name: str, source: str) -> Path:
 
 
 def commit(folder: Path) -> str:
+    if shutil.which("git") is None:
+        pytest.skip("git is not installed")
     git = ["git", "-C", str(folder.parent), "-c", "user.name=a", "-c", "user.email=a@example.com"]
     for arguments in ("init -q", "add .", "commit -q --allow-empty --no-gpg-sign -m scripts"):
         subprocess.run([*git, *arguments.split()], check=True)

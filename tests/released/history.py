@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -17,7 +18,7 @@ __all__ = ["EARLY", "FIRST", "LATEST", "RELEASES", "environment_of", "run", "sou
 
 ROOT = Path(__file__).resolve().parents[2]
 FIRST = "c4fe2bd"  # the first commit that counts as released
-LATEST = "2583a42"  # `make test` runs this one beside today's, and `make promises` the others
+LATEST = "bd17b68"  # `make test` runs this one beside today's, and `make promises` the others
 EARLY = (FIRST, "d84a26c")  # they know no order keys, do not compare their configs, and send shorter lease messages
 RELEASES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/surface.json"))
 
@@ -30,10 +31,12 @@ def source_of(commit: str) -> Path:
     folder = ROOT / "build" / "released" / commit
     if folder.exists():
         return folder
+    if shutil.which("git") is None:
+        pytest.skip(f"git is not installed, so the source of {commit} cannot be read")
     packages = ("ezthrottle_provider", "integrations")
     archive = subprocess.run(["git", "archive", commit, *packages], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"the history of this checkout does not reach back to {commit}: git fetch --unshallow")
+        pytest.skip(f"this copy has no git history back to {commit}: use a full clone")
     folder.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder.parent) as partial, tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
         files.extractall(Path(partial, commit), filter="data")
