@@ -42,8 +42,11 @@ def grace_option(command: Command) -> Command:
 
 def outbound_config(config_path: str | None, **options: Any) -> OutboundConfig:
     """Load ``[outbound]``. Options that are not None override the config."""
-    given = {key: value for key, value in options.items() if value is not None}
-    return load_outbound(find_config_file(config_path), **given)
+    return load_outbound(find_config_file(config_path), **_given(**options))
+
+
+def _given(**options: Any) -> dict[str, Any]:
+    return {key: value for key, value in options.items() if value is not None}
 
 
 def open_store_reader(config_path: str | None, store: str | None) -> closing[Reader]:
@@ -59,7 +62,8 @@ def open_client(
     """Return a client for the store. An ``idle`` client can change jobs, but runs none."""
     from ezthrottle_provider.outbound.client import EZThrottle
 
-    return EZThrottle(config=outbound_config(config_path, store=store, grace=grace), idle=idle)
+    # The client reads the file itself, because a loaded config no longer tells which keys were set.
+    return EZThrottle(config=find_config_file(config_path), idle=idle, **_given(store=store, grace=grace))
 
 
 def open_keyrings(config_path: str | None, store: str | None = None) -> Iterator[Keyring]:

@@ -1,0 +1,101 @@
+"""A client of another process's SQLite store is never refused over a setting that it did not make."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ezthrottle_provider import EZThrottle
+from ezthrottle_provider.cli.common.stores import open_client
+from ezthrottle_provider.config.outbound import load_outbound
+from ezthrottle_provider.errors import StoreInUseError
+from ezthrottle_provider.outbound.http.models import Failure
+from ezthrottle_provider.outbound.jobs.parsing import parse
+from tests.outbound.apis import API
+from tests.outbound.conftest import Clients
+
+
+@pytest.fixture
+def bare_clients(kept_in: dict[str, Any], destination: API) -> Iterator[Clients]:
+    """Makes clients that set only the store and what the test passes."""
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(EZThrottle(**kept_in, **options))
+
+
+def call_directly(client: EZThrottle, url: str) -> int | str:
+    response = client.call(parse({"url": url}), timeout=60)
+    return response.reason if isinstance(response, Failure) else response.status
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"encryption_key": "k" * 32, "webhook_secret": "s" * 32},
+        {"allow_hosts": ["127.0.0.1"], "deny_hosts": ["a.example"]},
+        {"allow_private": False, "destinations": {"127.0.0.1": {"allow_private": True}}},
+    ],
+    ids=["allow_private", "secrets", "hosts", "destination"],
+)
+def test_jobs_and_direct_requests_follow_the_owner(
+    clients: Clients, bare_clients: Clients, destination: API, settings: dict[str, Any]
+) -> None:
+    clients(**settings)
+    for options in ({}, {"idle": True}, {"config": load_outbound()}):
+        peer = bare_clients(**options)
+        assert peer.queue_and_wait(destination.url, timeout=60).ok
+        assert 200 == call_directly(peer, destination.url)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"allow_private": False},
+        {"allow_hosts": ["a.example"]},
+        {"deny_hosts": ["localhost"]},
+        {"deny_hosts": ["127.0.0.1", "[::1]"]},
+    ],
+)
+def test_a_private_address_that_the_owner_may_not_call_stays_closed(
+    clients: Clients, bare_clients: Clients, destination: API, settings: dict[str, Any]
+) -> None:
+    clients(**settings)
+    assert "address_refused" == call_directly(bare_clients(), destination.url.replace("127.0.0.1", "localhost"))
+
+
+def test_the_permission_ends_with_its_owner(clients: Clients, bare_clients: Clients, destination: API) -> None:
+    owner = clients()
+    peer = bare_clients()
+    assert 200 == call_directly(peer, destination.url)
+    owner.close()
+    assert "address_refused" == peer.queue_and_wait(destination.url, timeout=60).reason
+    assert "address_refused" == call_directly(peer, destination.url)
+
+
+def test_a_client_that_forbids_private_addresses_in_any_source_is_refused(
+    client: EZThrottle, bare_clients: Clients, destination: API, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "strict.toml"
+    file.write_text("[outbound]\nallow_private = false\n")
+    with open_client(str(file), f"sqlite:///{client.store_path}") as of_a_command:
+        peers = [of_a_command, bare_clients(config=file), bare_clients(config={"allow_private": False})]
+        monkeypatch.setenv("EZTHROTTLE_OUTBOUND_ALLOW_PRIVATE", "false")
+        peers.append(bare_clients())
+
+        for peer in peers:
+            peer._backend.retry_timeout_s = 0.0
+            with pytest.raises(StoreInUseError, match="allow_private"):
+                peer.submit_job(url=destination.url)
+            assert "address_refused" == call_directly(peer, destination.url)
+
+
+def test_a_worker_without_a_config_stands_by_and_logs_what_a_takeover_changes(
+    client: EZThrottle, caplog: pytest.LogCaptureFixture
+) -> None:
+    with open_client(None, f"sqlite:///{client.store_path}") as worker:
+        assert 0 == worker.waiting
+    assert "allow_private; if this process takes over" in caplog.text
