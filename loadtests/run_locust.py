@@ -30,6 +30,8 @@ _HERE: Final = Path(__file__).resolve().parent
 _BUILD: Final = _HERE.parent / "build"
 _SERVERS: Final = {"starlette": "uvicorn-starlette", "django": "gthread-django", "flask": "gthread-flask"}
 _COLUMNS: Final = ("Request Count", "Failure Count", "50%", "95%", "100%")  # of locust's statistics
+_PATH: Final = "/work?{30000-70000}"  # microseconds of work: the quiet customers use an eighth of the capacity
+_QUIET_KEYS: Final = ",".join(f"free-{number}" for number in range(1, 21))
 _MAX_SLOWDOWN: Final = 3.0
 _GRACE_S: Final = 60
 
@@ -84,6 +86,7 @@ def _run_locust(
         command = [sys.executable, "-m", "locust", "--headless", "--only-summary", "--loglevel", "ERROR"]
         command += ["--locustfile", str(_HERE / "noisy_neighbour.py"), "--host", f"http://127.0.0.1:{server.port}"]
         command += ["--run-time", f"{seconds}s", "--calm-seconds", str(calm_s)]
+        command += ["--path", _PATH, "--flood-key", "free-flood", "--quiet-keys", _QUIET_KEYS]
         command += ["--csv", str(prefix), "--html", f"{prefix}.html"]
         command += ["--exit-code-on-error", "0"]  # the report judges failed requests
         done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + _GRACE_S, check=False)
