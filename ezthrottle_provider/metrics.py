@@ -22,14 +22,14 @@ from hashlib import blake2b
 from types import SimpleNamespace
 from typing import Any, Protocol
 
+from .extras import install_hint
+
 try:
     from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Histogram, generate_latest
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
     from prometheus_client.registry import Collector
 except ImportError as error:
-    raise ImportError(
-        'ezthrottle_provider.metrics needs prometheus-client. Run: pip install "ezthrottle-provider[metrics]"'
-    ) from error
+    raise ImportError(f"ezthrottle_provider.metrics needs prometheus-client. {install_hint('metrics')}") from error
 
 from . import instrumentation as events
 from .inbound.provider import Provider

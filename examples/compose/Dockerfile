@@ -1,8 +1,8 @@
 # The FastAPI example with this checkout's library, hence built from the checkout's root, as compose.yaml does.
-# An app of your own needs no more than: pip install "ezthrottle-provider[fast,redis,starlette]"
+# For an app of your own, change the files that are copied into /srv.
 FROM python:3.13-slim
 
-COPY pyproject.toml README.md LICENSE /src/
+COPY pyproject.toml hatch_build.py README.md LICENSE /src/
 COPY ezthrottle_provider /src/ezthrottle_provider
 COPY integrations /src/integrations
 RUN pip install --no-cache-dir "/src[fast,redis,starlette]" fastapi httptools uvicorn

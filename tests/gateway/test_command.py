@@ -48,7 +48,8 @@ async def test_a_start_that_cannot_work_says_what_to_do(rig: Rig, options: str, 
 
 def test_a_missing_extra_is_named_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "uvicorn.loops.auto", None)
-    expected = 'Error: the package uvicorn.loops.auto is missing. Run: pip install "ezthrottle-provider[gateway]"\n'
+    hint = 'In your clone of ezthrottle-provider, run: pip install ".[gateway]"'
+    expected = f"Error: the package uvicorn.loops.auto is missing. {hint}\n"
     assert expected == ezthrottle("gateway http://127.0.0.1:1").output
 
 

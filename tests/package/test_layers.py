@@ -61,7 +61,7 @@ LAYERS = """
     customers
     instrumentation quota_notation private_files token_usage worker_totals
     loops scheduling headers process_hooks
-    errors
+    errors extras
 """
 LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}
 

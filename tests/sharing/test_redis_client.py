@@ -478,9 +478,7 @@ def test_a_url_that_redis_py_does_not_take_is_told_at_once(url: str) -> None:
 
 def test_without_redis_py_it_says_how_to_get_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redis", None)
-    with pytest.raises(
-        ConfigError, match=r'E024 redis_url \(keyword\): needs redis-py: pip install "ezthrottle-provider\[redis\]"$'
-    ):
+    with pytest.raises(ConfigError, match=r'E024 redis_url \(keyword\): needs redis-py.*pip install "\.\[redis\]"$'):
         RedisClient("redis://h/0", None, names=KeyNames("n"))
 
 

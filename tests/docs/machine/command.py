@@ -6,6 +6,7 @@ there.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -33,9 +34,13 @@ def install(arguments: list[str]) -> None:
     known = set(metadata(PROJECT).get_all("Provides-Extra") or ())
     wanted = [argument for argument in arguments[1:] if not argument.startswith("-")]
     assert wanted, "nothing to install"
-    for requirement in (Requirement(argument) for argument in wanted if "://" not in argument):
-        if requirement.name == PROJECT:
-            assert requirement.extras <= known, f"no such extra: {requirement.extras - known}"
+    for argument in wanted:
+        assert "://" not in argument, "a reader installs from the clone, not from an address"
+        if argument.startswith("."):
+            extras = Requirement(PROJECT + argument.removeprefix(".")).extras
+            assert extras <= known, f"no such extra: {extras - known}"
+        else:
+            assert Requirement(argument).name != PROJECT, "the package is not on PyPI"
     options = [argument for argument in arguments[1:] if argument.startswith("-")]
     if options:
         told = subprocess.run([sys.executable, "-m", "pip", "install", "--help"], capture_output=True, text=True).stdout
@@ -86,6 +91,10 @@ def main(environment: str, name: str, *arguments: str) -> None:
         if {"--help", "--drain", "--once"} & set(arguments):
             run(program, arguments)
         serve(program, list(arguments))
+    elif name == "locust":
+        # gevent has sockets of its own, which ``sitecustomize`` does not redirect.
+        port = json.loads(os.environ["DOCS_PORTS"])["8000"]
+        run(program, (*arguments, "--host", f"http://127.0.0.1:{port}"))
     elif name.startswith("python") and arguments[:2] == ("-m", "venv"):
         Path(arguments[2]).mkdir()
         Path(arguments[2], "bin").symlink_to(Path(os.environ["DOCS_MACHINE"], "bin"))

@@ -344,7 +344,7 @@ def test_where_processes_cannot_share_a_file_the_second_hears_what_to_do(
 ) -> None:
     monkeypatch.setitem(sys.modules, "uvicorn", None)
     monkeypatch.setattr("ezthrottle_provider.outbound.backends.shared_sqlite._OPEN_TIMEOUT_S", 0.0)
-    with pytest.raises(StoreInUseError, match=r"ezthrottle-provider\[server\].*ezthrottle serve"):
+    with pytest.raises(StoreInUseError, match=r"does not share it.*ezthrottle serve"):
         clients().list()
 
 
