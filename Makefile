@@ -23,7 +23,7 @@ help: ## show this list
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
 
-test: $(VENV)/.dev ## all tests, with real servers, on all cores (four minutes on two)
+test: $(VENV)/.dev ## the quick tests, with real servers, on all cores (four minutes on two)
 	@$(BIN)/python -m pytest -m "not promise and not timed" --numprocesses auto --dist loadfile --no-loadscope-reorder $(ARGS)
 
 promises: $(VENV)/.dev ## the tests that run long, start many servers or measure time (20 minutes)

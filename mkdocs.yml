@@ -24,6 +24,7 @@ nav:
   - Overview: README.md
   - Contents: docs/README.md
   - Protect your API:
+      - docs/provider-guide.md
       - docs/frameworks.md
       - docs/customers.md
       - docs/production.md
@@ -32,6 +33,7 @@ nav:
       - Gateway: docs/gateway.md
       - docs/troubleshooting.md
       - docs/testing.md
+      - Load testing: docs/load-testing.md
       - Migrating: docs/migrating.md
       - docs/replay.md
       - For your customers: docs/client-guide.md

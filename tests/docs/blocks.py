@@ -16,7 +16,13 @@ from tests.helpers import ROOT
 __all__ = ["LANGUAGES", "PAGES", "ROOT", "SERVER_PAGES", "SPECIAL", "Block", "Run", "blocks_of", "treatment"]
 
 PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
-SERVER_PAGES: Final = ("README.md", "docs/production.md", "docs/outbound/operations.md")
+SERVER_PAGES: Final = (
+    "README.md",
+    "docs/provider-guide.md",
+    "docs/load-testing.md",
+    "docs/production.md",
+    "docs/outbound/operations.md",
+)
 LANGUAGES: Final = ("python", "toml", "bash")
 
 
@@ -139,9 +145,13 @@ A_WORKER_SHARES: Final = """
 sleep 2
 until curl http://localhost:8000/ && ezthrottle status; do sleep 0.2; done
 """
+DRY_MAKE: Final = f'make() {{ command make --dry-run -C "{ROOT}" "$@"; }}'
+RECORDED_CURL: Final = 'rm -f responses; curl() { command curl --no-fail "$@" | tee -a responses; }'
 
 SPECIAL: Final[dict[tuple[str, str], Run]] = {
-    ("README.md", "make demo"): Run(given=f'make() {{ command make --dry-run -C {ROOT} "$@"; }}'),
+    ("README.md", "make demo"): Run(given=DRY_MAKE),
+    ("README.md", "make loadtest"): Run(given=DRY_MAKE),
+    ("README.md", "curl -i"): Run(given=RECORDED_CURL, then="grep x-ezthrottle-rps responses"),
     ("README.md", "FairQueueMiddleware"): Run(file="app.py"),
     ("docs/client-guide.md", "def get("): Run(then="assert get('https://api.example.com/items', 'key').ok"),
     ("docs/customers.md", "def authenticate"): Run(given=PLANS, then=PLAN_APPLIES),
@@ -158,6 +168,8 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
         given=f"{FASTAPI}\nasgi_app = app\n{FLASK}\nwsgi_app = app", then="verifies(asgi_app)\nverifies(wsgi_app)"
     ),
     ("docs/limits.md", "def summarize"): Run(then=UNITS_ARE_CHARGED),
+    ("docs/load-testing.md", "make loadtest"): Run(given=DRY_MAKE),
+    ("docs/load-testing.md", "--app-dir"): Run(given=f'ln -s "{ROOT}/examples" "{ROOT}/loadtests" .'),
     ("docs/migrating.md", "@api_view"): Run(given=f"{DJANGO}\nserve(globals())"),
     ("docs/monitoring.md", "app.mount("): Run(given=FASTAPI, then=MOUNTED),
     ("docs/monitoring.md", "urlpatterns +="): Run(
@@ -178,6 +190,10 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
     ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
     ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
+    ("docs/provider-guide.md", "def customer_of"): Run(file="accounts.py"),
+    ("docs/provider-guide.md", "FairQueueMiddleware"): Run(file="app.py"),
+    ("docs/provider-guide.md", "curl -i"): Run(given=RECORDED_CURL, then="grep 'q=1000;w=86400' responses"),
+    ("docs/provider-guide.md", "for attempt"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429'"),
     ("docs/reference/redis.md", "import Sentinel"): Run(then="provider.close()"),
     ("docs/testing.md", "FakeClock"): Run(then="test_daily_quota()"),
 }

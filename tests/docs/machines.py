@@ -136,6 +136,8 @@ class Machine:
                 path = self._own / "bin" / program.name
                 path.write_text(script)
                 path.chmod(0o755)
+        # The programs are on PATH already, so activating a virtual environment has nothing to do.
+        (self._own / "bin" / "activate").write_text("")
         redirected = [f'connect-to = ":{port}:127.0.0.1:{real}"' for port, real in ports.items()]
         (self._own / ".curlrc").write_text("\n".join([*redirected, f'cacert = "{certificate}"', "silent", "fail", ""]))
 

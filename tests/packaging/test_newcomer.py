@@ -1,4 +1,4 @@
-"""A newcomer follows the README from an empty directory to a fair queue.
+"""A newcomer follows the README from a clone to a fair queue.
 
 The commands and the code are taken from the README itself. Only where a package comes from is different here: the wheel
 that was just built, with what it asks for linked from the environment of this run.
@@ -29,17 +29,12 @@ def block(language: str) -> str:
     return found[1]
 
 
-def test_the_address_of_the_repository_stands_in_one_place() -> None:
-    assert 1 == README.count("://git.example.com/")
-
-
 @pytest.mark.promise
 @pytest.mark.slow
-def test_three_commands_lead_from_an_empty_directory_to_a_fair_queue(tmp_path: Path, wheel: Path) -> None:
+def test_three_commands_lead_from_a_clone_to_a_fair_queue(tmp_path: Path, wheel: Path) -> None:
     make_venv, install, serve = block("bash").splitlines()
     assert make_venv == "python3 -m venv venv"
-    asked = re.fullmatch(r'venv/bin/pip install "git\+https://\S+" fastapi uvicorn', install)
-    assert asked is not None
+    assert "venv/bin/pip install . fastapi uvicorn httpx" == install
     make_environment(tmp_path / "venv", wheel, extras=frozenset({"demo"}), also="fastapi")
     (tmp_path / "app.py").write_text(block("python"), encoding="utf-8")
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -56,7 +51,8 @@ def test_three_commands_lead_from_an_empty_directory_to_a_fair_queue(tmp_path: P
         assert 200 == status
         assert float(headers["x-ezthrottle-rps"]) > 0
         assert "4" == headers["x-ezthrottle-max-concurrent"]  # the initial window: nothing is measured yet
-        assert f"this prints `{body}`" in QUICK_START
+        assert body in block("http")
+        assert set(re.findall(r"^([\w-]+): ", block("http"), flags=re.MULTILINE)) <= set(headers)
         assert 401 == ask(port, {"x-api-key": "made-up"})[0]
     finally:
         server.terminate()
