@@ -428,5 +428,5 @@ def test_every_metric_has_the_same_prefix_and_the_content_type_is_prometheus_own
 def test_without_prometheus_client_the_import_names_the_extra(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     monkeypatch.delitem(sys.modules, "ezthrottle_provider.metrics")
-    with pytest.raises(ImportError, match=r"ezthrottle-provider\[metrics\]"):
+    with pytest.raises(ImportError, match=r"pip install .*\[metrics\]"):
         importlib.import_module("ezthrottle_provider.metrics")
