@@ -1,0 +1,109 @@
+"""Fair turns on an event loop whose handlers block or compute.
+
+Such a handler ends before the server hands over the next request, so the gate sees one request at a time, and no queue.
+The requests wait in the loop's list of ready callbacks instead, in the order of their arrival.
+
+So while the loop lags, requests start in *turns*. Only a few may start in each (``Pool.starts_left``), and the others
+wait in the scheduler as they would for a slot. A turn lasts several passes of the loop, because a server needs several
+to bring a new request from its socket to the gate.
+
+The number of starts is fitted to the time that they add to a turn. If something else keeps the loop busy, requests add
+little, so their number grows until none is held back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from ezthrottle_provider.loops import Loop
+
+_LAG_S: Final = 0.025  # a tick that is later than this shows that the loop does not keep up
+_LATE_TICKS: Final = 2  # in a row; a single one may be a garbage collection
+_UNUSED_S: Final = 10.0  # turns end when none was needed for so long
+_ALONE_S: Final = 60.0  # after this time without a second customer, there is nobody to protect
+
+_TURN_S: Final = 0.01
+_MIN_PASSES: Final = 3
+_MAX_PASSES: Final = 8
+_SPARE_PASSES_S: Final = 0.002  # passes beyond the minimum are waited for only if they take less in all
+_WORK_PER_OVERHEAD: Final = 8.0
+_MAX_STARTS: Final = 10_000.0
+
+
+class LoopTurns:
+    """The turns of one loop. ``allow_starts`` sets how many requests may start (None: any number), and starts them."""
+
+    def __init__(
+        self, loop: Loop, clock: Callable[[], float], allow_starts: Callable[[LoopTurns, int | None], None]
+    ) -> None:
+        self.is_on = False
+        self._loop = loop
+        self._clock = clock
+        self._allow_starts = allow_starts
+        self._late_ticks = 0
+        self._shared_at = -inf  # when the loop last had several customers
+        self._starts = 1.0
+        self._is_in_turn = False
+        self._turn_began_at = -inf
+        self._pass_began_at = -inf
+        self._passes = 0
+        self._quickest_pass_s = inf
+
+    def on_tick(self, now: float, *, lag_s: float, customers: int) -> None:
+        """Begin or end taking turns. ``lag_s`` is how late this tick is."""
+        self._late_ticks = self._late_ticks + 1 if lag_s > _LAG_S else 0
+        if customers > 1:
+            self._shared_at = now
+
+        is_needed = self._late_ticks >= _LATE_TICKS or now - self._turn_began_at < _UNUSED_S
+        if not is_needed or now - self._shared_at > _ALONE_S:
+            self.stop()
+        elif not self.is_on:
+            self.is_on = True
+            self._allow_starts(self, int(self._starts))
+
+    def stop(self) -> None:
+        if self.is_on:
+            self.is_on = False
+            self._allow_starts(self, None)
+
+    def on_starts_used(self) -> None:
+        """Let the requests that have started run, and then allow the next. May be called from any thread."""
+        if self._is_in_turn:
+            return
+        self._is_in_turn = True
+        self._turn_began_at = self._pass_began_at = self._clock()
+        self._passes = 0
+        self._quickest_pass_s = inf
+        try:
+            self._loop.call_soon_threadsafe(self._after_pass)
+        except RuntimeError:  # the loop is closed
+            self.stop()
+
+    def _after_pass(self) -> None:
+        now = self._clock()
+        # The first pass began before the turn did.
+        if self._passes:
+            self._quickest_pass_s = min(self._quickest_pass_s, now - self._pass_began_at)
+        self._pass_began_at = now
+        self._passes += 1
+
+        # The quickest pass shows what the loop takes without the requests of this turn.
+        overhead_s = self._passes * self._quickest_pass_s
+        is_cheap = self._passes < _MAX_PASSES and overhead_s < _SPARE_PASSES_S
+        if self._passes < _MIN_PASSES or is_cheap:
+            self._loop.call_soon(self._after_pass)
+            return
+
+        self._fit_starts(now - self._turn_began_at - overhead_s, overhead_s)
+        self._is_in_turn = False
+        if self.is_on:
+            self._allow_starts(self, int(self._starts))
+
+    def _fit_starts(self, work_s: float, overhead_s: float) -> None:
+        wanted_s = max(_TURN_S, _WORK_PER_OVERHEAD * overhead_s)
+        factor = 2.0 if work_s < wanted_s / 2 else wanted_s / work_s
+        self._starts = min(max(1.0, self._starts * factor), _MAX_STARTS)
