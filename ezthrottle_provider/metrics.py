@@ -46,7 +46,7 @@ _PREFIX = "ezthrottle_inbound_"
 _OTHER = "other"
 _OUTCOMES = ("served", "refused", "abandoned")
 # The usual values of ``LimiterFailed.where`` and of ``SharingLost.reason``.
-_FAILURE_STEPS = ("cost", "customer", "enter", "headers", "identify", "leave", "on_wait", "refusal")
+_FAILURE_STEPS = ("close", "cost", "customer", "enter", "headers", "identify", "leave", "on_wait", "refusal", "tick")
 _OUTAGE_REASONS = ("timeout", "refused", "closed", "auth", "oom", "readonly")
 _WAIT_BUCKETS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 _MAX_LABEL_LENGTH = 64  # characters of an untrusted label value
@@ -76,7 +76,8 @@ _SCRAPED = {
     "would_wait": ("Requests that would wait, if limits were enforced", "pool"),
     "streams": ("Open streams and WebSockets", "pool"),
     "oldest_wait_seconds": ("For how long the oldest waiting request has waited",),
-    "within_share_wait_seconds": ("The longest current wait for a slot of a verified customer within its share",),
+    "within_share_wait_seconds": ("The longest current wait of a verified customer within its share",),
+    "server_wait_seconds": ("How long the latest requests waited inside the WSGI server, before the middleware",),
 }
 _Row = tuple[str, float, *tuple[str, ...]]  # a name in ``_SCRAPED``, a value, and the values of the labels
 
@@ -384,6 +385,7 @@ class _ScrapeCollector(Collector):
 def _snapshot_rows(snapshot: Snapshot, exported: Iterable[str]) -> Iterator[_Row]:
     yield "oldest_wait_seconds", snapshot.oldest_s
     yield "within_share_wait_seconds", snapshot.within_share_wait_s
+    yield "server_wait_seconds", snapshot.server_wait_s
     for pool in snapshot.pools:
         label = _label(pool.name)
         # An automatic pool has no fixed concurrency limit, and an adaptive one only while ``capacity`` is set.

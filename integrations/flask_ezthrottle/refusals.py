@@ -42,7 +42,7 @@ def to_exception(refusal: Refusal) -> HTTPException:
 
     @after_this_request
     def add_headers(rendered: Response) -> Response:
-        if rendered.status_code == refusal.status:
+        if rendered is not response and rendered.status_code == refusal.status:
             for name, value in headers:
                 if name != "content-length":  # the length of the default body
                     rendered.headers.setdefault(name, value)

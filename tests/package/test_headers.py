@@ -29,7 +29,17 @@ from ezthrottle_provider.headers import (
 
 pytestmark = pytest.mark.unit
 
-REASONS = ("max_queue", "max_queue_total", "max_wait", "predicted_wait", "quota", "max_streams", "paused", "draining")
+REASONS = (
+    "max_queue",
+    "max_queue_total",
+    "max_wait",
+    "predicted_wait",
+    "quota",
+    "max_streams",
+    "paused",
+    "draining",
+    "fair_share",
+)
 NAMES = [name.decode() for family in (AQUEDUCT, EZTHROTTLE, AQUIFER) for name in family] + ["retry-after"]
 NOW = 784_111_777.0  # 1994-11-06 08:49:37 UTC, the moment of RFC 9110's examples
 

@@ -81,7 +81,7 @@ async def test_an_asgi_request_that_does_not_wait(options, ceiling):
     assert await calls_of_request(asgi_app(**options)) <= ceiling
 
 
-@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 42), (True, 49)])
+@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 44), (True, 51)])
 def test_a_wsgi_request_that_does_not_wait(names_customer, ceiling):
     def app(environ, start_response):
         if names_customer:

@@ -607,9 +607,9 @@ def test_greenlets_wait_for_nobody_but_a_flood_leaves_connections_free():
     ("kind", "options", "ids"),
     [
         ("gthread", {}, []),
-        (SyncWorker, {}, ["W023"]),
-        (SyncWorker, {"max_wait": 30.0}, ["W023", "W025"]),
-        ("gthread", {"max_concurrent": 32}, ["W024"]),
+        (SyncWorker, {}, []),
+        (SyncWorker, {"max_wait": 30.0}, ["W025"]),
+        ("gthread", {"max_concurrent": 32, "shed_floods": False}, ["W024"]),
         ("gthread", {"max_concurrent": None}, []),
     ],
 )

@@ -41,7 +41,6 @@ def begin_slow_requests(server: Server) -> list[Connection]:
     assert 200 == server.connection().ask()[0]
     if server.kind != "gunicorn sync":
         return [server.send("/slow"), server.send("/slow")]
-    server.wait_for(lambda: "W023" in server.log)
     return [server.send("/slow")]  # another would wait in the kernel, and be cut off with the socket
 
 

@@ -1,0 +1,111 @@
+"""Measures how long a WSGI request has waited before the middleware: for a worker, or for one of its threads.
+
+On a TCP connection the kernel knows when the request arrived. On a Unix socket it does not, and with TLS the request is
+sent only after a worker has shaken hands. There the wait is estimated from the length of the server's queue. If a
+trusted proxy sends ``X-Request-Start``, which also covers a queue in the proxy, the longer of the two waits counts.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import time
+from collections.abc import Callable, Mapping
+from math import inf
+from typing import Any, Final
+
+from .host import Hosting
+from .request_start import ProxyClocks, parse_request_start
+from .sockets import call_with_socket, seconds_since_last_data
+
+_RECHECK_EMPTY_S: Final = 0.1  # reading an accept queue costs as much as the rest of the middleware
+_GAP_SPAN: Final = 32  # requests in the moving mean of the time between two
+
+
+class ServerWait:
+    """Measures the waits of one process. Threads share it without a lock: a race only blurs an estimate."""
+
+    def __init__(self, hosting: Hosting, *, is_trusted_proxy: Callable[[str], bool]) -> None:
+        self._hosting = hosting
+        self._is_trusted_proxy = is_trusted_proxy
+        self._proxy_clocks = ProxyClocks()
+        self._queue = QueueEstimate()
+        self._can_read_queue = True
+
+    def measure(self, now: float, environ: Mapping[str, Any]) -> float | None:
+        """Return the seconds that a request has waited; None if nothing tells, or the server has no such queue."""
+        if not self._hosting.has_thread_pool:
+            return None
+        wait_s = _from_kernel(environ)
+        if wait_s is None:
+            wait_s = self._from_queue_length(now)
+        if "HTTP_X_REQUEST_START" in environ and (since_proxy_s := self._from_header(now, environ)) is not None:
+            return max(since_proxy_s, wait_s or 0.0)
+        return wait_s
+
+    def _from_queue_length(self, now: float) -> float | None:
+        server = self._hosting.server
+        if server is None or server.queue_length is None or not self._can_read_queue:
+            return None
+        if now < self._queue.empty_until:
+            return 0.0
+        try:
+            length = server.queue_length()
+        except (OSError, AttributeError):  # the system does not tell, or the server's internals have changed
+            self._can_read_queue = False
+            return None
+        return self._queue.wait_s(now, length)
+
+    def _from_header(self, now: float, environ: Mapping[str, Any]) -> float | None:
+        # Werkzeug's ProxyFix replaces the proxy's address with the client's.
+        peer = environ.get("werkzeug.proxy_fix.orig", environ).get("REMOTE_ADDR") or ""
+        if not self._is_trusted_proxy(peer):
+            return None
+        unix_time = time.time()
+        started_at = parse_request_start(environ["HTTP_X_REQUEST_START"], unix_time)
+        if started_at is None:
+            return None
+        return self._proxy_clocks.wait_s(now, peer, unix_time - started_at)
+
+
+class QueueEstimate:
+    """Estimates a wait by Little's law: the length of the queue, times the gap between two requests that leave it."""
+
+    def __init__(self) -> None:
+        self.empty_until = -inf  # until then the queue may be assumed to be empty
+        self._began_at: float | None = None  # since when it has not been empty
+        self._last_at = -inf  # when it was last not empty
+        self._gap_s = 0.0
+        self._gaps = 0
+
+    def wait_s(self, now: float, length: float) -> float:
+        """Return the wait of a request behind which ``length`` others wait for this process."""
+        if not length:
+            self._began_at = None
+            if now - self._last_at > 1.0:
+                self.empty_until = now + _RECHECK_EMPTY_S
+            return 0.0
+
+        if self._began_at is None:
+            self._began_at = now
+        else:
+            self._gaps = min(self._gaps + 1, _GAP_SPAN)
+            self._gap_s += (now - self._last_at - self._gap_s) / self._gaps
+        self._last_at = now
+        # The first requests of a burst have a long queue behind them, but have not waited.
+        return min(length * self._gap_s, now - self._began_at)
+
+
+def _from_kernel(environ: Mapping[str, Any]) -> float | None:
+    """Return the time since a request's last bytes arrived; None unless they came over plain TCP."""
+    try:
+        connection = environ.get("gunicorn.socket")
+        if connection is None:
+            if "uwsgi.version" in environ:
+                return call_with_socket(seconds_since_last_data, sys.modules["uwsgi"].connection_fd())
+            if "waitress.client_disconnected" in environ:
+                connection = environ["waitress.client_disconnected"].__self__.socket
+        # A subclass is a TLS socket.
+        return seconds_since_last_data(connection) if type(connection) is socket.socket else None
+    except (OSError, AttributeError, KeyError, SystemError):  # uWSGI raises SystemError outside the request's thread
+        return None

@@ -1,0 +1,76 @@
+"""What Linux tells about a server's sockets. Each function raises ``OSError`` where the system does not tell."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import sys
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+T = TypeVar("T")
+
+_IS_LINUX: Final = sys.platform == "linux"
+
+# Fields of ``struct tcp_info``, see <linux/tcp.h>. For a listening socket, ``tcpi_unacked`` is the length of its queue.
+_TCP_INFO: Final = 11
+_TCPI_UNACKED: Final = struct.Struct("24xI")
+_TCPI_LAST_DATA_RECV: Final = struct.Struct("52xI")
+
+# See sock_diag(7).
+_AF_NETLINK: Final = 16
+_NETLINK_SOCK_DIAG: Final = 4
+_SOCK_DIAG_BY_FAMILY: Final = 20
+_NLM_F_REQUEST: Final = 1
+_UDIAG_SHOW_RQLEN: Final = 0x10
+_UNIX_DIAG_RQLEN: Final = 4
+_NO_COOKIE: Final = 2**64 - 1
+_DIAG_REQUEST: Final = struct.Struct("=IHH8x B7xIIQ")  # length, type, flags; family, inode, what to show, cookie
+_DIAG_REPLY: Final = struct.Struct("=4xH10x 16x 2xHI")  # type; the first attribute's type, and the queue's length
+
+
+def seconds_since_last_data(connection: socket.socket) -> float:
+    """Return how long ago the last bytes arrived on a TCP connection."""
+    if not _IS_LINUX:
+        raise OSError("TCP_INFO is read only on Linux")
+    info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCPI_LAST_DATA_RECV.size)
+    milliseconds: int = _TCPI_LAST_DATA_RECV.unpack(info)[0]
+    return milliseconds / 1000
+
+
+def accept_queue_length(listener: socket.socket) -> int:
+    """Return how many connections wait to be accepted on a TCP or Unix socket."""
+    if not _IS_LINUX:
+        raise OSError("accept queues are read only on Linux")
+    if listener.family == socket.AF_UNIX:
+        return _unix_queue_length(listener.fileno())
+    info = listener.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCPI_UNACKED.size)
+    length: int = _TCPI_UNACKED.unpack(info)[0]
+    return length
+
+
+def call_with_socket(function: Callable[[socket.socket], T], fd: int) -> T:
+    """Call a function with a socket object for a descriptor, which stays open and keeps its blocking mode."""
+    # Without SOCK_NONBLOCK, ``socket.setdefaulttimeout`` would make the constructor change the descriptor's mode.
+    kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+    borrowed = socket.SocketType(-1, kind, 0, fd)
+    try:
+        return function(borrowed)  # type: ignore[arg-type]  # the base class, which gevent does not patch
+    finally:
+        borrowed.detach()
+
+
+def _unix_queue_length(fd: int) -> int:
+    inode = os.fstat(fd).st_ino
+    request = _DIAG_REQUEST.pack(
+        _DIAG_REQUEST.size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, socket.AF_UNIX, inode, _UDIAG_SHOW_RQLEN, _NO_COOKIE
+    )
+    with socket.socket(_AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(request)
+        reply = kernel.recv(256, socket.MSG_DONTWAIT)
+
+    kind, attribute, length = _DIAG_REPLY.unpack_from(reply.ljust(_DIAG_REPLY.size))
+    if kind != _SOCK_DIAG_BY_FAMILY or attribute != _UNIX_DIAG_RQLEN:
+        raise OSError("the kernel does not report the queues of Unix sockets")
+    return int(length)

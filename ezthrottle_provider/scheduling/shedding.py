@@ -1,0 +1,277 @@
+"""Load shedding: the rule for a queue that cannot be reordered, such as the accept queue of gunicorn's sync workers.
+
+The only way to shorten such a queue is to reject requests as they come out of it. Each worker decides by itself.
+
+Rule 1: only requests of *flooders* are rejected, and only while somebody else is using the service. Flooders are looked
+for once the queue has stood for some seconds (``flood_evidence``).
+Rule 2: a request is rejected only if it is *overdue*: it has waited longer than a request or two take. So a short queue
+remains, and no worker idles.
+Rule 3: rejecting has a budget, a fixed part of the time spent serving. Under a flood that is too large for it the
+protection fades, but the work goes on.
+Rule 4: among several flooders, one that is being served less than its weight entitles it to is not rejected.
+Rule 5: a customer stops being a flooder when few of its requests are overdue. That others have stopped waiting is no
+sign of an end, because shedding has caused it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from dataclasses import dataclass
+from math import inf, sqrt
+from typing import Final
+
+from .callers import Caller
+from .flood_evidence import CONFIRMING_INTERVALS, UNVERIFIED, Capacity, FloodEvidence, Interval
+
+NOTICEABLE_WAIT_S: Final = 0.04
+"""Shorter waits are ignored: the kernel measures them in steps of up to 10 ms, and a busy machine causes them too."""
+
+_STANDING_REQUESTS: Final = 2.0  # a queue *stands* while the mean wait exceeds the time of this many requests
+_MAX_INTERVALS: Final = 16
+_DRAIN_CHECK_INTERVALS: Final = 40  # how often a standing queue is checked for whether it drains
+_MIN_DRAIN_RATE: Final = 0.03  # seconds by which the wait falls in a second; that is a load of 0.97
+_HISTORY_REQUESTS: Final = 512  # from which the usual rates are taken
+_MIN_HISTORY_S: Final = 2.0  # a worker that starts during a flood must not take it for the usual rate
+
+_REJECTION_BUDGET: Final = 0.125  # seconds of rejecting for each second of serving
+_OVERDUE_REQUESTS: Final = 3.5  # divided by the square root of the threads, as in the staffing rule of Erlang C
+_SERVICE_SPAN: Final = 32  # requests in the moving mean of the service time
+_BEHIND: Final = 0.75  # of the flooders' mean service for their weight (rule 4)
+_DECAY: Final = 0.8  # of a flooder's counts, in each interval
+_MIN_OVERDUE: Final = 0.1  # the part of its requests below which a flooder is none any more
+_MAX_FLOODERS: Final = 64
+
+# How long other customers count as present. A worker that rarely gets their requests waits longer.
+_MIN_PRESENCE_S: Final = 10.0
+_MAX_PRESENCE_S: Final = 120.0
+_PRESENCE_GAPS: Final = 3.0
+_FORGET_AFTER_S: Final = 10.0  # without a noticeable wait
+_REPORT_FOR_S: Final = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class ServerBacklog:
+    """The state of the server's own queue, for the dashboard and the metrics."""
+
+    wait_s: float = 0.0  # the mean of the latest requests
+    within_share_wait_s: float = 0.0  # the same for verified customers whose requests do not pile up
+    service_s: float = 0.0  # how long a request occupies a thread
+    flooders: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class _Flooder:
+    """The decaying counts of a customer whose requests may be rejected."""
+
+    weight: float
+    requests: float = 0.0
+    overdue: float = 0.0
+    served_s: float = 0.0
+
+
+class _Flooders:
+    """The customers whose requests may be rejected, and rules 1, 4 and 5 about them."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, _Flooder] = {}
+        self._others_seen_at = -inf
+        self._presence_s = _MIN_PRESENCE_S
+
+    def add(self, name: str, weight: float) -> None:
+        if name not in self.by_name and len(self.by_name) < _MAX_FLOODERS:
+            self.by_name[name] = _Flooder(weight)
+
+    def find(self, caller: Caller) -> _Flooder | None:
+        flooder = self.by_name.get(caller.account)
+        if flooder is None and not caller.verified:
+            return self.by_name.get(UNVERIFIED)
+        return flooder
+
+    def note_other_customer(self, now: float) -> None:
+        gap_s = now - self._others_seen_at
+        self._others_seen_at = now
+        if gap_s < _MAX_PRESENCE_S:
+            presence_s = max(_MIN_PRESENCE_S, _PRESENCE_GAPS * gap_s, _DECAY * self._presence_s)
+            self._presence_s = min(presence_s, _MAX_PRESENCE_S)
+
+    def are_alone(self, now: float) -> bool:
+        return now - self._others_seen_at > self._presence_s
+
+    def is_behind(self, flooder: _Flooder) -> bool:
+        served_s = sum(one.served_s for one in self.by_name.values())
+        weight = sum(one.weight for one in self.by_name.values())
+        return flooder.served_s / flooder.weight < _BEHIND * served_s / weight
+
+    def end_interval(self) -> None:
+        for name, flooder in tuple(self.by_name.items()):
+            if flooder.overdue < _MIN_OVERDUE * max(1.0, flooder.requests):
+                del self.by_name[name]
+            flooder.requests *= _DECAY
+            flooder.overdue *= _DECAY
+            flooder.served_s *= _DECAY
+
+
+class _StandingQueue:
+    """The intervals since the queue was last short."""
+
+    def __init__(self) -> None:
+        self.intervals: deque[Interval] = deque(maxlen=_MAX_INTERVALS)
+        self.is_lasting = False  # it does not drain, so it is not what a burst or a slowdown has left behind
+        self._count = 0
+        self._checked: Interval | None = None
+
+    def add(self, interval: Interval) -> None:
+        self.intervals.append(interval)
+        self._count += 1
+        if self._count % _DRAIN_CHECK_INTERVALS:
+            return
+        if self._checked is not None:
+            drained_s = self._checked.total.mean_wait_s - interval.total.mean_wait_s
+            self.is_lasting = drained_s < _MIN_DRAIN_RATE * (interval.opened_at - self._checked.opened_at)
+        self._checked = interval
+
+
+class Shedder:
+    """Decides which requests one worker rejects. Not thread-safe, except for appending to ``history``.
+
+    Append each request to ``history``. If it has waited ``NOTICEABLE_WAIT_S`` or ``is_watching`` is set, also call
+    ``should_reject``, and afterwards ``finish`` or ``pay_for_rejection``.
+    """
+
+    def __init__(self) -> None:
+        self.capacity = Capacity()
+        self.history: deque[tuple[float, Caller]] = deque(maxlen=_HISTORY_REQUESTS)
+        self.is_watching = False
+        self._before_queue: tuple[tuple[float, Caller], ...] = ()  # ``history`` when the queue began
+        self._current = Interval(0.0, 0.0)
+        self._previous = self._current
+        self._standing = _StandingQueue()
+        self._flooders = _Flooders()
+        self._budget_s = 0.0
+        self._service_s = 0.0
+        self._served = 0
+        self._waited_at = -inf  # when a request that had waited was last seen
+
+    def is_flooder(self, caller: Caller) -> bool:
+        return self._flooders.find(caller) is not None
+
+    def should_reject(self, now: float, caller: Caller, wait_s: float, *, may_reject: bool = True) -> bool:
+        """Record a request that has waited ``wait_s`` in the server, and return whether to reject it."""
+        self._record(now, caller, wait_s)
+
+        flooder = self._flooders.find(caller)
+        if flooder is None:
+            self._flooders.note_other_customer(now)
+            return False
+
+        flooder.requests += 1
+        if wait_s <= self._overdue_s():
+            return False
+        flooder.overdue += 1
+
+        if not may_reject or self._flooders.are_alone(now) or self._flooders.is_behind(flooder):
+            return False
+        return self._budget_s > 0.0
+
+    def pay_for_rejection(self, spent_s: float) -> None:
+        """Record how long a rejection has occupied its thread, including the server's work."""
+        self._budget_s -= spent_s
+
+    def finish(self, caller: Caller, served_s: float) -> None:
+        """Record for how long a request has occupied its thread."""
+        self._served = min(self._served + 1, _SERVICE_SPAN)
+        self._service_s += (served_s - self._service_s) / self._served
+        max_budget_s = max(NOTICEABLE_WAIT_S, self._service_s) * self.capacity.threads
+        self._budget_s = min(self._budget_s + _REJECTION_BUDGET * served_s, max_budget_s)
+
+        for usage in self._current.sums_for(caller.account, caller.limits.weight, is_verified=caller.verified):
+            usage.served += 1
+            usage.served_s += served_s
+        flooder = self._flooders.find(caller)
+        if flooder is not None:
+            flooder.served_s += served_s
+
+    def backlog(self, now: float) -> ServerBacklog:
+        """Describe the last seconds."""
+        if now - self._waited_at > _REPORT_FOR_S + self._service_s:
+            return ServerBacklog()
+
+        intervals = [self._current] if self._previous is self._current else [self._previous, self._current]
+        evidence = FloodEvidence(intervals, self.capacity)
+        flooders = self._flooders.by_name
+        within_share = [
+            usage.mean_wait_s
+            for name, usage in evidence.customers.items()
+            if usage.is_verified and name not in flooders and not evidence.is_piling_up(name)
+        ]
+        return ServerBacklog(
+            wait_s=evidence.total.mean_wait_s,
+            within_share_wait_s=max(within_share, default=0.0),
+            service_s=self._service_s,
+            flooders=() if self._flooders.are_alone(now) else tuple(sorted(flooders)),
+        )
+
+    def _overdue_s(self) -> float:
+        """Return the wait of rule 2. The more threads take from a queue, the less time it has to bridge."""
+        threads = self.capacity.threads * self.capacity.processes
+        requests = min(_STANDING_REQUESTS, _OVERDUE_REQUESTS / sqrt(threads))
+        return max(NOTICEABLE_WAIT_S / 2, requests * self._service_s)
+
+    def _record(self, now: float, caller: Caller, wait_s: float) -> None:
+        arrived_at = now - wait_s
+        if not self.is_watching or arrived_at - self._waited_at > _FORGET_AFTER_S:
+            self._start_watching(now, arrived_at)
+        if wait_s > NOTICEABLE_WAIT_S / 2:
+            self._waited_at = now
+
+        interval = self._current
+        interval.last_arrival = arrived_at
+        for usage in interval.sums_for(caller.account, caller.limits.weight, is_verified=caller.verified):
+            usage.requests += 1
+            usage.waited_s += wait_s
+        if interval.is_complete(now):
+            self._previous = interval
+            self._current = Interval(now, arrived_at)
+            self._judge(interval)
+
+    def _start_watching(self, now: float, arrived_at: float) -> None:
+        self.is_watching = True
+        self._waited_at = now
+        self._current = self._previous = Interval(now, arrived_at)
+        self._standing = _StandingQueue()
+        self._flooders = _Flooders()
+        self._before_queue = tuple(self.history)
+
+    def _judge(self, interval: Interval) -> None:
+        """Update the flooders after an interval, and stop watching if there is neither a flooder nor a queue."""
+        if self._flooders.by_name:
+            self.history.clear()  # a flood must not become the usual rate
+        self._flooders.end_interval()
+
+        mean_wait_s = interval.total.mean_wait_s
+        if mean_wait_s < max(NOTICEABLE_WAIT_S, _STANDING_REQUESTS * self._service_s):
+            self._standing = _StandingQueue()
+            self.is_watching = bool(self._flooders.by_name)
+            return
+
+        self._standing.add(interval)
+        if len(self._standing.intervals) >= CONFIRMING_INTERVALS:
+            evidence = FloodEvidence(tuple(self._standing.intervals), self.capacity)
+            for name in evidence.flooders(self._usual_rates()):
+                self._flooders.add(name, evidence.customers[name].weight)
+
+    def _usual_rates(self) -> dict[str, float]:
+        """Return each customer's requests per second before the queue began; none once it is lasting."""
+        requests = self._before_queue
+        if not requests or self._standing.is_lasting:
+            return {}
+        first_at, _ = requests[0]
+        last_at, _ = requests[-1]
+        length_s = max(NOTICEABLE_WAIT_S, last_at - first_at)
+        if length_s < _MIN_HISTORY_S and len(requests) < _HISTORY_REQUESTS:
+            return {}
+
+        counts = Counter(caller.account for _, caller in requests)
+        counts[UNVERIFIED] = sum(not caller.verified for _, caller in requests)
+        # The counts may have been low by chance, so two standard deviations are added.
+        return {name: (count + 2 * sqrt(count)) / length_s for name, count in counts.items()}

@@ -1,0 +1,120 @@
+"""A flood that waits inside the server is shed through Flask and Django, and their settings apply."""
+
+import time
+from collections import Counter
+
+import pytest
+
+from tests.integrations.django_project import OURS, serving  # first: it configures Django
+
+# isort: split
+from django.contrib.auth.models import User
+from django.http import HttpResponse
+from flask import Flask, request
+
+from ezthrottle_provider import Provider, nested_headers
+from ezthrottle_provider.testing import FakeClock
+from flask_ezthrottle import FairQueue
+
+BEHIND_PROXY = {"threads": 1, "trusted_proxies": ["127.0.0.1"]}
+WORK_S = 0.05
+
+
+def waited(seconds=30.0):
+    return {"x-request-start": f"t={time.time() - seconds:.3f}"}
+
+
+def send_flood(send):
+    """Call ``send(customer, headers)`` as a worker would in a flood; count the (customer, status) pairs."""
+    send("quiet", waited(0.0))
+    customers = ["flood" if number % 20 else "quiet" for number in range(300)]
+    return Counter((customer, send(customer, waited()).status_code) for customer in customers)
+
+
+class FlaskSite:
+    def __init__(self, **options):
+        clock = FakeClock()
+        self.provider = Provider(clock=clock, trust_keys=True, **BEHIND_PROXY, **options)
+        self.app = Flask(__name__)
+        FairQueue(self.app, provider=self.provider)
+
+        @self.app.get("/<name>")
+        def view(name):
+            clock.advance(WORK_S)
+            return nested_headers(request)
+
+    def send(self, customer, headers, path="/work", **options):
+        return self.app.test_client().get(path, headers={"x-api-key": customer, **headers}, buffered=True, **options)
+
+
+def test_only_the_flooder_gets_a_429_with_retry_after():
+    site = FlaskSite()
+    assert {("quiet", 200), ("flood", 200), ("flood", 429)} == set(send_flood(site.send))
+    response = site.send("flood", waited())
+    assert ("fair_share", "1") == (response.json["limit"], response.headers["retry-after"])
+
+
+def test_the_apps_own_429_is_sent():
+    site = FlaskSite()
+    site.app.register_error_handler(429, lambda error: (f"Sorry: {error.refusal.reason}", 429))
+    send_flood(site.send)
+    response = site.send("flood", waited())
+    assert ("Sorry: fair_share", "1") == (response.text, response.headers["retry-after"])
+
+
+@pytest.mark.parametrize("options", [{"shed_floods": False}, {"enforce": False}, {"enforce": ["/other"]}], ids=str)
+def test_nothing_is_shed_with(options):
+    assert {("quiet", 200), ("flood", 200)} == set(send_flood(FlaskSite(**options).send))
+
+
+def test_a_dry_run_reports_what_it_would_shed(caplog):
+    send_flood(FlaskSite(enforce=False).send)
+    assert "would have rejected (enforce = false) 1 request" in caplog.text
+
+
+def test_exempt_paths_nested_calls_and_the_off_switch_are_respected(tmp_path):
+    site = FlaskSite(state_dir=str(tmp_path))
+    nested = site.send("flood", {}).json
+    send_flood(site.send)
+
+    assert 200 == site.send("flood", waited(), "/health").status_code
+    assert 200 == site.send("flood", {**waited(), **nested}).status_code
+    assert 429 == site.send("flood", waited()).status_code
+    site.provider.off()
+    assert 200 == site.send("flood", waited()).status_code
+
+
+def test_a_request_whose_client_left_the_servers_queue_is_not_run():
+    site = FlaskSite(max_concurrent=1)
+    site.provider.update(threads=8)
+    site.send("quiet", waited(0.0))
+    has_left = {"waitress.client_disconnected": lambda: True}
+    assert 499 == site.send("quiet", waited(), environ_overrides=has_left).status_code
+
+
+def test_django_loads_no_user_for_a_request_that_is_shed(monkeypatch):
+    loaded = []
+
+    def get_user(request):
+        loaded.append(1)
+        return User(pk=["quiet", "flood"].index(request.COOKIES["sessionid"]) + 1)
+
+    def view(request):
+        site.clock.advance(WORK_S)
+        return HttpResponse()
+
+    def send(customer, headers):
+        site.client.cookies["sessionid"] = customer
+        return site.client.get("/", headers=headers)
+
+    monkeypatch.setattr("django.contrib.auth.get_user", get_user)
+    middleware = [
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        OURS,
+    ]
+    with serving(view, middleware=middleware, identify="user", trust_keys=False, **BEHIND_PROXY) as site:
+        send_flood(send)
+        loaded.clear()
+        assert (429, []) == (send("flood", waited()).status_code, loaded)
+        assert (200, [1]) == (send("quiet", waited()).status_code, loaded)

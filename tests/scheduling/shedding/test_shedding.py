@@ -1,0 +1,144 @@
+"""Load shedding on simulated servers with few threads: whom it protects, whom it spares, and when it ends."""
+
+from collections import Counter
+
+import pytest
+
+from ezthrottle_provider.api_keys import public_hash
+from tests.scenarios import Outcome, Process, Service, Summary, constant
+
+from .scenarios import FIRST_UNSEEN, NOTHING_SET, Scenario, check_nothing_is_rejected, check_protection, failures
+
+
+def flood(**options):
+    return Scenario(**options).add_quiet().add_connections("flood", 48)
+
+
+def with_weights(**weights):
+    customers = {
+        name: {"weight": weight, "key_hashes": [public_hash(name.encode())]} for name, weight in weights.items()
+    }
+    return {**NOTHING_SET, "customers": customers}
+
+
+def rejected(simulation, **period):
+    return Counter(request.sent.customer for request in simulation.select(**period) if request.reason)
+
+
+@pytest.mark.parametrize(("workers", "threads"), [(2, 1), (4, 1), (2, 2), (1, 4)])
+def test_quiet_customers_are_protected_and_the_work_goes_on(workers, threads):
+    assert "" == check_protection(flood(workers=workers, threads=threads))
+
+
+def test_control_without_shedding_they_are_not():
+    assert "times as long" in check_protection(flood(), {**NOTHING_SET, "shed_floods": False})
+
+
+def test_shedding_works_beside_a_fixed_limit():
+    assert "" == check_protection(flood(workers=1, threads=4), {**NOTHING_SET, "max_concurrent": 4})
+
+
+@pytest.mark.parametrize("flooders", [3, 6])
+def test_several_flooders_are_shed(flooders):
+    scenario = Scenario().add_quiet()
+    for number in range(flooders):
+        scenario.add_connections(f"flood {number}", 48 // flooders)
+    assert "" == check_protection(scenario)
+
+
+def test_a_scraper_with_many_addresses_is_shed_as_one():
+    scenario = Scenario().add_quiet()
+    for number in range(60):
+        scenario.add_connections(f"192.0.2.{number}", 1)
+    assert "" == check_protection(scenario)
+
+
+def test_one_flooding_address_does_not_cost_other_visitors_their_requests():
+    scenario = Scenario().add_quiet().add_arrivals(["192.0.2.1"], 0.02).add_connections("192.0.2.2", 48)
+    assert {"192.0.2.2"} == set(rejected(scenario.run()))
+
+
+def test_a_flood_of_few_but_slow_requests_is_shed():
+    scenario = Scenario(seconds=90.0).add_quiet(0.1).add_connections("exports", 24, work_s=constant(0.5))
+    ours, bare = (Summary.of(scenario.run(queue).select(path="/quiet", since_s=60.0)) for queue in (NOTHING_SET, None))
+    assert ours.median_s < bare.median_s / 3
+
+
+def test_a_flood_that_began_alone_is_shed_when_others_come():
+    scenario = Scenario(seconds=70.0).add_connections("flood", 48, since_s=0.0).add_quiet(since_s=30.0)
+    assert "" == check_protection(scenario)
+
+
+def test_a_customer_that_already_filled_the_workers_is_shed_once_its_queue_lasts():
+    scenario = flood(workers=2, work_s=0.1, seconds=150.0).add_connections("flood", 2, since_s=0.0)
+    assert "" == check_protection(scenario)
+
+
+def test_flooders_are_served_by_their_weights():
+    scenario = Scenario().add_quiet().add_connections("large", 24).add_connections("small", 24)
+    requests = scenario.run(with_weights(large=3, small=1)).select(since_s=30.0)
+    served = Counter(request.sent.customer for request in requests if request.outcome is Outcome.SERVED)
+    assert 2.0 < served["large"] / served["small"] < 4.0
+
+
+def test_a_customer_whose_weight_entitles_it_to_its_load_is_not_shed():
+    assert not rejected(flood().run(with_weights(flood=100)))
+
+
+def test_under_a_flood_too_large_to_shed_the_work_goes_on():
+    scenario = Scenario(workers=1, work_s=0.01, seconds=40.0).add_quiet().add_connections("flood", 300, refused_s=0.0)
+    simulation = scenario.run()
+    assert rejected(simulation)
+    assert simulation.useful_s(30.0, 40.0) >= 8.5
+
+
+HARMLESS = {
+    "a customer that is alone": Scenario().add_connections("flood", 48),
+    "a burst": Scenario().add_quiet().add_connections("large", 30, until_s=17.0),
+    "one large batch": Scenario(workers=1).add_quiet().add_connections("large", 200, most=200),
+    "a large customer that delays nobody": Scenario().add_quiet().add_connections("large", 5),
+    "equal customers": Scenario().add_connections("a", 24).add_connections("b", 24, since_s=30.0, until_s=40.0),
+    "a slow upstream": (
+        Scenario(changes={20.0: Service(speed=0.3), 35.0: Service()}).add_quiet().add_arrivals(["large"], 0.6)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_nothing_is_rejected_for(name):
+    assert "" == check_nothing_is_rejected(HARMLESS[name])
+
+
+def test_shedding_ends_when_the_others_have_left():
+    simulation = Scenario().add_quiet(until_s=30.0).add_connections("flood", 48).run()
+    assert rejected(simulation, until_s=30.0)
+    assert not rejected(simulation, since_s=42.0)
+
+
+def test_a_burst_after_the_end_of_a_flood_is_not_shed():
+    scenario = Scenario().add_quiet().add_connections("flood", 48, until_s=30.0)
+    simulation = scenario.add_connections("flood", 30, since_s=45.0, most=30).run()
+    assert rejected(simulation, until_s=30.0)
+    assert not rejected(simulation, since_s=31.0)
+
+
+def test_the_dashboard_and_the_alert_show_the_wait_and_who_causes_it(monkeypatch):
+    monkeypatch.setattr(Process, "is_monitored", True)
+    levels = {}
+    waits_s = {}
+    for sheds in (False, True):
+        scenario = flood(workers=1, threads=2)
+        scenario.seconds = 10.0  # so that the simulation stops during the flood
+        (provider,) = scenario.run({**with_weights(flood=1), "shed_floods": sheds}).providers
+        finding = provider.monitor.findings[0]
+        assert finding.text.startswith("flood sends far more than its share; requests wait about")
+        levels[sheds] = finding.level
+        waits_s[sheds] = provider.snapshot().within_share_wait_s
+
+    assert {False: "alarm", True: "notice"} == levels
+    assert waits_s[True] < 0.3 < 1.0 < waits_s[False]
+
+
+@pytest.mark.promise
+def test_at_most_one_in_a_hundred_calm_scenarios_has_a_rejection():
+    assert len(failures("calm", range(FIRST_UNSEEN, FIRST_UNSEEN + 200))) <= 2
