@@ -1,8 +1,9 @@
 """The noisy neighbour under locust, with nothing set, for Starlette, Django and Flask.
 
 The API works on 8 requests at once, as one with 8 database connections does; the middleware is not told so. Starlette
-runs on uvicorn, Django and Flask on gunicorn with 32 threads. The quiet customers' p95 after the flood's first 8 s is
-divided by that before the flood. The control is the same app without the middleware.
+runs on uvicorn, Django and Flask on gunicorn with 32 threads, and also ("-sync") on plain ``gunicorn --workers 4``.
+The quiet customers' p95 after the flood's first 8 s is divided by that before the flood.
+The control is the same app without the middleware.
 Locust's HTML reports are left in ``build/``.
 
     python -m loadtests.run_locust [--frameworks flask] [--flood-s 60]
@@ -28,7 +29,13 @@ __all__ = ["FULL", "Plan", "measure"]
 
 _HERE: Final = Path(__file__).resolve().parent
 _BUILD: Final = _HERE.parent / "build"
-_SERVERS: Final = {"starlette": "uvicorn-starlette", "django": "gthread-django", "flask": "gthread-flask"}
+_SERVERS: Final = {
+    "starlette": "uvicorn-starlette",
+    "django": "gthread-django",
+    "flask": "gthread-flask",
+    "django-sync": "sync-django",
+    "flask-sync": "sync-flask",
+}
 _COLUMNS: Final = ("Request Count", "Failure Count", "50%", "95%", "100%")  # of locust's statistics
 _PATH: Final = "/work?{30000-70000}"  # microseconds of work: the quiet customers use an eighth of the capacity
 _QUIET_KEYS: Final = ",".join(f"free-{number}" for number in range(1, 21))

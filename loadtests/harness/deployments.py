@@ -47,6 +47,8 @@ COMMANDS: Final[Mapping[str, str]] = {
 }
 _OTHER_COMMANDS: Final[Mapping[str, str]] = {
     "uvicorn-starlette": f"{_UVICORN} {_SITES}:starlette",
+    "sync-flask": f"{_GUNICORN} --workers 4 {_SITES}:flask()",
+    "sync-django": f"{_GUNICORN} --workers 4 {_SITES}:django_wsgi()",
     "uvicorn-pool": f"{_UVICORN} loadtests.harness.pools:asgi",
     "gthread-pool": f"{_GUNICORN} --worker-class gthread --threads {{threads}} loadtests.harness.pools:wsgi()",
 }
