@@ -33,9 +33,11 @@ _MIN_DRAIN_RATE: Final = 0.03  # seconds by which the wait falls in a second; th
 _HISTORY_REQUESTS: Final = 512  # from which the usual rates are taken
 _MIN_HISTORY_S: Final = 2.0  # a worker that starts during a flood must not take it for the usual rate
 
-_REJECTION_BUDGET: Final = 0.125  # seconds of rejecting for each second of serving
+_REJECTION_BUDGET: Final = 0.14  # seconds of rejecting for each second of serving
+_THREADED_COST: Final = 1.25  # a thread that rejects also keeps the others waiting for the GIL
 _OVERDUE_REQUESTS: Final = 3.5  # divided by the square root of the threads, as in the staffing rule of Erlang C
 _SERVICE_SPAN: Final = 32  # requests in the moving mean of the service time
+_OUTLIER: Final = 8.0  # times that mean
 _BEHIND: Final = 0.75  # of the flooders' mean service for their weight (rule 4)
 _DECAY: Final = 0.8  # of a flooder's counts, in each interval
 _MIN_OVERDUE: Final = 0.1  # the part of its requests below which a flooder is none any more
@@ -46,6 +48,7 @@ _MIN_PRESENCE_S: Final = 10.0
 _MAX_PRESENCE_S: Final = 120.0
 _PRESENCE_GAPS: Final = 3.0
 _FORGET_AFTER_S: Final = 10.0  # without a noticeable wait
+_DIP_S: Final = 3.0
 _REPORT_FOR_S: Final = 3.0
 
 
@@ -98,6 +101,8 @@ class _Flooders:
         return now - self._others_seen_at > self._presence_s
 
     def is_behind(self, flooder: _Flooder) -> bool:
+        if len(self.by_name) == 1:
+            return False
         served_s = sum(one.served_s for one in self.by_name.values())
         weight = sum(one.weight for one in self.by_name.values())
         return flooder.served_s / flooder.weight < _BEHIND * served_s / weight
@@ -150,6 +155,7 @@ class Shedder:
         self._budget_s = 0.0
         self._service_s = 0.0
         self._served = 0
+        self._stood_at = -inf  # when the queue was last found standing
         self._waited_at = -inf  # when a request that had waited was last seen
 
     def is_flooder(self, caller: Caller) -> bool:
@@ -175,12 +181,16 @@ class Shedder:
 
     def pay_for_rejection(self, spent_s: float) -> None:
         """Record how long a rejection has occupied its thread, including the server's work."""
+        if self.capacity.threads > 1:
+            spent_s *= _THREADED_COST
         self._budget_s -= spent_s
 
     def finish(self, caller: Caller, served_s: float) -> None:
         """Record for how long a request has occupied its thread."""
         self._served = min(self._served + 1, _SERVICE_SPAN)
-        self._service_s += (served_s - self._service_s) / self._served
+        # One request that was stuck must not make a long queue look short.
+        sample_s = min(served_s, _OUTLIER * self._service_s) if self._service_s else served_s
+        self._service_s += (sample_s - self._service_s) / self._served
         max_budget_s = max(NOTICEABLE_WAIT_S, self._service_s) * self.capacity.threads
         self._budget_s = min(self._budget_s + _REJECTION_BUDGET * served_s, max_budget_s)
 
@@ -232,7 +242,7 @@ class Shedder:
         if interval.is_complete(now):
             self._previous = interval
             self._current = Interval(now, arrived_at)
-            self._judge(interval)
+            self._judge(now, interval)
 
     def _start_watching(self, now: float, arrived_at: float) -> None:
         self.is_watching = True
@@ -240,9 +250,11 @@ class Shedder:
         self._current = self._previous = Interval(now, arrived_at)
         self._standing = _StandingQueue()
         self._flooders = _Flooders()
-        self._before_queue = tuple(self.history)
+        # If the queue has only dipped, the latest requests are part of it.
+        if now - self._stood_at > _DIP_S:
+            self._before_queue = tuple(self.history)
 
-    def _judge(self, interval: Interval) -> None:
+    def _judge(self, now: float, interval: Interval) -> None:
         """Update the flooders after an interval, and stop watching if there is neither a flooder nor a queue."""
         if self._flooders.by_name:
             self.history.clear()  # a flood must not become the usual rate
@@ -254,6 +266,7 @@ class Shedder:
             self.is_watching = bool(self._flooders.by_name)
             return
 
+        self._stood_at = now
         self._standing.add(interval)
         if len(self._standing.intervals) >= CONFIRMING_INTERVALS:
             evidence = FloodEvidence(tuple(self._standing.intervals), self.capacity)

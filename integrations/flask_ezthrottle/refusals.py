@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from http import HTTPStatus
 
-from flask import Response, after_this_request, current_app
+from flask import Flask, Response, after_this_request, current_app
 from werkzeug.exceptions import HTTPException, ServiceUnavailable, TooManyRequests
 
 from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED, Refusal
 
-__all__ = ["QueueFull", "ServiceFull", "to_exception"]
+__all__ = ["QueueFull", "ServiceFull", "has_error_handler", "to_exception", "to_response"]
 
 
 class QueueFull(TooManyRequests):
@@ -29,10 +29,24 @@ class ServiceFull(ServiceUnavailable):
     refusal: Refusal
 
 
+def has_error_handler(app: Flask, refusal: Refusal) -> bool:
+    """Return whether the app or any of its blueprints has an error handler that may apply to a refusal."""
+    for by_status in tuple(app.error_handler_spec.values()):
+        if by_status.get(refusal.status) or any(issubclass(HTTPException, kind) for kind in by_status.get(None, ())):
+            return True
+    # Subclasses, and extensions such as Flask-RESTful, replace these methods.
+    methods = ("handle_user_exception", "handle_http_exception")
+    return any(getattr(getattr(app, name), "__func__", None) is not getattr(Flask, name) for name in methods)
+
+
+def to_response(refusal: Refusal) -> Response:
+    """Return the default response for a refusal."""
+    return current_app.response_class([refusal.body], f"{refusal.status} {refusal.phrase}", refusal.text_headers())
+
+
 def to_exception(refusal: Refusal) -> HTTPException:
     """Return the exception for a refusal. The app's own error page gets the refusal's headers too (Retry-After)."""
-    headers = refusal.text_headers()
-    response = current_app.response_class([refusal.body], f"{refusal.status} {refusal.phrase}", headers)
+    response = to_response(refusal)
     if refusal is CLIENT_DISCONNECTED:
         return HTTPException(response=response)  # without a status of its own, so no error handler is called
     problem = json.loads(refusal.body)
@@ -42,8 +56,8 @@ def to_exception(refusal: Refusal) -> HTTPException:
 
     @after_this_request
     def add_headers(rendered: Response) -> Response:
-        if rendered is not response and rendered.status_code == refusal.status:
-            for name, value in headers:
+        if rendered.status_code == refusal.status:
+            for name, value in refusal.text_headers():
                 if name != "content-length":  # the length of the default body
                     rendered.headers.setdefault(name, value)
         return rendered

@@ -18,7 +18,9 @@ from .host import Hosting
 from .request_start import ProxyClocks, parse_request_start
 from .sockets import call_with_socket, seconds_since_last_data
 
-_RECHECK_EMPTY_S: Final = 0.1  # reading an accept queue costs as much as the rest of the middleware
+# Reading an accept queue costs as much as the rest of the middleware.
+_READ_EVERY_S: Final = 0.005
+_READ_EMPTY_EVERY_S: Final = 0.05
 _GAP_SPAN: Final = 32  # requests in the moving mean of the time between two
 
 
@@ -29,7 +31,9 @@ class ServerWait:
         self._hosting = hosting
         self._is_trusted_proxy = is_trusted_proxy
         self._proxy_clocks = ProxyClocks()
-        self._queue = QueueEstimate()
+        self._estimate = QueueEstimate()
+        self._queue_length = 0.0
+        self._read_queue_at = -inf
         self._can_read_queue = True
 
     def measure(self, now: float, environ: Mapping[str, Any]) -> float | None:
@@ -47,14 +51,16 @@ class ServerWait:
         server = self._hosting.server
         if server is None or server.queue_length is None or not self._can_read_queue:
             return None
-        if now < self._queue.empty_until:
-            return 0.0
-        try:
-            length = server.queue_length()
-        except (OSError, AttributeError):  # the system does not tell, or the server's internals have changed
-            self._can_read_queue = False
-            return None
-        return self._queue.wait_s(now, length)
+        if now >= self._read_queue_at:
+            try:
+                length = server.queue_length()
+            except (OSError, AttributeError):  # the system does not tell, or the server's internals have changed
+                self._can_read_queue = False
+                return None
+            is_calm = not length and not self._queue_length
+            self._read_queue_at = now + (_READ_EMPTY_EVERY_S if is_calm else _READ_EVERY_S)
+            self._queue_length = length
+        return self._estimate.wait_s(now, self._queue_length)
 
     def _from_header(self, now: float, environ: Mapping[str, Any]) -> float | None:
         # Werkzeug's ProxyFix replaces the proxy's address with the client's.
@@ -72,7 +78,6 @@ class QueueEstimate:
     """Estimates a wait by Little's law: the length of the queue, times the gap between two requests that leave it."""
 
     def __init__(self) -> None:
-        self.empty_until = -inf  # until then the queue may be assumed to be empty
         self._began_at: float | None = None  # since when it has not been empty
         self._last_at = -inf  # when it was last not empty
         self._gap_s = 0.0
@@ -82,8 +87,6 @@ class QueueEstimate:
         """Return the wait of a request behind which ``length`` others wait for this process."""
         if not length:
             self._began_at = None
-            if now - self._last_at > 1.0:
-                self.empty_until = now + _RECHECK_EMPTY_S
             return 0.0
 
         if self._began_at is None:

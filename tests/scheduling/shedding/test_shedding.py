@@ -74,6 +74,12 @@ def test_a_customer_that_already_filled_the_workers_is_shed_once_its_queue_lasts
     assert "" == check_protection(scenario)
 
 
+def test_a_pause_does_not_make_a_flood_usual():
+    scenario = Scenario(seconds=80.0).add_connections("flood", 48, since_s=0.0, until_s=30.0)
+    scenario.add_connections("flood", 2, since_s=30.0).add_connections("flood", 46, since_s=32.0)
+    assert "" == check_protection(scenario.add_quiet(since_s=35.0))
+
+
 def test_flooders_are_served_by_their_weights():
     scenario = Scenario().add_quiet().add_connections("large", 24).add_connections("small", 24)
     requests = scenario.run(with_weights(large=3, small=1)).select(since_s=30.0)
