@@ -143,7 +143,7 @@ class FloodEvidence:
         """Return whether a customer has far more requests waiting than its share (rule 1)."""
         capacity = self._capacity
         waiting = self.customers[name].waited_s / self._length_s * capacity.processes
-        own_threads = self._share_of(name) * capacity.threads * capacity.processes
+        own_threads = self.share_of(name) * capacity.threads * capacity.processes
         return waiting >= max(_MIN_PILE, _PILE_PER_THREAD * own_threads)
 
     def flooders(self, usual_rates: Mapping[str, float]) -> list[str]:
@@ -159,13 +159,13 @@ class FloodEvidence:
         surging = [name for name in suspects if self._is_surging(name, usual_rates.get(name, 0.0))]
         return [name for name in surging if self._has_victim(name)]
 
-    def _share_of(self, name: str) -> float:
+    def share_of(self, name: str) -> float:
         if name == UNVERIFIED:
             return self._capacity.unverified_share
         return self.customers[name].weight / self._total_weight
 
     def _is_above_share(self, name: str) -> bool:
-        return self.customers[name].served_s > self._share_of(name) * self.total.served_s
+        return self.customers[name].served_s > self.share_of(name) * self.total.served_s
 
     def _is_surging(self, name: str, usual_rate: float) -> bool:
         # Where intervals have few requests, a flooder may be missing from some, so they are also taken in groups.

@@ -8,7 +8,7 @@ Rule 2: a request is rejected only if it is *overdue*: it has waited longer than
 remains, and no worker idles.
 Rule 3: rejecting has a budget, a fixed part of the time spent serving. Under a flood that is too large for it the
 protection fades, but the work goes on.
-Rule 4: among several flooders, one that is being served less than its weight entitles it to is not rejected.
+Rule 4: a flooder is not rejected while it is served less than its share, or less for its weight than another flooder.
 Rule 5: a customer stops being a flooder when few of its requests are overdue. That others have stopped waiting is no
 sign of an end, because shedding has caused it.
 """
@@ -38,7 +38,7 @@ _THREADED_COST: Final = 1.25  # a thread that rejects also keeps the others wait
 _OVERDUE_REQUESTS: Final = 3.5  # divided by the square root of the threads, as in the staffing rule of Erlang C
 _SERVICE_SPAN: Final = 32  # requests in the moving mean of the service time
 _OUTLIER: Final = 8.0  # times that mean
-_BEHIND: Final = 0.75  # of the flooders' mean service for their weight (rule 4)
+_BEHIND: Final = 0.75  # of what rule 4 entitles a flooder to; a smaller shortfall is chance
 _DECAY: Final = 0.8  # of a flooder's counts, in each interval
 _MIN_OVERDUE: Final = 0.1  # the part of its requests below which a flooder is none any more
 _MAX_FLOODERS: Final = 64
@@ -67,9 +67,11 @@ class _Flooder:
     """The decaying counts of a customer whose requests may be rejected."""
 
     weight: float
+    share: float  # of the worker's time
     requests: float = 0.0
     overdue: float = 0.0
     served_s: float = 0.0
+    all_served_s: float = 0.0  # of all customers, since it was found
 
 
 class _Flooders:
@@ -80,9 +82,9 @@ class _Flooders:
         self._others_seen_at = -inf
         self._presence_s = _MIN_PRESENCE_S
 
-    def add(self, name: str, weight: float) -> None:
+    def add(self, name: str, weight: float, share: float) -> None:
         if name not in self.by_name and len(self.by_name) < _MAX_FLOODERS:
-            self.by_name[name] = _Flooder(weight)
+            self.by_name[name] = _Flooder(weight, share)
 
     def find(self, caller: Caller) -> _Flooder | None:
         flooder = self.by_name.get(caller.account)
@@ -100,12 +102,18 @@ class _Flooders:
     def are_alone(self, now: float) -> bool:
         return now - self._others_seen_at > self._presence_s
 
+    def note_served(self, caller: Caller, served_s: float) -> None:
+        own = self.find(caller)
+        if own is not None:
+            own.served_s += served_s
+        for flooder in self.by_name.values():
+            flooder.all_served_s += served_s
+
     def is_behind(self, flooder: _Flooder) -> bool:
-        if len(self.by_name) == 1:
-            return False
-        served_s = sum(one.served_s for one in self.by_name.values())
-        weight = sum(one.weight for one in self.by_name.values())
-        return flooder.served_s / flooder.weight < _BEHIND * served_s / weight
+        due_s = flooder.share * flooder.all_served_s
+        for other in self.by_name.values():
+            due_s = max(due_s, other.served_s / other.weight * flooder.weight)
+        return flooder.served_s < _BEHIND * due_s
 
     def end_interval(self) -> None:
         for name, flooder in tuple(self.by_name.items()):
@@ -114,6 +122,7 @@ class _Flooders:
             flooder.requests *= _DECAY
             flooder.overdue *= _DECAY
             flooder.served_s *= _DECAY
+            flooder.all_served_s *= _DECAY
 
 
 class _StandingQueue:
@@ -197,9 +206,7 @@ class Shedder:
         for usage in self._current.sums_for(caller.account, caller.limits.weight, is_verified=caller.verified):
             usage.served += 1
             usage.served_s += served_s
-        flooder = self._flooders.find(caller)
-        if flooder is not None:
-            flooder.served_s += served_s
+        self._flooders.note_served(caller, served_s)
 
     def backlog(self, now: float) -> ServerBacklog:
         """Describe the last seconds."""
@@ -271,7 +278,7 @@ class Shedder:
         if len(self._standing.intervals) >= CONFIRMING_INTERVALS:
             evidence = FloodEvidence(tuple(self._standing.intervals), self.capacity)
             for name in evidence.flooders(self._usual_rates()):
-                self._flooders.add(name, evidence.customers[name].weight)
+                self._flooders.add(name, evidence.customers[name].weight, evidence.share_of(name))
 
     def _usual_rates(self) -> dict[str, float]:
         """Return each customer's requests per second before the queue began; none once it is lasting."""

@@ -87,6 +87,14 @@ def test_flooders_are_served_by_their_weights():
     assert 2.0 < served["large"] / served["small"] < 4.0
 
 
+def test_a_flooder_keeps_its_share_while_others_keep_the_queue_long():
+    scenario = flood()
+    for number in range(10):
+        scenario.add_connections(f"busy {number}", 2, since_s=25.0)
+    simulation = scenario.run()
+    assert Summary.of(simulation.select(customer="flood", since_s=35.0)).served * scenario.work_s > 25.0 * 4 / 15
+
+
 def test_a_customer_whose_weight_entitles_it_to_its_load_is_not_shed():
     assert not rejected(flood().run(with_weights(flood=100)))
 
