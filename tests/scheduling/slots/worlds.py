@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from math import ceil, exp, log
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from tests.scenarios import (
@@ -34,6 +35,7 @@ FIRST_UNSEEN = 200_000
 SLOWDOWNS = ("swings", "stall", "slower", "cold", "upstream")
 CONDITIONS = ("steady", *SLOWDOWNS, "ramp", "cron", "batch", "calls", "polls")
 NOTHING_SET = {"trust_keys": True}
+_AFTER_RESTART_S = 8.0
 _DRAIN_S = 40.0  # after the last request has been sent
 
 
@@ -57,6 +59,7 @@ class World:
     notes: list[str]
     traffic: list = field(default_factory=list)
     changes: dict[float, Service] = field(default_factory=dict)
+    restarts: list[tuple[float, int]] = field(default_factory=list)  # (time, process)
     judged_from_s: float = 0.0
     event_at_s: float = 0.0  # when the condition begins
 
@@ -92,8 +95,11 @@ class World:
 
     def run(self, queue) -> Simulation:
         options = {"processes": self.processes, "threads": self.threads, "changes": self.changes, "seed": self.seed}
-        simulation = Simulation(self.service, self.traffic, queue=queue, **options)
-        simulation.run(self.seconds + _DRAIN_S)
+        options |= {"restarts": self.restarts, "phase_s": Random(f"clock {self.seed}").uniform(0.0, 1024.0)}
+        with TemporaryDirectory() as state_dir:
+            queue = None if queue is None else {**queue, "state_dir": state_dir}
+            simulation = Simulation(self.service, self.traffic, queue=queue, **options)
+            simulation.run(self.seconds + _DRAIN_S)
         return simulation
 
 
@@ -235,12 +241,12 @@ def draw_surge(seed) -> World:
     return world
 
 
-def draw_flood(seed, since_s=30.0) -> World:
+def draw_flood(seed, since_s=30.0, delay_s=0.0) -> World:
     """One or two customers flood the service; five small ones are judged once the first wave could have ended twice."""
     world, random = _draw_service(seed), Random(f"flood {seed}")
     is_open, count, was_large = random.random() < 0.4, random.choice([1, 1, 1, 2]), random.random() < 0.25
     size = _log_uniform(random, 1.5, 4.0) if is_open else _log_uniform(random, 4.0, 20.0)  # times the capacity
-    world.judged_from_s = since_s + max(15.0, (10.0 + 2.0 * size * (1 + 2 * is_open)) * world.slowest_s)
+    world.judged_from_s = since_s + delay_s + max(15.0, (10.0 + 2.0 * size * (1 + 2 * is_open)) * world.slowest_s)
     world.seconds = world.judged_from_s + max(30.0, 20.0 * world.slowest_s)
     if was_large:  # half of the usual traffic is its own
         world.customers += ["flood 0"] * len(world.customers)
@@ -255,16 +261,92 @@ def draw_flood(seed, since_s=30.0) -> World:
         else ClosedLoop(customer=f"flood {n}", number=round(size * capacity / count), refused_s=1.0, **same)
         for n in range(count)
     ]
+    _add_small_customers(world)
+    return world
+
+
+def _add_small_customers(world, since_s=0.0) -> None:
     world.traffic.append(
         Arrivals(
             customers=[f"small {n}" for n in range(5)],
-            per_s=min(capacity, 30) / 12 / world.work_s,
+            per_s=min(world.service.capacity, 30) / 12 / world.work_s,
             work_s=lognormal(world.work_s, 0.2),
             path="/small",
             patience_s=constant(world.timeout_s),
+            since_s=since_s,
             until_s=world.seconds,
         )
     )
+
+
+def draw_reload(seed) -> World:
+    """All workers are replaced at once, at the time from which the same flood is judged without a reload."""
+    world = draw_flood(seed, delay_s=_AFTER_RESTART_S)
+    world.restarts = [(world.judged_from_s - _AFTER_RESTART_S, number) for number in range(world.processes)]
+    return world
+
+
+def draw_rolling_deploy(seed) -> World:
+    """The workers are replaced one after another, 5 s apart."""
+    world = draw_reload(seed)
+    world.restarts = [(at_s + 5.0 * number, number) for at_s, number in world.restarts]
+    return world
+
+
+def draw_recycled(seed) -> World:
+    """Each worker is replaced every 20 to 60 s, before the flood and during it, as with gunicorn's --max-requests."""
+    world = draw_flood(seed, delay_s=_AFTER_RESTART_S)
+    random = Random(f"recycled {seed}")
+    for number in range(world.processes):
+        at_s = 0.0
+        while (at_s := at_s + random.uniform(20.0, 60.0)) < world.seconds:
+            world.restarts.append((at_s, number))
+    return world
+
+
+def draw_night(seed) -> World:
+    """A flood begins after the other customers have left. They return 100 s later."""
+    world = _draw_service(seed)
+    world.condition = "steady"
+    morning_s = 200.0
+    _add_growing_flood(world, since_s=100.0, ramp_s=0.0, present_from_s=morning_s)
+    world.add_load(world.load, 0.0, 30.0)
+    world.add_load(world.load, morning_s)
+    _add_small_customers(world, morning_s)
+    return world
+
+
+def draw_ramp(seed) -> World:
+    """A flood grows by one connection at a time, for two to five minutes."""
+    world = _draw_service(seed)
+    ramp_s = Random(f"ramp {seed}").uniform(120.0, 300.0)
+    _add_growing_flood(world, since_s=30.0, ramp_s=ramp_s, present_from_s=30.0 + ramp_s)
+    _add_condition(world)
+    _add_small_customers(world)
+    return world
+
+
+def _add_growing_flood(world, *, since_s, ramp_s, present_from_s) -> None:
+    """Add a flood of 4 to 10 times the capacity. From ``present_from_s`` it is complete, and the others are there."""
+    size = _log_uniform(Random(f"size {world.seed}"), 4.0, 10.0)
+    world.notes.append(f"closed x{size:.1f}")
+    world.judged_from_s = present_from_s + max(30.0, (10.0 + 2.0 * size) * world.slowest_s)
+    world.seconds = world.judged_from_s + max(30.0, 20.0 * world.slowest_s)
+
+    connections = round(size * world.service.capacity)
+    same = {"work_s": world.routes["/a"][1], "path": "/a", "refused_s": 1.0, "until_s": world.seconds}
+    for number in range(connections):
+        begins_at_s = since_s + ramp_s * number / connections
+        world.traffic.append(ClosedLoop(customer="flood 0", number=1, since_s=begins_at_s, **same))
+
+
+def draw_large(seed) -> World:
+    """For ten minutes, one customer uses most of a service that has room for it."""
+    world = _draw_service(seed)
+    world.condition = "steady"
+    world.seconds = 600.0
+    world.add_load(0.15)
+    _add_batch(world, "large", 0.65, Random(f"large {seed}").choice([0.0, 30.0]))
     return world
 
 
@@ -334,12 +416,25 @@ def judge_goodput(world, queue) -> Verdict:
     return Verdict(useful >= 0.7, 0.0, f"useful work {useful:.2f}")
 
 
+def judge_large_customer(world, queue) -> Verdict:
+    """The large customer gets 0.95 of the responses that it gets without the queue, and no rejection."""
+    ours, twin = (Summary.of(world.run(options).select(customer="large")) for options in (queue, None))
+    kept = ours.served / twin.served
+    return Verdict(kept >= 0.95 and not ours.refused, 0.0, f"work {kept:.2f}, {sum(ours.refused.values())} rejected")
+
+
 KINDS = {
     "calm": (draw_calm, judge_harm),
     "surge": (draw_surge, judge_harm),
     "flood": (draw_flood, judge_protection),
     "start": (partial(draw_flood, since_s=0.0), judge_protection),
     "crowd": (draw_crowd, judge_goodput),
+    "reload": (draw_reload, judge_protection),
+    "rolling": (draw_rolling_deploy, judge_protection),
+    "recycled": (draw_recycled, judge_protection),
+    "night": (draw_night, judge_protection),
+    "ramp": (draw_ramp, judge_protection),
+    "large": (draw_large, judge_large_customer),
 }
 
 
