@@ -1,0 +1,99 @@
+"""Tells the other workers about a flood that this one limits, and joins them in limiting one that it has missed.
+
+That happens in a background thread, and only while a pool with an adaptive limit is busy.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import time
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from ezthrottle_provider.monitor.background import BackgroundWorker
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, Pool
+from ezthrottle_provider.scheduling.flood_reports import FloodReport, apply_report, describe_flood, should_join
+from ezthrottle_provider.sharing.flood_board import FloodBoard, Posting, encode_posting, parse_posting
+
+from .gate import Gate
+
+_READ_EVERY_S: Final = 0.5
+_POST_EVERY_S: Final = 3.0  # by any of the workers
+_BUSY_REQUESTS: Final = 3  # that run or wait
+# Old workers still load the service for a while, which a new one cannot see. So long, it keeps to the report.
+_FOLLOW_FOR_S: Final = 8.0
+# A report that a worker has overruled expires before that worker joins again.
+_JOIN_EVERY_S: Final = 40.0
+
+_log = logging.getLogger("ezthrottle_provider")
+
+
+class FloodSharing:
+    """Exchanges reports through a ``FloodBoard``. ``on_error`` gets the exceptions of the background thread."""
+
+    def __init__(self, gate: Gate, board: FloodBoard, *, on_error: Callable[[Exception], None]) -> None:
+        self._gate = gate
+        self._board = board
+        self._on_error = on_error
+        self._token = secrets.token_hex(4)
+        self._read_at = -inf
+        self._joined_at: dict[str, float] = {}  # by pool
+        self._followed: dict[str, FloodReport] = {}
+        self._has_warned = False
+        self._background = BackgroundWorker(self._exchange, name="ezthrottle-floods")
+
+    def on_tick(self, now: float) -> None:
+        if now < self._read_at or not self._busy_pools():
+            return
+        self._read_at = now + _READ_EVERY_S
+        if self._gate.clock is time.monotonic:
+            self._background.wake()
+        else:  # a fake clock may advance a long way before the thread runs
+            self._exchange()
+
+    def _busy_pools(self) -> list[Pool]:
+        if self._gate.shadow is not None:  # a dry run measures no limit
+            return []
+        pools = tuple(self._gate.scheduler.pools.values())
+        automatic = [pool for pool in pools if pool.adaptive is not None and pool.name != UNENFORCED_POOL]
+        return [pool for pool in automatic if pool.in_flight + pool.waiting >= _BUSY_REQUESTS]
+
+    def _exchange(self) -> None:
+        try:
+            for pool in self._busy_pools():
+                self._exchange_for(pool)
+        except OSError as error:
+            if not self._has_warned:
+                self._has_warned = True
+                _log.warning("other workers cannot be told about a flood (%s): set state_dir", error.strerror)
+        except Exception as error:  # else a new thread would print the same traceback twice a second
+            self._on_error(error)
+
+    def _exchange_for(self, pool: Pool) -> None:
+        gate = self._gate
+        now = gate.clock()
+        unix_time = time.time() if gate.clock is time.monotonic else now
+        worker = f"{self._token}-{os.getpid()}"  # forked workers have the same token
+        since_joining_s = now - self._joined_at.get(pool.name, -inf)
+        if since_joining_s < _FOLLOW_FOR_S:
+            with gate.lock:
+                apply_report(now, pool, self._followed[pool.name])
+            return
+
+        posting = parse_posting(self._board.read(pool.name), unix_time)
+        if posting is not None and posting.worker != worker and since_joining_s >= _JOIN_EVERY_S:
+            with gate.lock:
+                if should_join(pool, posting.report):
+                    self._joined_at[pool.name] = now
+                    self._followed[pool.name] = posting.report
+                    apply_report(now, pool, posting.report)
+                    return
+
+        if posting is None or unix_time - posting.at >= _POST_EVERY_S:
+            with gate.lock:
+                report = describe_flood(pool)
+            if report is not None:
+                self._board.write(pool.name, encode_posting(Posting(unix_time, worker, report)))

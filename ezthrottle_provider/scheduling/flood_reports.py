@@ -1,0 +1,137 @@
+"""What a worker has learned while it limits a flood, in a form from which another worker can start.
+
+A worker that starts during a flood has never seen the service unloaded, so it would take the flood for normal. A report
+gives it the baselines and the window. The report is only a hint, because a deploy may have changed the app's speed:
+
+1. It is used only if the customers that it names are in this worker too, on a route that it names.
+2. Its baselines count like a few requests, so the next probes overrule them.
+3. After some seconds the worker adjusts and lifts the window by its own measurements.
+
+Customers and routes appear as digests, so a report names nobody.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from hashlib import blake2b
+from itertools import islice
+from typing import Final
+
+from .callers import Caller
+from .flows import Ticket
+from .latency_baseline import LogMean, RouteLatency
+from .pools import Pool
+
+MAX_FLOODERS: Final = 8
+MAX_ROUTES: Final = 16
+
+_MAX_INSPECTED: Final = 200  # running requests
+_HINT_REQUESTS: Final = 8.0
+_TOO_WIDE: Final = 1.5  # a window this much wider than the reported one rests on flooded baselines
+
+
+@dataclass(frozen=True, slots=True)
+class RouteBaseline:
+    """The logarithms of a route's unloaded latency and concurrency, and the variance of the former."""
+
+    latency: float
+    concurrency: float
+    variance: float
+
+
+@dataclass(frozen=True, slots=True)
+class FloodReport:
+    flooders: list[str]
+    routes: dict[str, RouteBaseline]
+    window: float
+    usual_running: float
+    evidence: tuple[LogMean, LogMean]
+
+
+def describe_flood(pool: Pool) -> FloodReport | None:
+    """Return a report if the pool's adaptive limit has been holding customers back for some seconds."""
+    adaptive = pool.adaptive
+    if adaptive is None or not adaptive.is_confirmed or not pool.waiting:
+        return None
+
+    flooders: Counter[str] = Counter()
+    for ticket in islice(pool.running, _MAX_INSPECTED):
+        waiting = ticket.flow.customer.waiting
+        if waiting and ticket.run is not None and ticket.run.is_excess:
+            flooders[_digest_of_customer(ticket.caller)] = waiting
+
+    limited = [name for name, route in adaptive.routes.items() if route.is_limited and route.baseline.weight]
+    limited.sort(key=lambda name: adaptive.routes[name].running, reverse=True)
+    if not flooders or not limited:
+        return None
+    return FloodReport(
+        flooders=[name for name, _ in flooders.most_common(MAX_FLOODERS)],
+        routes={_digest(name): _baseline_of(adaptive.routes[name]) for name in limited[:MAX_ROUTES]},
+        window=adaptive.window,
+        usual_running=adaptive.usual_running,
+        evidence=adaptive.evidence,
+    )
+
+
+def should_join(pool: Pool, report: FloodReport) -> bool:
+    """Return whether a reported flood is in this pool too, and not yet contained."""
+    adaptive = pool.adaptive
+    if adaptive is None or adaptive.is_single_tenant:
+        return False
+    flood = _running_flood(pool, report)
+    if not any(_digest(ticket.request_class.route) in report.routes for ticket in flood):
+        return False
+    if adaptive.lacks_calm_past:
+        return True
+
+    flooders = {ticket.flow.customer for ticket in flood}
+    fills_window = sum(flow.in_flight + flow.waiting for flow in flooders) >= report.window
+    return fills_window and adaptive.window > _TOO_WIDE * report.window
+
+
+def apply_report(now: float, pool: Pool, report: FloodReport) -> None:
+    """Take the window and the baselines from a report, and treat its flooders' requests as excess."""
+    adaptive = pool.adaptive
+    if adaptive is None:
+        return
+    for ticket in _running_flood(pool, report):
+        if ticket.run is not None:
+            adaptive.mark_as_flood(ticket.run)
+
+    routes = set()
+    for name, route in adaptive.routes.items():
+        reported = report.routes.get(_digest(name))
+        if reported is not None:
+            routes.add(route)
+            _lower_baseline(route, reported)
+    if routes:
+        adaptive.join(now, routes, window=report.window, usual_running=report.usual_running, evidence=report.evidence)
+        pool.update_fast_path()
+
+
+def _running_flood(pool: Pool, report: FloodReport) -> list[Ticket]:
+    pool.charge_pending()
+    running = islice(pool.running, _MAX_INSPECTED)
+    return [ticket for ticket in running if _digest_of_customer(ticket.caller) in report.flooders]
+
+
+def _lower_baseline(route: RouteLatency, reported: RouteBaseline) -> None:
+    if route.baseline.weight < _HINT_REQUESTS or reported.latency < route.baseline.latency:
+        route.baseline = LogMean(_HINT_REQUESTS, reported.latency, reported.concurrency)
+        route.variance = reported.variance
+        route.samples = max(route.samples, int(_HINT_REQUESTS))
+        route.last_latency = route.last_latency or reported.latency
+
+
+def _baseline_of(route: RouteLatency) -> RouteBaseline:
+    return RouteBaseline(route.baseline.latency, route.baseline.concurrency, route.variance)
+
+
+def _digest_of_customer(caller: Caller) -> str:
+    # Without a configured secret, each worker has another hash for the same key.
+    return _digest(caller.rollout_name or caller.customer)
+
+
+def _digest(name: str) -> str:
+    return blake2b(name.encode(errors="replace"), digest_size=8).hexdigest()
