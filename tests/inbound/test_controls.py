@@ -4,6 +4,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import time
 from contextlib import closing
 from uuid import uuid4
 
@@ -68,6 +69,33 @@ def test_a_full_store_skips_only_what_has_no_room(store_server, names, client, c
     assert 1_000 == sum(name.startswith("pause/") for name in found)
     assert {"limits/acme", "pause/id:late"} == found.keys() & {"limits/acme", "pause/id:late", "pause/id:0"}
     assert ["Redis has no room for 2 pauses"] == [message[:30] for message in caplog.messages]
+
+
+def limits_of_a_later_worker(names, client):
+    time.sleep(0.01)  # revisions are milliseconds
+    provider = Provider()
+    ControlStore(names, on_limits=provider.controls.apply_remote_limits).sync(client)
+    return {name: (entry.rps, entry.weight) for name, entry in provider.config.customers.items()}
+
+
+@pytest.mark.parametrize("end", [Provider.reload, lambda provider: provider.limit("acme")], ids=["reload", "removal"])
+def test_all_limits_of_a_customer_reach_later_workers_until_they_end(end, store_server, names, client):
+    options = {"redis_url": store_server.url, "secret": "s" * 32, "namespace": names.namespace}
+    with closing(Provider(**options)) as first, closing(Provider(**options)) as second:
+        first.limit("acme", rps=5)
+        second.limit("acme", weight=2)
+        assert {"acme": (5, 2)} == limits_of_a_later_worker(names, client)
+
+        end(second)
+        second.controls.send_changes()
+        assert {} == limits_of_a_later_worker(names, client)
+
+
+def test_limits_that_an_older_release_has_left_or_removed_do_not_come_back(store_server, names, client):
+    changes = {"limits/left": '1 {"rps":1}', "lasting/removed": '2 {"rps":1}', "limits/removed": "3 {}", "revision": 3}
+    with redis.Redis.from_url(store_server.url) as connection:
+        connection.hset(names.key("changes"), mapping=changes)
+    assert {} == limits_of_a_later_worker(names, client)
 
 
 def test_off_and_forget_get_through_a_full_store(store_server, names, client):
