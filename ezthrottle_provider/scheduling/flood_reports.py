@@ -20,8 +20,9 @@ from typing import Final
 
 from .callers import Caller
 from .flows import Ticket
-from .latency_baseline import LogMean, RouteLatency
+from .latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
 from .pools import Pool
+from .window import Slowdown
 
 MAX_FLOODERS: Final = 8
 MAX_ROUTES: Final = 16
@@ -46,7 +47,7 @@ class FloodReport:
     routes: dict[str, RouteBaseline]
     window: float
     usual_running: float
-    evidence: tuple[LogMean, LogMean]
+    evidence: Slowdown
 
 
 def describe_flood(pool: Pool) -> FloodReport | None:
@@ -68,16 +69,16 @@ def describe_flood(pool: Pool) -> FloodReport | None:
     return FloodReport(
         flooders=[name for name, _ in flooders.most_common(MAX_FLOODERS)],
         routes={_digest(name): _baseline_of(adaptive.routes[name]) for name in limited[:MAX_ROUTES]},
-        window=adaptive.window,
-        usual_running=adaptive.usual_running,
-        evidence=adaptive.evidence,
+        window=adaptive.window.size,
+        usual_running=adaptive.usual.running,
+        evidence=adaptive.window.evidence,
     )
 
 
 def should_join(pool: Pool, report: FloodReport) -> bool:
     """Return whether a reported flood is in this pool too, and not yet contained."""
     adaptive = pool.adaptive
-    if adaptive is None or adaptive.is_single_tenant:
+    if adaptive is None or adaptive.surges.single_tenant:
         return False
     flood = _running_flood(pool, report)
     if not any(_digest(ticket.request_class.route) in report.routes for ticket in flood):
@@ -87,7 +88,19 @@ def should_join(pool: Pool, report: FloodReport) -> bool:
 
     flooders = {ticket.flow.customer for ticket in flood}
     fills_window = sum(flow.in_flight + flow.waiting for flow in flooders) >= report.window
-    return fills_window and adaptive.window > _TOO_WIDE * report.window
+    is_too_wide = adaptive.window.size > _TOO_WIDE * report.window
+    return fills_window and is_too_wide and _are_others_slow(adaptive.routes, report)
+
+
+def _are_others_slow(routes: dict[str, RouteLatency], report: FloodReport) -> bool:
+    """Return whether customers without a surge are slower here than the report's baselines."""
+    for name, route in routes.items():
+        reported = report.routes.get(_digest(name))
+        if reported is not None and route.bystanders.weight:
+            slowdown = route.bystanders.latency - reported.latency
+            if slowdown > 2 * MIN_SLOWDOWN:
+                return True
+    return False
 
 
 def apply_report(now: float, pool: Pool, report: FloodReport) -> None:
@@ -95,9 +108,7 @@ def apply_report(now: float, pool: Pool, report: FloodReport) -> None:
     adaptive = pool.adaptive
     if adaptive is None:
         return
-    for ticket in _running_flood(pool, report):
-        if ticket.run is not None:
-            adaptive.mark_as_flood(ticket.run)
+    flood = [ticket.run for ticket in _running_flood(pool, report) if ticket.run is not None]
 
     routes = set()
     for name, route in adaptive.routes.items():
@@ -106,7 +117,9 @@ def apply_report(now: float, pool: Pool, report: FloodReport) -> None:
             routes.add(route)
             _lower_baseline(route, reported)
     if routes:
-        adaptive.join(now, routes, window=report.window, usual_running=report.usual_running, evidence=report.evidence)
+        adaptive.impose(
+            now, flood, routes, size=report.window, usual_running=report.usual_running, evidence=report.evidence
+        )
         pool.update_fast_path()
 
 

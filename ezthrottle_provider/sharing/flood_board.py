@@ -95,7 +95,8 @@ def _is_plausible(report: FloodReport) -> bool:
         return False
 
     routes = report.routes.values()
-    logarithms = [value for mean in report.evidence for value in (mean.latency, mean.concurrency)]
+    means = (report.evidence.loaded, report.evidence.unloaded)
+    logarithms = [value for mean in means for value in (mean.latency, mean.concurrency)]
     logarithms += [value for route in routes for value in (route.latency, route.concurrency)]
     has_variances = all(0.0 <= route.variance < _MAX_LOGARITHM for route in routes)
     return has_variances and all(abs(value) < _MAX_LOGARITHM for value in logarithms)

@@ -577,7 +577,7 @@ def limited(house, window):
     """Give the adaptive limit of a house a window; return its scheduler."""
     scheduler = house.provider.gate.scheduler
     adaptive = scheduler.pools["default"].adaptive
-    adaptive.state, adaptive.window = LimitState.LIMITED, float(window)
+    adaptive.state, adaptive.window.size = LimitState.LIMITED, float(window)
     house.provider.update(max_wait=5.0)  # a reload looks anew, too
     return scheduler
 

@@ -1,0 +1,254 @@
+"""Finds a flood that has become usual, because it began at night or grew slowly.
+
+No comparison with the recent past shows such a flood. An *experiment* does: for a moment, the largest customers (the
+*suspects*) may run only a quarter as many requests. If requests then get faster, the service was saturated.
+
+1. An experiment needs a reason, since it delays the suspects (``Suspicion``), and other customers who would gain.
+2. It begins at a round time of the wall clock, so that all workers cut together.
+3. It delays only the suspects, and rejects nothing. A futile one changes nothing but the time until the next.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from math import exp, inf, log, sqrt
+from statistics import fmean
+from typing import Final
+
+from .latency_baseline import BASELINE_REQUESTS, LogMean, RouteLatency
+
+_MAX_SUSPECTS: Final = 3
+_SUSPECT_RUNNING: Final = 6.0  # in all workers together; a browser has six connections
+_MIN_SUSPECT_RUNNING: Final = 3.0  # in one worker
+_SUSPECT_SHARE: Final = 0.2  # of the running requests, for all suspects together
+_PEER_FRACTION: Final = 0.4  # a customer with this part of the largest one's requests is a suspect too
+
+_SUSPICIOUS_SLOWDOWN: Final = log(2.0)
+_LASTING_S: Final = 40.0  # most slowdowns that have other causes end sooner
+_FIRST_PERIOD_S: Final = 8.0
+_BACKOFF: Final = 4.0
+_MAX_PERIOD_S: Final = 512.0
+_REST_FACTOR: Final = 10.0  # the shortest pause after a futile experiment, in its lengths
+_PRESENT_S: Final = 10.0
+# Others who are this much faster than the suspects do not wait behind them.
+_MAX_LATENCY_RATIO: Final = log(10.0)
+_MAX_RATIO_ON_ROUTE: Final = log(2.5)
+
+_CUT_FRACTION: Final = 0.25
+_MIN_GAIN: Final = log(1.4)
+_NO_GAIN: Final = log(1.1)  # a gain between the two may still grow, as the queue in the service drains
+_PROOF_ERRORS: Final = 3.0  # standard errors; the test is repeated at each tick
+_MIN_SAMPLES: Final = 8
+_MIN_GROUP_SAMPLES: Final = 3
+_MAX_SAMPLES: Final = 128
+_MAX_LATENCIES: Final = 6.0  # the longest experiment, in the suspects' latencies
+_MIN_LENGTH_S: Final = 3.0  # time for some requests of the others
+_MAX_LENGTH_S: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """A finished request."""
+
+    customer: str
+    route: RouteLatency
+    began_at: float
+    latency: float  # the logarithm
+
+
+class ExperimentResult(enum.Enum):
+    UNDECIDED = 0
+    FLOOD = 1
+    FUTILE = 2
+
+
+class Experiment:
+    """One cut of the suspects' concurrency. ``suspects`` has the number of running requests of each."""
+
+    def __init__(self, now: float, suspects: Mapping[str, int], running: int, before: Sequence[Measurement]) -> None:
+        self.began_at = now
+        self.caps = {name: max(1, round(_CUT_FRACTION * number)) for name, number in suspects.items()}
+        self.running_before = running
+        self.result = ExperimentResult.UNDECIDED
+        self.gain = 0.0  # the logarithm of the latency before ÷ during the cut
+        self.measurements: list[Measurement] = []
+        self.routes = {one.route for one in before}
+        self._effective_at = inf  # when a suspect could first start a request again
+
+        own = [one.latency for one in before if one.customer in suspects]
+        self.latency_before = fmean(own)
+        longest_s = _MAX_LATENCIES * fmean(exp(latency) for latency in own)
+        self._ends_at = now + min(_MAX_LENGTH_S, max(_MIN_LENGTH_S, longest_s))
+        self._means_before = _means_by_kind(before, suspects)
+        self._deviation = _deviation(self._gains_of(before))
+        self._count_before = len(before)
+
+    def holds_back(self, now: float, customer: str, running: int) -> bool:
+        cap = self.caps.get(customer)
+        if cap is None or self.result is not ExperimentResult.UNDECIDED:
+            return False
+        if running < cap:
+            self._effective_at = min(self._effective_at, now)
+        return running >= cap
+
+    def record(self, measurement: Measurement) -> None:
+        # The suspects must leave room for the others' rare requests.
+        room = _MAX_SAMPLES if measurement.customer in self.caps else 2 * _MAX_SAMPLES
+        if measurement.began_at >= self._effective_at and len(self.measurements) < room:
+            self.measurements.append(measurement)
+
+    def judge(self, now: float, unfinished: Iterable[float]) -> None:
+        """Set the ``result``, if it is clear by now. ``unfinished``: when the running requests began."""
+        # The quickest requests finish first. Only those count that began before any that still runs.
+        complete_until = min((at for at in unfinished if at >= self._effective_at), default=now)
+        complete = [one for one in self.measurements if one.began_at < complete_until]
+        gains = self._gains_of(complete)
+
+        if len(gains) >= _MIN_SAMPLES:
+            self.gain = fmean(gains)
+            # A few requests may be alike by chance.
+            deviation = max(self._deviation, _deviation(gains))
+            error = deviation * sqrt(1 / len(gains) + 1 / self._count_before)
+            if self.gain >= _PROOF_ERRORS * error and self._do_all_gain(complete):
+                self.result = ExperimentResult.FLOOD
+            elif self.gain < _NO_GAIN and self.gain + error < _MIN_GAIN:
+                self.give_up()
+        if now >= self._ends_at:
+            self.give_up()
+
+    def give_up(self) -> None:
+        if self.result is ExperimentResult.UNDECIDED:
+            self.result = ExperimentResult.FUTILE
+
+    def baselines(self, concurrency: float) -> dict[RouteLatency, LogMean]:
+        """Return the latency during the cut of each route that has become faster."""
+        baselines = {}
+        for route in self.routes:
+            measured = [one for one in self.measurements if one.route is route]
+            if fmean(self._gains_of(measured) or [0.0]) >= _MIN_GAIN:
+                weight = float(min(len(measured), BASELINE_REQUESTS))
+                baselines[route] = LogMean(weight, fmean(one.latency for one in measured), concurrency)
+        return baselines
+
+    def _do_all_gain(self, measurements: Sequence[Measurement]) -> bool:
+        """Return whether suspects and others have both become faster, so that they were waiting for the same thing."""
+        own = self._gains_of([one for one in measurements if one.customer in self.caps])
+        if len(own) < _MIN_GROUP_SAMPLES or fmean(own) < _MIN_GAIN:
+            return False
+        # Others may also use routes that have nothing to do with the flood.
+        for route in self.routes:
+            others = self._gains_of(one for one in measurements if one.route is route and one.customer not in self.caps)
+            if len(others) >= _MIN_GROUP_SAMPLES and fmean(others) >= _MIN_GAIN:
+                return True
+        return False
+
+    def _gains_of(self, measurements: Iterable[Measurement]) -> list[float]:
+        """Compare each request with earlier ones of its kind, because the cut changes the mix of requests."""
+        gains = []
+        for one in measurements:
+            before = self._means_before.get((one.route, one.customer in self.caps))
+            if before is not None:
+                gains.append(before - one.latency)
+        return gains
+
+
+class Suspicion:
+    """Decides when an experiment is due.
+
+    There are two reasons for one. A route has long been much slower than it once was, under more load. Or a busy
+    customer has been alone, and so unlimited, for long enough to make any latency look normal.
+    """
+
+    def __init__(self) -> None:
+        self.has_reason = False
+        self.latest: deque[Measurement] = deque(maxlen=_MAX_SAMPLES)  # kept while there is a reason
+        self._suspected_s = 0.0
+        self._was_alone = False  # since the last experiment
+        self._period_s = _FIRST_PERIOD_S
+        self._rests_until = -inf
+
+    def update(self, elapsed_s: float, routes: Collection[RouteLatency], *, running_alone: int) -> None:
+        """Look for a reason. ``running_alone`` counts the requests of a customer that has long been the only one."""
+        for route in routes:
+            route.remember_best()
+        if running_alone >= _MIN_SUSPECT_RUNNING:
+            self._was_alone = True
+        if self._was_alone or any(_is_suspicious(route) for route in routes):
+            self._suspected_s = min(self._suspected_s + elapsed_s, 1.25 * _LASTING_S)
+        else:
+            self._suspected_s = max(self._suspected_s - elapsed_s, 0.0)
+        if not self._suspected_s:
+            self._period_s = _FIRST_PERIOD_S
+
+        self.has_reason = self._suspected_s >= _LASTING_S
+        if not self.has_reason:
+            self.latest.clear()
+
+    def is_due(self, now: float, elapsed_s: float, epoch_s: float) -> bool:
+        return self.has_reason and now >= self._rests_until and (now + epoch_s) % self._period_s < elapsed_s
+
+    def begin(self, now: float, running: Mapping[str, int], processes: int) -> Experiment | None:
+        """Return an experiment, if there are suspects and others who may be waiting behind them."""
+        suspects = _find_suspects(running, processes)
+        if not suspects:
+            self._was_alone = False
+            return None
+
+        own = [one.latency for one in self.latest if one.customer in suspects]
+        others = [one for one in self.latest if one.customer not in suspects]
+        if len(own) < _MIN_SAMPLES or not others:
+            return None
+        has_left = now - others[-1].began_at - exp(others[-1].latency) > _PRESENT_S
+        if has_left or fmean(own) - fmean(one.latency for one in others) > _MAX_LATENCY_RATIO:
+            return None
+        if _are_slower_by_themselves(self.latest, suspects):
+            return None
+        return Experiment(now, suspects, sum(running.values()), tuple(self.latest))
+
+    def end(self, now: float, experiment: Experiment) -> None:
+        self._was_alone = False
+        self._rests_until = now
+        self.latest.clear()
+        if experiment.result is ExperimentResult.FUTILE:
+            self._rests_until += _REST_FACTOR * (now - experiment.began_at)
+            self._period_s = min(self._period_s * _BACKOFF, _MAX_PERIOD_S)
+
+
+def _is_suspicious(route: RouteLatency) -> bool:
+    if route.best is None or not route.is_measured:
+        return False
+    slowdown = route.recent.latency - route.best.latency
+    # If the service has merely become slower, its concurrency has grown no more than its latency.
+    return _SUSPICIOUS_SLOWDOWN < slowdown < route.recent.concurrency - route.best.concurrency
+
+
+def _are_slower_by_themselves(measurements: Iterable[Measurement], suspects: Collection[str]) -> bool:
+    """Return whether the suspects take far longer than others on the same routes: they make other kinds of calls."""
+    means = _means_by_kind(measurements, suspects)
+    shared = [route for route, is_suspect in means if is_suspect and (route, False) in means]
+    return bool(shared) and all(means[route, True] - means[route, False] > _MAX_RATIO_ON_ROUTE for route in shared)
+
+
+def _means_by_kind(
+    measurements: Iterable[Measurement], suspects: Collection[str]
+) -> dict[tuple[RouteLatency, bool], float]:
+    """Return the mean latency for each (route, whether the customer is a suspect)."""
+    latencies: dict[tuple[RouteLatency, bool], list[float]] = {}
+    for one in measurements:
+        latencies.setdefault((one.route, one.customer in suspects), []).append(one.latency)
+    return {kind: fmean(values) for kind, values in latencies.items()}
+
+
+def _deviation(values: Sequence[float]) -> float:
+    mean = fmean(values)
+    return sqrt(fmean((value - mean) ** 2 for value in values))
+
+
+def _find_suspects(running: Mapping[str, int], processes: int) -> dict[str, int]:
+    largest = sorted(running, key=lambda name: running[name], reverse=True)[:_MAX_SUSPECTS]
+    least = max(_MIN_SUSPECT_RUNNING, _SUSPECT_RUNNING / processes, _PEER_FRACTION * max(running.values(), default=0))
+    suspects = {name: running[name] for name in largest if running[name] >= least}
+    return suspects if sum(suspects.values()) >= _SUSPECT_SHARE * sum(running.values()) else {}

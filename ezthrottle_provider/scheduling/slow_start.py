@@ -1,0 +1,58 @@
+"""How many requests usually run, and how quickly that number may grow."""
+
+from __future__ import annotations
+
+from math import exp, log
+from typing import Final
+
+SLOW_START_TICK_S: Final = 0.1
+"""The tick interval while requests wait in slow start, and the shortest doubling time."""
+
+MIN_SURGE: Final = 4
+"""This many running excess requests are a *surge*. Fewer occur by chance, and may always run."""
+
+_PEAK_FACTOR: Final = 2.0
+_DOUBLING_LATENCIES: Final = 3.0  # long enough to see the effect of each doubling
+_MAX_DOUBLING_S: Final = 3.0  # so that harmless slow requests start before max_wait
+
+
+class UsualConcurrency:
+    """How many requests run while there is no surge.
+
+    That is the geometric mean of what the ticks see, which short peaks hardly move. But on a server with threads, the
+    requests themselves run the ticks: if customers poll in the same instant, the ticks see nothing but peaks. So it is
+    capped at the true mean, which is the time spent in requests per second (Little's law).
+    """
+
+    def __init__(self, running: float = 0.0) -> None:
+        self.busy_s = 0.0  # the summed latencies since the last tick
+        self._log_seen = log(1 + running)
+        self._mean = running
+
+    @property
+    def running(self) -> float:
+        return min(exp(self._log_seen) - 1.0, self._mean)
+
+    @property
+    def peak(self) -> float:
+        """What it reaches by chance. No limit falls below this."""
+        return _PEAK_FACTOR * self.running
+
+    def learn(self, running: int, elapsed_s: float, weight: float) -> None:
+        self._log_seen += (log(1 + running) - self._log_seen) * weight
+        if elapsed_s:
+            self._mean += (self.busy_s / elapsed_s - self._mean) * weight
+
+
+class SlowStart:
+    """Doubles the excess requests that may run at intervals, so that a flood shows its effect before it all runs."""
+
+    def __init__(self) -> None:
+        self.allowed = MIN_SURGE - 1.0
+
+    def grow(self, elapsed_s: float, *, latency_s: float, running_excess: int, usual_peak: float) -> None:
+        doubling_s = max(SLOW_START_TICK_S, min(_DOUBLING_LATENCIES * latency_s, _MAX_DOUBLING_S))
+        grown = self.allowed * 2.0 ** (elapsed_s / doubling_s)
+        # An allowance that is not used proves nothing.
+        grown = min(grown, 2.0 * running_excess)
+        self.allowed = max(MIN_SURGE + usual_peak, grown)

@@ -1,0 +1,80 @@
+"""The *window*: how many requests may run on the routes that a flood has slowed down.
+
+By Little's law, capacity = concurrency / slowdown. Each step moves the window towards a little more than that. A
+decrease that does not lower the latency is undone: the service itself has become slower.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from math import exp, inf, log
+from typing import Final
+
+from .latency_baseline import BASELINE_REQUESTS, MIN_SLOWDOWN, LogMean, RouteLatency
+from .probes import STEP_LATENCIES
+
+GAIN: Final = 1.2
+"""The window divided by the capacity, so that the service always has work."""
+
+CONFIRM_AFTER_S: Final = 4.0
+"""A window causes rejections only once it is this old. A short burst merely queues."""
+
+_MAX_CHANGE: Final = 1.5  # in one step, since a measurement may be noise
+_FUTILE_CUT: Final = log(2.3)  # of the concurrency
+
+
+@dataclass(frozen=True, slots=True)
+class Slowdown:
+    """The measurements that have led to a window."""
+
+    loaded: LogMean
+    unloaded: LogMean
+
+
+class ConcurrencyWindow:
+    """One period of limiting. Its ``size`` is infinite once that has ended."""
+
+    def __init__(self, since: float, evidence: Slowdown) -> None:
+        self.size = inf
+        self.open_fraction = 1.0  # less during a probe
+        self.since = since
+        self.evidence = evidence
+        self.has_delayed = False  # a request, in this step
+        # The highest logarithms since the latency last fell.
+        self._peak_slowdown = 0.0
+        self._peak_concurrency = 0.0
+
+    def next_size(self, now: float, routes: Sequence[RouteLatency], usual_running: float) -> float:
+        """Return the size that fits the route of lowest capacity. After a futile decrease, reset the baselines."""
+        worst = min(routes, key=lambda route: route.capacity)
+        self._track_peak(worst)
+
+        before_cut = self._peak_concurrency
+        if self._has_service_slowed(now, worst, usual_running):
+            before_cut = max(before_cut, self.evidence.loaded.concurrency)
+        if worst.recent.concurrency >= before_cut - _FUTILE_CUT:
+            return max(self.size / _MAX_CHANGE, min(GAIN * worst.capacity, self.size * _MAX_CHANGE))
+
+        for route in routes:
+            if route.is_slower():
+                route.baseline = replace(route.recent, weight=min(route.baseline.weight, BASELINE_REQUESTS))
+        return exp(before_cut)
+
+    def _track_peak(self, route: RouteLatency) -> None:
+        has_recovered = not route.is_slower() or route.slowdown < self._peak_slowdown - MIN_SLOWDOWN
+        if has_recovered:
+            self._peak_slowdown = 0.0
+            self._peak_concurrency = 0.0
+        self._peak_slowdown = max(self._peak_slowdown, route.slowdown)
+        self._peak_concurrency = max(self._peak_concurrency, route.recent.concurrency)
+
+    def _has_service_slowed(self, now: float, route: RouteLatency, usual_running: float) -> bool:
+        """Return whether the first window did not help, and the usual load alone fills the service.
+
+        The peak misses this: the slowest old requests finish last and raise it, so later ones look like a recovery.
+        """
+        loaded = self.evidence.loaded
+        is_new = now - self.since < CONFIRM_AFTER_S + STEP_LATENCIES * exp(loaded.latency)
+        is_still_slow = route.recent.latency > loaded.latency - MIN_SLOWDOWN
+        return is_new and is_still_slow and route.capacity < GAIN * usual_running
