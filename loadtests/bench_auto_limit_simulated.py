@@ -10,7 +10,7 @@ tuning.
   most twice as long, and the throughput is at least 0.8. The control is the same floods without the middleware.
 * An overload by equal customers passes with a goodput of at least 0.7.
 
-The targets are for 300 seeds of each kind, which take about an hour on two cores. For a sample of these seeds, a limit
+The targets are for 300 seeds of each kind, which take about an hour and a half on two cores. For a sample of these seeds, a limit
 is its target less two standard errors.
 
     python -m loadtests.bench_auto_limit_simulated [--quick] [--seeds 300]
@@ -34,7 +34,7 @@ __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _ALL_SEEDS: Final = 300
 _CONTROL_SEEDS: Final = 6
-# The label of each kind, and the share of its worlds that must pass. The targets for floods are the measured shares:
+# The label of each kind, and the share of its worlds that must pass. The first two targets for floods are measured:
 # any tuning that passed more floods also throttled more harmless surges.
 _KINDS: Final = {
     "calm": ("normal traffic", 0.98),
@@ -42,6 +42,10 @@ _KINDS: Final = {
     "flood": ("flood", 0.77),
     "start": ("flood at startup", 0.53),
     "crowd": ("overload by equal customers", 0.7),
+    "reload": ("reload during a flood", 0.72),
+    "rolling": ("rolling deploy during a flood", 0.72),
+    "night": ("flood that began at night", 0.75),
+    "ramp": ("flood that grew slowly", 0.75),
 }
 _SLOW_REQUEST_S: Final = 0.5
 _HEAVY_LOSS_PERCENT: Final = 5.0
