@@ -10,8 +10,8 @@ tuning.
   most twice as long, and the throughput is at least 0.8. The control is the same floods without the middleware.
 * An overload by equal customers passes with a goodput of at least 0.7.
 
-The targets are for 300 seeds of each kind, which take about an hour and a half on two cores. For a sample of these seeds, a limit
-is its target less two standard errors.
+The targets are for 300 seeds of each kind, which take about an hour and a half on two cores. For a sample of these
+seeds, a limit is its target less two standard errors.
 
     python -m loadtests.bench_auto_limit_simulated [--quick] [--seeds 300]
 """

@@ -74,7 +74,8 @@ class Experiment:
         self.running_before = running
         self.result = ExperimentResult.UNDECIDED
         self.gain = 0.0  # the logarithm of the latency before ÷ during the cut
-        self.measurements: list[Measurement] = []
+        self._measurements: list[Measurement] = []  # of the current round
+        self._proof: list[Measurement] = []  # of the latest round that has shown a gain
         self.routes = {one.route for one in before}
         self._effective_at = inf  # when a suspect could first start a request again
 
@@ -97,37 +98,47 @@ class Experiment:
     def record(self, measurement: Measurement) -> None:
         # The suspects must leave room for the others' rare requests.
         room = _MAX_SAMPLES if measurement.customer in self.caps else 2 * _MAX_SAMPLES
-        if measurement.began_at >= self._effective_at and len(self.measurements) < room:
-            self.measurements.append(measurement)
+        if measurement.began_at >= self._effective_at and len(self._measurements) < room:
+            self._measurements.append(measurement)
 
     def judge(self, now: float, unfinished: Iterable[float]) -> None:
         """Set the ``result``, if it is clear by now. ``unfinished``: when the running requests began."""
         # The quickest requests finish first. Only those count that began before any that still runs.
         complete_until = min((at for at in unfinished if at >= self._effective_at), default=now)
-        complete = [one for one in self.measurements if one.began_at < complete_until]
+        complete = [one for one in self._measurements if one.began_at < complete_until]
         gains = self._gains_of(complete)
 
         if len(gains) >= _MIN_SAMPLES:
-            self.gain = fmean(gains)
+            gain = fmean(gains)
             # A few requests may be alike by chance.
             deviation = max(self._deviation, _deviation(gains))
             error = deviation * sqrt(1 / len(gains) + 1 / self._count_before)
-            if self.gain >= _PROOF_ERRORS * error and self._do_all_gain(complete):
-                self.result = ExperimentResult.FLOOD
-            elif self.gain < _NO_GAIN and self.gain + error < _MIN_GAIN:
-                self.give_up()
+            if gain >= _PROOF_ERRORS * error and self._do_all_gain(complete):
+                self._end_round(now, gain, complete)
+            elif gain < _NO_GAIN and gain + error < _MIN_GAIN:
+                self.result = ExperimentResult.FUTILE
         if now >= self._ends_at:
-            self.give_up()
+            self.stop()
 
-    def give_up(self) -> None:
+    def stop(self) -> None:
+        """End the experiment with what it has shown so far."""
         if self.result is ExperimentResult.UNDECIDED:
-            self.result = ExperimentResult.FUTILE
+            self.result = ExperimentResult.FLOOD if self._proof else ExperimentResult.FUTILE
+
+    def _end_round(self, now: float, gain: float, proof: list[Measurement]) -> None:
+        """Measure again, unless the gain has stopped growing: the queue in the service may still have been draining."""
+        if gain < self.gain + _MIN_GAIN / 2:
+            self.result = ExperimentResult.FLOOD
+        self.gain = gain
+        self._proof = proof
+        self._measurements = []
+        self._effective_at = now
 
     def baselines(self, concurrency: float) -> dict[RouteLatency, LogMean]:
         """Return the latency during the cut of each route that has become faster."""
         baselines = {}
         for route in self.routes:
-            measured = [one for one in self.measurements if one.route is route]
+            measured = [one for one in self._proof if one.route is route]
             if fmean(self._gains_of(measured) or [0.0]) >= _MIN_GAIN:
                 weight = float(min(len(measured), BASELINE_REQUESTS))
                 baselines[route] = LogMean(weight, fmean(one.latency for one in measured), concurrency)
@@ -215,6 +226,8 @@ class Suspicion:
         if experiment.result is ExperimentResult.FUTILE:
             self._rests_until += _REST_FACTOR * (now - experiment.began_at)
             self._period_s = min(self._period_s * _BACKOFF, _MAX_PERIOD_S)
+        else:
+            self._suspected_s = 0.0
 
 
 def _is_suspicious(route: RouteLatency) -> bool:
