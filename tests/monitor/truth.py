@@ -139,6 +139,16 @@ class Truth:
         are_named = len(waiting) > 3 if names == "several customers" else not names or names_in(names) <= waiting
         return are_named and is_between(float(number) * UNITS_S[unit], least, most)
 
+    @claim(f"requests wait about {TIME} for a thread of the server")
+    def _(self, number, unit):
+        waits_s = [one.queued_s - one.sent_s for one in self.lately]
+        return is_between(float(number) * UNITS_S[unit], min(waits_s), max(waits_s))
+
+    @claim(r"([\w, ]+?) sends? far more than (?:its|their) share")
+    def _(self, names):
+        counts = Counter(one.customer for one in self.lately)
+        return all(counts[name] > counts.total() / len(counts) for name in names_in(names))
+
     @claim(r"all (\d+) slots are busy")
     def _(self, slots):
         return len(self.running(self.now)) >= int(slots)
