@@ -120,6 +120,7 @@ class Machine:
             "PATH": f"{self._own}/bin:/usr/bin:/bin",
             "PYTHONPATH": f"{net['variables']['PYTHONPATH']}{os.pathsep}{self.folder}",
             "DOCS_MACHINE": str(self._own),
+            "TMPDIR": str(self._own),  # the default state_dir, in which API keys outlive their Redis
             "DOCS_PORTS": json.dumps(ports),
             "REDIS_URL": "redis://localhost:6379/0",
             **{f"EZTHROTTLE_{name}": 32 * "k" for name in ("SECRET", "ENCRYPTION_KEY", "WEBHOOK_SECRET")},
