@@ -34,7 +34,7 @@ _HISTORY_REQUESTS: Final = 512  # from which the usual rates are taken
 _MIN_HISTORY_S: Final = 2.0  # a worker that starts during a flood must not take it for the usual rate
 
 _REJECTION_BUDGET: Final = 0.14  # seconds of rejecting for each second of serving
-_THREADED_COST: Final = 1.25  # a thread that rejects also keeps the others waiting for the GIL
+_THREADED_COST: Final = 1.5  # a thread that rejects also keeps the others waiting for the GIL
 _OVERDUE_REQUESTS: Final = 3.5  # divided by the square root of the threads, as in the staffing rule of Erlang C
 _SERVICE_SPAN: Final = 32  # requests in the moving mean of the service time
 _OUTLIER: Final = 8.0  # times that mean

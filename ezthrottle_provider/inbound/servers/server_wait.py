@@ -21,6 +21,7 @@ from .sockets import call_with_socket, seconds_since_last_data
 # Reading an accept queue costs as much as the rest of the middleware.
 _READ_EVERY_S: Final = 0.005
 _READ_EMPTY_EVERY_S: Final = 0.05
+_CALM_S: Final = 0.015  # twice this is still no wait that ``shedding`` notices
 _GAP_SPAN: Final = 32  # requests in the moving mean of the time between two
 
 
@@ -35,16 +36,24 @@ class ServerWait:
         self._queue_length = 0.0
         self._read_queue_at = -inf
         self._can_read_queue = True
+        self._calm_until = -inf
 
     def measure(self, now: float, environ: Mapping[str, Any]) -> float | None:
         """Return the seconds that a request has waited; None if nothing tells, or the server has no such queue."""
         if not self._hosting.has_thread_pool:
             return None
-        wait_s = _from_kernel(environ)
-        if wait_s is None:
-            wait_s = self._from_queue_length(now)
+        wait_s = 0.0 if now < self._calm_until else self._from_server(now, environ)
         if "HTTP_X_REQUEST_START" in environ and (since_proxy_s := self._from_header(now, environ)) is not None:
             return max(since_proxy_s, wait_s or 0.0)
+        return wait_s
+
+    def _from_server(self, now: float, environ: Mapping[str, Any]) -> float | None:
+        wait_s = _from_kernel(environ)
+        if wait_s is None:
+            return self._from_queue_length(now)
+        # The next requests arrived after this one, so for a moment they cannot have waited much longer.
+        if wait_s < _CALM_S:
+            self._calm_until = now + _CALM_S
         return wait_s
 
     def _from_queue_length(self, now: float) -> float | None:
