@@ -81,9 +81,9 @@ def test_a_pause_does_not_make_a_flood_usual():
 
 
 def test_shedding_takes_over_when_the_automatic_limit_opens_to_all_threads():
-    changes = {0.0: Service(capacity=4, is_fifo=True), 45.0: Service()}
+    changes = {0.0: Service(capacity=4, is_fifo=True), 50.0: Service()}
     scenario = Scenario(workers=1, threads=8, work_s=0.1, seconds=90.0, changes=changes)
-    scenario.add_connections("flood", 80, since_s=30.0).add_quiet(until_s=30.0).add_quiet(since_s=38.0)
+    scenario.add_connections("flood", 48, since_s=30.0).add_quiet(until_s=29.0).add_quiet(since_s=40.0)
     assert "" == check_protection(scenario)
 
 
