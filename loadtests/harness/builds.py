@@ -43,11 +43,12 @@ def build_wheel(folder: Path) -> Path:
 
 
 def call_with_packages(packages: Path, function: Callable[..., T], *arguments: Any) -> T:
-    """Call a function in a new interpreter, which looks for its imports in ``packages`` first."""
+    """Call a function in a new interpreter, which imports from ``packages``: an unpacked wheel, or a source tree."""
+    own_path = sys.path
     # A spawned process takes over this path before it imports anything of ours.
-    sys.path.insert(0, str(packages))
+    sys.path = [str(packages), str(packages / "integrations"), *own_path]
     try:
         with ProcessPoolExecutor(max_workers=1, mp_context=get_context("spawn")) as pool:
             return pool.submit(function, *arguments).result()
     finally:
-        sys.path.remove(str(packages))
+        sys.path = own_path

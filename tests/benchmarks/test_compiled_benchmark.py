@@ -23,3 +23,10 @@ def test_it_is_skipped_without_a_compiler(monkeypatch: pytest.MonkeyPatch, capsy
 def test_the_given_packages_replace_the_source(tmp_path: Path) -> None:
     (tmp_path / "ezthrottle_provider.py").write_text('__version__ = "of the wheel"')
     assert "of the wheel" == call_with_packages(tmp_path, resolve_name, "ezthrottle_provider:__version__")
+
+
+def test_a_source_tree_brings_its_own_framework_packages(tmp_path):
+    (tmp_path / "integrations").mkdir()
+    (tmp_path / "integrations" / "starlette_ezthrottle.py").write_text("policy = 'of the release'")
+
+    assert "of the release" == call_with_packages(tmp_path, resolve_name, "starlette_ezthrottle:policy")
