@@ -20,6 +20,7 @@ import gc
 import logging
 import random
 import time
+from contextlib import closing
 from dataclasses import dataclass
 from statistics import median
 from typing import Any
@@ -82,14 +83,13 @@ def measure(plan: Plan) -> Report:
     report = Report("CPU time of a request, µs", "load", *columns)
     beyond = {}
     logging.disable()  # the queue says what it finds: far too few slots
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        for load in plan.loads:
-            us = _measure(runner, load, _sides(load), rounds=plan.rounds)
-            beyond[load] = _in_bare_calls(us, "fair")
-            report.row(load, *map(median, us.values()), beyond[load])
-        sides = _sides(_USUAL[0])
-        sides["control"] = _behind_semaphore(slowapi_app(awaits=True), _USUAL[0].slots)
-        control = _in_bare_calls(_measure(runner, _USUAL[0], sides, rounds=10), "control")
+    for load in plan.loads:
+        us = _measure(load, rounds=plan.rounds)
+        beyond[load] = _in_bare_calls(us, "fair")
+        report.row(load, *map(median, us.values()), beyond[load])
+
+    slowapi = _behind_semaphore(slowapi_app(awaits=True), _USUAL[0].slots)
+    control = _in_bare_calls(_measure(_USUAL[0], rounds=10, control=slowapi), "control")
     *fixed, automatic = (beyond[load] for load in _USUAL)
     report.at_most("fixed slots", max(fixed), _BOUNDS["fixed"] * plan.slack, goal=_GOALS["fixed"], control=control)
     report.at_most("automatic slots", automatic, _BOUNDS["automatic"] * plan.slack, goal=_GOALS["automatic"])
@@ -105,7 +105,8 @@ def _in_bare_calls(us: dict[str, list[float]], side: str) -> float:
     return median((own - semaphore) / bare for own, semaphore, bare in rounds)
 
 
-def _sides(load: _Load) -> dict[str, App]:
+def _measure(load: _Load, *, rounds: int, **more_sides: App) -> dict[str, list[float]]:
+    """Return the CPU time of a request on each side in each round, in µs."""
     fair = FairQueueMiddleware(
         starlette_app(awaits=True),
         identify="header:x-api-key",
@@ -114,11 +115,15 @@ def _sides(load: _Load) -> dict[str, App]:
         max_queue=10_000,
         max_wait=600,
     )
-    return {
+    sides = {
         "bare": starlette_app(awaits=True),
         "semaphore": _behind_semaphore(starlette_app(awaits=True), load.slots),
         "fair": fair,
+        **more_sides,
     }
+    # A queue that stayed open would go on evicting its customers, in the time of the next load.
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner, closing(fair.provider):
+        return _take_turns(runner, load, sides, rounds=rounds)
 
 
 def _behind_semaphore(app: App, slots: int) -> App:
@@ -131,8 +136,7 @@ def _behind_semaphore(app: App, slots: int) -> App:
     return wait
 
 
-def _measure(runner: asyncio.Runner, load: _Load, sides: dict[str, App], *, rounds: int) -> dict[str, list[float]]:
-    """Return the CPU time of a request on each side in each round, in µs."""
+def _take_turns(runner: asyncio.Runner, load: _Load, sides: dict[str, App], *, rounds: int) -> dict[str, list[float]]:
     draw = random.Random(0)
     calls = max(_LEAST_CALLS, 2 * load.clients)
     taken: dict[str, list[float]] = {side: [] for side in sides}
