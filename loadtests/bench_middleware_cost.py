@@ -6,7 +6,8 @@ nothing set, so it sends its default headers; in a second trial the handler also
 has its memory backend and sends no headers; slowapi is its ASGI middleware without headers, which is its cheapest.
 
 These ratios differ by a fifth from one machine to another. So version 0.3.0 is measured too, in alternate runs, and the
-bound is its median and 15 % for the spread between runs.
+bound is its median and 15 % for the spread between runs. That version is never compiled, so the compiled build gets two
+thirds of this bound.
 
     python -m loadtests.bench_middleware_cost [--quick] [--rounds 60]
 """
@@ -32,6 +33,7 @@ _GOALS = {
 }
 _RELEASE = "bd17b68"  # version 0.3.0
 _SPREAD = 1.15
+_PART_OF_RELEASE = 2 / 3 if is_compiled() else 1.0
 
 _Run = dict[str, list[float]]  # for each app, the µs that it added in each round
 
@@ -63,7 +65,7 @@ def measure(plan: Plan) -> Report:
         report.row(name, _median_us(ours, name), _median_us(released, name))
     for name, goals in _GOALS.items():
         for peer, goal in goals.items():
-            bound = round(_ratio(released, name, peer) * _SPREAD * plan.slack, 2)
+            bound = round(_ratio(released, name, peer) * _PART_OF_RELEASE * _SPREAD * plan.slack, 2)
             report.at_most(f"{name}: added time ÷ that of {peer}", _ratio(ours, name, peer), bound, goal=goal)
     return report
 
