@@ -115,7 +115,7 @@ def _measure(load: _Load, *, rounds: int, **more_sides: App) -> dict[str, list[f
         max_queue=10_000,
         max_wait=600,
     )
-    sides = {
+    sides: dict[str, App] = {
         "bare": starlette_app(awaits=True),
         "semaphore": _behind_semaphore(starlette_app(awaits=True), load.slots),
         "fair": fair,
