@@ -41,7 +41,7 @@ if is_compiled():
     _BOUNDS = {"fixed": 1.3, "automatic": 1.6, "first": 3.5, "growth": 2.0}
 else:
     _GOALS = {"fixed": 1.6, "automatic": 2.0, "first": 3.2, "growth": 1.5}
-    _BOUNDS = {"fixed": 2.8, "automatic": 3.7, "first": 5.4, "growth": 1.8}
+    _BOUNDS = {"fixed": 2.8, "automatic": 3.7, "first": 5.4, "growth": 1.5}
 _LEAST_CALLS = 400
 _WARM_UP = 2
 
