@@ -18,6 +18,10 @@ UNIT: Final = r"[a-z][a-z0-9_-]{0,31}"
 # These units count requests, unless the app reports a unit of that name.
 _REQUEST_WORD: Final = re.compile(r"(?:(?:api|http)[_-]?)?(?:(?:call|hit|req|request|attempt)s?|r|times|query|queries)")
 _PERIODS_S = {"second": 1, "minute": 60, "hour": 3_600, "day": 86_400, "month": 30 * 86_400, "year": 365 * 86_400}
+# Single letters are those of REST framework, django-ratelimit and nginx. They take no plural, so "ms" is no period.
+_LETTERS: Final = {"s": "second", "m": "minute", "h": "hour", "d": "day"}
+_ABBREVIATIONS: Final = {"sec": "second", "min": "minute", "hr": "hour", "mo": "month", "yr": "year"}
+_DAYS_IN_WEEK: Final = 7
 _MAX_AMOUNT: Final = 10**15
 # The end of a window must be a valid date.
 _MAX_WINDOW_S: Final = 1000 * _PERIODS_S["year"]
@@ -29,7 +33,7 @@ _QUOTA: Final = re.compile(
     (?:\s+(?!per\b)(?P<unit>{UNIT})(?=\s*/|\s+per\b))?
     \s*(?:/|(?i:per))
     \s*(?P<multiple>[0-9]+)?
-    \s*(?ai:(?P<period>{"|".join(_PERIODS_S)})s?)\s*""",
+    \s*(?:(?ai:(?P<word>{"|".join([*_PERIODS_S, *_ABBREVIATIONS, "week"])})s?)|(?P<letter>{"|".join(_LETTERS)}))\s*""",
     re.VERBOSE,
 )
 
@@ -59,7 +63,7 @@ def is_request_word(unit: str) -> bool:
 
 
 def parse_quota(text: str) -> ParsedQuota | None:
-    """Parse ``60/minute``, ``60 per minute`` or ``5000 tokens/2 hours``. Return None if the text is invalid."""
+    """Parse ``60/min``, ``60 per minute`` or ``5000 tokens/2 hours``. Return None if the text is invalid."""
     return _parse(text) if len(text) <= _MAX_LENGTH else None
 
 
@@ -70,8 +74,14 @@ def _parse(text: str) -> ParsedQuota | None:
         return None
 
     multiple = max(1, int(match["multiple"] or 1))
-    quota = ParsedQuota(int(match["amount"]), match["unit"] or "requests", multiple, match["period"].lower())
-    is_in_range = 1 <= quota.amount <= _MAX_AMOUNT and quota.length_s <= _MAX_WINDOW_S
+    word = (match["word"] or _LETTERS[match["letter"]]).lower()
+    period = _ABBREVIATIONS.get(word, word)
+    if period == "week":
+        period = "day"
+        multiple *= _DAYS_IN_WEEK
+
+    quota = ParsedQuota(int(match["amount"]), match["unit"] or "requests", multiple, period)
+    is_in_range = quota.amount <= _MAX_AMOUNT and quota.length_s <= _MAX_WINDOW_S
     return quota if is_in_range else None
 
 

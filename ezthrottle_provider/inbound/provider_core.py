@@ -28,7 +28,6 @@ from ezthrottle_provider.inbound.quotas.periods import calendar_clock
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.instrumentation import Hooks
 from ezthrottle_provider.monitor.history import Monitor
-from ezthrottle_provider.quota_notation import is_request_word
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 from ezthrottle_provider.scheduling.servers import Servers
 
@@ -36,7 +35,7 @@ from .cost import CostReader
 from .rate_limit_headers import HeaderBuilder
 from .reporting import Reporter
 from .rollout import Rollout
-from .routes import PolicyTable, RouteQuota
+from .routes import PolicyTable
 from .scope import RESPONSE, Scope, has_reported_cost, merge_app_values
 
 if TYPE_CHECKING:
@@ -227,6 +226,8 @@ class ProviderCore:
             secret=self._secret,
             on_failure=self.reporter.report_resolver_failure,
             on_proxy_warning=lambda text: self.reporter.hint("W010", text),
+            on_missing_keys=lambda text: self.reporter.warn_once("W048", text),
+            on_plan=self.quotas.save_plan,
             parent_caller_of=self.nested_signer.parent_caller,
         )
 
@@ -250,19 +251,7 @@ class ProviderCore:
         self.gate.poll()
 
     def _configure_quotas(self, config: InboundConfig) -> None:
-        self.quotas.reported.record(config.reported_units)
-        # If the queue charges "calls", say, then the app means a unit of its own by that word.
-        if isinstance(config.cost, str) and is_request_word(config.cost):
-            self.quotas.reported.record([config.cost])
-
-        routes = [quota for route in config.routes if (quota := RouteQuota.from_route(route)) is not None]
-        self.quotas.update(
-            config.tiers,
-            customers=config.customers,
-            routes=routes,
-            enforce=self.enforce,
-            calendar=(config.timezone, config.billing_day or 1),
-        )
+        self.quotas.configure(config)
         # The cost for a post-paid quota (of tokens, say) is known only when the request has ended.
         self.has_custom_costs = self.quotas.has_post_paid or config.cost not in ("seconds", "requests")
 

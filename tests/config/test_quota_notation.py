@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import asdict
 
 import limits
@@ -47,12 +48,13 @@ def test_the_notation_is_that_of_limits_plus_units(text):
     try:
         items = sorted(limits.parse_many(text), key=lambda item: -item.amount)  # so that the lowest wins below
     except ValueError:
-        assert ours is None or any(unit != "requests" for unit, _, _ in ours)
+        has_short_period = re.search(r"(?:[/\d\s]|per|PER)(?:[smhd]|(?i:(?:sec|min|hr|mo|yr)s?))\b", text)
+        assert ours is None or has_short_period or any(unit != "requests" for unit, _, _ in ours)
         return
     expected = {("requests", item.multiples, item.GRANULARITY.name): item.amount for item in items}
     sizes = [(item.amount, item.multiples, item.GRANULARITY.name) for item in items]
     is_in_bounds = all(
-        0 < amount <= 10**15 and multiple * parse_quota(f"1/{period}").length_s <= 1000 * 365 * 86_400
+        amount <= 10**15 and multiple * parse_quota(f"1/{period}").length_s <= 1000 * 365 * 86_400
         for amount, multiple, period in sizes
     )
     assert (expected if is_in_bounds else None) == ours
@@ -61,7 +63,6 @@ def test_the_notation_is_that_of_limits_plus_units(text):
 @pytest.mark.parametrize(
     "text",
     [
-        "0/day",
         f"{10**15 + 1}/day",
         "1/1001 years",
         "1/day:;2/hour",
@@ -90,6 +91,26 @@ def test_tiers_customers_and_routes_accept_the_quota_notation(value, expected):
     tables = Tier(quota=value), CustomerEntry(quota=value), Route(path="/", quota=value)
     assert [expected] * 3 == [table.quota for table in tables]
     assert ((expected,) if isinstance(expected, str) else expected) == Customer("a", quota=value).quota
+
+
+@pytest.mark.parametrize(
+    ("short", "long"),
+    [
+        ("9/min", "9/minute"),
+        ("9/5m", "9/5 minutes"),
+        ("9 per 2 Hrs", "9/2 hours"),
+        ("9/s", "9/second"),
+        ("9/mo", "9/month"),
+        ("9 rows/2 weeks", "9 rows/14 days"),
+    ],
+)
+def test_periods_may_be_abbreviated(short, long):
+    assert parse_quota(long) == parse_quota(short) is not None
+
+
+@pytest.mark.parametrize("text", ["9/ms", "9/M", "9/mi"])
+def test_an_ambiguous_period_is_invalid(text):
+    assert parse_quota(text) is None
 
 
 def test_environment_variables_accept_the_quota_notation():

@@ -15,7 +15,7 @@ from flask import Flask, request
 
 from ezthrottle_provider import Customer, Provider, set_customer
 from ezthrottle_provider.cli import main
-from ezthrottle_provider.inbound.quotas.usage_db import UsageWriter, forget_usage, has_usage
+from ezthrottle_provider.inbound.quotas.usage_db import UsageWriter, forget_usage
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import CREDIT, KeyNames
 from ezthrottle_provider.sharing.control_messages import FORGET, PLAN, ControlMessages, account_digest
@@ -170,7 +170,7 @@ def test_plan_change_and_forget_do_not_scan_all_callers():
 def test_forget_searches_without_the_locks_that_requests_need():
     provider = Provider(resolve=Customer, tiers={"default": {"quota": "9/day"}})
     provider.quotas.charge(caller_with(provider, "acme"))
-    store, held = provider.quotas._store, []
+    store, held = provider.quotas.store, []
 
     def matches(account):
         held.append(any(lock.locked() for lock in (store.lock, store.writer._lock, provider.directory._lock)))
@@ -183,14 +183,14 @@ def test_forget_searches_without_the_locks_that_requests_need():
     assert [0] == [quota.used for quota in provider.usage("acme")]
 
 
-def test_credits_count_as_usage_and_their_table_is_optional():
+def test_credits_are_forgotten_and_their_table_is_optional():
     writer = UsageWriter("usage.db")
     writer.add_quota_use("id:acme", "1 day" + CREDIT, 9e9, 5)
     writer.close()
-    assert (True, False) == (has_usage("usage.db", "id:acme"), has_usage("usage.db", "id:other"))
+    assert (1, 0) == (forget_usage("usage.db", "id:acme"), forget_usage("usage.db", "id:other"))
     with closing(sqlite3.connect("usage.db")) as db:
         db.execute("DROP TABLE ezthrottle_credits")
-    assert (False, 0) == (has_usage("usage.db", "id:acme"), forget_usage("usage.db", "id:acme"))
+    assert 0 == forget_usage("usage.db", "id:acme")
 
 
 @pytest.mark.parametrize("options", [{}, {"tiers": {"default": {"quota": "9/day"}}}, {"enforce": False}])

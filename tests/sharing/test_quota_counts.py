@@ -24,7 +24,7 @@ from ezthrottle_provider.sharing.exchange.messages import UnsentUsage, UsageRepl
 from ezthrottle_provider.sharing.exchange.quota_counts import QuotaSync
 from ezthrottle_provider.testing import FakeClock
 from tests.sharing.cluster.store import Store
-from testsupport.inbound.usage_rows import usage_of
+from testsupport.inbound.usage_rows import credit, usage_of
 
 pytestmark = pytest.mark.unit
 
@@ -129,8 +129,8 @@ def test_unshared_quotas_keep_no_sync_state():
     subject = Quotas({"pro": Tier(quota="100/day")}, clock=FakeClock(NOON))
     subject.charge(caller())
 
-    assert not isinstance(subject._store.customers.find(f"id:acme/{TODAY}"), SharedCounter)
-    assert subject._store.sync is None
+    assert not isinstance(subject.store.customers.find(f"id:acme/{TODAY}"), SharedCounter)
+    assert subject.store.sync is None
 
 
 def test_usage_during_a_sync_is_sent_in_the_next_one():
@@ -272,7 +272,7 @@ def test_credit_applies_in_all_processes():
     cluster.sync(rounds=2)
     a, b, _ = cluster.processes
 
-    a.quotas.credit(caller(), {"requests": 20})
+    credit(a.quotas, caller(), {"requests": 20})
     assert a.is_urgent
     # A rejection makes the process read the counter in its next sync.
     assert DAY_S / 2 == b.quotas.check(caller()).wait_s
@@ -289,7 +289,7 @@ def test_credit_is_synced_before_the_quota_is_used_up():
     a, b = cluster.processes
     a.serve(10)
     b.serve(10)
-    a.quotas.credit(caller(), {"requests": 15})
+    credit(a.quotas, caller(), {"requests": 15})
     cluster.clock.advance(31.0)
     b.serve(1)
     cluster.sync(rounds=2)
@@ -302,7 +302,7 @@ def test_credit_is_restored_once_after_a_flush():
     for process in cluster.processes:
         process.serve(30)
     cluster.sync(rounds=2)
-    cluster.processes[0].quotas.credit(caller(), {"requests": 20})
+    credit(cluster.processes[0].quotas, caller(), {"requests": 20})
     for _ in range(2):
         for process in cluster.processes:
             process.quotas.check(caller())
@@ -321,7 +321,7 @@ def test_a_credit_ends_with_its_period():
     cluster = Cluster("10/minute", processes=1)
     [a] = cluster.processes
     a.serve(10)
-    a.quotas.credit(caller(), {"requests": 5})
+    credit(a.quotas, caller(), {"requests": 5})
     cluster.sync(rounds=2)
     cluster.clock.advance(61.0)
 

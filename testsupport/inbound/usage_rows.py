@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import astuple
 
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.inbound.quotas.billing import Billing
 from ezthrottle_provider.inbound.quotas.enforcement import Quotas
 from ezthrottle_provider.inbound.quotas.usage_db import UsageRow, UsageWriter, _priced_row, read_usage
+from ezthrottle_provider.scheduling import Caller
 
 
 def unwritten_rows(writer: UsageWriter, prices: Mapping[str, float] | None = None) -> list[UsageRow]:
@@ -18,9 +21,14 @@ def unwritten_rows(writer: UsageWriter, prices: Mapping[str, float] | None = Non
 
 def usage_of(quotas: Quotas) -> list[UsageRow]:
     """Return all rows of ``usage_db``; without that file, this month's counts of this process."""
-    store = quotas._store
-    prices = {name: tier.overage_price for name, tier in quotas._configured._tiers.items()}
+    store = quotas.store
+    prices = {name: tier.overage_price for name, tier in quotas.configured._tiers.items()}
     if not store.usage_db:
         return unwritten_rows(store.writer, prices)
     store.writer.flush()
     return read_usage(store.usage_db, prices=prices)
+
+
+def credit(quotas: Quotas, caller: Caller, costs: dict[str, int]) -> None:
+    """Refund as a worker does that has served the caller."""
+    Billing(quotas, InboundConfig(), None).credit(caller.account, costs, is_serving=True)

@@ -8,8 +8,8 @@ arrives: its address, or the account that its key had last time. Four rules keep
 2. If only holds use up an address's quota, a request waits for them: they may be the first requests of customers.
    Any caller waits likewise for attempts, whose status may not count (``quotas/charging.py``).
 3. If a presumed caller's quota is used up, a request that could be someone else's runs *on probation*. If the app names
-   nobody else, its response is replaced by the 429, and that caller gets no more probation in this period.
-   A quota with statuses gives none.
+   nobody else, its response is replaced by the 429. A customer then gets no more probation in this period, and never
+   any under a quota with statuses. ``quotas/probation.py`` has the rules for an address.
 4. Once ``set_customer`` or ``take_quota`` has raised, the error response is replaced by the 429 too, whichever handler
    or middleware has caught the exception.
 
@@ -59,7 +59,7 @@ _NO_WAIT: Final = (
     "the loop for that, and a safe one may run before it is rejected: use await set_customer_async(...)"
 )
 
-# There are only eight different presumptions, and finding one is quicker than making it.
+# There are only four presumptions without a claim, and finding one is quicker than making it.
 _presumption_of: Final = cache(Presumption)
 
 
@@ -222,10 +222,10 @@ class Meter:
         sharing = provider.sharing()
         should_wait = may_wait and is_enforced and provider.enforce
         if should_wait and sharing is not None and not sharing.alone:
-            for wait_s in _SYNC_WAITS_S:
-                if quotas.is_synced(reservations):
-                    break
-                yield wait_s
+            if not all(reservation.is_added for reservation in reservations):
+                yield from _wait_while(partial(quotas.awaits_credit, self.ticket, reservations))
+                reservations = quotas.reserve(self.ticket, amounts, is_enforced=is_enforced)
+            yield from _wait_while(lambda: not quotas.is_synced(reservations))
 
         shortage = quotas.commit(self.ticket, reservations, is_enforced=is_enforced)
         if shortage is not None and (refusal := self._reject(shortage, in_handler=True)) is not None:
@@ -245,20 +245,20 @@ class Meter:
         assert self.ticket is not None
         raised = self._raised
         if raised is not None:
-            self.close()
+            self.close(status)
             return raised.refusal if raised.has_caused(status, self._scope.get("method")) else None
 
         refusal = None
         shortage = yield from self._catch_up(status)
         if shortage.wait_s:
             if self.is_safe and self._is_selected():
-                self._provider.quotas.cancel(self.ticket, failed=self._presumption)
+                self._provider.quotas.cancel(self.ticket, failed=self._presumption, status=status)
                 self._presumption = None
                 self._is_charged = False
                 refusal = self._reject(shortage, in_handler=True)
             elif not self._is_charged:
                 yield from self._charge_above_quota()
-        self.close()
+        self.close(status)
         return refusal
 
     def _charge_above_quota(self) -> Steps[None]:
@@ -271,8 +271,8 @@ class Meter:
         else:
             charge()
 
-    def close(self) -> None:
-        """Confirm the holds that remain. Idempotent."""
+    def close(self, status: int = 0) -> None:
+        """Confirm the holds that remain. ``status`` is 0 if there is no response. Idempotent."""
         if self.would_reject and not self._is_over and not self._is_charged:
             self._provider.quotas.count_request(self.caller, over_quota=True)
         self._is_over = True
@@ -281,7 +281,7 @@ class Meter:
         if presumption is not None:
             assert self.ticket is not None
             has_failed = self._probation is not None or not is_customer(self.caller)
-            self._provider.quotas.confirm(self.ticket, failed=presumption if has_failed else None)
+            self._provider.quotas.confirm(self.ticket, failed=presumption if has_failed else None, status=status)
 
     def _catch_up(self, status: int) -> Steps[Shortage]:
         """Apply what is known only now, at the response. Return the shortage of a quota, if any."""
@@ -317,6 +317,10 @@ class Meter:
                 self._presumption = None
                 quotas.confirm(self.ticket)
             return NO_SHORTAGE
+
+        claim = None if self._presumption is None else self._presumption.claim
+        if claim is not None and is_customer(caller):
+            self._provider.auto_identify.record_accepted(claim)
 
         quotas.cancel(self.ticket)
         self.caller = caller
@@ -433,11 +437,13 @@ class Meter:
 
         identify = provider.auto_identify
         scope = self._scope
-        # A WebSocket gets no probation, because its handshake cannot be replaced.
+        # The handshake of a WebSocket cannot be replaced, so it needs more reason for probation.
         is_http = "method" in scope
         if not is_customer(self.caller):
-            credential_kind = provider.directory.credential_kind(scope) if is_http else ""
-            return _presumption_of(credential_kind, identify.has_customers)
+            claim = identify.claim_of(scope, self._policy.route, is_safe=self.is_safe)
+            if claim is None or not (is_http or identify.has_customers):
+                return _presumption_of("", identify.has_customers)
+            return Presumption(claim.kind, identify.has_customers, claim)
 
         is_named_here = identify.is_named_on(self._policy.route)
         if is_named_here is False:
@@ -473,3 +479,10 @@ class Meter:
         )
         self.would_reject = not refusal.enforced
         return refusal if refusal.enforced else None
+
+
+def _wait_while(awaits_sync: Callable[[], bool]) -> Steps[None]:
+    for wait_s in _SYNC_WAITS_S:
+        if not awaits_sync():
+            return
+        yield wait_s

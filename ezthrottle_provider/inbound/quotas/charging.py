@@ -14,13 +14,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ezthrottle_provider.inbound.routes import RouteQuota
 from ezthrottle_provider.scheduling import Caller, Ticket
 
 from .configured import ConfiguredQuotas, RouteUnits
-from .counters import RUNNING_RETRY_S, Charge, Charges, Presumption, Quota
+from .counters import Charge, Charges, Presumption, Quota
+from .probation import RUNNING_RETRY_S
 from .store import QuotaStore, Transaction, is_customer
 
 if TYPE_CHECKING:
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 # No request waits for older holds or attempts, because authentication does not take so long.
 _MAX_HOLD_WAIT_S: Final = 2.0
+# A used-up rolling window is read again after this time, because another process may have refunded hits.
+_MAX_STANDING_AGE_S: Final = 1.0
 _ACCOUNT_LOCKS: Final = 64
 _ANY_ADDRESS: Final = "ip:*"  # the row of the usage report for all addresses; never a real address
 
@@ -36,7 +40,7 @@ class Shortage(NamedTuple):
     """The result of an attempt to charge a request."""
 
     wait_s: float  # until the caller may retry; 0 if no quota rejects the request
-    is_temporary: bool = False  # it may end when the holds or attempts of other requests do
+    is_temporary: bool = False  # it may end with the holds or attempts of other requests, or with the next sync
     gets_probation: bool = False  # the request may run, to let the app name its customer
     quota: Quota | None = None  # the one that asks for ``wait_s``
     awaits_attempts: bool = False  # only open attempts take the room
@@ -59,19 +63,19 @@ class Charging:
     def __init__(self, store: QuotaStore, configured: ConfiguredQuotas) -> None:
         self.active = False  # requests to all routes are counted
         self.redis: tuple[Any, ...] = ()  # the arguments with which ``RollingWindows`` reaches Redis
-        self._store = store
-        self._configured = configured
+        self.store = store
+        self.configured = configured
         self._route_units = RouteUnits()
         self._account_locks = [threading.Lock() for _ in range(_ACCOUNT_LOCKS)]
 
     @cached_property
-    def _rolling(self) -> RollingWindows:
+    def rolling(self) -> RollingWindows:
         # That module imports ``limits``, which most apps do not need.
         from .strategies import RollingWindows
 
         # All threads must get the same object.
-        with self._store.lock:
-            rolling: RollingWindows = vars(self).setdefault("_rolling", RollingWindows(self._store.clock, *self.redis))
+        with self.store.lock:
+            rolling: RollingWindows = vars(self).setdefault("rolling", RollingWindows(self.store.clock, *self.redis))
         return rolling
 
     def check(
@@ -86,19 +90,19 @@ class Charging:
         ``route`` has the quotas of the request's route. With ``route_label``, the route's name, quotas in units that
         the route never uses are ignored. Charges nothing.
         """
-        quotas = self._configured.for_request(caller, route)
+        quotas = self.configured.for_request(caller, route)
         if not quotas:
             return None
 
         waits: dict[Quota, float] = {}
-        with Transaction(self._store, self._configured, caller) as account:
+        with Transaction(self.store, self.configured, caller) as account:
             for quota in quotas:
                 window, counter = account.find(quota)
                 if quota.rejects and counter is not None:
                     has_room = window.left(counter) > counter.estimated
                     if not has_room and (wait_s := self._wait_s(account, quota, route_label)):
                         waits[quota] = wait_s
-                    if self._store.sync is not None and not quota.is_rolling:
+                    if self.store.sync is not None and not quota.is_rolling:
                         # Adding no units only fetches the total of all processes.
                         account.queue_sync(window, counter, 0)
             if not waits:
@@ -106,20 +110,20 @@ class Charging:
             shortage = self._shortage(account, waits, presumption)
 
         # The writer's thread polls ``usage_db``, and so notices a credit from an operator.
-        self._store.writer.start()
+        self.store.writer.start()
         return None if shortage.is_temporary or shortage.gets_probation else shortage
 
     def is_exact(self, caller: Caller, route: RouteQuota | None) -> bool:
         """Return whether a request has a quota with a rolling window, which must never be exceeded."""
         # The lookup comes first, because it may parse the first quota with a rolling window.
-        quotas = self._configured.for_request(caller, route)
-        return self._configured.has_rolling and any(quota.is_rolling for quota in quotas)
+        quotas = self.configured.for_request(caller, route)
+        return self.configured.has_rolling and any(quota.is_rolling for quota in quotas)
 
     def may_block(self, caller: Caller, route: RouteQuota | None) -> bool:
         """Return whether ``charge`` would wait for Redis."""
         if not self.redis:
             return False
-        return self.is_exact(caller, route) and self._rolling.may_block
+        return self.is_exact(caller, route) and self.rolling.may_block
 
     def charge(
         self,
@@ -137,8 +141,8 @@ class Charging:
         quota. With a ``presumption`` the charges are holds, which need ``confirm`` or ``cancel``. With ``defers``,
         rolling windows are left to ``count_rates``. The charges are stored in ``ticket.quota_charges``.
         """
-        quotas = self._configured.for_request(caller, route)
-        if not self._configured.has_rolling or defers or not any(quota.is_rolling for quota in quotas):
+        quotas = self.configured.for_request(caller, route)
+        if not self.configured.has_rolling or defers or not any(quota.is_rolling for quota in quotas):
             return self._charge_all(caller, ticket, quotas, presumption, {}, enforces=enforces)
 
         # Under the lock, each hit of this process has its hold, so that a rejected request knows whether to wait.
@@ -154,7 +158,7 @@ class Charging:
                 if quota.statuses:
                     self._end_rolling_attempt(caller, quota, counts=False)
                 else:
-                    self._release(caller, [quota])
+                    self.release_hits(caller, [quota])
 
         if had_holds and not is_customer(caller) and not self._has_holds(caller, quotas):
             # A hold has ended during the round trip, and may have made room.
@@ -168,8 +172,8 @@ class Charging:
         deferred = [charge for charge in ticket.quota_charges if charge.quota.is_rolling]
         for charge in deferred:
             standing = self._hit(caller, charge.quota)
-            with Transaction(self._store, self._configured, caller) as account:
-                wait_s = self._record_standing(account, charge.quota, standing)
+            with Transaction(self.store, self.configured, caller) as account:
+                wait_s = self._record_standing(account, charge.quota, standing, ticket.request_class.route)
             charge.is_hit = standing.allowed
             charge.is_attempt = standing.allowed and bool(charge.quota.statuses)
             if charge.quota.rejects and wait_s > shortage.wait_s:
@@ -186,7 +190,7 @@ class Charging:
             if not quota.statuses:
                 continue
 
-            with self._store.lock:
+            with self.store.lock:
                 was_open, charge.is_attempt = charge.is_attempt, False
                 if was_open and not quota.is_rolling:
                     charge.counter.attempts -= 1
@@ -195,23 +199,23 @@ class Charging:
                 charge.is_hit = bool(charge.cost)
                 self._end_rolling_attempt(caller, quota, counts=charge.is_hit)
 
-    def confirm(self, ticket: Ticket, *, failed: Presumption | None = None) -> None:
-        """Turn the holds of a request into charges. ``failed`` gets no probation until the periods end."""
-        with Transaction(self._store, self._configured, ticket.caller) as account:
+    def confirm(self, ticket: Ticket, *, failed: Presumption | None = None, status: int = 0) -> None:
+        """Turn the holds of a request into charges. It has ``failed`` if its response named nobody else."""
+        with Transaction(self.store, self.configured, ticket.caller) as account:
             charges = ticket.quota_charges
             if not isinstance(charges, Charges) or not charges.is_held:
                 return
 
-            self._end_holds_locked(charges, failed)
+            self._end_holds_locked(charges, failed, status)
             for charge in charges:
                 if not (charge.quota.is_post_paid or charge.quota.is_rolling):
                     window, counter = account.find_or_create(charge.quota)
                     account.add(charge.quota, window, counter, 1)
         self.count_request(ticket.caller, over_quota=charges.over_quota)
 
-    def cancel(self, ticket: Ticket, *, failed: Presumption | None = None) -> None:
+    def cancel(self, ticket: Ticket, *, failed: Presumption | None = None, status: int = 0) -> None:
         """Take back the holds or charges of a request, but not what its handler has taken."""
-        with Transaction(self._store, self._configured, ticket.caller) as account:
+        with Transaction(self.store, self.configured, ticket.caller) as account:
             charges, ticket.quota_charges = ticket.quota_charges, []
             if not isinstance(charges, Charges):
                 return
@@ -222,14 +226,14 @@ class Charging:
                     charge.counter.estimated -= charge.estimated
                 elif not (is_held or charge.quota.is_rolling):
                     window, _ = account.find(charge.quota)
-                    self._store.refund_locked(account.name, window, 1)
+                    self.store.refund_locked(account.name, window, 1)
 
         self.end_attempts(ticket.caller, charges)
-        self._release(ticket.caller, [charge.quota for charge in charges if charge.is_hit])
+        self.release_hits(ticket.caller, [charge.quota for charge in charges if charge.is_hit])
         if is_held:
             # The holds end last, so that the requests that wait for them find the room.
-            with self._store.lock:
-                self._end_holds_locked(charges, failed)
+            with self.store.lock:
+                self._end_holds_locked(charges, failed, status)
         else:
             self.count_request(ticket.caller, over_quota=charges.over_quota, number=-1)
 
@@ -237,7 +241,7 @@ class Charging:
         """Add a request to the usage report. Addresses share one row, because a caller can use any number of them."""
         if self.active:
             row = caller.account if is_customer(caller) else _ANY_ADDRESS
-            self._store.writer.count_request(row, caller.tier, over_quota=over_quota, number=number, tokens=tokens)
+            self.store.writer.count_request(row, caller.tier, over_quota=over_quota, number=number, tokens=tokens)
 
     def _charge_all(
         self,
@@ -254,11 +258,11 @@ class Charging:
         charges = Charges()
         shortage = NO_SHORTAGE
         if quotas:
-            with Transaction(self._store, self._configured, caller) as account:
+            with Transaction(self.store, self.configured, caller) as account:
                 waits: dict[Quota, float] = {}
                 for quota in quotas:
                     if quota in hits:
-                        wait_s = self._record_standing(account, quota, hits[quota])
+                        wait_s = self._record_standing(account, quota, hits[quota], route_label)
                     else:
                         wait_s = self._wait_s(account, quota, route_label)
                     if wait_s:
@@ -274,6 +278,8 @@ class Charging:
                 is_held = presumption is not None
                 for quota in quotas:
                     charges.append(self._charge(account, quota, route_label, hits.get(quota), is_held))
+                if shortage.gets_probation:
+                    charges.begin_probation()
 
         if ticket is not None:
             ticket.quota_charges = charges
@@ -292,32 +298,36 @@ class Charging:
         counters = [account.find_or_create(quota)[1] for quota in waits]
 
         if all(quota.awaits_attempts(*account.find_or_create(quota)) for quota in waits):
-            age_s = self._store.now - max(counter.attempted_at for counter in counters)
+            age_s = self.store.now - max(counter.attempted_at for counter in counters)
             return shortage._replace(is_temporary=age_s < _MAX_HOLD_WAIT_S, awaits_attempts=True)
-        return shortage if presumption is None else self._for_presumed(account, shortage, waits, presumption)
 
-    def _for_presumed(
-        self, account: Transaction, shortage: Shortage, waits: Mapping[Quota, float], presumption: Presumption
-    ) -> Shortage:
-        """Add to a shortage whether a presumed caller waits for holds, or gets probation."""
-        counters = [account.find_or_create(quota)[1] for quota in waits]
-        has_failed = any(presumption.credential in counter.no_probation for counter in counters)
-        has_holds = any(counter.holds for counter in counters)
-        may_run = bool(presumption.credential) and not has_failed
-
+        answers = [account.ask_for_credit(*account.find_or_create(quota)) for quota in waits if not quota.is_rolling]
+        if any(answers):
+            return shortage._replace(is_temporary=True)
+        if presumption is None:
+            return shortage
         if account.is_customer:
-            # A wrong password names nobody, so each request on probation would be one more guess.
-            may_run = may_run and not any(quota.statuses for quota in waits)
-            # Only one request at a time gets probation, unless ``set_customer`` is known to stop them all.
-            return shortage._replace(gets_probation=may_run and (presumption.is_likely or not has_holds))
+            return shortage._replace(gets_probation=_may_be_someone_else(account, waits, presumption))
+        return self._for_address(account, shortage, waits, presumption)
 
-        # A route's quota protects what anonymous callers do there, such as logins.
-        may_run = may_run and not any(quota.route for quota in waits)
-        if not has_holds:
-            return shortage._replace(gets_probation=may_run)
-        is_recent = self._store.now - max(counter.held_at for counter in counters) < _MAX_HOLD_WAIT_S
-        is_temporary = is_recent and (may_run or _holds_may_end_it(account, waits, presumption))
-        return shortage._replace(is_temporary=is_temporary)
+    def _for_address(
+        self, account: Transaction, shortage: Shortage, exhausted: Iterable[Quota], presumption: Presumption
+    ) -> Shortage:
+        """Add to a shortage whether a caller who is known only by its address waits for holds, or gets probation."""
+        now = self.store.now
+        counters = {quota: account.find_or_create(quota)[1] for quota in exhausted}
+        claim = presumption.claim
+        probation_in_s = inf
+        if claim is not None:
+            probation_in_s = max(quota.probation_of(counter).wait_s(claim, now) for quota, counter in counters.items())
+
+        has_recent_holds = any(one.holds and now - one.held_at < _MAX_HOLD_WAIT_S for one in counters.values())
+        if not probation_in_s and not has_recent_holds:
+            return shortage._replace(gets_probation=True)
+
+        may_run_soon = probation_in_s <= RUNNING_RETRY_S or _holds_may_end_it(account, counters, presumption)
+        wait_s = min(shortage.wait_s, max(probation_in_s, RUNNING_RETRY_S))
+        return shortage._replace(wait_s=wait_s, is_temporary=has_recent_holds and may_run_soon)
 
     def _wait_s(self, account: Transaction, quota: Quota, route_label: str | None) -> float:
         """Return the seconds for which a quota is known to block requests to a route; 0 if it is not."""
@@ -328,15 +338,18 @@ class Charging:
             # A count in the unit itself shows that the app has reported it, in another process or before a restart.
             _, reported = account.find(quota.stands_for)
             if reported is not None and reported.used:
-                self._configured.reported.record([quota.stands_for.unit])
+                self.configured.reported.record([quota.stands_for.unit])
+                return 0.0
+            if self._route_units.may_try(quota, route_label, counter):
                 return 0.0
         if not self._route_units.is_blocked(quota, route_label, counter):
             return 0.0
 
         if quota.is_rolling:
             # Another process may have taken hits back: those of an address, or those whose status does not count.
-            may_have_room = quota.statuses or not account.is_customer
-            if may_have_room or counter.frees_at <= self._store.now:
+            is_stale = bool(self.redis) and self.store.now - counter.asked_at > _MAX_STANDING_AGE_S
+            may_have_room = quota.statuses or not account.is_customer or is_stale
+            if may_have_room or counter.frees_at <= self.store.now:
                 return 0.0
         return account.table.wait_s(window, counter)
 
@@ -348,9 +361,11 @@ class Charging:
         account.table.expire_one()
         counter.admitted += 1
         charge = Charge(quota, counter)
+        if quota.stands_for is not None and self._route_units.may_try(quota, route_label, counter):
+            counter.tried_routes += (route_label,)
         if is_held:
             counter.holds += 1
-            counter.held_at = self._store.now
+            counter.held_at = self.store.now
 
         if quota.is_rolling:
             charge.cost = 1
@@ -359,16 +374,16 @@ class Charging:
                 charge.is_attempt = hit.allowed and bool(quota.statuses)
                 return charge
             # The hit is deferred. Count it here, so that this process lets no more than the quota run.
-            if counter.frees_at <= self._store.now:
+            if counter.frees_at <= self.store.now:
                 counter.used = 0
-                counter.frees_at = self._store.now + window.length_s
+                counter.frees_at = self.store.now + window.length_s
             counter.used += 1
             return charge
 
         if quota.statuses:
             charge.is_attempt = True
             counter.attempts += 1
-            counter.attempted_at = self._store.now
+            counter.attempted_at = self.store.now
 
         if quota.is_post_paid:
             charge.estimated = quota.estimate(counter) if self._route_units.may_use(quota, route_label) else 0
@@ -384,45 +399,56 @@ class Charging:
             account.is_urgent = True
         return charge
 
-    def _end_holds_locked(self, charges: Charges, failed: Presumption | None) -> None:
+    def _end_holds_locked(self, charges: Charges, failed: Presumption | None, status: int) -> None:
         charges.is_held = False
+        for probation in charges.probations:
+            probation.running -= 1
+
         for charge in charges:
             counter = charge.counter
             counter.holds -= 1
             if not charge.quota.is_post_paid:
                 counter.estimated -= charge.estimated
                 charge.estimated = 0
-            if failed is not None and failed.credential not in counter.no_probation:
-                counter.no_probation += (failed.credential,)
+            if failed is None:
+                continue
+
+            if failed.credential not in counter.failed_credentials:
+                counter.failed_credentials += (failed.credential,)
+            probation = charge.quota.probation_of(counter)
+            probation.record_failure(failed.claim, status, self.store.now, on_probation=bool(charges.probations))
 
     def _has_holds(self, caller: Caller, quotas: Iterable[Quota]) -> bool:
-        with Transaction(self._store, self._configured, caller) as account:
+        with Transaction(self.store, self.configured, caller) as account:
             for quota in quotas:
                 _, counter = account.find(quota)
                 if counter is not None and counter.holds:
                     return True
         return False
 
-    def _record_standing(self, account: Transaction, quota: Quota, standing: Standing) -> float:
+    def _record_standing(
+        self, account: Transaction, quota: Quota, standing: Standing, route_label: str | None
+    ) -> float:
         """Keep the result of a hit in a rolling window. Return the seconds to wait, or 0 if the hit was allowed."""
         window, counter = account.find_or_create(quota)
         counter.used = quota.amount - standing.remaining
-        counter.frees_at = self._store.now + standing.reset_s
-        counter.ends = self._store.now + max(window.length_s, standing.reset_s)
+        counter.frees_at = self.store.now + standing.reset_s
+        counter.ends = self.store.now + max(window.length_s, standing.reset_s)
+        counter.asked_at = self.store.now
         counter.attempts = standing.attempts
-        counter.attempted_at = self._store.now - standing.attempt_age_s
+        counter.attempted_at = self.store.now - standing.attempt_age_s
         if not standing.attempts:
             account.check_threshold(quota, window, counter, 1)
 
-        if standing.allowed:
+        if standing.allowed or self._route_units.may_try(quota, route_label, counter):
             return 0.0
         return min(standing.reset_s, RUNNING_RETRY_S) if standing.attempts else standing.reset_s
 
     def _hit(self, caller: Caller, quota: Quota) -> Standing:
-        return self._rolling.hit(caller.account, quota.rate, is_attempt=bool(quota.statuses))
+        return self.rolling.hit(caller.account, quota.rate, is_attempt=bool(quota.statuses))
 
     def _end_rolling_attempt(self, caller: Caller, quota: Quota, *, counts: bool) -> None:
-        with Transaction(self._store, self._configured, caller) as account:
+        with Transaction(self.store, self.configured, caller) as account:
             window, counter = account.find_or_create(quota)
             counter.attempts = max(0, counter.attempts - 1)
             if not counts:
@@ -430,22 +456,37 @@ class Charging:
             if not counter.attempts:
                 # Any number of attempts may have become hits since the last check.
                 account.check_threshold(quota, window, counter, spent=counter.used)
-        self._rolling.end_attempt(caller.account, quota.rate, counts=counts)
+        self.rolling.end_attempt(caller.account, quota.rate, counts=counts)
 
-    def _release(self, caller: Caller, quotas: Iterable[Quota]) -> None:
+    def release_hits(self, caller: Caller, quotas: Iterable[Quota]) -> None:
         """Take one hit back from the rolling window of each quota."""
         for quota in quotas:
-            self._rolling.release(caller.account, quota.rate)
-            with Transaction(self._store, self._configured, caller) as account:
+            self.rolling.release(caller.account, quota.rate)
+            with Transaction(self.store, self.configured, caller) as account:
                 _, counter = account.find_or_create(quota)
                 counter.used = max(0, counter.used - 1)
+
+
+def _may_be_someone_else(account: Transaction, exhausted: Iterable[Quota], presumption: Presumption) -> bool:
+    """Return whether a request gets probation although the customer whom its key had last time has no room."""
+    for quota in exhausted:
+        _, counter = account.find_or_create(quota)
+        # A wrong password names nobody, so each request on probation would be one more guess.
+        if quota.statuses or presumption.credential in counter.failed_credentials:
+            return False
+        # Only one request at a time gets probation, unless ``set_customer`` is known to stop them all.
+        if counter.holds and not presumption.is_likely:
+            return False
+    return bool(presumption.credential)
 
 
 def _holds_may_end_it(account: Transaction, exhausted: Iterable[Quota], presumption: Presumption) -> bool:
     """Return whether an address would have room without its holds, and these may well be customers' requests."""
     for quota in exhausted:
         window, counter = account.find_or_create(quota)
-        is_anonymous = presumption.credential in counter.no_probation and (quota.route or not presumption.is_likely)
+        is_anonymous = presumption.credential in counter.failed_credentials and (
+            quota.route or not presumption.is_likely
+        )
         if is_anonymous or not (quota.is_rolling or window.left(counter) > 0):
             return False
     return True

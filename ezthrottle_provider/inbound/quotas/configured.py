@@ -9,6 +9,7 @@ from typing import Final
 from ezthrottle_provider.config import CustomerEntry, Tier
 from ezthrottle_provider.inbound.cost import account_of
 from ezthrottle_provider.inbound.routes import RouteQuota
+from ezthrottle_provider.quota_notation import parse_quota
 from ezthrottle_provider.scheduling import Caller
 
 from .counters import Counter, Quota
@@ -18,6 +19,9 @@ from .units import ReportedUnits
 _MAX_PLANS: Final = 1_000  # different values of ``Customer.quota`` that stay parsed
 _MAX_ROUTES: Final = 2_000  # (unit, route) pairs that ``RouteUnits`` remembers
 _MAX_OVERRUNS: Final = 3
+# A request that fails shows nothing about its route, so there is more than one try.
+_MAX_TRIES_PER_ROUTE: Final = 3
+_MAX_TRIES: Final = 30
 _UNSET_CALENDAR: Final = ("", None)
 
 
@@ -32,6 +36,7 @@ class ConfiguredQuotas:
         self.units: set[str] = set()  # of all quotas so far
         self.reported = ReportedUnits()
         self.calendar = DEFAULT_CALENDAR
+        self._longest_window_s = 0
 
     def replace(
         self, tiers: Mapping[str, Tier], customers: Mapping[str, CustomerEntry], routes: Iterable[RouteQuota]
@@ -77,6 +82,11 @@ class ConfiguredQuotas:
             zone, _ = self.calendar_of(account, caller.calendar)
         return _with_zone_guards(quotas) if zone else quotas
 
+    def longest_window_s(self, own_quota: tuple[str, ...]) -> int:
+        """Return the longest window of a customer's own quota and of all quotas so far; 0 if there are none."""
+        own = [quota.length_s for text in own_quota if (quota := parse_quota(text)) is not None]
+        return max([self._longest_window_s, *own])
+
     def calendar_of(self, account: str, override: tuple[str, int | None] | None) -> Calendar:
         """Return an account's (time zone, billing day), each from ``override``, its config entry or the default."""
         if override is None and not self._calendars:
@@ -93,7 +103,7 @@ class ConfiguredQuotas:
         self, unit: str, account: str, route: str, calendar: Calendar, plan: Iterable[Quota] = ()
     ) -> Iterable[Quota]:
         """Return the quotas of an account (or route) in a unit, one per counter. Raises ``ValueError`` if none."""
-        candidates = self._of_route(route) if route else [*plan, *self._of_account(account)]
+        candidates = self._of_route(route) if route else [*self.of_any_tier(account), *plan]
         # A stand-in is credited both in requests and in the unit that it stands for.
         unguarded = self.reported.with_stand_ins(quota for quota in candidates if not quota.is_zone_guard)
         quotas = self.reported.with_stand_ins(quota for quota in unguarded if quota.counted_unit == unit)
@@ -110,10 +120,10 @@ class ConfiguredQuotas:
     def _of_route(self, path: str) -> list[Quota]:
         return [quota for route, quotas in self._by_route.items() if route.path == path for quota in quotas]
 
-    def _of_account(self, account: str) -> Iterable[Quota]:
+    def of_any_tier(self, account: str) -> Iterable[Quota]:
+        """Return the configured quotas that an account may have used: it may have changed its tier in this period."""
         if own := self._by_account.get(account):
             return own
-        # A customer's tier is known only during its requests, so search the quotas of all tiers.
         return [quota for quotas in self._by_tier.values() for quota in quotas]
 
     def _tier(self, name: str) -> Tier:
@@ -162,6 +172,7 @@ class ConfiguredQuotas:
             if (quota.stand_in or quota).is_rolling:
                 self.has_rolling = True
             self.units.add(quota.unit)
+            self._longest_window_s = max(self._longest_window_s, quota.length_s)
             self.reported.expect(quota)
         return parsed
 
@@ -187,6 +198,17 @@ class RouteUnits:
         # A route without a record is blocked after three overruns; else ever new paths would bypass the quota.
         blocks_new_routes = counter is not None and counter.overruns >= _MAX_OVERRUNS
         return bool(self._routes.get((quota.unit, route), blocks_new_routes))
+
+    def may_try(self, quota: Quota, route: str | None, counter: Counter) -> bool:
+        """Return whether a used-up stand-in (``units.py``) lets a request run, as its route may report the unit."""
+        if quota.stands_for is None or route is None or (quota.stands_for.unit, route) in self._routes:
+            return False
+        if quota.statuses or not (quota.rejects and quota.amount):
+            return False
+        # A route's own quota may be there to limit requests that fail, such as logins.
+        max_tries = 1 if quota.route else _MAX_TRIES_PER_ROUTE
+        tried = counter.tried_routes
+        return len(tried) < _MAX_TRIES and tried.count(route) < max_tries
 
     def may_use(self, quota: Quota, route: str | None) -> bool:
         """Return whether a request to a route might use the quota's unit, and so needs an estimate while it runs."""

@@ -3,6 +3,7 @@
 A word such as "calls" means requests, unless the app reports a unit of that name. Until it does, the quota has a
 *stand-in*: a quota of requests with counters of its own. The quota's own counters only ever hold what the app has
 reported. So they stay right when the stand-in is dropped, and a count in them proves that the app reports the unit.
+A used-up stand-in does not block a route that has never succeeded, which may be the one that reports.
 """
 
 from __future__ import annotations

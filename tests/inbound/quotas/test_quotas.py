@@ -21,7 +21,7 @@ from ezthrottle_provider.inbound.quotas.enforcement import Quotas
 from ezthrottle_provider.inbound.quotas.usage_db import UsageRow, read_usage
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 from ezthrottle_provider.testing import FakeClock
-from testsupport.inbound.usage_rows import usage_of
+from testsupport.inbound.usage_rows import credit, usage_of
 
 pytestmark = pytest.mark.unit
 
@@ -267,23 +267,24 @@ def test_credited_units_can_be_used_again():
     quotas = make_quotas(["3/hour", "5/day"])
     assert 3 == admitted(quotas, caller(), 5)
 
-    quotas.credit(caller(), {"requests": 2})
+    credit(quotas, caller(), {"requests": 2})
     assert [2, 4] == [policy.remaining for policy in quotas.policies(caller())]
     assert 2 == admitted(quotas, caller(), 5)
-    quotas.credit(caller("id:nobody"), {"requests": 2})
+    with pytest.raises(ValueError, match="nothing was refunded"):
+        credit(quotas, caller("id:nobody"), {"requests": 2})
     assert 3 == admitted(quotas, caller("id:nobody"), 5)  # it had used nothing
 
 
 def test_credit_in_a_unit_without_a_quota_is_an_error():
     with pytest.raises(ValueError, match="no quota in tokens"):
-        make_quotas("3/hour").credit(caller(), {"tokens": 2})
+        credit(make_quotas("3/hour"), caller(), {"tokens": 2})
 
 
 def test_a_credit_reaches_other_processes_and_restarts_through_the_file(tmp_path):
     path = tmp_path / "usage.db"
     a, b = (make_quotas("5/month", usage_db=path) for _ in range(2))
     assert [5, 5] == [admitted(quotas, caller(), 9) for quotas in (a, b)]
-    a.credit(caller(), {"requests": 2})
+    credit(a, caller(), {"requests": 2})
     a.close()
     b.close()
 
@@ -292,7 +293,7 @@ def test_a_credit_reaches_other_processes_and_restarts_through_the_file(tmp_path
     b.close()
     again = make_quotas("5/month", usage_db=path)
     assert 0 == admitted(again, caller(), 9)
-    again.credit(caller(), {"requests": 10})
+    credit(again, caller(), {"requests": 10})
     assert 3 == admitted(again, caller(), 9)  # 14 were used, 12 given back
     again.close()
 
@@ -543,11 +544,11 @@ def test_forked_worker_starts_from_the_file_and_counts_nothing_twice(tmp_path):
         os.waitpid(child, 0)
 
     serve(10)
-    quotas._store.lock.acquire()  # as another thread of the parent might hold it at this moment
+    quotas.store.lock.acquire()  # as another thread of the parent might hold it at this moment
     work(30)
     work(30)  # a worker that takes the place of another does not begin at the parent's count
     work(100)
-    quotas._store.lock.release()
+    quotas.store.lock.release()
     print(serve(10))
     """
 

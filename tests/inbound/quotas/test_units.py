@@ -20,12 +20,15 @@ def serving(quota=None, *, strategy="fixed-window", report=set_cost, unit="calls
     app = Flask("example")
     FairQueue(app, provider=provider)
 
-    @app.get("/<name>")
-    def view(name):
+    def view():
+        name = request.path[1:]
         set_customer(request, "anna")
         if name == "dial":
             report(request, {unit: 1})
         return "", 401 if name == "wrong" else 200
+
+    for name in ("a", "b", "dial", "wrong"):
+        app.add_url_rule(f"/{name}", name, view)
 
     def get(*names):
         responses = []
@@ -49,7 +52,7 @@ def statuses(responses):
 def test_word_for_requests_behaves_like_no_unit(unit, period, strategy):
     def outcome(quota):
         with serving(quota, strategy=strategy, timezone="Asia/Tokyo") as (provider, get):
-            responses = get("a", "b", "c")
+            responses = get("a", "b", "a")
             remaining = [response.headers["ratelimit"].partition(";t=")[0] for response in responses]
             used = [(one.unit, one.used) for one in provider.usage("anna")]
             provider.credit("anna", 1)
@@ -71,6 +74,20 @@ def test_reported_calls_are_not_mixed_with_requests(report, caplog):
         assert [200] * 5 + [429, 200] == statuses(get("a", "dial", "a", "a", "dial", "dial", "a"))
         assert [("calls", 2)] == [(one.unit, one.used) for one in provider.usage("anna")]
     assert 1 == caplog.text.count("W045")
+
+
+@pytest.mark.parametrize("report", [set_cost, take_quota])
+@pytest.mark.parametrize(("period", "strategy"), [("year", "fixed-window"), ("hour", "moving-window")])
+def test_a_new_route_may_report_calls_after_requests_have_used_them_up(report, period, strategy):
+    with serving(f"2 calls/{period}", report=report, strategy=strategy) as (provider, get):
+        assert [200, 200, 429] == statuses(get(*"aaa"))
+        assert [200, 200, 200, 429, 200] == statuses(get("dial", "a", "dial", "dial", "a"))
+        assert [("calls", 2)] == [(one.unit, one.used) for one in provider.usage("anna")]
+
+
+def test_new_routes_that_report_nothing_get_only_a_few_tries():
+    with serving("1 calls/year") as (_, get):
+        assert [200, 200, 429, 401, 401, 401, 429] == statuses(get(*"abb", *["wrong"] * 4))
 
 
 @pytest.mark.parametrize("options", [{"reported_units": ["calls"]}, {"cost": "calls"}])

@@ -292,12 +292,12 @@ def test_unusable_file_logs_once_and_loses_no_count(tmp_path, monkeypatch, caplo
 def test_full_disk_loses_no_count(tmp_path):
     path = tmp_path / "usage.db"
     fill = """
-        import resource, signal
+        import os, resource, signal
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         writer = UsageWriter(sys.argv[1], clock=lambda: float(sys.argv[2]))
         writer.flush()
-        resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, hard))
+        resource.setrlimit(resource.RLIMIT_FSIZE, (os.path.getsize(sys.argv[1]), hard))
         for number in range(2000):
             writer.count_request(f"id:{number}", "pro")
             writer.add_quota_use(f"id:{number}", "p", float(sys.argv[2]) + 60.0, 1)

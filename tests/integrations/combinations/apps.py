@@ -30,9 +30,10 @@ class App:
         self._get = None
 
     def customer(self, key):
+        name = key.partition(".")[0]
         if self.setup.place == "customer in the code":
-            return Customer(key, tier="free", quota=self.setup.quota["quota"])
-        return Customer(key, tier="free")
+            return Customer(name, tier="free", quota=self.setup.quota["quota"])
+        return Customer(name, tier="free")
 
     def handle(self, request):
         if self.setup.identity == "set_customer":
@@ -55,9 +56,14 @@ class App:
         with start(self, {**self._config(), **options}, is_async=bool(style)) as (self.provider, self._get):
             yield self
 
+    def script(self, **options):
+        """Return a provider with the app's config that serves no request."""
+        return closing(Provider(**{**self._config(), **options}))
+
     def send(self, request):
         runs_before = self.runs
-        response = self._get(request.path, headers={"x-api-key": request.customer, "x-status": str(request.status)})
+        key = f"{request.customer}.{request.key_number}" if self.setup.has_names else request.customer
+        response = self._get(request.path, headers={"x-api-key": key, "x-status": str(request.status)})
         remaining = response.headers.get("x-ratelimit-remaining")
         return Outcome(
             has_run=self.runs > runs_before,

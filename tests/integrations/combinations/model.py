@@ -50,6 +50,7 @@ class Request(NamedTuple):
     customer: str
     path: str
     status: int  # that the handler returns
+    key_number: int = 0  # a customer may have changed its key
 
 
 class Outcome(NamedTuple):
@@ -70,7 +71,7 @@ def draw_setup(framework: str, random: Random) -> Setup:
         framework=framework,
         identity=identity,
         place=place,
-        amount=random.randint(1, 3),
+        amount=random.randint(0, 3),
         unit=random.choice(["requests", "requests", "calls"]),
         strategy=random.choice(["fixed-window", "moving-window", "sliding-window-counter"]),
         failures_only=place in _ON_A_ROUTE and random.random() < 0.4,
@@ -80,7 +81,8 @@ def draw_setup(framework: str, random: Random) -> Setup:
 
 
 def draw_request(random: Random) -> Request:
-    return Request(random.choice(CUSTOMERS), random.choice([LIMITED, LIMITED, OTHER]), random.choice([200, FAILURE]))
+    path = random.choice([LIMITED, LIMITED, OTHER])
+    return Request(random.choice(CUSTOMERS), path, random.choice([200, FAILURE]), random.randint(0, 2))
 
 
 class Model:
@@ -90,10 +92,15 @@ class Model:
         self._setup = setup
         self.used = Counter()
         self.outcomes = Counter()
+        self.restart()
+
+    def restart(self) -> None:
+        self._succeeded = set()  # routes
+        self._tries = Counter()  # by account and route
 
     def send(self, request: Request) -> Outcome:
         outcome = self._decide(request)
-        self.outcomes["served" if outcome.has_run else "refused"] += 1
+        self.outcomes["refused" if outcome.status == 429 else "served"] += 1
         return outcome
 
     def _decide(self, request: Request) -> Outcome:
@@ -102,10 +109,24 @@ class Model:
             return Outcome(has_run=True, status=request.status, remaining=None, has_retry_after=False)
 
         account = "the address" if setup.identity == "address" else request.customer
-        if self.used[account] == setup.amount:
-            return Outcome(has_run=False, status=429, remaining=0, has_retry_after=True)
+        is_used_up = self.used[account] >= setup.amount
+        if is_used_up and not self._may_report_calls(account, request.path):
+            # The app may name a customer for the first key that it sees, however little the address has left.
+            is_first_key = not self.outcomes and setup.identity == "address" and not setup.is_on_a_route
+            return Outcome(has_run=is_first_key, status=429, remaining=0, has_retry_after=True)
 
-        if request.status == FAILURE or not setup.failures_only:
+        self._tries[account, request.path] += 1
+        if request.status != FAILURE:
+            self._succeeded.add(request.path)
+        # A rolling window holds no more hits than its quota.
+        has_room = not is_used_up or setup.strategy == "fixed-window"
+        if has_room and (request.status == FAILURE or not setup.failures_only):
             self.used[account] += 1
-        remaining = setup.amount - self.used[account]
+        remaining = max(0, setup.amount - self.used[account])
         return Outcome(has_run=True, status=request.status, remaining=remaining, has_retry_after=False)
+
+    def _may_report_calls(self, account: str, path: str) -> bool:
+        setup = self._setup
+        if setup.unit != "calls" or setup.failures_only or not setup.amount or path in self._succeeded:
+            return False
+        return self._tries[account, path] < (1 if setup.is_on_a_route else 3)
