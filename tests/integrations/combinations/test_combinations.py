@@ -24,7 +24,12 @@ def store_options(setup, store_server):
     if not setup.redis:
         return {"clock": FakeClock(100.0)}
     namespace = store_server.fresh_namespace()
-    return {"redis_url": store_server.url, "secret": "s" * 32, "namespace": namespace, "clock": time.monotonic}
+    return {
+        "redis_url": store_server.url + "?socket_timeout=1",
+        "secret": "s" * 32,
+        "namespace": namespace,
+        "clock": time.monotonic,
+    }
 
 
 def counted_outcomes(registry):
@@ -86,6 +91,33 @@ def test_a_pause_stops_only_its_customer_and_uses_no_quota(framework, seed, stor
                 assert (False, 429) == (outcome.has_run, outcome.status), context
             else:
                 assert model.send(request) == outcome, context
+
+
+@pytest.mark.parametrize("seed", extended_except(range(40), *range(4)))
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_another_process_reads_and_refunds_usage_and_a_restart_keeps_it(framework, seed, store_server, tmp_path):
+    random = Random(f"restart {framework} {seed}")
+    setup = draw_setup(framework, random)
+    while not setup.has_names or setup.is_on_a_route or not (setup.redis or setup.strategy == "fixed-window"):
+        setup = draw_setup(framework, random)
+    model = Model(setup)
+    options = store_options(setup, store_server)
+    # With Redis alone, a worker serves a customer's first request in a fixed window before it knows the count.
+    if setup.strategy == "fixed-window":
+        options["usage_db"] = str(tmp_path / "usage.db")
+
+    for run in range(2):
+        with App(setup).serve(**options) as app:
+            for number in range(REQUESTS):
+                request = draw_request(random)
+                assert model.send(request) == app.send(request), f"run {run}, request {number}, {request}, {setup}"
+        model.restart()
+
+        with App(setup).script(**options) as script:
+            for name, used in model.used.items():
+                assert [(used, setup.amount)] == [(quota.used, quota.amount) for quota in script.usage(name)], setup
+                script.credit(name, 1)
+                model.used[name] -= 1
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
