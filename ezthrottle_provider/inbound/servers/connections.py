@@ -54,13 +54,13 @@ def wsgi_disconnect_check(environ: Mapping[str, Any]) -> Callable[[], bool] | No
         return check
 
     for key in _SOCKET_KEYS:
-        if key in environ:
+        if hasattr(environ.get(key), "fileno"):
             return partial(_is_closed, environ[key].fileno)
     if check is not None:
         # Prefer the socket: waitress's check notices a disconnect only by reading, which stops while the app runs.
         connection = getattr(getattr(check, "__self__", None), "socket", None)
         return check if connection is None else partial(_is_closed, connection.fileno)
-    if "uwsgi.version" in environ:
+    if "uwsgi.version" in environ and hasattr(sys.modules.get("uwsgi"), "connection_fd"):
         # uWSGI's own ``is_connected`` misses a close.
         return partial(_is_closed, sys.modules["uwsgi"].connection_fd)
     return None
@@ -86,8 +86,7 @@ def wsgi_seconds_since_arrival(environ: Mapping[str, Any]) -> float | None:
                 connection = environ["waitress.client_disconnected"].__self__.socket
         # A subclass is a TLS socket.
         return seconds_since_last_data(connection) if type(connection) is socket.socket else None
-    except (OSError, AttributeError, KeyError, SystemError):
-        # uWSGI raises SystemError outside the request's thread.
+    except Exception:  # a sandbox's kernel may reply with too few bytes, and uWSGI raises outside the request's thread
         return None
 
 
@@ -98,7 +97,11 @@ def _ends_with_disconnect(messages: Queue[Mapping[str, Any]]) -> bool:
 
 
 def _is_closed(fileno: Callable[[], int]) -> bool:
-    fd = fileno()
+    try:
+        fd = fileno()
+    except Exception:  # uWSGI raises SystemError outside the request's thread
+        return False
+
     # A socket that the server has closed has no descriptor.
     if fd < 0:
         return True

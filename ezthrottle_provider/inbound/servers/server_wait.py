@@ -67,8 +67,7 @@ class ServerWait:
         if now >= self._read_queue_at:
             try:
                 length = server.queue_length()
-            except (OSError, AttributeError):
-                # The system does not report the length, or the server's internals have changed.
+            except Exception:  # the system does not report the length, or the server's internals have changed
                 self._can_read_queue = False
                 return None
             is_calm = not length and not self._queue_length

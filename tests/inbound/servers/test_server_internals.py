@@ -8,6 +8,8 @@ import os
 import sys
 from contextlib import closing
 from types import SimpleNamespace
+from wsgiref.simple_server import demo_app
+from wsgiref.util import setup_testing_defaults
 
 import pytest
 from gunicorn.config import Config
@@ -15,7 +17,8 @@ from gunicorn.workers.gthread import ThreadWorker
 from waitress.adjustments import Adjustments
 from waitress.task import ThreadedTaskDispatcher, WSGITask
 
-from ezthrottle_provider import Provider
+from ezthrottle_provider import Provider, WSGIFairQueue
+from ezthrottle_provider.inbound.servers import worker_count
 from ezthrottle_provider.inbound.servers.connections import asgi_disconnect_check, wsgi_seconds_since_arrival
 from ezthrottle_provider.inbound.servers.worker_count import granian_settings
 
@@ -111,3 +114,61 @@ def test_client_counts_as_connected_without_the_private_items_of_a_queue():
     messages = asyncio.Queue()
     del messages._queue
     assert not asgi_disconnect_check(messages.get)()
+
+
+@pytest.mark.parametrize(
+    ("harakiri", "timeout_s"),
+    [
+        (b"60  ; seconds", 60),
+        (b"60s # \xff", 60),
+        (b"1.5", 1),
+        ([b"30", b"60"], 60),
+        (b"", None),
+        (b"$(TIMEOUT)", None),
+        (None, None),
+    ],
+)
+def test_the_timeout_of_uwsgi_is_read_as_uwsgi_reads_it(monkeypatch, harakiri, timeout_s):
+    monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(cores=4, opt={"harakiri": harakiri}))
+    monkeypatch.setattr(sys, "argv", [])
+    server = provider_in(None).hosting.server
+    assert (4, timeout_s) == (server.threads, server.timeout_s)
+
+
+class Unreadable:
+    def __getattr__(self, name):
+        raise RuntimeError(name)
+
+
+@pytest.mark.parametrize("name", ["uwsgi", "mod_wsgi", "greenlet"])
+@pytest.mark.parametrize(
+    "module",
+    [Unreadable(), SimpleNamespace(process_group="site"), SimpleNamespace(cores=-1, opt={})],
+    ids=["unreadable", "incomplete", "implausible"],
+)
+def test_an_odd_module_of_a_server_fails_no_request(monkeypatch, caplog, name, module):
+    environ = {"REMOTE_ADDR": "127.0.0.1", "uwsgi.version": b"2"}
+    setup_testing_defaults(environ)
+    statuses = []
+
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, name, module)
+        patch.setattr(worker_count, "_count_by_pid", {})
+        app = WSGIFairQueue(demo_app)
+        app(environ, lambda status, *_: statuses.append(status)).close()
+        assert 1 == app.provider.hosting.processes
+    assert ["200 OK"] == statuses
+    assert "ERROR" not in caplog.text
+
+
+@pytest.mark.parametrize(("threads", "grace_s"), [("4", 30), (0, 30), (4, None), (4, "soon")])
+def test_server_with_odd_settings_is_unknown(threads, grace_s):
+    worker = bare_gunicorn_worker()
+    worker.cfg = SimpleNamespace(threads=threads, graceful_timeout=grace_s)
+    assert provider_in(worker).hosting.server is None
+
+
+def test_server_whose_internals_raise_has_an_unknown_wait_and_never_drains():
+    provider = provider_in(waitress_task(task_dispatcher=Unreadable()))
+    assert provider.server_queue.measure(0.0, {}) is None
+    assert not provider.hosting.must_drain(0.0)
