@@ -3,6 +3,8 @@
 A redirect is charged like a job of the same user for its URL: it waits for cooldowns, budgets and a send time. The job
 keeps its slot meanwhile, because it would have to repeat its first request if it went back to its queue. It takes no
 second slot, or two hosts that redirect to each other could wait forever.
+
+A rate that is only the default gives no send times to redirects: their first requests have been paced already.
 """
 
 from __future__ import annotations
@@ -159,6 +161,8 @@ class RedirectKeeper:
             is_sendable = False
             while not is_sendable:
                 await self._wait_out_pause(handle, job)
+                if handle.scheduler.limiter.is_rate_guessed:
+                    break
                 send_at = await self._dispatcher.reserve_send_time(handle)
                 await asyncio.sleep(send_at - time.monotonic())
                 is_sendable = not await self._is_paused(handle, job)
@@ -172,7 +176,7 @@ class RedirectKeeper:
         # Webhooks are no calls to the API.
         if handle.scheduler.destination.settings.has_total and not job.delivers:
             cost = self._budgets.cost_of(handle.scheduler, job)
-            await JobTurn(self._totals, handle, job, cost, is_probe=False).wait_in_memory()
+            await JobTurn(self._totals, handle, job, cost, is_probe=False).wait_as_redirect()
 
     async def _wait_out_pause(self, handle: JobHandle, job: Job) -> None:
         while await self._is_paused(handle, job):  # noqa: ASYNC110 - another process may lift the pause

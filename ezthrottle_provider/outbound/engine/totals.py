@@ -192,8 +192,9 @@ class JobTurn:
         self._is_sent = True
         self._jobs.unsent.discard(self)
 
-    async def wait_in_memory(self) -> None:
-        """Wait for the send time however long that takes, for a request that cannot go back to a queue."""
+    async def wait_as_redirect(self) -> None:
+        """Wait for the send time however long that takes, because a redirect cannot go back to a queue."""
+        self._first.skips_key_rate = self._limiter.is_rate_guessed
         try:
             await self._wait_for_send_time(self._first, inf)
         except asyncio.CancelledError:

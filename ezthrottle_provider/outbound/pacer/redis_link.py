@@ -121,6 +121,13 @@ class RedisLink:
                 return at
         return key.local_send_at
 
+    def cooldowns_known_at_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
+        """Fetch the cooldowns of other processes for a request that reserves no send time. Return when it may start."""
+        if not self.connected or key.synced_at >= waiter.arrived_at:
+            return now
+        self.request_sync_locked(key)
+        return waiter.arrived_at + _REDIS_TIMEOUT_S
+
     def carry_cooldowns_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> None:
         """Start and share the cooldowns that older versions have for a request under another name."""
         for deadlines in filter(None, key.formers.values()):
@@ -211,6 +218,7 @@ class _RoundTrip:
 
     def __init__(self, keys: list[KeyState], *, with_cooldowns: bool) -> None:
         now = time.monotonic()
+        self._began_at = now
         self._keys = keys
         counts = [0 if key.send_times.requested_at is None else key.send_times_wanted for key in keys]
         self._rates = tuple(
@@ -262,6 +270,7 @@ class _RoundTrip:
         self._resumed.apply_locked(now)
         for key, update, reply in zip(self._keys, self._cooldowns, self._cooldown_replies, strict=False):
             key.apply_cooldown_reply(now, update, reply)
+            key.synced_at = self._began_at
         for (key, name), reply in zip(self._formers, self._cooldown_replies[len(self._keys) :], strict=True):
             if reply is not None and name in key.formers:
                 key.formers[name] = {scope: now + left_s for scope, left_s in reply.deadlines.items()}

@@ -39,6 +39,7 @@ class Turn:
     ) -> None:
         self.answer = _UNASKED  # the latest
         self.not_before = -inf
+        self.skips_key_rate = False  # only the total limits the request
         self._ledgers = ledgers
         self._total = total
         self._key = key
@@ -75,7 +76,8 @@ class Turn:
                 self.cancel()
 
         delay_s = max(0.0, self.not_before - now)
-        ask = Ask(self._key, 1.0 / self._limiter.rps, self._cost, delay_s, self.answer.stamp)
+        key_interval_s = 0.0 if self.skips_key_rate else 1.0 / self._limiter.rps
+        ask = Ask(self._key, key_interval_s, self._cost, delay_s, self.answer.stamp)
         self._asking = self._ledgers.ask(self._total, ask)
         if not self._asking.done():
             self._asking.add_done_callback(lambda _: self._wake())
