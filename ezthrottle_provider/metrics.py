@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import threading
 import time
 from collections import defaultdict
@@ -20,6 +21,7 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Protocol
 
@@ -33,11 +35,14 @@ except ImportError as error:
     raise ImportError(f"ezthrottle_provider.metrics needs prometheus-client. {install_hint('metrics')}") from error
 
 from . import instrumentation as events
+from .app_identity import local_app_id
+from .config import InboundConfig
 from .inbound.provider import Provider
 from .instrumentation import Event, Snapshot
 from .loops import run_in_thread
 from .page.auth import Access
 from .page.token_file import TokenFile
+from .private_files import remove_abandoned
 from .sharing.control_messages import ControlFile
 from .worker_totals import Values, WorkerTotals
 
@@ -58,6 +63,10 @@ _CANDIDATES_PER_SERIES = 10  # customers tracked for each one that is exported
 _REPORT_INTERVAL_S = 1.0  # how often a worker adds its metrics to those of the others
 # How the gauges of several workers are combined, by the last word of their name. All others are summed.
 _COMBINE: dict[str, Any] = {"seconds": max, "reason": max, "processes": max, "sharing": min}
+_NOT_SUMMED = (
+    "the metrics of the workers cannot be added up in {path} ({reason}), so a scrape shows only the worker that "
+    "answers it. Set state_dir to a writable folder."
+)
 
 # The metrics that are read at the time of a scrape, each with its help text and its labels.
 _SCRAPED = {
@@ -222,7 +231,7 @@ def _counter(registry: CollectorRegistry, name: str, text: str, *labels: str) ->
 
 
 class MetricsApp:
-    """An ASGI and WSGI app that serves the metrics of all workers on this machine with the provider's ``namespace``.
+    """An ASGI and WSGI app that serves the metrics of all workers of the provider's app on this machine.
 
     Create one for a provider. The other workers' values are up to a second old. Anybody may read the totals. The
     series of customers need a bearer token: ``token``, else ``EZTHROTTLE_PAGE_TOKEN``, else the generated one.
@@ -231,7 +240,9 @@ class MetricsApp:
     def __init__(self, provider: Provider, *, top_customers: int = 20, token: str | None = None) -> None:
         self._access = Access(TokenFile(provider.config), token=token)
         self._hook = PrometheusHook(snapshot=provider.snapshot, sharing=provider.sharing, top_customers=top_customers)
-        self._totals = WorkerTotals(ControlFile(provider.config).path.with_suffix(".metrics"))
+        self._provider = provider
+        self._path = _totals_path(provider.config)
+        self._totals = WorkerTotals(self._path)
         self._lock = threading.Lock()
         self._reporter: threading.Thread | None = None
         provider.hooks.add(self._count)
@@ -264,7 +275,14 @@ class MetricsApp:
         return body, content_type
 
     def render(self) -> tuple[bytes, str]:
-        """Return the body and the Content-Type of a full scrape. Blocks briefly. Raises ``OSError``."""
+        """Return the body and the Content-Type of a full scrape. Blocks briefly."""
+        try:
+            families = self._of_all_workers()
+        except OSError as error:
+            families = self._of_this_worker(error)
+        return generate_latest(SimpleNamespace(collect=lambda: families)), CONTENT_TYPE_LATEST
+
+    def _of_all_workers(self) -> list[Metric]:
         own, values, workers = self._exchange()
         for series in {series for gauges in workers for series in gauges}:
             family, _, _ = json.loads(series)
@@ -278,21 +296,38 @@ class MetricsApp:
             # During a deploy, other workers may have other metrics.
             if family in families:
                 families[family].add_sample(name, labels, value)
-        return generate_latest(SimpleNamespace(collect=families.values)), CONTENT_TYPE_LATEST
+        return list(families.values())
+
+    def _of_this_worker(self, error: OSError) -> list[Metric]:
+        families = self._collect()
+        if self._provider.hosting.processes == 1:
+            return families
+
+        self._provider.reporter.warn_once("W050", _NOT_SUMMED.format(path=self._path, reason=error.strerror or error))
+        # Without this label, the counters would seem to restart whenever another worker answers.
+        worker = {"worker": str(os.getpid())}
+        for family in families:
+            family.samples = [sample._replace(labels=sample.labels | worker) for sample in family.samples]
+        return families
+
+    def _collect(self) -> list[Metric]:
+        families = list(self._hook.registry.collect())
+        for family in families:
+            # The time at which a series was created cannot be added up.
+            family.samples = [sample for sample in family.samples if not sample.name.endswith("_created")]
+        return families
 
     def _exchange(self, *, is_last: bool = False) -> tuple[list[Metric], Values, list[Values]]:
         """Report this worker's values. Return its metrics, the total counters, and the gauges of each worker."""
         counters: Values = {}
         gauges: Values = {}
         with self._lock:
-            families = list(self._hook.registry.collect())
+            families = self._collect()
             for family in families:
                 values = gauges if family.type == "gauge" else counters
                 for sample in family.samples:
-                    # The time at which a series was created cannot be added up.
-                    if not sample.name.endswith("_created"):
-                        series = json.dumps((family.name, sample.name, sample.labels))
-                        values[series] = sample.value
+                    series = json.dumps((family.name, sample.name, sample.labels))
+                    values[series] = sample.value
 
             totals, workers = self._totals.exchange(counters, {} if is_last else gauges, now=time.time())
             return families, totals, workers
@@ -306,8 +341,9 @@ class MetricsApp:
             thread.start()
 
     def _report(self) -> None:
+        remove_abandoned(like=self._path)
         while self._reporter is threading.current_thread():
-            # A scrape raises this error. The counts are added once the file can be written.
+            # A scrape reports this error. The counts are added once the file can be written.
             with suppress(OSError):
                 self._exchange()
             time.sleep(_REPORT_INTERVAL_S)
@@ -319,6 +355,14 @@ class MetricsApp:
         if reporter and reporter.is_alive():
             with suppress(OSError):
                 self._exchange(is_last=True)
+
+
+def _totals_path(config: InboundConfig) -> Path:
+    """Return the file in which the workers of this app add up their metrics."""
+    path = ControlFile(config).path.with_suffix(".metrics")
+    if config.namespace != "default":
+        return path
+    return path.with_stem(f"{path.stem}-{local_app_id()}")
 
 
 def without_customers(scrape: bytes) -> bytes:

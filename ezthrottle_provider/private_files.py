@@ -6,10 +6,16 @@ import errno
 import os
 import stat
 import tempfile
+import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from .errors import StoreError
+
+# A container with a read-only file system can still write to the last of these.
+_DEFAULT_FOLDERS: Final = ("/var/tmp", "/tmp", "/dev/shm")  # noqa: S108 - readers check the owner
+_ABANDONED_AFTER_S: Final = 7 * 86_400.0
 
 # Windows has no user ids, and no root.
 _user = getattr(os, "geteuid", lambda: None)
@@ -76,14 +82,24 @@ def state_folder(configured: str) -> Path:
 
 
 def _default_state_folder() -> str:
-    if os.access("/var/tmp", os.W_OK):  # noqa: S108 - readers check the owner
-        return "/var/tmp"  # noqa: S108
-    return tempfile.gettempdir() if os.name == "nt" else "/tmp"  # noqa: S108
+    if os.name == "nt":
+        return tempfile.gettempdir()
+    writable = (folder for folder in _DEFAULT_FOLDERS if os.access(folder, os.W_OK))
+    return next(writable, _DEFAULT_FOLDERS[0])
 
 
 def own_state_file(state_dir: str, name: str, suffix: str) -> Path:
     """Return the path of a file in ``state_dir`` that each user of the machine has for itself."""
     return state_folder(state_dir) / f"ezthrottle-{name}-{_user() or 0}{suffix}"
+
+
+def remove_abandoned(like: Path) -> None:
+    """Delete this user's state files of one kind that nobody writes any more. A deploy to a new folder leaves one."""
+    with suppress(OSError):
+        for path in like.parent.glob(f"ezthrottle-*{like.suffix}"):
+            status = path.lstat()
+            if status.st_uid == (_user() or 0) and status.st_mtime < time.time() - _ABANDONED_AFTER_S:
+                path.unlink()
 
 
 def read_own(path: Path) -> bytes | None:

@@ -13,8 +13,9 @@ from typing import Final, Protocol
 
 import msgspec
 
+from ezthrottle_provider.app_identity import local_app_id
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.private_files import own_state_file, read_own, write_own
+from ezthrottle_provider.private_files import own_state_file, read_own, remove_abandoned, write_own
 from ezthrottle_provider.scheduling.flood_reports import MAX_FLOODERS, MAX_ROUTES, FloodReport
 
 from .control_messages import FLOOD, ControlMessages
@@ -57,9 +58,9 @@ class FileBoard:
 
     def __init__(self, config: InboundConfig) -> None:
         self._config = config
-        # Several apps on a machine may have the default folder and namespace. Their command lines tell them apart.
+        # Several apps on a machine may have the default folder and namespace. Code and command line tell them apart.
         has_own_place = config.state_dir or config.namespace != "default"
-        self._app = [] if has_own_place else sys.argv[1:]
+        self._app = [] if has_own_place else [local_app_id(), *getattr(sys, "argv", ())[1:]]
 
     def read(self, pool: str) -> bytes:
         with suppress(OSError):
@@ -67,7 +68,10 @@ class FileBoard:
         return b""
 
     def write(self, pool: str, content: bytes) -> None:
-        write_own(self._path_of(pool), content, replace=True)
+        path = self._path_of(pool)
+        if not path.exists():
+            remove_abandoned(like=path)
+        write_own(path, content, replace=True)
 
     def _path_of(self, pool: str) -> Path:
         digest = blake2b(ascii([pool, *self._app]).encode(), digest_size=6).hexdigest()

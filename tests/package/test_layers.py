@@ -58,7 +58,7 @@ LAYERS = """
     monitor config logs
     api_keys
     customers
-    instrumentation quota_notation private_files token_usage worker_totals
+    instrumentation quota_notation private_files token_usage worker_totals app_identity
     loops scheduling headers process_hooks
     errors extras
 """
