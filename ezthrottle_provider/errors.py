@@ -28,7 +28,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
@@ -47,11 +48,14 @@ __all__ = [
     "OverBudgetError",
     "Problem",
     "QuotaExceededError",
+    "Refusal",
     "ServerUnreachableError",
     "SignatureError",
     "StoreError",
     "StoreInUseError",
 ]
+
+CLIENT_CLOSED: Final = 499  # nginx's status for a client that has disconnected
 
 _BARE_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _MAX_NAME_LENGTH = 64
@@ -175,12 +179,55 @@ class OverBudgetError(EZThrottleError, ValueError):
         self.amount = amount
 
 
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """The response to a rejected request. If limits are not ``enforced``, it is only reported, and not sent."""
+
+    status: int
+    headers: list[tuple[bytes, bytes]]
+    body: bytes
+    reason: str  # the code of the limit, such as "quota" or "max_queue_total"; "" for a 499 or 408
+    retry_after_s: float
+    position: int | None  # the place that the request had in its key's queue, from 1; None if it never got there
+    enforced: bool = True
+
+    @property
+    def phrase(self) -> str:
+        """The reason phrase of the status line."""
+        return "Client Closed Request" if self.status == CLIENT_CLOSED else HTTPStatus(self.status).phrase
+
+    @property
+    def detail(self) -> str:
+        """The ``detail`` message of the JSON body, a problem document (RFC 9457)."""
+        return str(json.loads(self.body)["detail"]) if self.body else ""
+
+    def text_headers(self) -> list[tuple[str, str]]:
+        """Return the headers as strings."""
+        return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in self.headers]
+
+    def instead_of(self, headers: Iterable[tuple[bytes, bytes]]) -> Refusal:
+        """Return a copy that replaces a response with these headers. It keeps those with which browsers can read it."""
+        kept = [(name, value) for name, value in headers if name.lower().startswith((b"access-control-", b"vary"))]
+        return replace(self, headers=[*self.headers, *kept])
+
+    def instead_of_text(self, headers: Iterable[tuple[str, str]]) -> Refusal:
+        """Like ``instead_of``, for headers that are strings."""
+        return self.instead_of((name.encode("latin-1"), value.encode("latin-1")) for name, value in headers)
+
+    def content(self, method: str) -> bytes:
+        """Return the body to send for a request method; it is empty for HEAD (RFC 9110, 9.3.2).
+
+        Not all servers strip the body, and the client would read a body as the start of the next response.
+        """
+        return b"" if method == "HEAD" else self.body
+
+
 class QuotaExceededError(EZThrottleError):
     """``set_customer`` or ``take_quota`` finds too little left. The middleware responds with ``refusal``, a 429."""
 
-    def __init__(self, refusal: Any) -> None:
+    def __init__(self, refusal: Refusal) -> None:
         super().__init__(f"too little is left of a quota; try again in {refusal.retry_after_s:.0f} s")
-        self.refusal = refusal
+        self.refusal: Refusal = refusal
 
 
 class StoreError(EZThrottleError):
