@@ -136,7 +136,8 @@ class Gateway:
                 "admin paths of known model servers are closed. Set EZTHROTTLE_UPSTREAM_KEY to its key, or pass --kind"
             )
 
-        self.provider.reload()
+        # The defaults depend on the kind.
+        self.provider.controls.reload(keep_limits=True)
 
     def _defaults(self, config: InboundConfig) -> dict[str, Any]:
         slots = config.max_concurrent or self.slots

@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider import Provider
+from ezthrottle_provider.gateway.app import Gateway
 from ezthrottle_provider.instrumentation import Hinted
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.testing import FakeClock
@@ -86,6 +87,17 @@ async def test_the_config_overrides_model_server_defaults_also_after_a_reload(
         file.write_text(f"[inbound]\n{text}")
         gateway.app.provider.reload()
         assert expected == limits()
+
+
+async def test_an_operators_limit_outlasts_the_first_answer_of_the_upstream(harness: GatewayHarness) -> None:
+    gateway = await harness.gateway((await harness.upstream(probe_responses=LLAMA)).url)
+    late = Gateway(gateway.app._proxy, None, slots=0, keys=None, user_header="")
+    late.provider.limit("anna", max_concurrent=1)
+
+    await late.probe()
+
+    config = late.provider.config
+    assert (300, 1) == (config.max_wait, config.customers["anna"].max_concurrent)
 
 
 async def test_a_flood_leaves_one_slot_free_and_a_listing_never_waits(harness: GatewayHarness, keys: Keyring) -> None:

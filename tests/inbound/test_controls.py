@@ -1,12 +1,13 @@
 """Operators' changes reach all processes, and do not slow requests down however many customers there are."""
 
+import random
 import sqlite3
 import subprocess
 import sys
 import threading
 import time
 from contextlib import closing
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 import redis
@@ -74,7 +75,7 @@ def test_full_control_store_skips_only_changes_that_do_not_fit(store_server, nam
 def limits_of_a_later_worker(names, client):
     time.sleep(0.01)  # revisions are milliseconds
     provider = Provider()
-    ControlStore(names, on_limits=provider.controls.apply_remote_limits).sync(client)
+    ControlStore(names, limits=provider.controls.limits).sync(client)
     return {name: (entry.rps, entry.weight) for name, entry in provider.config.customers.items()}
 
 
@@ -248,3 +249,81 @@ def test_script_logs_a_warning_if_its_change_cannot_be_sent(caplog):
     with closing(Provider(redis_url=f"redis://127.0.0.1:{unused_port()}", secret="s" * 32)) as script:
         script.pause("anna")
     assert "the change has not reached the other processes" in caplog.text
+
+
+def test_an_operators_weight_wins_over_the_customers_own_until_it_ends():
+    provider = Provider(resolve=lambda key: Customer(key, weight=8), customers={"acme": {"weight": 2}})
+    queued = caller_with(provider, "acme")
+    for limits, expected in [({"rps": 1}, 8), ({"weight": 2}, 2), ({"rps": 3}, 2), ({}, 8)]:
+        provider.limit("acme", **limits)
+        assert expected == queued.limits.weight == caller_with(provider, "acme").limits.weight
+
+
+@pytest.mark.parametrize("name", ["acme", "id:acme"])
+def test_a_limit_and_an_update_do_not_undo_each_other(name):
+    provider = Provider(resolve=Customer)
+    provider.limit("acme", rps=1)
+    provider.update(customers={name: {"rps": 9, "max_concurrent": 3}})
+    limits = caller_with(provider, "acme").limits
+    assert (1, 3) == (limits.rps, limits.max_concurrent)
+
+    provider.limit("acme")
+    assert (9, 3) == (limits.rps, limits.max_concurrent)
+
+
+@pytest.mark.parametrize(("customer", "id_"), [(7, "7"), (UUID(int=7), str(UUID(int=7))), (Customer("acme"), "acme")])
+def test_controls_take_any_kind_of_id(customer, id_):
+    provider = Provider(resolve=Customer)
+    provider.limit(customer, rps=1)
+    provider.pause(customer)
+    assert (1, {"id:" + id_}) == (caller_with(provider, id_).limits.rps, provider.paused)
+
+    provider.resume(customer)
+    assert set() == provider.paused
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_workers_agree_on_the_limits_whenever_they_sync(seed, names, client):
+    rng = random.Random(seed)
+    stores = [ControlStore(names) for _ in range(3)]
+    for _ in range(60):
+        keys = rng.sample(["weight", "rps", "max_concurrent"], rng.randint(0, 2))
+        rng.choice(stores).limit(rng.choice("abc"), {key: rng.choice([1, 2, None]) for key in keys})
+        rng.choice(stores).sync(client)
+
+    late = ControlStore(names)
+    for store in (*stores, *stores, late):
+        store.sync(client)
+    assert [late.limits.current] * 3 == [store.limits.current for store in stores]
+
+
+def test_simultaneous_limits_of_two_workers_add_up(names, client):
+    first, second = ControlStore(names), ControlStore(names)
+    first.limit("acme", {"max_concurrent": 1})
+    first.limit("acme", {"weight": 0.5})
+    second.limit("acme", {"rps": None})
+    for store in (first, second, first):
+        store.sync(client)
+    assert {"acme": {"max_concurrent": 1, "weight": 0.5, "rps": None}} == first.limits.current == second.limits.current
+
+
+def test_a_limit_outlasts_a_loss_of_data(names, client):
+    first, second = ControlStore(names), ControlStore(names)
+    first.limit("acme", {"rps": 1})
+    first.sync(client)
+    client.delete([names.key("changes")])
+    first.sync(client)
+    assert {"acme": {"rps": 1}} == first.limits.current
+
+    first.limit("acme", {"weight": 2})
+    first.sync(client)
+    second.sync(client)
+    assert {"acme": {"rps": 1, "weight": 2}} == second.limits.current
+
+
+def test_an_invalid_limit_in_redis_leaves_the_others_in_force(names, client):
+    store = ControlStore(names)
+    for customer, limits in {"acme": {"rps": 1}, "newer": {"burst": 5}, "x" * 300: {"rps": 1}}.items():
+        store.limit(customer, limits)
+    store.sync(client)
+    assert {"acme": (1, None)} == limits_of_a_later_worker(names, client)

@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 
 from ezthrottle_provider.api_keys import Key, key_bytes, public_hash
 from ezthrottle_provider.config import CustomerEntry, Tier
+from ezthrottle_provider.config.overrides import ReweightedEntry
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 
@@ -137,9 +138,10 @@ class CallerFactory:
     def _refresh_limits(self, account: str, own: CustomerLimits) -> None:
         tier = self.tier_limits.get(own.tier, self.tier_limits["default"])
         entry = self._config_entry(account) or _NO_OVERRIDES
+        resolved_weight = None if isinstance(entry, ReweightedEntry) else own.resolved_weight
 
         # Assign each value only once: the scheduler may read it at any time, and must not see an intermediate value.
-        own.weight = _coalesce(own.resolved_weight, _coalesce(entry.weight, tier.weight))
+        own.weight = _coalesce(resolved_weight, _coalesce(entry.weight, tier.weight))
         own.rps = _coalesce(entry.rps, tier.rps)
         own.max_concurrent = _coalesce(entry.max_concurrent, tier.max_concurrent)
 

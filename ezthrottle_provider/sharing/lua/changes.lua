@@ -2,6 +2,7 @@
 
 KEYS    changes  hash  name of a change -> "revision value"; 'revision' -> the latest revision
 ARGV    ttl_ms known, then for each change its name and its value; an empty value deletes the change
+        "add/CUSTOMER" adds limits (JSON) to the customer's sum, and "set/CUSTOMER" replaces it (sharing/control_limits.py)
         known is "revision fields" of the hash as the process last read it, or empty
 Returns the names and values of all changes. A new one is skipped if there are 1000 of its kind (pauses, limits or
         control messages), unless it is the switch or a deletion of a customer's data, which must always get through.
@@ -19,18 +20,45 @@ for _, name in ipairs(#ARGV > 2 and redis.call('HKEYS', key) or {}) do
   counts[kind] = (counts[kind] or 0) + 1
 end
 
-for i = 3, #ARGV, 2 do
-  local name = ARGV[i]
-  local value = ARGV[i + 1]
-  local kind = ARGV[i]:match('^[^/]*')
+-- Returns whether the value was stored.
+local function store(name, value)
+  local kind = name:match('^[^/]*')
   counts[kind] = (counts[kind] or 0) - redis.call('HDEL', key, name)
   local may_store = counts[kind] < 1000 or name == 'notice/switch' or name:find('^notice/forget/')
-  if value ~= '' and may_store then
-    counts[kind] = counts[kind] + 1
-    local time = redis.call('TIME')
-    local now = time[1] * 1000 + math.floor(time[2] / 1000)
-    local revision = string.format('%.0f', math.max(now, (redis.call('HGET', key, 'revision') or 0) + 1))
-    redis.call('HSET', key, name, revision .. ' ' .. value, 'revision', revision)
+  if value == '' or not may_store then return false end
+
+  counts[kind] = counts[kind] + 1
+  local time = redis.call('TIME')
+  local now = time[1] * 1000 + math.floor(time[2] / 1000)
+  local revision = string.format('%.0f', math.max(now, (redis.call('HGET', key, 'revision') or 0) + 1))
+  redis.call('HSET', key, name, revision .. ' ' .. value, 'revision', revision)
+  return true
+end
+
+-- The sum is formed here, so that two processes that change one customer at once lose nothing.
+local function sum_with(customer, change)
+  local stored = redis.call('HGET', key, 'lasting/' .. customer) or ''
+  local is_readable, sum = pcall(cjson.decode, stored:match('{.*') or '')
+  if not is_readable then return change end
+
+  for name, value in pairs(cjson.decode(change)) do sum[name] = value end
+  return cjson.encode(sum)
+end
+
+-- Running processes of older releases read only the latest change, so that is the whole sum too.
+local function store_sum(customer, sum)
+  if store('limits/' .. customer, sum) then store('lasting/' .. customer, sum == '{}' and '' or sum) end
+end
+
+for i = 3, #ARGV, 2 do
+  local kind, customer = ARGV[i]:match('^([^/]*)/(.*)')
+  local value = ARGV[i + 1]
+  if kind == 'add' then
+    store_sum(customer, sum_with(customer, value))
+  elseif kind == 'set' then
+    store_sum(customer, value)
+  else
+    store(ARGV[i], value)
   end
 end
 

@@ -1,0 +1,151 @@
+"""The limits that operators have set at runtime, and how processes agree on them through Redis. No I/O.
+
+A *change* adds to a customer's limits, and an empty one ends them. Redis keeps the *sum* of each customer's changes,
+which every process adopts. Beside it stands the *latest* change, which is all that running processes of releases up to
+0.4.0 read. Releases up to 0.3.0 write no sum, and their limits end with the processes that have seen them.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ezthrottle_provider.process_hooks import register_at_fork, weak_callback
+
+# These fields of the hash in Redis are followed by a customer, and hold JSON.
+LATEST: Final = "limits/"
+SUM: Final = "lasting/"
+# ``lua/changes.lua`` writes both fields for these operations, which are followed by a customer too.
+_ADD: Final = "add/"
+_SET: Final = "set/"
+
+Override = Mapping[str, Any]  # keys of a ``CustomerEntry``, with their values
+Fields = Mapping[str, tuple[int, str]]  # the hash in Redis: name -> (revision, value)
+
+
+class LimitChange(NamedTuple):
+    """The changes of one customer that Redis has not confirmed yet."""
+
+    limits: Override
+    replaces_sum: bool
+
+    def arguments(self, customer: str) -> tuple[str, str]:
+        """Return its name and value for ``lua/changes.lua``."""
+        operation = _SET if self.replaces_sum else _ADD
+        return operation + customer, msgspec.json.encode(self.limits).decode()
+
+
+class _StoredLimits(NamedTuple):
+    revision: int
+    limits: Override
+
+
+_ABSENT: Final = _StoredLimits(0, {})
+
+
+class OperatorLimits:
+    """The overrides by customer. Calls ``on_change`` under ``lock`` when ``current`` has changed. Thread-safe."""
+
+    def __init__(self, on_change: Callable[[], None] = lambda: None) -> None:
+        # Other threads read these two without the lock, so they are replaced instead of changed.
+        self.current: Mapping[str, Override] = {}
+        self.unsent: Mapping[str, LimitChange] = {}
+        self.is_shared = False  # a ``ControlStore`` sends the changes
+        self.lock = threading.RLock()
+        self._on_change = on_change
+
+        self._sums: Mapping[str, _StoredLimits] = {}  # as last read
+        self._latest: Mapping[str, _StoredLimits] = {}
+        # At the first read, earlier changes without a sum are left over from processes that have ended.
+        self._min_revision = time.time_ns() // 1_000_000
+        register_at_fork(after_in_child=weak_callback(self._renew_lock))
+
+    def change(self, changes: Mapping[str, Override]) -> None:
+        """Apply one change for each of these customers, and queue it for Redis."""
+        with self.lock:
+            if self.is_shared:
+                queued = {customer: self._to_send_locked(customer, limits) for customer, limits in changes.items()}
+                self.unsent = {**self.unsent, **queued}
+            self._update_locked({name: _add(self.current.get(name, {}), limits) for name, limits in changes.items()})
+
+    def end_all(self) -> None:
+        """End the limits of all customers, in all processes."""
+        self.change({customer: {} for customer in self.current})
+
+    def forget(self, customer: str) -> None:
+        """End a customer's limits in this process, without writing its name to Redis."""
+        with self.lock:
+            self._update_locked({customer: {}})
+
+    def adopt(self, fields: Fields, sent: Mapping[str, LimitChange]) -> None:
+        """Adopt what Redis holds after it has received ``sent``.
+
+        Limits of which it has no record stay in force, because it has lost its data or has no room for them.
+        """
+        sums = _decode(fields, SUM)
+        latest = _decode(fields, LATEST)
+        with self.lock:
+            # A customer whose limits have changed again during the call waits for the next one.
+            self.unsent = {name: change for name, change in self.unsent.items() if change is not sent.get(name)}
+            adopted = {
+                customer: self._read_locked(customer, sums.get(customer, _ABSENT), latest.get(customer, _ABSENT))
+                for customer in (sums.keys() | latest.keys()) - self.unsent.keys()
+            }
+
+            self._sums = sums
+            self._latest = latest
+            self._min_revision = 0
+            self._update_locked(adopted)
+
+    def _read_locked(self, customer: str, total: _StoredLimits, latest: _StoredLimits) -> Override:
+        """Return a customer's limits, given its two fields in Redis."""
+        if total.revision > latest.revision:
+            return total.limits
+
+        # The limits have ended, or a release that writes no sum has changed them.
+        is_sum_new = total != self._sums.get(customer, _ABSENT)
+        limits = total.limits if is_sum_new else self.current.get(customer, {})
+        is_change_new = latest != self._latest.get(customer) and latest.revision >= self._min_revision
+        if is_change_new or total.limits:
+            return _add(limits, latest.limits)
+        return limits
+
+    def _to_send_locked(self, customer: str, limits: Override) -> LimitChange:
+        earlier = self.unsent.get(customer)
+        if earlier is None:
+            known = self.current.get(customer, {})
+            is_sum_outdated = known != self._sums.get(customer, _ABSENT).limits
+            earlier = LimitChange(known if is_sum_outdated else {}, replaces_sum=is_sum_outdated)
+        return LimitChange(_add(earlier.limits, limits), replaces_sum=earlier.replaces_sum or not limits)
+
+    def _update_locked(self, overrides: Mapping[str, Override]) -> None:
+        merged = {**self.current, **overrides}
+        current = {customer: limits for customer, limits in merged.items() if limits}
+        if current != self.current:
+            self.current = current
+            self._on_change()
+
+    def _renew_lock(self) -> None:
+        # The thread that held the lock during a fork does not exist in the child.
+        self.lock = threading.RLock()
+
+
+def _add(limits: Override, change: Override) -> Override:
+    return {**limits, **change} if change else {}
+
+
+def _decode(fields: Fields, prefix: str) -> dict[str, _StoredLimits]:
+    """Return the fields of one kind, by customer."""
+    found = {}
+    for name, (revision, value) in fields.items():
+        if name.startswith(prefix):
+            # Skip what a newer version has written in another format.
+            with suppress(msgspec.DecodeError):
+                limits = msgspec.json.decode(value, type=dict[str, Any])
+                found[name.removeprefix(prefix)] = _StoredLimits(revision, limits)
+    return found
