@@ -1,26 +1,33 @@
 """Shared queues: the customers of a tier compete as one flow with the tier's weight, and divide its turns by theirs.
 
-Only the place in line is shared. A *member* is a customer like any other, with its own limits, keys, costs and waiting
-requests. But its level is the ``sublevel`` of the *queue*: the flow that is its ``contender`` in the pool.
+A *member* is a customer like any other, with its own limits, keys, costs and waiting requests. But its level is the
+``sublevel`` of the *queue*: the flow that is its ``contender`` in the pool, and has the limits of the whole tier.
 
 Rule 1: a queue counts the running and waiting requests of its members, and is charged for each of them.
-Rule 2: a queue is active exactly while a member is. It has no limits, so it is never parked.
+Rule 2: a queue is active exactly while a member is, unless it is parked. Its members stay active then.
 Rule 3: a queue is not among the ``children`` of its level, which are customers. It stays as long as its pool; the
 configured tiers bound their number.
 """
 
 from __future__ import annotations
 
+from itertools import islice
+from typing import Final
+
+from .allowances import SharedRateLimit
 from .callers import Caller
 from .cost_estimates import CostProfile
-from .flows import Flow, PoolState, Ticket
+from .flows import EQUAL_WEIGHT, Flow, PoolState, Ticket
 from .round_robin import RoundRobin
+
+# ``count_ready`` counts one request for each further member.
+_MAX_INSPECTED_MEMBERS: Final = 16
 
 
 def queue_of(pool: PoolState, caller: Caller) -> Flow:
     """Return the shared queue of a caller's tier; create it if needed."""
     name = caller.queue_name
-    limits = caller.tier_limits or caller.limits
+    limits = caller.tier_limits or EQUAL_WEIGHT
     queue = pool.shared_queues.get((name, caller.verified))
     if queue is not None:
         # A tier that was removed and configured again has a new object.
@@ -46,6 +53,35 @@ def find_members(pool: PoolState, customer: Flow) -> list[Flow]:
         if member is not None and member.verified == customer.verified:
             found.append(member)
     return found
+
+
+def is_capped(flow: Flow) -> bool:
+    """Return whether a flow is a shared queue with a limit for its whole tier."""
+    return flow.is_group and (flow.limits.max_concurrent is not None or flow.limits.rps is not None)
+
+
+def count_ready(flow: Flow) -> int:
+    """Return how many waiting requests could use a flow's limit, and so are worth a lease or a reservation.
+
+    In a shared queue, requests that a member's own limit holds back must not take the tier's from other processes.
+    """
+    if not flow.is_group:
+        return flow.waiting
+
+    assert flow.sublevel is not None
+    inspected = list(islice(flow.sublevel.upcoming(_MAX_INSPECTED_MEMBERS), _MAX_INSPECTED_MEMBERS))
+    others = flow.sublevel.active_count - len(inspected)
+    return others + sum(_count_ready_of_member(member) for member in inspected)
+
+
+def _count_ready_of_member(member: Flow) -> int:
+    ready = member.waiting
+    if member.limits.max_concurrent is not None:
+        ready = min(ready, member.limits.max_concurrent - member.in_flight)
+    if member.limits.rps is not None and isinstance(member.rate_limit, SharedRateLimit):
+        ready = min(ready, len(member.rate_limit.times))
+    # Only its turn shows whether an active member is held back.
+    return max(1, ready)
 
 
 def note_waiting(now: float, queue: Flow) -> None:

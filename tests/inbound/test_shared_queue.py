@@ -7,7 +7,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from ezthrottle_provider import Customer
+from ezthrottle_provider import ConfigError, Customer, Provider
+from ezthrottle_provider.config import examine
+from ezthrottle_provider.inbound.rate_limit_headers import fair_rate
 from ezthrottle_provider.instrumentation import Queued, RequestEvent
 from tests.inbound.attack.services import Service
 from testsupport.inbound.asgi_calls import Exchange, Latch, turns
@@ -82,3 +84,32 @@ async def test_dashboard_says_why_each_customer_waits():
         pool = service.provider.monitor.samples()[-1].pools["default"]
         assert {"id:anna": "max_concurrent", "id:ben": ""} == {name: one.cause for name, one in pool.customers.items()}
         assert 0 == pool.customers_omitted
+
+
+async def test_limit_of_the_whole_tier_holds_and_is_shown_until_it_is_lifted():
+    async with three_requests_each(tier={"max_concurrent_total": 2}) as service:
+        assert {"id:anna": (1, 2), "id:ben": (1, 2)} == running_and_waiting(service)
+        assert {1} == {fair_rate(flow, pool)[1] for pool, flow in service.provider.gate.scheduler.customers()}
+        service.provider.monitor.take_sample()
+        customers = service.provider.monitor.samples()[-1].pools["default"].customers
+        assert {("max_concurrent", 2)} == {(one.cause, one.max_concurrent) for one in customers.values()}
+
+        service.provider.update(tiers={"free": {"max_concurrent_total": 0}})
+        await turns()
+        assert {"id:anna": (3, 0), "id:ben": (3, 0)} == running_and_waiting(service)
+
+
+@pytest.mark.parametrize("key", ["rps", "max_concurrent"])
+@pytest.mark.parametrize("total", [None, 0, 2])
+def test_a_limit_that_once_was_the_whole_tiers_is_warned_of_until_the_total_is_set(key, total, tmp_path, caplog):
+    file = tmp_path / "app.toml"
+    explicit = "" if total is None else f"{key}_total = {total}"
+    file.write_text(f"[inbound.tiers.free]\nshared_queue = true\n{key} = 2\n{explicit}")
+    Provider(file)
+    assert (total is None) == (f"add {key}_total = 2 " in caplog.text)
+    assert (total is None) == ("W053" in [warning.id for warning in examine(file).warnings])
+
+
+def test_a_limit_of_the_whole_tier_needs_a_shared_queue():
+    with pytest.raises(ConfigError, match="set shared_queue = true"):
+        Provider(tiers={"free": {"rps_total": 5}})

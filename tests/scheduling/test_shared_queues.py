@@ -9,13 +9,15 @@ import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits, State, customers_to_report, is_within_share, share_of
 from ezthrottle_provider.scheduling.fast_path import charge_afterwards
+from ezthrottle_provider.sharing.exchange.messages import ReserveReply
+from ezthrottle_provider.sharing.exchange.rate_reservations import RateSync
 from testsupport.inbound.scheduler_harness import EQUAL, SchedulerHarness, caller
 
 pytestmark = pytest.mark.unit
 
 
-def member(name, limits=EQUAL, *, key="key", tier="free", verified=True):
-    return Caller(name, key, verified, limits, tier=tier, account_queue=False, tier_limits=EQUAL)
+def member(name, limits=EQUAL, *, key="key", tier="free", verified=True, total=EQUAL):
+    return Caller(name, key, verified, limits, tier=tier, account_queue=False, tier_limits=total)
 
 
 def first_turns(callers, turns):
@@ -95,22 +97,23 @@ def assert_queues_agree_with_members(pool):
         members = queue.sublevel.children.values()
         assert sum(one.waiting for one in members) == queue.waiting
         assert sum(one.in_flight for one in members) == queue.in_flight
-        assert any(one.is_active for one in members) == queue.is_active
+        assert (any(one.is_active for one in members) and not queue.parked) == queue.is_active
         assert all(one.is_active or one.parked for one in members if one.waiting)
     assert bool(pool.unverified.active_count) == pool.unverified_flow.is_active
     assert pool.in_flight == pool.slots or not pool.root.active_count
 
 
-def random_caller(rng, limits):
+def random_caller(rng, limits, total):
     name = rng.choice(list(limits))
     options = {"key": rng.choice("xy"), "verified": name > "b"}
     if rng.random() < 0.2:
         return caller(name, limits=limits[name], **options)
-    return member(name, limits[name], tier=rng.choice(["free", "free", "trial"]), **options)
+    return member(name, limits[name], tier=rng.choice(["free", "free", "trial"]), total=total, **options)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_traffic_keeps_the_limits_and_leaves_nothing_behind(seed):
+@pytest.mark.parametrize("total", [EQUAL, Limits(max_concurrent=2), Limits(max_concurrent=2, rps=3)])
+def test_random_traffic_keeps_the_limits_and_leaves_nothing_behind(seed, total):
     rng = random.Random(seed)
     harness = SchedulerHarness(3, pools={"other": 2}, max_queue_total=12, max_wait=3.0)
     scheduler = harness.scheduler
@@ -120,7 +123,7 @@ def test_random_traffic_keeps_the_limits_and_leaves_nothing_behind(seed):
     while steps < 400 or tickets:
         steps += 1
         if steps < 400 and rng.random() < 0.6:
-            tickets.append(harness.submit(random_caller(rng, limits), pool=rng.choice(["default", "other"])))
+            tickets.append(harness.submit(random_caller(rng, limits, total), pool=rng.choice(["default", "other"])))
         elif tickets:
             ticket = rng.choice(tickets)
             if ticket.state is State.WAITING:
@@ -137,6 +140,9 @@ def test_random_traffic_keeps_the_limits_and_leaves_nothing_behind(seed):
         assert all(count <= (limits[name].max_concurrent or count) for name, count in running.items())
         for pool in scheduler.pools.values():
             assert_queues_agree_with_members(pool)
+            for queue in pool.shared_queues.values():
+                assert scheduler.parking.in_flight(queue) <= (total.max_concurrent or 5)
+                assert not queue.parked or scheduler.parking.blocking_limit(harness.now, queue, pool)
 
     for _ in range(30):
         harness.dispatch(3.0)
@@ -154,3 +160,63 @@ def test_work_after_a_members_request_is_charged_to_the_member_and_its_queue():
     charge_afterwards(first, 10.0)
     turns = Counter(harness.serve(of=[first])[1:51])
     assert pytest.approx({"anna": 5, "ben": 15, "paying": 30}, abs=2) == dict(turns)
+
+
+@pytest.mark.parametrize("verified", [True, False])
+@pytest.mark.parametrize("total", [Limits(max_concurrent=1), Limits(rps=1)])
+def test_limit_of_a_tier_holds_across_pools_and_holds_back_no_other_customer(total, verified):
+    harness = SchedulerHarness(8, pools={"other": 8})
+    first = harness.submit(member("anna", total=total))
+    second = harness.submit(member("ben", total=total, verified=verified), pool="other")
+    other = harness.submit(caller("other", verified=verified), pool="other")
+    assert [State.GRANTED, State.WAITING, State.GRANTED] == [first.state, second.state, other.state]
+    harness.now += 1.0
+    assert [second] == harness.finish(first)
+
+
+def test_members_take_turns_within_the_rate_of_their_tier():
+    harness = SchedulerHarness(99, unit="requests", max_wait=1e6)
+    total = Limits(rps=2)
+    for name in ["scraper"] * 30 + ["ben"] * 10:
+        harness.submit(member(name, total=total))
+    started = Counter(ticket.customer for _ in range(40) for ticket in harness.dispatch(0.125))
+    assert 10 == started.total()
+    assert pytest.approx(5, abs=1) == started["ben"]
+
+
+def test_a_wait_for_the_rate_of_a_tier_is_predicted():
+    harness = SchedulerHarness(99, max_wait=2.0)
+    anna = member("anna", total=Limits(rps=1))
+    *_, last = [harness.submit(anna) for _ in range(6)]
+    assert ("predicted_wait", 5.0) == (last.reason, last.predicted_s)
+
+
+def reserve(harness, sync, names):
+    """Answer one request for send times as Redis would: one time, now, for each of these limits."""
+    request = sync.build_request(harness.now)
+    times = tuple((0,) if one.name in names else () for one in request.reservations)
+    sync.apply_reply(harness.now, request, ReserveReply(0, times))
+    return harness.dispatch()
+
+
+def test_a_request_starts_although_its_own_time_and_that_of_its_tier_are_far_apart():
+    harness = SchedulerHarness(8)
+    sync = RateSync(harness.scheduler, harness.scheduler.share_limits({}))
+    ticket = harness.submit(member("anna", Limits(rps=1), total=Limits(rps=1)))
+    assert [] == reserve(harness, sync, ["anna"])
+    harness.now += 0.5
+    assert [ticket] == reserve(harness, sync, ["tier:free"])
+
+
+@pytest.mark.parametrize("make", [caller, lambda limits: member("anna", total=limits)], ids=["customer", "tier"])
+def test_a_shared_rate_works_after_an_abandoned_request_and_a_long_pause(make):
+    harness = SchedulerHarness(8)
+    sync = RateSync(harness.scheduler, harness.scheduler.share_limits({}))
+    sender = make(limits=Limits(rps=1))
+    harness.scheduler.cancel(harness.now, harness.submit(sender))
+    for _ in range(2):
+        sync.build_request(harness.now)
+        harness.dispatch(60.0)
+
+    ticket = harness.submit(sender)
+    assert [ticket] == reserve(harness, sync, [sender.queue_name])

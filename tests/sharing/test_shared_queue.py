@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import time
+
+import pytest
+
 from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import until
 from testsupport.sharing.status import overview_of
@@ -31,3 +35,24 @@ def test_each_customer_has_its_limit_across_two_processes_and_is_named(server: O
 
         assert {200} == {status for client in workers.stop() for status in client.statuses}
         assert (2, 4) == (observer.most[1], observer.most[2])
+
+
+@pytest.mark.parametrize("own", [{}, {"max_concurrent": 2, "rps": 30}], ids=["alone", "with own limits"])
+@pytest.mark.parametrize("total", [{"max_concurrent_total": 2}, {"rps_total": 40}], ids=["concurrency", "rate"])
+def test_a_tier_has_its_limit_across_two_processes(server: OwnServer, total, own) -> None:
+    tiers = {"free": {"shared_queue": True, **total, **own}}
+    numbers = (1, 2, 3, 4)
+    with Workers(2, url=with_long_timeouts(server.url), namespace=server.fresh_namespace(), tiers=tiers) as workers:
+        observer = workers.observer
+        began_at = time.monotonic()
+        for number in numbers:
+            workers.clients(f"free-{number}", 2, service_us=30_000)
+        until(lambda: min(len(observer.spans[number]) for number in numbers) >= 10, lambda: workers.run(0.01))
+
+        assert {200} == {status for client in workers.stop() for status in client.statuses}
+        spans = [span for number in numbers for span in observer.spans[number]]
+        assert 2 == len({span.worker for span in spans})
+        if "rps_total" in total:
+            assert len(spans) <= 40 * (time.monotonic() - began_at) + 3
+        else:
+            assert 2 == observer.most_of_all

@@ -42,6 +42,7 @@ class CallerFactory:
         self.customers: dict[str, CustomerEntry] = {}
         self.ids_by_key_hash: dict[str, str] = {}
         self.tier_limits = {name: Limits() for name in _BUILTIN_TIERS}
+        self._queue_limits: dict[str, Limits] = {}  # by tier: those of its shared queue as a whole
         self._customer_limits: WeakValueDictionary[str, CustomerLimits] = WeakValueDictionary()
         self._unknown_tiers: set[str] = set()
         self._accounts = accounts
@@ -59,8 +60,12 @@ class CallerFactory:
             if tier is None and name != "unverified":
                 tier = tiers.get("default")
             _copy_limits(limits, tier or _DEFAULT_LIMITS)
+
+            queue_limits = self._queue_limits.setdefault(name, Limits())
+            _copy_limits(queue_limits, _DEFAULT_LIMITS if tier is None else _totals_of(tier))
             if name not in tiers and name not in _BUILTIN_TIERS:
                 del self.tier_limits[name]
+                del self._queue_limits[name]
 
         for account, own in list(self._customer_limits.items()):
             self._refresh_limits(account, own)
@@ -110,7 +115,7 @@ class CallerFactory:
         caller = Caller(account, key, verified, limits, priority, tier, True, is_anonymous, calendar)
         if settings is not None and settings.shared_queue:
             caller.account_queue = False
-            caller.tier_limits = self.tier_limits[tier]
+            caller.tier_limits = self._queue_limits[tier]
         caller.quota = known.quota if known else ()
         return caller
 
@@ -153,6 +158,10 @@ class CallerFactory:
 
 def _coalesce(value: T | None, default: T) -> T:
     return default if value is None else value
+
+
+def _totals_of(tier: Tier) -> Limits:
+    return Limits(weight=tier.weight, rps=tier.rps_total or None, max_concurrent=tier.max_concurrent_total or None)
 
 
 def _copy_limits(limits: Limits, source: Tier | Limits) -> None:
