@@ -26,7 +26,7 @@ LAYERS = """
     testing otel httpx requests metrics
     inbound.middleware
     inbound.provider
-    inbound.controls inbound.auto_identify
+    inbound.controls inbound.auto_identify inbound.deprecated
     inbound.provider_core
     inbound.snapshot inbound.reporting
     inbound.rate_limit_headers
