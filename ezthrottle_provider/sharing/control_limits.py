@@ -40,12 +40,12 @@ class LimitChange(NamedTuple):
         return operation + customer, msgspec.json.encode(self.limits).decode()
 
 
-class _StoredLimits(NamedTuple):
+class _LimitField(NamedTuple):
     revision: int
     limits: Override
 
 
-_ABSENT: Final = _StoredLimits(0, {})
+_ABSENT: Final = _LimitField(0, {})
 
 
 class OperatorLimits:
@@ -59,8 +59,8 @@ class OperatorLimits:
         self.lock = threading.RLock()
         self._on_change = on_change
 
-        self._sums: Mapping[str, _StoredLimits] = {}  # as last read
-        self._latest: Mapping[str, _StoredLimits] = {}
+        self._sums: Mapping[str, _LimitField] = {}  # as last read
+        self._latest: Mapping[str, _LimitField] = {}
         # At the first read, earlier changes without a sum are left over from processes that have ended.
         self._min_revision = time.time_ns() // 1_000_000
         register_at_fork(after_in_child=weak_callback(self._renew_lock))
@@ -102,7 +102,7 @@ class OperatorLimits:
             self._min_revision = 0
             self._update_locked(adopted)
 
-    def _read_locked(self, customer: str, total: _StoredLimits, latest: _StoredLimits) -> Override:
+    def _read_locked(self, customer: str, total: _LimitField, latest: _LimitField) -> Override:
         """Return a customer's limits, given its two fields in Redis."""
         if total.revision > latest.revision:
             return total.limits
@@ -139,7 +139,7 @@ def _add(limits: Override, change: Override) -> Override:
     return {**limits, **change} if change else {}
 
 
-def _decode(fields: Fields, prefix: str) -> dict[str, _StoredLimits]:
+def _decode(fields: Fields, prefix: str) -> dict[str, _LimitField]:
     """Return the fields of one kind, by customer."""
     found = {}
     for name, (revision, value) in fields.items():
@@ -147,5 +147,5 @@ def _decode(fields: Fields, prefix: str) -> dict[str, _StoredLimits]:
             # Skip what a newer version has written in another format.
             with suppress(msgspec.DecodeError):
                 limits = msgspec.json.decode(value, type=dict[str, Any])
-                found[name.removeprefix(prefix)] = _StoredLimits(revision, limits)
+                found[name.removeprefix(prefix)] = _LimitField(revision, limits)
     return found
