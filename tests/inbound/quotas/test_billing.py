@@ -192,3 +192,16 @@ def test_the_first_request_after_a_refund_is_served(shop, plan, unit, identity):
     clock.advance(5)
     assert 1 == serve(1, rows=1)
     assert 0 == worker.usage(7)[0].left
+
+
+@with_redis
+def test_the_status_command_shows_a_customers_own_quota(shop):
+    shop.customer = Customer(7, quota="5000/year", billing_day=15)
+    _, serve = shop.worker()
+
+    def shown():
+        serve(1)
+        status = json.loads(CliRunner().invoke(main, ["status", "--json"]).stdout)
+        return [row["quota"] for row in status["quotas"] if row["used"]]
+
+    until(lambda: shown() == ["5000/year"])
