@@ -86,7 +86,7 @@ def _report_abandoned(admission: Admission, caller: Caller, began_at: float) -> 
         customer=caller.account,
         key=caller.key,
         tier=caller.tier,
-        route=admission.policy.route,
+        route=admission.policy.pattern or admission.policy.route,
         pool=admission.policy.pool,
         waited_s=now - began_at,
     )
