@@ -13,6 +13,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from starlette.applications import Starlette
+from starlette.responses import Response
+from starlette.routing import Route
 
 import ezthrottle_provider
 from ezthrottle_provider import ASGIFairQueue, EZThrottle, Provider, WSGIFairQueue, set_customer
@@ -85,6 +88,13 @@ async def calls_of_request(app, clients=1, status=200):
 )
 async def test_unqueued_asgi_request_stays_within_its_call_budget(options, ceiling):
     assert await calls_of_request(asgi_app(**options)) <= ceiling
+
+
+async def test_known_path_of_a_framework_costs_no_more_calls_than_that_of_a_bare_app():
+    bare = asgi_app()
+    routed = Starlette(routes=[Route("/{rest:path}", Response())])
+    routed.add_middleware(ASGIFairQueue, clock=MovingClock())
+    assert await calls_of_request(routed) <= await calls_of_request(bare)
 
 
 @pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 44), (True, 51)])

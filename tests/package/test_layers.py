@@ -34,6 +34,7 @@ LAYERS = """
     inbound.concurrency inbound.identity
     inbound.servers inbound.refusals inbound.cost inbound.rollout
     inbound.routes inbound.scope
+    inbound.route_names
     inbound
     page
     outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures

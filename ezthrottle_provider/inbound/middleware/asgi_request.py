@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
 from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.route_names import UNMATCHED
 from ezthrottle_provider.inbound.routes import EXEMPT_POLICY
 from ezthrottle_provider.inbound.scope import (
     ASGI_TICKET,
@@ -27,7 +28,7 @@ from ezthrottle_provider.loops import running_loop
 from ezthrottle_provider.scheduling import State, Ticket, admit_fast, finish_fast
 
 from .admission import MIN_ERROR_STATUS, Admission
-from .dependency_quotas import DependencyQuotas
+from .app_routes import AppRoutes
 
 _GRANTED: Final = State.GRANTED
 # ASGI extensions: a file in place of the body or of a chunk, and the trailers that may follow the body.
@@ -40,20 +41,20 @@ class AsgiRequest(Admission):
     The constructor tries the scheduler's fast path: if ``ticket`` is set, the request already has its slot.
     """
 
-    __slots__ = ("has_trailers", "hold", "on_fast_path", "outer", "server_send")
+    __slots__ = ("has_trailers", "hold", "on_fast_path", "outer", "routes", "server_send")
 
     hold: str  # the policy's, unless the handler overrides it; set by ``_start_streaming``, as is ``has_trailers``
     has_trailers: bool
 
-    def __init__(self, provider: Provider, outer: Scope, send: Send, dependency_quotas: DependencyQuotas) -> None:
+    def __init__(self, provider: Provider, outer: Scope, send: Send, routes: AppRoutes) -> None:
         gate = provider.gate
         caller = ticket = None
         try:
-            policy = provider.policies[outer["method"], outer["path"], outer.get("root_path", "")]
             if POLICY in outer:
                 policy = outer[POLICY]
-            elif dependency_quotas.may_apply:
-                policy = dependency_quotas.policy_of(provider, outer) or policy
+            else:
+                key = (outer["method"], outer["path"], outer.get("root_path", ""), routes)
+                policy = provider.policies.get(key) or routes.policy_of(outer)
             if policy.fast_path and not gate.ticker_stopped:
                 now = gate.clock()
                 directory = provider.directory
@@ -75,6 +76,7 @@ class AsgiRequest(Admission):
         self.meter = None
         self.download = None
         self.on_fast_path = ticket is not None
+        self.routes = routes
         self.server_send = send
         self.outer = outer  # the server's scope
 
@@ -152,6 +154,8 @@ class AsgiRequest(Admission):
                 self.on_response(ticket, message["status"])
             if provider.has_custom_costs:
                 provider.record_response(ticket, scope, message)
+            if self.policy.route == UNMATCHED:
+                self.routes.record_unmatched(message["status"])
 
             headers = [*message.get("headers", ()), *provider.header_builder.headers(ticket)]
             # The app may send the same message again, so it is copied.

@@ -57,7 +57,9 @@ class QuotaNames:
         return quota if number == 1 else quota._replace(path=f"{quota.path}#{number}")
 
 
-def routes_with_quotas(router: Any, names: QuotaNames) -> Iterator[tuple[Any, tuple[DeclaredQuota, ...]]]:
+def routes_with_quotas(
+    router: Any, names: QuotaNames, mount_path: str
+) -> Iterator[tuple[Any, tuple[DeclaredQuota, ...]]]:
     """Yield each route in the order of matching, with its quotas from the least to the most specific."""
     for route, declarers in _routes(router):
         dependants = getattr(getattr(route, "dependant", None), "dependencies", ())

@@ -1,0 +1,110 @@
+"""Looks up the route template of a request in a Django or Flask app, without a dependency on either.
+
+This happens before the request queues, so it must not run an app's own path converters, which may query a database.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+from ezthrottle_provider.inbound.routes import strip_prefix
+from ezthrottle_provider.inbound.scope import Scope
+
+from .fastapi_routes import DeclaredQuota
+
+_MAX_DEPTH: Final = 20  # how many layers of wrapped apps are searched
+# Middleware keeps the app that it wraps in one of these. Flask's ``wsgi_app`` is a method of the app.
+_INNER_APP_ATTRIBUTES: Final = ("app", "application", "wsgi_application", "__self__")
+_MAX_CACHED_TEMPLATES: Final = 4096
+_NAMED_GROUP: Final = re.compile(r"\(\?P(<\w+>)(?:[^()]|\([^()]*\))*\)")
+_REGEX_SYNTAX: Final = re.compile(r"^\^|(?:\$|\\Z)$|\\(?=[-./])|(?<=/)\?")
+
+
+class Endpoint(NamedTuple):
+    """The route that will handle a request."""
+
+    template: str
+    quotas: tuple[DeclaredQuota, ...] = ()
+    app: Any = None  # the FastAPI app whose ``dependency_overrides`` apply to the quotas
+
+
+class Router:
+    """The routes of a framework's app."""
+
+    reads_headers = False  # the method and the path alone do not decide on the route
+    has_quotas = False
+
+    def match(self, scope: Scope) -> Endpoint | None:
+        """Return the route that will handle a request; None if there is none."""
+        raise NotImplementedError
+
+    def has_changed(self) -> bool:
+        """Return whether the app has routes that this object does not know."""
+        return False
+
+
+class _DjangoRouter(Router):
+    def match(self, scope: Scope) -> Endpoint | None:
+        patterns = sys.modules["django.urls"].get_resolver().url_patterns
+        route = self._search(patterns, app_path(scope).removeprefix("/"))
+        return None if route is None else Endpoint(django_template(route))
+
+    def _search(self, entries: Iterable[Any], path: str) -> str | None:
+        for entry in entries:
+            found = entry.pattern.regex.search(path)
+            if found is None:
+                continue
+            included = getattr(entry, "url_patterns", None)
+            rest = "" if included is None else self._search(included, path[found.end() :])
+            if rest is not None:
+                return str(entry.pattern).removeprefix("^") + rest
+        return None
+
+
+class _FlaskRouter(Router):
+    def __init__(self, url_map: Any) -> None:
+        self._adapter = url_map.bind("")
+
+    def match(self, scope: Scope) -> Endpoint | None:
+        is_websocket = "method" not in scope
+        try:
+            rule, _ = self._adapter.match(app_path(scope), scope.get("method"), True, websocket=is_websocket)
+        except sys.modules["werkzeug.exceptions"].HTTPException:
+            return None
+        return Endpoint(rule.rule)
+
+
+def django_or_flask_router(app: Any) -> Router | None:
+    """Return the routes of the Django or Flask app that ``app`` is or wraps; None if they cannot be looked up."""
+    django_handler = getattr(sys.modules.get("django.core.handlers.base"), "BaseHandler", ())
+    werkzeug_map = getattr(sys.modules.get("werkzeug.routing"), "Map", ())
+    for _ in range(_MAX_DEPTH):
+        # Werkzeug's ``DispatcherMiddleware`` has more apps than the one that it wraps.
+        if app is None or hasattr(app, "mounts"):
+            break
+        if isinstance(app, django_handler):
+            return _DjangoRouter()
+        if isinstance(getattr(app, "url_map", None), werkzeug_map):
+            return None if _has_own_converters(app.url_map) else _FlaskRouter(app.url_map)
+        app = next((getattr(app, name) for name in _INNER_APP_ATTRIBUTES if hasattr(app, name)), None)
+    return None
+
+
+def _has_own_converters(url_map: Any) -> bool:
+    return any(not converter.to_python.__module__.startswith("werkzeug.") for converter in url_map.converters.values())
+
+
+@lru_cache(maxsize=_MAX_CACHED_TEMPLATES)
+def django_template(route: str) -> str:
+    """Return the template for a route of Django, such as ``/users/<pk>/`` for ``^users/(?P<pk>[^/.]+)/$``."""
+    with_placeholders = _NAMED_GROUP.sub(r"\1", route)
+    return "/" + _REGEX_SYNTAX.sub("", with_placeholders)
+
+
+def app_path(scope: Scope) -> str:
+    """Return the path that the router of a request's app sees."""
+    return strip_prefix(scope.get("root_path", ""), scope["path"])
