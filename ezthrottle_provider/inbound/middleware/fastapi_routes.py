@@ -61,6 +61,7 @@ def routes_with_quotas(
     router: Any, names: QuotaNames, mount_path: str
 ) -> Iterator[tuple[Any, tuple[DeclaredQuota, ...]]]:
     """Yield each route in the order of matching, with its quotas from the least to the most specific."""
+    app_wide = {id(depends) for depends in getattr(router, "dependencies", ())}
     for route, declarers in _routes(router):
         dependants = getattr(getattr(route, "dependant", None), "dependencies", ())
         # Those from ``dependencies=[...]`` come first, and then the parameters of the endpoint.
@@ -68,9 +69,17 @@ def routes_with_quotas(
 
         quotas = []
         for dependant in dependants:
-            declarer = declarers.get(id(next(listed, None)))
+            depends = next(listed, None)
+            declarer = declarers.get(id(depends))
             for quota, calls in _quotas_in(dependant):
-                quotas.append(DeclaredQuota(names.bind(quota, route.endpoint, declarer), calls))
+                quota = names.bind(quota, route.endpoint, declarer)
+                if id(depends) in app_wide:
+                    quota = quota._replace(level="group", prefix=mount_path)
+                elif declarer is not None:
+                    quota = quota._replace(level="group", prefix=mount_path + declarer.prefix)
+                else:
+                    quota = quota._replace(level="handler")
+                quotas.append(DeclaredQuota(quota, calls))
         yield route, tuple(quotas)
 
 

@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterator
 from types import FunctionType
 from typing import Any, Final
 
+from ezthrottle_provider.inbound.routes import Override
+
 # The methods that a handler hands its request to, in the generic views of REST framework and Django.
 _DELEGATES: Final = {
     "get": ("list", "retrieve"),
@@ -35,6 +37,16 @@ def decorated_handler(view_class: type, name: str) -> Any:
         if delegate in called and (found := decorated_handler(view_class, delegate)):
             return found
     return None
+
+
+def placed_in_class(override: Override, view_class: type, *, has_many_routes: bool = False) -> Override:
+    """Return the settings of a class or its ``dispatch``, marked if other routes share their quota."""
+    if override.quota is None:
+        return override
+    # A quota is named after its class or method, and namesakes have a number.
+    names = override.quota.path.partition("#")[0].split(".")
+    is_inherited = view_class.__name__ not in names
+    return override.at_level("shared class") if is_inherited or has_many_routes else override
 
 
 def ignored_methods(view_class: type, handlers: Collection[str]) -> list[str]:
