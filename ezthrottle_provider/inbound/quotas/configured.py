@@ -108,7 +108,9 @@ class ConfiguredQuotas:
         return by_label.values()
 
     def _of_route(self, path: str) -> list[Quota]:
-        return [quota for route, quotas in self._by_route.items() if route.path == path for quota in quotas]
+        # The quotas of one request may belong to several routes, such as its path and its router.
+        names = {link.name for route in self._by_route for link in route.links() if link.path == path}
+        return [quota for quotas in self._by_route.values() for quota in quotas if quota.route in names]
 
     def _of_account(self, account: str) -> Iterable[Quota]:
         if own := self._by_account.get(account):
