@@ -19,11 +19,12 @@ UNMATCHED: Final = "(unmatched)"
 _METHODS: Final = frozenset({*HTTPMethod.__members__, "QUERY"})
 _MAX_SEGMENTS: Final = 8
 _MAX_SEGMENT_LENGTH: Final = 48
+_MIN_TOKEN_LENGTH: Final = 12
 _MAX_PATH_LENGTH: Final = 160
 _MAX_CACHED_TEMPLATES: Final = 4096
 
 _MANY_CAPITALS: Final = re.compile(r"(?:[^A-Z]*[A-Z]){6}")
-_LONG_WORD: Final = re.compile(r"[A-Za-z0-9]{12,}")
+_LONG_WORD: Final = re.compile(rf"[A-Za-z0-9]{{{_MIN_TOKEN_LENGTH},}}")
 _READABLE_WORD: Final = re.compile(r"[A-Z]?[a-z]{2,19}(?:[A-Z][a-z]{1,15})*[A-Z]{0,4}\d?")
 _WORD_WITH_DIGIT: Final = re.compile(
     r"""(?<![A-Za-z0-9]) (?:
@@ -42,7 +43,8 @@ def route_name(method: str, prefix: str, template: str) -> str:
     if template == UNMATCHED:
         return UNMATCHED
     known_method = method if method in _METHODS else "OTHER"
-    return f"{known_method} {mask_ids(prefix.rstrip('/'))}{template}"
+    masked_prefix = mask_ids(prefix.rstrip("/")) if prefix else ""
+    return f"{known_method} {masked_prefix}{template}"
 
 
 def mask_ids(path: str) -> str:
@@ -78,10 +80,11 @@ def refine_template(template: str, pattern: str) -> str:
 
 
 def _is_id(segment: str) -> bool:
+    # Most segments are short words, which need no expression.
+    if len(segment) < _MIN_TOKEN_LENGTH and segment.isalpha() and segment.islower():
+        return False
     if len(segment) > _MAX_SEGMENT_LENGTH or segment.isdigit() or _looks_random(segment):
         return True
-    if segment.isalpha():
-        return False
     rest = _WORD_WITH_DIGIT.sub("", segment)
     return _SIGN_OF_ID.search(rest) is not None
 

@@ -14,7 +14,10 @@ rejection that has CORS headers.
 from __future__ import annotations
 
 from ezthrottle_provider import ASGIFairQueue as FairQueueMiddleware
+from ezthrottle_provider.inbound.middleware.openapi import document_before_startup
 
 from .policies import policy
 
 __all__ = ["FairQueueMiddleware", "policy"]
+
+document_before_startup(FairQueueMiddleware)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+from typing import Annotated
+
 import pytest
 from fastapi import APIRouter, Depends, FastAPI, Header, HTTPException, Request, WebSocket, WebSocketDisconnect
 from fastapi.testclient import TestClient
@@ -179,6 +182,28 @@ def test_quota_that_the_middleware_cannot_find_is_reported(caplog):
 def test_invalid_quota_is_an_error(options):
     with pytest.raises(ValueError, match="quota"):
         policy(**options)
+
+
+def test_policy_as_a_decorator_is_an_error_that_shows_the_right_form():
+    with pytest.raises(TypeError, match=r"not a decorator.*dependencies=\[Depends\(policy"):
+        policy(quota="1/hour")(lambda: None)
+
+
+def test_policy_without_depends_is_an_error():
+    app, bare = make_app(), policy(quota="1/hour")
+
+    def annotated(_=0): ...
+
+    annotated.__annotations__["_"] = Annotated[int, bare]
+    with pytest.raises((TypeError, AttributeError), match=r"Depends\("):
+        add(app, "/a", bare)
+    with pytest.raises(TypeError, match="without Depends"):
+        app.get("/b")(annotated)
+
+    app.get("/c")(lambda _=bare: None)
+    with pytest.raises(TypeError, match="without Depends"):
+        get(app, "/c")
+    assert bare is deepcopy(Depends(bare)).dependency
 
 
 def test_unit_of_its_own_gives_a_route_a_quota_for_each_plan():

@@ -18,12 +18,13 @@ from ezthrottle_provider.inbound.routes import Override, RoutePolicy, RouteQuota
 from ezthrottle_provider.inbound.scope import Scope
 
 from .fastapi_routes import QUOTA_ATTRIBUTE
-from .routers import Endpoint, Router
+from .openapi import document_quotas
+from .routers import MatchedRoute, Router
 from .starlette_router import router_of
 
 _MAX_CACHED_POLICIES: Final = 4096
-_UNMATCHED: Final = Endpoint(UNMATCHED)
-_WITHOUT_TEMPLATE: Final = Endpoint("")
+_UNMATCHED: Final = MatchedRoute(UNMATCHED)
+_WITHOUT_TEMPLATE: Final = MatchedRoute("")
 
 
 class AppRoutes:
@@ -39,7 +40,7 @@ class AppRoutes:
         self._router: Router | None = None
         self._is_read = False
         self._serves_unmatched = False
-        self._endpoints: dict[tuple[str, str, str], Endpoint] = {}  # a cache of those with quotas
+        self._endpoints: dict[tuple[str, str, str], MatchedRoute] = {}  # a cache of those with quotas
 
     def warm_up(self) -> None:
         """Have FastAPI build its included routes at startup: at a millisecond each, they would delay a request."""
@@ -77,7 +78,7 @@ class AppRoutes:
             self._serves_unmatched = True
             self._provider.policies.clear()
 
-    def _find(self, scope: Scope) -> Endpoint:
+    def _find(self, scope: Scope) -> MatchedRoute:
         try:
             if not self._is_read or (self._router is not None and self._router.has_changed()):
                 self._read()
@@ -96,12 +97,14 @@ class AppRoutes:
         router = None
         try:
             router = router_of(self._app)
+            # The app may have mounted others, or replaced its ``openapi``, since the middleware was created.
+            document_quotas(self._app, self._provider)
         finally:
             # Routes that could not be listed once would fail again for each request.
             self._router = router
             self._is_read = True
 
-    def _may_cache(self, endpoint: Endpoint) -> bool:
+    def _may_cache(self, endpoint: MatchedRoute) -> bool:
         router = self._router
         if router is None or not router.reads_headers:
             return True
@@ -109,7 +112,7 @@ class AppRoutes:
         return not router.has_quotas and endpoint is not _UNMATCHED
 
 
-def _with_quotas(policy: RoutePolicy, endpoint: Endpoint) -> RoutePolicy:
+def _with_quotas(policy: RoutePolicy, endpoint: MatchedRoute) -> RoutePolicy:
     """Return a policy with the quotas of a route, except those that ``app.dependency_overrides`` replaces."""
     overridden = getattr(endpoint.app, "dependency_overrides", None)
     for quota, calls in endpoint.quotas:

@@ -91,6 +91,8 @@ class AsgiRequest(Admission):
         ticket: Ticket = self.ticket  # type: ignore[assignment]
         kind = message["type"]
         if kind == "http.response.start":
+            if self.policy.route == UNMATCHED:
+                self.routes.record_unmatched(message["status"])
             return self.server_send(self._start_response(ticket, message))
 
         if kind == "http.response.body":
@@ -154,8 +156,6 @@ class AsgiRequest(Admission):
                 self.on_response(ticket, message["status"])
             if provider.has_custom_costs:
                 provider.record_response(ticket, scope, message)
-            if self.policy.route == UNMATCHED:
-                self.routes.record_unmatched(message["status"])
 
             headers = [*message.get("headers", ()), *provider.header_builder.headers(ticket)]
             # The app may send the same message again, so it is copied.

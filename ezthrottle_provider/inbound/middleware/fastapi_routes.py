@@ -2,8 +2,9 @@
 
 A quota belongs to the endpoint or router that declares it, as one in Flask belongs to a view or blueprint.
 
-Only this module uses FastAPI's undocumented attributes: a route's ``dependant``, and an included router's
-``original_router`` and ``include_context``. A dependency that is not found here reports that when it runs.
+Only this module uses FastAPI's undocumented attributes: a route's ``dependant`` and
+``dependency_overrides_provider``, and an included router's ``original_router`` and ``include_context``. A dependency
+that is not found here reports that when it runs.
 """
 
 from __future__ import annotations
@@ -81,6 +82,12 @@ def routes_with_quotas(
                     quota = quota._replace(level="handler")
                 quotas.append(DeclaredQuota(quota, calls))
         yield route, tuple(quotas)
+
+
+def app_of(router_or_route: Any) -> Any:
+    """Return the FastAPI app that a router or a route belongs to, or None."""
+    app = getattr(router_or_route, "dependency_overrides_provider", None)
+    return app if hasattr(app, "openapi") else None
 
 
 def _quotas_in(dependant: Any, parents: tuple[Any, ...] = ()) -> Iterator[DeclaredQuota]:

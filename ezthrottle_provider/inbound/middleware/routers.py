@@ -24,7 +24,7 @@ _NAMED_GROUP: Final = re.compile(r"\(\?P(<\w+>)(?:[^()]|\([^()]*\))*\)")
 _REGEX_SYNTAX: Final = re.compile(r"^\^|(?:\$|\\Z)$|\\(?=[-./])|(?<=/)\?")
 
 
-class Endpoint(NamedTuple):
+class MatchedRoute(NamedTuple):
     """The route that will handle a request."""
 
     template: str
@@ -38,7 +38,7 @@ class Router:
     reads_headers = False  # the method and the path alone do not decide on the route
     has_quotas = False
 
-    def match(self, scope: Scope) -> Endpoint | None:
+    def match(self, scope: Scope) -> MatchedRoute | None:
         """Return the route that will handle a request; None if there is none."""
         raise NotImplementedError
 
@@ -48,10 +48,10 @@ class Router:
 
 
 class _DjangoRouter(Router):
-    def match(self, scope: Scope) -> Endpoint | None:
+    def match(self, scope: Scope) -> MatchedRoute | None:
         patterns = sys.modules["django.urls"].get_resolver().url_patterns
         route = self._search(patterns, app_path(scope).removeprefix("/"))
-        return None if route is None else Endpoint(django_template(route))
+        return None if route is None else MatchedRoute(django_template(route))
 
     def _search(self, entries: Iterable[Any], path: str) -> str | None:
         for entry in entries:
@@ -69,13 +69,13 @@ class _FlaskRouter(Router):
     def __init__(self, url_map: Any) -> None:
         self._adapter = url_map.bind("")
 
-    def match(self, scope: Scope) -> Endpoint | None:
+    def match(self, scope: Scope) -> MatchedRoute | None:
         is_websocket = "method" not in scope
         try:
             rule, _ = self._adapter.match(app_path(scope), scope.get("method"), True, websocket=is_websocket)
         except sys.modules["werkzeug.exceptions"].HTTPException:
             return None
-        return Endpoint(rule.rule)
+        return MatchedRoute(rule.rule)
 
 
 def django_or_flask_router(app: Any) -> Router | None:

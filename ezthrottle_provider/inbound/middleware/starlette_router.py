@@ -13,8 +13,8 @@ from typing import Any, Final
 from ezthrottle_provider.inbound.route_names import mask_ids
 from ezthrottle_provider.inbound.scope import Scope
 
-from .fastapi_routes import QuotaNames, routes_with_quotas
-from .routers import Endpoint, Router, app_path, django_or_flask_router
+from .fastapi_routes import QuotaNames, app_of, routes_with_quotas
+from .routers import MatchedRoute, Router, app_path, django_or_flask_router
 from .starlette_support import find_app, find_router, is_mount, route_path
 
 # These ``matches`` methods compare only the type of the scope, the path and the method.
@@ -32,7 +32,7 @@ _SPANS_SEGMENTS: Final = re.compile(r"\{\w+:(?!(?:str|int|float|uuid)\})")
 class _Entry:
     """One route. What is needed of it is copied, since FastAPI's included routes are slow to read."""
 
-    def __init__(self, route: Any, endpoint: Endpoint, mounted: Router | None) -> None:
+    def __init__(self, route: Any, endpoint: MatchedRoute, mounted: Router | None) -> None:
         self.endpoint = endpoint
         self.mounted = mounted
         self._route = route
@@ -106,8 +106,8 @@ class _OpaqueApp(Router):
     def __init__(self, app: Any) -> None:
         self._serves_files = any(base.__name__ == "StaticFiles" for base in type(app).__mro__)
 
-    def match(self, scope: Scope) -> Endpoint:
-        return Endpoint("/{path:path}" if self._serves_files else mask_ids(app_path(scope)))
+    def match(self, scope: Scope) -> MatchedRoute:
+        return MatchedRoute("/{path:path}" if self._serves_files else mask_ids(app_path(scope)))
 
 
 class _StarletteRouter(Router):
@@ -124,7 +124,7 @@ class _StarletteRouter(Router):
             if is_mount(route):
                 mounted = router_of(route.app, names, mount_path + path, (*parents, id(self._router)))
                 mounted = mounted or _OpaqueApp(route.app)
-            endpoint = Endpoint(path, quotas, getattr(route, "dependency_overrides_provider", None))
+            endpoint = MatchedRoute(path, quotas, app_of(route))
             self._add(_Entry(route, endpoint, mounted))
 
     def _add(self, entry: _Entry) -> None:
@@ -140,7 +140,7 @@ class _StarletteRouter(Router):
     def has_changed(self) -> bool:
         return len(self._router.routes) != self._route_count
 
-    def match(self, scope: Scope) -> Endpoint | None:
+    def match(self, scope: Scope) -> MatchedRoute | None:
         # ``FastAPI(root_path=...)`` does the same before it routes.
         if self._root_path:
             scope = {**scope, "root_path": self._root_path}
