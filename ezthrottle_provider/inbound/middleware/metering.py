@@ -180,7 +180,7 @@ class Meter:
             return False
 
         assert self.ticket is not None
-        self._provider.auto_identify.record_naming(self._policy.route, is_named=True)
+        self._provider.auto_identify.record_naming(self._policy.masked_path, is_named=True)
         self._reported = customer
         self._is_named = True
         self._presumption = None
@@ -205,7 +205,7 @@ class Meter:
             return
 
         if is_call:
-            provider.auto_identify.record_naming(self._policy.route, is_named=True)
+            provider.auto_identify.record_naming(self._policy.masked_path, is_named=True)
         shortage = yield from self._move(reported, is_named=is_named, may_wait=may_wait)
         if shortage.wait_s and (refusal := self._reject(shortage, in_handler=True)) is not None:
             self._raised = _RaisedRefusal(refusal, may_be_caught=False)
@@ -298,7 +298,7 @@ class Meter:
             shortage = yield from self._in_thread(partial(self._provider.quotas.count_rates, self.ticket))
 
         if self._presumption is not None and is_customer(self.caller) and status < 400:
-            self._provider.auto_identify.record_naming(self._policy.route, is_named=False)
+            self._provider.auto_identify.record_naming(self._policy.masked_path, is_named=False)
         if shortage.wait_s or self._probation is None:
             return shortage
         return self._probation
@@ -439,7 +439,7 @@ class Meter:
             credential_kind = provider.directory.credential_kind(scope) if is_http else ""
             return _presumption_of(credential_kind, identify.has_customers)
 
-        is_named_here = identify.is_named_on(self._policy.route)
+        is_named_here = identify.is_named_on(self._policy.masked_path)
         if is_named_here is False:
             return None
         # The app has never called ``set_customer``, but this request may be the first that does.

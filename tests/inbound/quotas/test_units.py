@@ -20,8 +20,9 @@ def serving(quota=None, *, strategy="fixed-window", report=set_cost, unit="calls
     app = Flask("example")
     FairQueue(app, provider=provider)
 
+    @app.get("/dial")
     @app.get("/<name>")
-    def view(name):
+    def view(name="dial"):
         set_customer(request, "anna")
         if name == "dial":
             report(request, {unit: 1})
