@@ -2,8 +2,9 @@
 
 A quota belongs to the endpoint or router that declares it, as one in Flask belongs to a view or blueprint.
 
-Only this module uses FastAPI's undocumented attributes: a route's ``dependant``, and an included router's
-``original_router`` and ``include_context``. A dependency that is not found here reports that when it runs.
+Only this module uses FastAPI's undocumented attributes: a route's ``dependant`` and
+``dependency_overrides_provider``, and an included router's ``original_router`` and ``include_context``. A dependency
+that is not found here reports that when it runs.
 """
 
 from __future__ import annotations
@@ -57,8 +58,11 @@ class QuotaNames:
         return quota if number == 1 else quota._replace(path=f"{quota.path}#{number}")
 
 
-def routes_with_quotas(router: Any, names: QuotaNames) -> Iterator[tuple[Any, tuple[DeclaredQuota, ...]]]:
+def routes_with_quotas(
+    router: Any, names: QuotaNames, mount_path: str
+) -> Iterator[tuple[Any, tuple[DeclaredQuota, ...]]]:
     """Yield each route in the order of matching, with its quotas from the least to the most specific."""
+    app_wide = {id(depends) for depends in getattr(router, "dependencies", ())}
     for route, declarers in _routes(router):
         dependants = getattr(getattr(route, "dependant", None), "dependencies", ())
         # Those from ``dependencies=[...]`` come first, and then the parameters of the endpoint.
@@ -66,10 +70,24 @@ def routes_with_quotas(router: Any, names: QuotaNames) -> Iterator[tuple[Any, tu
 
         quotas = []
         for dependant in dependants:
-            declarer = declarers.get(id(next(listed, None)))
+            depends = next(listed, None)
+            declarer = declarers.get(id(depends))
             for quota, calls in _quotas_in(dependant):
-                quotas.append(DeclaredQuota(names.bind(quota, route.endpoint, declarer), calls))
+                quota = names.bind(quota, route.endpoint, declarer)
+                if id(depends) in app_wide:
+                    quota = quota._replace(level="group", prefix=mount_path)
+                elif declarer is not None:
+                    quota = quota._replace(level="group", prefix=mount_path + declarer.prefix)
+                else:
+                    quota = quota._replace(level="handler")
+                quotas.append(DeclaredQuota(quota, calls))
         yield route, tuple(quotas)
+
+
+def app_of(router_or_route: Any) -> Any:
+    """Return the FastAPI app that a router or a route belongs to, or None."""
+    app = getattr(router_or_route, "dependency_overrides_provider", None)
+    return app if hasattr(app, "openapi") else None
 
 
 def _quotas_in(dependant: Any, parents: tuple[Any, ...] = ()) -> Iterator[DeclaredQuota]:

@@ -118,7 +118,9 @@ class ConfiguredQuotas:
         return by_label.values()
 
     def _of_route(self, path: str) -> list[Quota]:
-        return [quota for route, quotas in self._by_route.items() if route.path == path for quota in quotas]
+        # The quotas of one request may belong to several routes, such as its path and its router.
+        names = {link.name for route in self._by_route for link in route.links() if link.path == path}
+        return [quota for quotas in self._by_route.values() for quota in quotas if quota.route in names]
 
     def of_any_tier(self, account: str) -> Iterable[Quota]:
         """Return the configured quotas that an account may have used: it may have changed its tier in this period."""
