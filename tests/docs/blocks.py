@@ -84,8 +84,8 @@ assert [200, 200, 429] == [ask(app, x_api_key="key-of-anna").status_code for _ i
 UNITS_ARE_CHARGED: Final = """
 from asking import ask
 from fastapi import FastAPI, Response
-from ezthrottle_provider import ASGIFairQueue, Provider
-provider = Provider(trust_keys=True, tiers={"default": {"quota": "1000 tokens/day;1 signups/day"}})
+from ezthrottle_provider import ASGIFairQueue, Customer, Provider
+provider = Provider(resolve=lambda key: Customer("acme"), tiers={"default": {"quota": "1000 tokens/day;1 signups/day"}})
 for handler in (summarize, sign_up):
     app = FastAPI()
     app.add_route(f"/{handler.__name__}", lambda request: handler(request) or Response())

@@ -211,7 +211,7 @@ def test_callers_of_a_shared_queue_keep_their_accounts_and_limits():
 
     assert ("tier:free", "id:acme", True, False) == (one.queue_name, one.customer, one.verified, one.account_queue)
     assert ("tier:free", "id:other") == (other.queue_name, other.customer)
-    assert one.tier_limits is other.limits
+    assert one.tier_limits is other.tier_limits
     assert (9, None, 5) == values(one.limits)
 
 
