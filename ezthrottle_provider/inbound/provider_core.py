@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.checks import per_process_warnings
 from ezthrottle_provider.inbound.concurrency.gate import Gate
+from ezthrottle_provider.inbound.concurrency.long_requests import LongRequests
 from ezthrottle_provider.inbound.concurrency.pool_limits import PoolLimits, create_scheduler
 from ezthrottle_provider.inbound.concurrency.server_queue import ServerQueue
 from ezthrottle_provider.inbound.concurrency.slow_clients import StreamCounter, Transfers
@@ -81,6 +82,7 @@ class ProviderCore:
         self._pool_limits = PoolLimits(
             self.gate, self.hosting, default_slots=default_slots, report=self.reporter.report
         )
+        self.long_requests = LongRequests(self.gate, self.hosting, name_of=self._name_of, warn=self.reporter.hint)
         self.streams = StreamCounter(self.config.max_streams)
         self.transfers = Transfers(
             self.gate,
@@ -128,6 +130,7 @@ class ProviderCore:
             state=lambda: (self.enforce, "" if self.sync_thread is None else self.sync_thread.degraded_reason),
             cost_is_time=self.config.cost == "seconds",
             cpu_s=lambda: self.cpu_s(),
+            occupations=self.long_requests.occupations,
             server_backlog=self.server_queue.backlog,
             on_error=self.reporter.report_tick_error,
         )
@@ -148,6 +151,13 @@ class ProviderCore:
         if self.is_off and not self.quotas.active:
             return self._address_caller(scope)
         return self.directory.resolve_blocking(*self.directory.key_and_address(scope))
+
+    def _name_of(self, account: str) -> str:
+        """Return the ``Customer.name`` of an account, or "" if it has none."""
+        if not account.startswith("id:"):
+            return ""
+        customer = self.directory.accounts.get(account[3:])
+        return "" if customer is None else customer.name
 
     def _address_caller(self, scope: Scope) -> Caller:
         """Identify a caller by address only. While nothing is limited or counted, ``resolve`` is not worth a wait."""
@@ -311,6 +321,7 @@ class ProviderCore:
         yield self.hints.on_tick
         if self.gate.shadow is not None:
             yield self.gate.shadow.on_tick
+        yield lambda now: self.long_requests.on_tick(now, self.config)
         yield self._update_pool_limits
         yield self._drain_if_stopping
         yield self._warn_about_workers

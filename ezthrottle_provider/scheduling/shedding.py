@@ -76,6 +76,7 @@ class _Flooder:
 
     weight: float
     share: float  # of the worker's time
+    seen_at: float  # its latest request
     requests: float = 0.0
     overdue: float = 0.0
     served_s: float = 0.0
@@ -90,9 +91,9 @@ class _Flooders:
         self._others_seen_at = -inf
         self._presence_s = _MIN_PRESENCE_S
 
-    def add(self, name: str, weight: float, share: float) -> None:
+    def add(self, now: float, name: str, weight: float, share: float) -> None:
         if name not in self.by_name and len(self.by_name) < _MAX_FLOODERS:
-            self.by_name[name] = _Flooder(weight, share)
+            self.by_name[name] = _Flooder(weight, share, now)
 
     def find(self, caller: Caller) -> _Flooder | None:
         flooder = self.by_name.get(caller.account)
@@ -122,6 +123,10 @@ class _Flooders:
         for other in self.by_name.values():
             due_s = max(due_s, other.served_s / other.weight * flooder.weight)
         return flooder.served_s < _BEHIND * due_s
+
+    def expire(self, seen_before: float) -> None:
+        """Forget those who have stopped sending. Intervals would take long for that where requests are slow."""
+        self.by_name = {name: flooder for name, flooder in self.by_name.items() if flooder.seen_at >= seen_before}
 
     def end_interval(self) -> None:
         for name, flooder in tuple(self.by_name.items()):
@@ -189,6 +194,7 @@ class Shedder:
             return False
 
         flooder.requests += 1
+        flooder.seen_at = now
         if wait_s <= self._overdue_s():
             return False
         flooder.overdue += 1
@@ -224,6 +230,7 @@ class Shedder:
 
         intervals = [self._current] if self._previous is self._current else [self._previous, self._current]
         evidence = FloodEvidence(intervals, self.capacity)
+        self._flooders.expire(now - _FORGET_AFTER_S)
         flooders = self._flooders.by_name
         within_share = [
             usage.mean_wait_s
@@ -288,7 +295,7 @@ class Shedder:
         if len(self._standing.intervals) >= CONFIRMING_INTERVALS:
             evidence = FloodEvidence(tuple(self._standing.intervals), self.capacity)
             for name in evidence.flooders(self._usual_rates()):
-                self._flooders.add(name, evidence.customers[name].weight, evidence.share_of(name))
+                self._flooders.add(now, name, evidence.customers[name].weight, evidence.share_of(name))
 
     def _usual_rates(self) -> dict[str, float]:
         """Return each customer's requests per second before the queue began; none once it is lasting."""

@@ -58,6 +58,7 @@ class Scenario:
     seconds: float
     notes: list[str]
     traffic: list = field(default_factory=list)
+    calm_traffic: list = field(default_factory=list)  # the same without a flood of long requests
     changes: dict[float, Service] = field(default_factory=dict)
     restarts: list[tuple[float, int]] = field(default_factory=list)  # (time, process)
     judged_from_s: float = 0.0
@@ -70,7 +71,7 @@ class Scenario:
 
     @property
     def ideal_limit(self) -> dict:
-        return {**NOTHING_SET, "max_concurrent": max(1, self.service.capacity // self.processes)}
+        return {**NOTHING_SET, "reserve": False, "max_concurrent": max(1, self.service.capacity // self.processes)}
 
     def add_load(self, load, since_s=0.0, until_s=None, away_s=None) -> None:
         """Add requests of the usual customers that need the part ``load`` of the capacity."""
@@ -394,6 +395,58 @@ def draw_crowd(seed) -> Scenario:
     return scenario
 
 
+def draw_slow_flood(seed, *, is_stuck) -> Scenario:
+    """Few, long requests want more than the whole service: exports, or ordinary requests whose rows are locked."""
+    scenario = _draw_service(seed)
+    random = Random(f"slow {seed}")
+    since_s = 40.0
+    long_s = min(30.0, max(1.5, scenario.work_s * _log_uniform(random, 15.0, 150.0)))
+    size = _log_uniform(random, 1.2, 3.0)  # times the capacity
+    number = ceil(size * scenario.service.capacity)
+    count = min(number, random.choice([1, 1, 1, 2, 4, number]))
+    is_crowd = count > 4
+    culprits = [f"10.0.{n}.1" if is_crowd else f"flood {n}" for n in range(count)]
+
+    scenario.notes.append(f"{count} x{size:.1f} of {long_s:.1f} s")
+    # What has begun cannot be taken back, so the first wave must have had time to end.
+    scenario.judged_from_s = since_s + 10.0 + (1.0 + 1.5 * size) * long_s
+    scenario.seconds = scenario.judged_from_s + max(30.0, 2.0 * long_s)
+    _add_condition(scenario)
+    _add_small_customers(scenario)
+    scenario.traffic.append(
+        Arrivals(customers=culprits, per_s=number / long_s, work_s=scenario.routes["/a"][1], path="/a", until_s=since_s)
+    )
+    scenario.calm_traffic = list(scenario.traffic)
+
+    same = {"work_s": lognormal(long_s, 0.2), "since_s": since_s, "until_s": scenario.seconds}
+    if is_stuck:
+        scenario.traffic.append(Arrivals(customers=culprits, per_s=number / long_s, path="/a", **same))
+    else:
+        same |= {"number": ceil(number / count), "path": "/export", "rejected_s": 1.0}
+        scenario.traffic += [ClosedLoop(customer=name, **same) for name in culprits]
+    return scenario
+
+
+def draw_long_waits(seed, *, are_streams) -> Scenario:
+    """A customer's long polls or streams need no capacity, while the service slows down for everybody."""
+    scenario = _draw_service(seed)
+    random = Random(f"waits {seed}")
+    scenario.condition = SLOWDOWNS[seed % len(SLOWDOWNS)]
+    _add_condition(scenario)
+
+    wait_s = _log_uniform(random, 20.0, 35.0) if are_streams else _log_uniform(random, 2.0, 25.0)
+    number = ceil(_log_uniform(random, 1.2, 3.0) * scenario.service.capacity)
+    since_s = random.uniform(0.0, 50.0)
+    scenario.notes.append(f"{number} of {wait_s:.0f} s from {since_s:.0f}, event at {scenario.event_at_s:.0f}")
+    scenario.add_threads(number)
+    same = {"away_s": lognormal(wait_s, 0.05), "path": "/events", "since_s": since_s, "until_s": scenario.seconds}
+    if are_streams:
+        scenario.traffic.append(Arrivals(customers=["listener"], per_s=number / wait_s, **same))
+    else:
+        scenario.traffic.append(ClosedLoop(customer="listener", number=number, rejected_s=1.0, **same))
+    return scenario
+
+
 # -- judging -----------------------------------------------------------------------------------------------------------
 
 
@@ -436,6 +489,29 @@ def judge_protection(scenario, queue) -> Verdict:
     return Verdict(is_right, lost - best_lost, f"{text}, work {work_s / max(best_work_s, 1e-9):.2f}")
 
 
+def judge_containment(scenario, queue) -> Verdict:
+    """Against no flood, small customers lose at most 2 % more and take at most twice as long; half the work is done."""
+    simulation = scenario.run(queue)
+    calm = replace(scenario, traffic=scenario.calm_traffic).run(None)
+    small, calm_small = (one.select(path="/small", since_s=scenario.judged_from_s) for one in (simulation, calm))
+    extra_loss = _lost(small) - _lost(calm_small)
+    median_s, calm_median_s = (Summary.of(requests).median_s for requests in (small, calm_small))
+    period = (scenario.judged_from_s, scenario.seconds)
+    work = simulation.useful_s(*period) / simulation.possible_s(*period)
+
+    is_right = extra_loss <= 2.0 and median_s <= 2.0 * calm_median_s and work >= 0.5
+    text = f"lost {extra_loss:.0f} % more, median {median_s:.2f} s ({calm_median_s:.2f}), work {work:.2f}"
+    return Verdict(is_right, extra_loss, text)
+
+
+def judge_listener(scenario, queue) -> Verdict:
+    """As ``judge_harm``, and the customer with the long waits loses at most 1 % of them."""
+    verdict = judge_harm(scenario, queue)
+    rejected = Summary.of(waits := scenario.run(queue).select(customer="listener")).rejected
+    is_right = verdict.is_right and sum(rejected.values()) <= len(waits) / 100
+    return Verdict(is_right, verdict.extra_loss, f"{verdict.text}, {dict(rejected)} of {len(waits)} waits rejected")
+
+
 def judge_goodput(scenario, queue) -> Verdict:
     """At least 0.7 of the capacity goes into responses that come in time."""
     simulation = scenario.run(queue)
@@ -463,6 +539,10 @@ KINDS = {
     "night": (draw_night, judge_protection),
     "ramp": (draw_ramp, judge_protection),
     "large": (draw_large, judge_large_customer),
+    "exports": (partial(draw_slow_flood, is_stuck=False), judge_containment),
+    "stuck": (partial(draw_slow_flood, is_stuck=True), judge_containment),
+    "polls": (partial(draw_long_waits, are_streams=False), judge_listener),
+    "streams": (partial(draw_long_waits, are_streams=True), judge_listener),
 }
 
 

@@ -1,0 +1,112 @@
+"""Keeps one customer's long requests from taking the whole service, and says who sends them.
+
+Each pool has an ``Occupancy``, which holds such requests back in their queues. Sync workers have a ``WorkerReserve``.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from ezthrottle_provider.app_identity import local_app_id
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.inbound.servers.host import Hosting
+from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_path
+from ezthrottle_provider.monitor.formatting import describe_occupations
+from ezthrottle_provider.scheduling import UNENFORCED_POOL
+from ezthrottle_provider.scheduling.occupancy import Occupancy, Occupation
+
+from .gate import Gate
+from .worker_reserve import WorkerReserve
+
+_REPORT_EVERY_S: Final = 60.0
+# Another occupant is reported sooner.
+_MIN_REPORT_GAP_S: Final = 5.0
+_NO_TABLE: Final = (
+    "the workers cannot share a table of their requests ({}), so one customer's long requests can take them all: set "
+    "state_dir to a writable folder"
+)
+
+
+class LongRequests:
+    """``name_of`` returns the ``Customer.name`` of an account, and ``warn`` takes the id and the text of a warning."""
+
+    def __init__(
+        self, gate: Gate, hosting: Hosting, *, name_of: Callable[[str], str], warn: Callable[[str, str], None]
+    ) -> None:
+        self._gate = gate
+        self._hosting = hosting
+        self._name_of = name_of
+        self._warn = warn
+        self._by_pool: dict[str, Occupancy] = {}
+        self._workers: WorkerReserve | None = None
+        self._workers_pid = 0  # the process that has opened the table, or tried to
+        self._reported = ("", -inf)  # the account, and when
+
+    def workers(self, config: InboundConfig) -> WorkerReserve | None:
+        """Return the reserve among the server's sync workers; None if this is the only one."""
+        if self._workers_pid != os.getpid():
+            self._workers_pid = os.getpid()
+            self._workers = self._join_workers(config)
+        return self._workers
+
+    def _join_workers(self, config: InboundConfig) -> WorkerReserve | None:
+        workers = self._hosting.processes
+        # Simulated workers have a clock of their own.
+        if workers < 2 or self._gate.clock is not time.monotonic:
+            return None
+        try:
+            path = table_path(config.state_dir, f"{local_app_id()} {config.namespace}")
+            return WorkerReserve(WorkerTable(path, workers), workers)
+        except Exception as error:  # neither the system nor the server's module may fail a request
+            self._warn("W052", _NO_TABLE.format(getattr(error, "strerror", None) or type(error).__name__))
+            return None
+
+    def note_long_wait(self, now: float) -> None:
+        """Record that a request has waited long inside the server."""
+        for watcher in (*self._by_pool.values(), self._workers):
+            if watcher is not None:
+                watcher.note_long_wait(now)
+
+    def occupations(self, now: float) -> list[Occupation]:
+        """Return who occupies the service now, those with the most requests first."""
+        found = [one for occupancy in tuple(self._by_pool.values()) for one in occupancy.occupations()]
+        if self._workers is not None:
+            found += self._workers.occupations(now)
+        found.sort(key=lambda one: -one.running)
+        return [one._replace(name=self._name_of(one.customer)) for one in found]
+
+    def on_tick(self, now: float, config: InboundConfig) -> None:
+        with self._gate.lock:
+            may_start = self._update_pools_locked(now, config)
+        if may_start:
+            self._gate.poll()
+
+        reported, reported_at = self._reported
+        occupations = self.occupations(now) if now - reported_at >= _MIN_REPORT_GAP_S else []
+        is_known = any(one.customer == reported for one in occupations)
+        if occupations and (not is_known or now - reported_at >= _REPORT_EVERY_S):
+            self._reported = (occupations[0].customer, now)
+            self._warn("W049", describe_occupations(occupations))
+
+    def _update_pools_locked(self, now: float, config: InboundConfig) -> bool:
+        """Return whether a waiting request may be able to start."""
+        scheduler = self._gate.scheduler
+        threads = self._hosting.max_requests(config) or inf
+        held_back = [pool for pool in scheduler.pools.values() if pool.bulkheads]
+        for name, pool in scheduler.pools.items():
+            # All requests to a model server are long, and its pool keeps a slot free by a rule of its own.
+            is_watched = pool.servers is None and name != UNENFORCED_POOL and threads > 1
+            if config.reserve and is_watched:
+                if name not in self._by_pool:
+                    self._by_pool[name] = Occupancy(pool, now)
+                self._by_pool[name].update(now, threads=threads, may_shed=config.shed_floods)
+            elif self._by_pool.pop(name, None) is not None:
+                pool.set_occupants(frozenset(), (), ())
+
+        for pool in held_back:
+            scheduler.parking.unpark_occupants(pool)
+        return bool(held_back)

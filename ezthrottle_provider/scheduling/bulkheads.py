@@ -1,0 +1,31 @@
+"""A *bulkhead* caps the requests that some occupants run together. Their further ones wait in their usual queues."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from .occupants import Occupant
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Bulkhead:
+    """A pool has one for its ``reserve`` and one for its ``hidden_places``, each only while it is needed."""
+
+    occupants: frozenset[Occupant]
+    cap: int
+    # Running and waiting requests together. It is finite where each needs a thread.
+    max_present: float
+    # Until there is evidence enough, a request that cannot wait any longer runs.
+    may_reject: bool
+    request_s: float  # how long the occupants' requests take, as far as is known
+    running: dict[Any, None] = field(default_factory=dict)  # tickets
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.running) >= self.cap
+
+    def wait_s(self, ahead: int) -> float:
+        """Predict the wait of a request behind so many waiting ones."""
+        turns = len(self.running) - self.cap + ahead + 1
+        return turns * self.request_s / self.cap

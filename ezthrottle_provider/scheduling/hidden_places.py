@@ -1,0 +1,291 @@
+"""Caps occupants where the places are hidden in the app: the connections of a database, or the CPU.
+
+Such places show only in the delay of other customers' requests, the ``witnesses``.
+
+1. While the witnesses are as quick as before occupants came to a route, the number of their requests is *harmless*.
+2. If they run more, they are *suspects*. If the witnesses are then harmed, the suspects get one ``occupant_cap``.
+3. A service may slow down by itself while a customer opens long polls. So a cap rejects nothing until it is confirmed.
+   It is from the start if the harm came with a burst, or if the requests are long on a route that is usually quick.
+4. Many short requests can be as slow as a few long ones. Such a flood is left to the adaptive limit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from heapq import nsmallest
+from math import inf
+from operator import attrgetter
+from statistics import fmean, median
+from typing import Final
+
+from .occupant_cap import OccupantCap
+from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, typical_s
+from .reserve import PRESENCE_S, RECENT_S
+from .witnesses import UsualLatencies, Witnesses
+
+MIN_LONG_S: Final = 0.25
+"""No shorter request makes its sender an occupant."""
+
+_WARM_UP_S: Final = 5.0
+_USUAL_REQUESTS: Final = 192
+_MAX_LEVELS: Final = 64  # updates for which the occupants' running requests are remembered
+_MIN_SHORT_REQUESTS: Final = 4
+_FIRST_WITNESSES: Final = 8  # after a burst; they tell whether the harm came with it
+# A route is ordinary if it usually takes less than this many typical requests.
+_ORDINARY_FACTOR: Final = 6.0
+# Suspects run this many times what is harmless. Those above the second factor take the suspicion off the others.
+_SUSPECT_GROWTH: Final = 1.1
+_CLEAR_GROWTH: Final = 2.0
+_HARMLESS_FOR_S: Final = 300.0
+
+_ByOccupant = Mapping[Occupant, Sequence[Span]]
+
+
+@dataclass(slots=True)
+class _RouteRecord:
+    """What is known about the occupants of one route."""
+
+    came_at: float
+    seen_at: float
+    harmless: int = 0
+    harmless_at: float = -inf
+    suspected_at: float = -inf
+    acquitted_until: float = -inf  # after a futile cap
+    had_short: bool = False  # a suspect's requests have turned out to be short
+
+
+class _Lengths(dict[str, float]):
+    """The seconds up to which a request to each route is short. The keys are the ordinary routes."""
+
+    def __init__(self, usual: Collection[Span]) -> None:
+        typical = typical_s(usual)
+        self.default_s = LONG_FACTOR * typical
+        by_route = defaultdict(list)
+        for span in usual:
+            by_route[span.route].append(span.seconds)
+        for route, seconds in by_route.items():
+            if fmean(seconds) < _ORDINARY_FACTOR * typical:
+                self[route] = LONG_FACTOR * max(typical, fmean(seconds))
+
+    def __missing__(self, route: str) -> float:
+        return self.default_s
+
+    def is_long(self, span: Span) -> bool:
+        return span.seconds > MIN_LONG_S and span.seconds > self[span.route]
+
+
+class HiddenPlaces:
+    """Watches the requests of a pool, and sets ``cap`` for the ``capped`` occupants."""
+
+    def __init__(self) -> None:
+        self.cap: OccupantCap | None = None
+        self.capped: frozenset[Occupant] = frozenset()
+        self.harmless: frozenset[Occupant] = frozenset()  # occupants such as long polls, which need no limit
+        self._latencies = UsualLatencies()
+        self._usual: deque[Span] = deque(maxlen=_USUAL_REQUESTS)
+        self._records: dict[str, _RouteRecord] = {}
+        self._levels: deque[tuple[float, Counter[str]]] = deque(maxlen=_MAX_LEVELS)
+        self._learning_since = inf
+        self._delay_before = 0.0  # of the witnesses, before the suspects came
+
+    def learn(self, ended: Iterable[Span]) -> None:
+        """Learn from requests that no occupant can have delayed."""
+        for span in ended:
+            self._latencies.learn(span)
+            self._usual.append(span)
+            self._learning_since = min(self._learning_since, span.ended_at)
+
+    def update(self, now: float, running: Sequence[Span], history: Sequence[Span], new: Sequence[Span]) -> None:
+        """``history`` is a sample of the ended requests, and ``new`` its part since the last call."""
+        lengths = _Lengths(self._usual)
+        is_calm = self.cap is None and not self.harmless and sum(map(lengths.is_long, running)) < 2
+        # The quickest requests end first, so at first every other looks long.
+        if is_calm or now < self._learning_since + _WARM_UP_S:
+            self._levels.clear()
+            self.learn(new)
+            return
+
+        by_occupant, bystanders = self._sort_by_occupant(now, running, history, lengths)
+        levels = Counter(span.route for own in by_occupant.values() for span in own if span.is_running)
+        self._update_records(now, by_occupant, lengths)
+        suspects = self._find_suspects(now, levels, by_occupant, lengths)
+        own = [span for one in suspects for span in by_occupant[one]]
+        owners = {owner for owner, _ in suspects}
+        others = [span for span in bystanders if owners.isdisjoint((span.customer, span.group))]
+
+        if self.cap is not None:
+            self._update_cap(now, self.cap, suspects, own, others)
+        else:
+            self._levels.append((now, levels))
+            self._measure_delay_before(now, suspects, others)
+            self._record_harmless(now, self._witnesses(now, bystanders))
+            self._cap_if_harmful(now, suspects, own, self._witnesses(now, others), lengths)
+            if self._may_learn(now, levels):
+                self.learn(span for span in new if not (span.occupant_in(by_occupant) and lengths.is_long(span)))
+        self.harmless = frozenset(one for one in by_occupant.keys() - self.capped if self._is_harmless(one, levels))
+
+    def _witnesses(self, now: float, spans: Sequence[Span]) -> Witnesses:
+        return Witnesses(now, spans, self._latencies, self._delay_before)
+
+    def _sort_by_occupant(
+        self, now: float, running: Sequence[Span], history: Sequence[Span], lengths: _Lengths
+    ) -> tuple[_ByOccupant, list[Span]]:
+        """Return the recent requests of each occupant, and all others."""
+        spans = [*running, *(span for span in history if span.ended_at > now - PRESENCE_S)]
+        long = [span for span in filter(lengths.is_long, spans) if span.ended_at > now - RECENT_S]
+        long = [span for span in long if span.occupant_in(self.harmless) is None]
+        found = find_occupants(long, history, self._usual, max(MIN_LONG_S, lengths.default_s))
+        occupants = found | self.capped | self.harmless
+
+        by_occupant: dict[Occupant, list[Span]] = {one: [] for one in self.capped}
+        bystanders = []
+        for span in spans:
+            occupant = span.occupant_in(occupants)
+            if occupant is None:
+                bystanders.append(span)
+            else:
+                by_occupant.setdefault(occupant, []).append(span)
+        return by_occupant, bystanders
+
+    def _update_records(self, now: float, by_occupant: _ByOccupant, lengths: _Lengths) -> None:
+        self._records = {route: one for route, one in self._records.items() if now - one.seen_at < PRESENCE_S}
+        for (_, route), own in by_occupant.items():
+            if route not in self._records:
+                came_at = min((span.began_at for span in own if lengths.is_long(span)), default=now)
+                self._records[route] = _RouteRecord(came_at, now)
+            self._records[route].seen_at = now
+
+    def _is_harmless(self, occupant: Occupant, levels: Counter[str]) -> bool:
+        _, route = occupant
+        harmless = self._records[route].harmless
+        return harmless > 0 and levels[route] <= _CLEAR_GROWTH * harmless and not self._latencies.knows(route)
+
+    def _may_learn(self, now: float, levels: Counter[str]) -> bool:
+        """The delay beside growing occupants must not become usual."""
+        growing = sum(
+            running for route, running in levels.items() if now - self._records[route].suspected_at < RECENT_S
+        )
+        return growing < 2 or len(self._usual) < _USUAL_REQUESTS / 4
+
+    def _find_suspects(
+        self, now: float, levels: Counter[str], by_occupant: _ByOccupant, lengths: _Lengths
+    ) -> set[Occupant]:
+        routes = self._grown_routes(now, levels, _CLEAR_GROWTH) | {route for _, route in self.capped}
+        routes = routes or self._grown_routes(now, levels, _SUSPECT_GROWTH)
+
+        suspects = set()
+        for (owner, route), own in by_occupant.items():
+            if route not in routes:
+                continue
+            # A new route may be one of the slower ordinary ones.
+            if _are_short(own, lengths.get(route, 2.0 * lengths.default_s)):
+                self._records[route].had_short = True
+            else:
+                self._records[route].suspected_at = now
+                suspects.add((owner, route))
+        return suspects
+
+    def _grown_routes(self, now: float, levels: Counter[str], factor: float) -> set[str]:
+        records = self._records.items()
+        return {route for route, one in records if levels[route] > factor * one.harmless and now > one.acquitted_until}
+
+    def _measure_delay_before(self, now: float, suspects: Collection[Occupant], others: Sequence[Span]) -> None:
+        came_at = min((self._records[route].came_at for _, route in suspects), default=now)
+        before = [span for span in others if span.ended_at <= came_at]
+        if before:
+            self._delay_before = max(0.0, Witnesses(came_at, before, self._latencies).delay())
+
+    def _record_harmless(self, now: float, witnesses: Witnesses) -> None:
+        """If the witnesses are quick, record the fewest requests that occupants have run beside them."""
+        first_at, _ = self._levels[0]
+        if not witnesses.are_quick() or witnesses.quick_since() < first_at:
+            return
+
+        since = witnesses.quick_since()
+        _, least = self._levels[-1]
+        for at, levels in reversed(self._levels):
+            least = least & levels
+            if at <= since:
+                break
+        for route, running in least.items():
+            record = self._records[route]
+            if running >= record.harmless or now - record.harmless_at > _HARMLESS_FOR_S:
+                record.harmless = running
+                record.harmless_at = now
+
+    def _cap_if_harmful(
+        self, now: float, suspects: set[Occupant], own: Sequence[Span], witnesses: Witnesses, lengths: _Lengths
+    ) -> None:
+        starts = sorted(span.began_at for span in own if span.is_running)
+        if len(starts) < 2 or not witnesses.are_harmed():
+            return
+        routes = {route for _, route in suspects}
+        records = [self._records[route] for route in routes]
+        long_s = max(MIN_LONG_S, *(lengths[route] for route in routes))
+        beside = witnesses.since(starts[0]).spans
+        if not _outlast(own, beside, long_s, had_short=any(record.had_short for record in records)):
+            return
+
+        harmless = sum(record.harmless for record in records)
+        middle = starts[len(starts) // 2]
+        is_burst = not harmless and middle - min(record.came_at for record in records) < long_s
+        first = nsmallest(_FIRST_WITNESSES, witnesses.since(middle).spans, key=attrgetter("began_at"))
+        came_with_harm = is_burst and self._witnesses(now, first).are_slow()
+        self.cap = OccupantCap(
+            now,
+            running=len(starts),
+            harmless=min(harmless, len(starts)),
+            usual_load=self._usual_load(),
+            is_confirmed=came_with_harm or not routes.isdisjoint(lengths),
+        )
+        self.capped = frozenset(suspects)
+        self._levels.clear()
+
+    def _usual_load(self) -> float:
+        period_s = self._usual[-1].ended_at - self._usual[0].began_at
+        return sum(span.seconds for span in self._usual) / max(1.0, period_s)
+
+    def _update_cap(
+        self, now: float, cap: OccupantCap, suspects: set[Occupant], own: Sequence[Span], others: Sequence[Span]
+    ) -> None:
+        if self._delay_before and Witnesses(now, others, self._latencies).are_quick():
+            self._delay_before = 0.0
+        cap.update(now, own, self._witnesses(now, others))
+        if cap.is_futile:
+            for _, route in suspects:
+                self._records[route].acquitted_until = now + PRESENCE_S
+
+        is_unused = now - cap.used_at > PRESENCE_S or not suspects or not others
+        # New suspects are a better explanation than those against whom nothing has been confirmed.
+        has_new_routes = not {route for _, route in suspects} <= {route for _, route in self.capped}
+        if is_unused or (has_new_routes and not cap.is_confirmed) or cap.is_futile or cap.is_disproved:
+            self.cap = None
+        self.capped = frozenset(() if self.cap is None else suspects)
+
+
+def _outlast(own: Sequence[Span], beside: Sequence[Span], long_s: float, *, had_short: bool) -> bool:
+    """Return whether the suspects' requests take longer than those beside them. If not, all have only waited."""
+    others_s = [span.seconds for span in beside if not span.is_running]
+    if not others_s:
+        return not had_short
+    if max(span.seconds for span in own if span.is_running) > LONG_FACTOR * fmean(others_s):
+        return True
+
+    # In a long queue, the wait hides the ratio but not the difference.
+    since = min(span.ended_at for span in beside)
+    own_s = [span.seconds for span in own if not span.is_running and span.ended_at >= since]
+    return len(own_s) > 1 and median(own_s) > median(others_s) + long_s and not had_short
+
+
+def _are_short(own: Sequence[Span], short_s: float) -> bool:
+    """Return whether short requests are a good part of an occupant's latest load."""
+    ended = sorted((span for span in own if not span.is_running), key=attrgetter("ended_at"))
+    if len(ended) < _MIN_SHORT_REQUESTS:
+        return False
+
+    since = min([ended[-_MIN_SHORT_REQUESTS].ended_at, *(span.began_at for span in own if span.is_running)])
+    latest = [span for span in own if span.ended_at >= since]
+    in_short_s = sum(span.seconds for span in latest if span.seconds <= short_s and not span.is_running)
+    return LONG_FACTOR * in_short_s > sum(span.seconds for span in latest if span.seconds > short_s)

@@ -1,0 +1,184 @@
+"""Keeps long requests from taking all of a pool: samples its requests, applies both rules, and sets its bulkheads.
+
+The rules are ``reserve`` for places that can be counted, and ``hidden_places`` for those inside the app. A request that
+does not wait only leaves a record as it ends. The rest happens in ticks, on samples of a bounded size.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Sequence
+from itertools import islice
+from math import ceil, exp, inf
+from statistics import fmean
+from typing import Final, NamedTuple
+
+from .bulkheads import Bulkhead
+from .callers import Caller
+from .hidden_places import MIN_LONG_S, HiddenPlaces
+from .occupants import Occupant, Span, account_of_owner, is_among, owners_of
+from .pools import Pool
+from .reserve import PRESENCE_S, RECENT_S, find_reserve, would_block
+
+_MIN_INTERVAL_S: Final = 0.1
+_HISTORY: Final = 256  # ended requests
+_NEW_PER_UPDATE: Final = 8
+_MAX_RUNNING: Final = 250  # of the oldest running requests, and as many of the newest
+# Waiting occupants leave one thread in so many to others.
+_THREADS_PER_SPARE: Final = 4
+# After occupants are back within their cap, the others' backlog is still their doing for this long.
+_AFTERMATH_S: Final = 3.0
+
+
+class Occupation(NamedTuple):
+    """Who holds others up with long requests, for the log and the dashboard."""
+
+    customer: str  # an account, a shared queue, or all unverified callers
+    route: str
+    running: int
+    longest_s: float
+    name: str = ""  # the ``Customer.name``, if it has one
+
+
+def occupations_of(spans: Sequence[Span], occupants: frozenset[Occupant]) -> list[Occupation]:
+    """Describe the occupants that run requests now, those with the most first."""
+    counts: Counter[Occupant] = Counter()
+    longest_s: dict[Occupant, float] = {}
+    for span in spans:
+        occupant = span.occupant_in(occupants)
+        if occupant is not None:
+            counts[occupant] += span.is_running
+            longest_s[occupant] = max(span.seconds, longest_s.get(occupant, 0.0))
+    return [
+        Occupation(account_of_owner(owner), route, count, longest_s[owner, route])
+        for (owner, route), count in counts.most_common()
+        if count
+    ]
+
+
+class Occupancy:
+    """The long requests of one pool."""
+
+    def __init__(self, pool: Pool, now: float) -> None:
+        self._occupations: Sequence[Occupation] = ()
+        self._pool = pool
+        self._hidden = HiddenPlaces()
+        self._history: deque[Span] = deque(maxlen=_HISTORY)
+        self._updated_at = now
+        self._ended = pool.ended
+        self._per_s = 0.0
+        self._reserved: frozenset[Occupant] = frozenset()
+        self._blocked_at = -inf  # when requests were last known to wait long for a thread, unless occupants are shed
+
+    def note_long_wait(self, now: float) -> None:
+        """Record that a request has waited long inside the server."""
+        self._blocked_at = now
+
+    def occupations(self) -> Sequence[Occupation]:
+        """Return who is known to occupy the pool. An idle server with threads has no ticks to end that."""
+        return self._occupations if any(one.running for one in self._pool.bulkheads) else ()
+
+    def update(self, now: float, *, threads: float, may_shed: bool) -> None:
+        """Set the pool's bulkheads. ``threads`` is how many requests the server can hold, running or waiting."""
+        if now - self._updated_at < _MIN_INTERVAL_S:
+            return
+
+        pool = self._pool
+        new = self._take_ended(now)
+        # The fast path changes its requests without the lock, so they are copied in one step.
+        oldest = (*tuple(pool.fast_running)[:1], *islice(pool.running, 1))
+        has_long = any(now - ticket.granted_at > MIN_LONG_S for ticket in oldest)
+        if not (has_long or pool.occupants or pool.bulkheads):
+            self._hidden.learn(new)
+            return
+
+        pool.charge_pending()
+        tickets = dict.fromkeys((*islice(pool.running, _MAX_RUNNING), *islice(reversed(pool.running), _MAX_RUNNING)))
+        for bulkhead in pool.bulkheads:
+            tickets |= bulkhead.running
+        running = [
+            _span_of(one.caller, one.request_class.route, one.granted_at, now, is_running=True) for one in tickets
+        ]
+        self._hidden.update(now, running, self._history, new)
+
+        spans = [*running, *self._history]
+        hidden = self._hidden_bulkhead(now, spans, threads)
+        counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
+        bulkheads = tuple(one for one in (hidden, counted) if one is not None)
+        pool.set_occupants(self._hidden.harmless | self._hidden.capped, bulkheads, tickets)
+
+        if any(len(one.running) > one.cap for one in pool.bulkheads):
+            pool.spare_others(now + _AFTERMATH_S)
+        blamed = [one.occupants for one in bulkheads if one.may_reject and 2 * len(one.running) >= one.cap]
+        recent = [span for span in spans if span.ended_at > now - RECENT_S] if blamed else []
+        self._occupations = occupations_of(recent, frozenset().union(*blamed))
+
+    def _take_ended(self, now: float) -> list[Span]:
+        pool = self._pool
+        elapsed_s = now - self._updated_at
+        per_s = (pool.ended - self._ended) / elapsed_s
+        self._per_s += (per_s - self._per_s) * (1.0 - exp(-elapsed_s / RECENT_S))
+        self._updated_at = now
+        self._ended = pool.ended
+
+        ended = pool.take_just_ended()
+        step = ceil(len(ended) / _NEW_PER_UPDATE) or 1
+        # A cap is judged by how many of its requests ran at some moment, so none of these may be missing.
+        capped = self._hidden.capped
+        new = [
+            _span_of(caller, route, began_at, ended_at, is_running=False)
+            for number, (caller, route, began_at, ended_at) in enumerate(ended)
+            if not number % step or (capped and is_among(capped, caller, route))
+        ]
+        self._history.extend(new)
+        return new
+
+    def _hidden_bulkhead(self, now: float, spans: Sequence[Span], threads: float) -> Bulkhead | None:
+        cap = self._hidden.cap
+        if cap is None:
+            return None
+        return Bulkhead(
+            occupants=self._hidden.capped,
+            cap=cap.size,
+            max_present=max(cap.size, threads * (1.0 - 1.0 / _THREADS_PER_SPARE)),
+            may_reject=cap.is_confirmed,
+            request_s=_mean_s(now, spans, self._hidden.capped),
+        )
+
+    def _counted_bulkhead(
+        self, now: float, spans: Sequence[Span], threads: float, *, may_shed: bool
+    ) -> Bulkhead | None:
+        pool = self._pool
+        places = pool.limit if pool.lease is None else min(pool.limit, pool.lease.limit)
+        if 2 * (pool.in_flight + 1) < places and not self._reserved:
+            return None
+        reserve = find_reserve(now, spans, self._reserved, places=places, per_s=self._per_s)
+        self._reserved = frozenset() if reserve is None else reserve.occupants
+        if reserve is None or 2 * len(reserve.long) < reserve.cap:
+            return None
+
+        # Without spare threads a request cannot wait, and a rejection needs more reason than a wait does.
+        if places >= threads:
+            if would_block(reserve.long, places):
+                self._blocked_at = now
+            if not may_shed or now - max(self._blocked_at, pool.shed_at) > PRESENCE_S:
+                return None
+
+        cap = reserve.cap
+        return Bulkhead(
+            occupants=reserve.occupants,
+            cap=cap,
+            max_present=max(cap, threads * (1.0 - 1.0 / _THREADS_PER_SPARE) - 1),
+            may_reject=True,
+            request_s=reserve.request_s,
+        )
+
+
+def _span_of(caller: Caller, route: str, began_at: float, ended_at: float, *, is_running: bool) -> Span:
+    customer, group = owners_of(caller)
+    return Span(customer, group, route, began_at, max(0.0, ended_at - began_at), is_running)
+
+
+def _mean_s(now: float, spans: Sequence[Span], occupants: frozenset[Occupant]) -> float:
+    seconds = [span.seconds for span in spans if span.ended_at > now - RECENT_S and span.occupant_in(occupants)]
+    return fmean(seconds) if seconds else 0.0

@@ -1,0 +1,141 @@
+"""Searches for the most long requests that some occupants can run while other customers' requests stay quick.
+
+1. A request cannot be taken back, so the occupants first *drain* to the cap. If the witnesses recover sooner, the cap
+   is what runs then.
+2. The cap rises by a step whenever the witnesses are quick, but only rarely to a number that has done harm.
+3. It falls while they are slow. It is *futile* if they do not recover even at its floor.
+4. It is *disproved* if they are quick beside as many requests as ran when it began.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from operator import attrgetter
+from typing import Final
+
+from .occupants import Span
+from .reserve import places_for
+from .witnesses import Witnesses
+
+# A queue inside the app takes a while to build up.
+_WITNESSES_PER_STEP: Final = 12
+_KEPT: Final = 0.7  # of a cap that is too high
+# The floor is this part of what was harmless before.
+_FLOOR: Final = 1 / 3
+# A harmful number is tried again after this time, plus that of a few requests. Each failure doubles it.
+_RETRY_S: Final = 30.0
+_MAX_RETRY_S: Final = 600.0
+_RETRY_REQUESTS: Final = 4.0
+_PATIENCE_S: Final = 10.0
+_PATIENCE_IF_CONFIRMED_S: Final = 30.0
+# No witness ends for this long in an outage. Failovers and pauses of the garbage collector are shorter.
+_OUTAGE_S: Final = 5.0
+
+
+class OccupantCap:
+    """One period of capping. ``is_confirmed`` says that the occupants are known to be the cause."""
+
+    def __init__(self, now: float, *, running: int, harmless: int, usual_load: float, is_confirmed: bool) -> None:
+        self._floor = max(1, int(_FLOOR * harmless))
+        # The witnesses need room for their backlog too.
+        self.size = self._floor if is_confirmed else max(1, harmless)
+        self.is_confirmed = is_confirmed
+        self.is_futile = False
+        self.is_disproved = False
+        self.used_at = now  # when the occupants last ran as many requests as they may
+
+        self._began_at = now
+        self._first_running = running
+        self._usual_load = usual_load
+        self._was_quick = False  # since the cap last fell
+        self._harmful = running
+        self._harmed_at = now
+        self._retry_s = _RETRY_S
+        self._before_step = 0  # the size before a step that has not been judged yet
+        self._judged_from = now  # only witnesses that have begun since then have met this size
+        self._is_stalled = True  # no witness has ended since the cap began
+        # The least time that the running witnesses have occupied at the floor, and when.
+        self._least_backlog = (inf, now)
+
+    def update(self, now: float, own: Sequence[Span], witnesses: Witnesses) -> None:
+        """``own`` has the occupants' running requests, and those that have ended lately."""
+        running = sum(span.is_running for span in own)
+        if running >= self.size:
+            self.used_at = now
+        if self._is_stalled:
+            self._watch_stall(now, own, witnesses)
+
+        if running > self.size:
+            self._judged_from = now
+            if witnesses.since(self._harmed_at).are_quick():
+                self.size = running
+                self.is_disproved = running >= self._first_running and not self.is_confirmed
+            return
+
+        latest = witnesses.since(self._judged_from)
+        if latest.are_slow():
+            self._lower(now, running, witnesses)
+        elif latest.are_quick():
+            self._least_backlog = (inf, now)
+            self.is_disproved = running >= self._first_running and not self.is_confirmed
+            self._was_quick = True
+            is_far_below = 2 * self.size < self._harmful
+            if running == self.size and (is_far_below or len(latest.spans) >= _WITNESSES_PER_STEP):
+                self._raise(now, max(span.seconds for span in own))
+
+    def _watch_stall(self, now: float, own: Sequence[Span], witnesses: Witnesses) -> None:
+        """The first witness to end has had the first free place. That tells how many there are at most."""
+        ended = [span for span in witnesses.spans if not span.is_running and span.ended_at > self._began_at]
+        if ended:
+            self._is_stalled = False
+            first = min(ended, key=attrgetter("ended_at"))
+            beside = [span for span in own if span.began_at < first.ended_at <= span.ended_at]
+            # Later requests may have been in line behind it. But it may also have had its place before most came.
+            ahead = sum(span.began_at < first.began_at for span in beside)
+            places = 1 + (ahead if 2 * ahead > len(beside) else len(beside))
+            self._harmful = max(2, min(self._harmful, places + 1 - places_for(self._usual_load, places)))
+        elif now - self._began_at > _OUTAGE_S:
+            self.is_confirmed = True
+
+    def _lower(self, now: float, running: int, witnesses: Witnesses) -> None:
+        if self._before_step:
+            if self.size == self._harmful:
+                self._retry_s = min(2.0 * self._retry_s, _MAX_RETRY_S)
+                self.is_confirmed = True
+            self._harmful = self.size
+            self.size = self._before_step
+        elif self.size > self._floor:
+            if self._was_quick:
+                self._harmful = self.size
+            self.size = max(self._floor, int(_KEPT * running))
+        else:
+            self._check_futility(now, witnesses)
+            return
+
+        self._before_step = 0
+        self._was_quick = False
+        self._harmed_at = self._judged_from = now
+
+    def _check_futility(self, now: float, witnesses: Witnesses) -> None:
+        """After an outage the witnesses are slow until their own backlog is gone, so see whether that shrinks."""
+        ages_s = [span.seconds for span in witnesses.spans if span.is_running]
+        least_s, least_at = self._least_backlog
+        if sum(ages_s) < _KEPT * least_s:
+            self._least_backlog = (sum(ages_s), now)
+            return
+        patience_s = _PATIENCE_IF_CONFIRMED_S if self.is_confirmed else _PATIENCE_S
+        self.is_futile = now - least_at > patience_s + max(ages_s, default=0.0)
+
+    def _raise(self, now: float, request_s: float) -> None:
+        self._before_step = 0
+        is_retry_due = now - self._harmed_at > self._retry_s + _RETRY_REQUESTS * request_s
+        if self.size + 1 >= self._harmful and self.is_confirmed and not is_retry_due:
+            return
+        if self.size >= self._harmful:
+            self._harmful = 2 * self.size + 1
+
+        self._before_step = self.size
+        step = min(self.size // 4, (self._harmful - self.size) // 3) if self.is_confirmed else self.size // 2
+        self.size += max(1, step)
+        self._judged_from = now

@@ -1,0 +1,191 @@
+"""Finds the *occupants* of a service: the customers whose long requests take its places.
+
+A customer's load is the time that its requests occupy, whether they have ended or still run. But that alone blames the
+victims too: while the places of a database are taken, everybody's requests are long. So a long request counts only if
+one of two things shows that it has not merely waited.
+
+1. It was *overtaken*: a later request of another customer has begun and ended beside it.
+2. Its sender has more of the longest requests than chance explains. If a service slows down for everybody, the longest
+   requests are spread over the customers as the short ones were.
+
+A shared queue, or all unverified callers, may be an occupant as one *group*, if no single customer stands out.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from itertools import accumulate
+from math import inf, log
+from operator import attrgetter
+from statistics import fmean
+from typing import Final, NamedTuple
+
+from .callers import Caller
+from .flood_evidence import UNVERIFIED
+
+LONG_FACTOR: Final = 4.0
+"""A long request takes this many times as long as a typical one."""
+
+# One long request may be an outlier.
+_MIN_REQUESTS: Final = 2
+# The odds against chance must be e to this power, because many customers are tested again and again.
+_MIN_SURPRISE: Final = 6.0
+_MIN_SURPRISE_IF_OVERTAKEN: Final = 3.0
+# Whoever has had no short requests lately is taken to have had this share of them.
+_MIN_SHARE: Final = 0.02
+
+Occupant = tuple[str, str]  # a customer or group, and a route
+
+
+class Span(NamedTuple):
+    """The time for which a request has occupied a place."""
+
+    customer: str
+    group: str  # "" if the customer competes by itself
+    route: str
+    began_at: float
+    seconds: float
+    is_running: bool
+
+    @property
+    def ended_at(self) -> float:
+        """Its end, or the present if it still runs."""
+        return self.began_at + self.seconds
+
+    def occupant_in(self, occupants: Collection[Occupant]) -> Occupant | None:
+        if (self.customer, self.route) in occupants:
+            return self.customer, self.route
+        return (self.group, self.route) if (self.group, self.route) in occupants else None
+
+
+_NameOf = Callable[[Span], str]
+
+
+def owners_of(caller: Caller) -> tuple[str, str]:
+    """Return a caller's customer and group. A key that may be a new customer's is kept apart from its address."""
+    if not caller.verified:
+        return caller.account, UNVERIFIED
+    customer = f"{caller.account} {caller.key}" if caller.is_anonymous else caller.account
+    return customer, "" if caller.account_queue else caller.queue_name
+
+
+def is_among(occupants: Collection[Occupant], caller: Caller, route: str) -> bool:
+    customer, group = owners_of(caller)
+    return (customer, route) in occupants or (group, route) in occupants
+
+
+def account_of_owner(owner: str) -> str:
+    """Return the name under which a customer or group of ``owners_of`` is shown."""
+    return owner.partition(" ")[0] if owner.startswith("ip:") else owner
+
+
+def typical_s(ended: Iterable[Span]) -> float:
+    """Return the mean latency of one of the quicker customers, so that occupants do not set it; inf without any."""
+    by_customer = defaultdict(list)
+    for span in ended:
+        by_customer[span.customer].append(span.seconds)
+    means = sorted(map(fmean, by_customer.values()))
+    return means[len(means) // 4] if means else inf
+
+
+def find_occupants(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[Span], long_s: float) -> set[Occupant]:
+    """Return the occupants, given the long requests of the last seconds, and samples of ended and of usual ones."""
+    if len(long) < _MIN_REQUESTS or not usual:
+        return set()
+
+    # A route without ordinary requests, such as that of long polls or exports, says nothing about usual shares.
+    usual_routes = {span.route for span in usual}
+    longest = sorted(long, key=attrgetter("seconds"), reverse=True)
+    overdue_s = LONG_FACTOR * fmean(span.seconds for span in usual)
+    overtaken = find_overtaken(longest, (span for span in ended if span.seconds <= long_s), overdue_s)
+    occupants = {(span.group or span.customer, span.route) for span in overtaken if span.route not in usual_routes}
+
+    longest = [span for span in longest if span.occupant_in(occupants) is None]
+    overtaken = find_overtaken(longest, ended, overdue_s)
+    occupants |= _with_groups(partial(_mostly_overtaken, overtaken, ended, long_s))
+    occupants |= _with_groups(partial(_surprising, longest, usual))
+
+    crowd = _surprising(longest, usual, attrgetter("route"))
+    crowd = [span for span in crowd if span.route not in usual_routes and span.occupant_in(occupants) is None]
+    return occupants | {(span.group or span.customer, span.route) for span in crowd}
+
+
+def find_overtaken(long: Iterable[Span], ended: Iterable[Span], overdue_s: float) -> list[Span]:
+    """Return the long requests that began ``overdue_s`` before an ended one, and outlasted it by as much."""
+    ordered = sorted(ended, key=attrgetter("began_at"))
+    starts = [span.began_at for span in ordered]
+    # For each position, this is the earliest end among the requests from there on.
+    first_ends = list(accumulate((span.ended_at for span in reversed(ordered)), min))[::-1]
+
+    found = []
+    for span in long:
+        later = bisect_left(starts, span.began_at + overdue_s)
+        if later < len(starts) and first_ends[later] < span.ended_at - overdue_s:
+            found.append(span)
+    return found
+
+
+def _with_groups(rule: Callable[[_NameOf], list[Span]]) -> set[Occupant]:
+    """Return the customers whose requests a rule finds, and the groups in which it finds several other members."""
+    occupants = {(span.customer, span.route) for span in rule(attrgetter("customer"))}
+    rest = [span for span in rule(attrgetter("group")) if span.group and span.occupant_in(occupants) is None]
+    if len({span.customer for span in rest}) >= _MIN_REQUESTS:
+        occupants |= {(span.group, span.route) for span in rest}
+    return occupants
+
+
+def _mostly_overtaken(overtaken: Sequence[Span], ended: Sequence[Span], long_s: float, name_of: _NameOf) -> list[Span]:
+    """Return the requests of those who are overtaken far more often than others on the same route."""
+    by_sender = defaultdict(list)
+    for span in overtaken:
+        by_sender[name_of(span), span.route].append(span)
+    in_order = set(ended).difference(overtaken)
+
+    found = []
+    for (name, route), own in by_sender.items():
+        if not name or len(own) < _MIN_REQUESTS:
+            continue
+        since = min(span.began_at for span in own)
+        beside = [span for span in in_order if span.route == route and span.began_at >= since]
+        own_in_order = sum(name_of(span) == name and span.seconds <= long_s for span in beside)
+        others = sum(span.route == route and span.began_at >= since for span in overtaken) - len(own)
+        # This is Laplace's rule of succession, which says one half while nothing is known.
+        chance = (others + 1) / (others + len(beside) - own_in_order + 2)
+        if _surprise(len(own), len(own) + own_in_order, chance) >= _MIN_SURPRISE_IF_OVERTAKEN:
+            found += own
+    return found
+
+
+def _surprising(longest: Sequence[Span], usual: Sequence[Span], name_of: _NameOf) -> list[Span]:
+    """Return the requests of those names that have too many among the n longest requests, for any n."""
+    usual_s: dict[str, float] = defaultdict(float)
+    for span in usual:
+        usual_s[name_of(span)] += span.seconds
+    total_s = sum(usual_s.values()) or 1.0
+
+    counts: Counter[str] = Counter()
+    best: dict[str, tuple[float, int]] = {}  # the highest surprise, and its n
+    for number, span in enumerate(longest, 1):
+        name = name_of(span)
+        counts[name] += 1
+        # The usual share is itself measured, so it is taken to be a little higher.
+        share = usual_s[name] / total_s + max(_MIN_SHARE, 0.5 / max(1, len(usual)))
+        surprise = _surprise(counts[name], number, share)
+        if name and counts[name] >= _MIN_REQUESTS and surprise >= _MIN_SURPRISE + log(number / counts[name]):
+            best[name] = max((surprise, number), best.get(name, (0.0, 0)))
+    return [span for position, span in enumerate(longest) if position < best.get(name_of(span), (0.0, 0))[1]]
+
+
+def _surprise(count: int, number: int, share: float) -> float:
+    """Return -ln of Chernoff's bound on the chance that ``count`` of ``number`` requests have one sender."""
+    seen = count / number
+    # Among very many requests, even a slight shift would be beyond chance.
+    if seen <= min(2.0 * share, (1.0 + share) / 2.0) or share >= 1.0:
+        return 0.0
+    surprise = count * log(seen / share)
+    if count < number:
+        surprise += (number - count) * log((1.0 - seen) / (1.0 - share))
+    return surprise

@@ -1,0 +1,116 @@
+"""The *reserve*: where places can be counted, occupants leave room for what other customers have recently needed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from math import inf, sqrt
+from operator import attrgetter
+from statistics import fmean
+from typing import Final, NamedTuple
+
+from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, find_overtaken, typical_s
+
+LONG_WAIT_S: Final = 1.0
+"""Where occupants cannot wait, they are rejected only once requests have waited this long for a place."""
+
+PRESENCE_S: Final = 30.0
+"""A customer counts as present for so long after a request, and a long wait as evidence after the last rejection."""
+
+RECENT_S: Final = 10.0
+"""A long request counts for so long after its end."""
+
+# Behind shorter requests, a turn comes soon enough.
+_MIN_LONG_S: Final = 0.5
+# The square-root staffing rule: a load of n places gets n + this × sqrt(n).
+_SAFETY: Final = 1.5
+
+
+class Reserve(NamedTuple):
+    """Who must leave places to others."""
+
+    occupants: frozenset[Occupant]
+    cap: int  # on their running requests
+    long: Sequence[Span]  # the occupants' long requests
+
+    @property
+    def request_s(self) -> float:
+        return fmean(span.seconds for span in self.long)
+
+
+def find_reserve(
+    now: float, spans: Sequence[Span], known: Collection[Occupant], *, places: int, per_s: float
+) -> Reserve | None:
+    """Return the reserve, if one is needed. ``spans`` has the running requests and a sample of the ended ones.
+
+    ``per_s`` is the rate at which requests end. ``known`` has the occupants of the previous reserve.
+    """
+    ended = [span for span in spans if not span.is_running]
+    long_s = max(_MIN_LONG_S, LONG_FACTOR * typical_s(ended))
+    long = [span for span in spans if span.seconds > long_s and span.ended_at > now - PRESENCE_S]
+    short = [span for span in ended if span.seconds <= long_s]
+    found = find_occupants(long, ended, short, long_s) | _stuck(long, short, long_s)
+    occupants = _still_long(found.union(known), long, short)
+    if not occupants or places < 2:
+        return None
+
+    # The long requests of others do not leave room either.
+    taken = sum(span.is_running and not span.occupant_in(occupants) for span in long)
+    long = [span for span in long if span.occupant_in(occupants)]
+    heavy = _heavy_owners(long, occupants)
+    recent = [span for span in ended if span.ended_at > now - PRESENCE_S]
+    others = [span for span in recent if span.seconds <= long_s and heavy.isdisjoint((span.customer, span.group))]
+    if not others:
+        return None
+
+    load = per_s * sum(span.seconds for span in others) / len(recent)
+    return Reserve(frozenset(occupants), max(1, places - places_for(load, places) - taken), long)
+
+
+def places_for(load: float, places: int) -> int:
+    """Return the reserve for a mean number of running requests. For more than half of all places they must compete."""
+    return max(1, min(round(load + _SAFETY * sqrt(load)), places // 2))
+
+
+def _stuck(long: Sequence[Span], short: Sequence[Span], long_s: float) -> set[Occupant]:
+    """Among few places, several customers need only one very long request each, with no short one since."""
+    last_short_at = {(span.customer, span.route): span.began_at for span in sorted(short, key=attrgetter("began_at"))}
+    very_long = [span for span in long if span.seconds > LONG_FACTOR * long_s]
+    return {
+        (span.customer, span.route)
+        for span in find_overtaken(very_long, short, long_s)
+        if span.began_at > last_short_at.get((span.customer, span.route), -inf)
+    }
+
+
+def _still_long(occupants: set[Occupant], long: Sequence[Span], short: Sequence[Span]) -> set[Occupant]:
+    """Return the occupants that have not had short requests since their last long one ended."""
+    last_long_at: dict[Occupant, float] = {}
+    for span in long:
+        if occupant := span.occupant_in(occupants):
+            last_long_at[occupant] = max(span.ended_at, last_long_at.get(occupant, -inf))
+    for span in short:
+        if (occupant := span.occupant_in(last_long_at)) and span.began_at > last_long_at[occupant]:
+            del last_long_at[occupant]
+    return set(last_long_at)
+
+
+def _heavy_owners(long: Sequence[Span], occupants: set[Occupant]) -> set[str]:
+    """Return those who need no protection from the largest occupant, because they occupy nearly as much."""
+    occupied_s: dict[str, float] = defaultdict(float)
+    for span in long:
+        owner, _ = span.occupant_in(occupants) or ("", "")
+        occupied_s[owner] += span.seconds
+    most_s = max(occupied_s.values())
+    return {owner for owner, seconds in occupied_s.items() if LONG_FACTOR * seconds >= most_s}
+
+
+def would_block(long: Sequence[Span], places: int) -> bool:
+    """Return whether others have waited ``LONG_WAIT_S`` for these requests, or often would if they held all places."""
+    long = [span for span in long if span.seconds > LONG_WAIT_S]
+    if any(span.seconds / places >= LONG_WAIT_S / 2 for span in long):
+        return True
+
+    # Requests that begin together also end together.
+    moment = max((span.ended_at for span in long if not span.is_running), default=-inf)
+    return sum(span.began_at <= moment - LONG_WAIT_S and span.ended_at >= moment for span in long) >= places

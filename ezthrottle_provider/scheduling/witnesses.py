@@ -1,0 +1,162 @@
+"""Tells whether some requests, the *witnesses*, are slower than is usual for their routes.
+
+A witness counts while it still runs, because in an outage none ends. Latencies are logarithms, so only ratios matter.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import islice
+from math import exp, inf, log, sqrt
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from .occupants import Span
+
+# It takes more delay to set a cap than to keep one.
+_HARM: Final = log(1.8)
+_SLOW: Final = log(1.5)
+
+_MAX_ROUTES: Final = 1_000
+_MIN_SAMPLES: Final = 5
+_SPAN: Final = 200  # requests in a route's moving mean
+# This is added to each latency, because a busy machine delays any request by as much.
+_JITTER_S: Final = 0.01
+# Early latencies may agree by chance, so the variance starts high and has a floor.
+_PRIOR_VARIANCE: Final = 0.3
+_MIN_VARIANCE: Final = 0.08
+# No single witness says more than this, since it may be slow for a reason of its own.
+_MAX_DEVIATIONS: Final = 4.0
+_MIN_WITNESSES: Final = 3
+# The latest few witnesses show an outage at once, and more of them show a mild slowdown.
+_WINDOWS: Final = (4, 12, 48)
+
+
+class _Delay(NamedTuple):
+    """The mean logarithm of latency ÷ usual latency, and its standard error."""
+
+    mean: float = 0.0
+    error: float = inf
+    since: float = inf  # when the first of its witnesses began
+
+    @property
+    def at_least(self) -> float:
+        return self.mean - 2.0 * self.error
+
+    @property
+    def at_most(self) -> float:
+        return self.mean + 1.5 * self.error
+
+
+@dataclass(slots=True)
+class _Usual:
+    mean: float
+    variance: float = _PRIOR_VARIANCE
+    samples: int = 1
+
+    def deviation_of(self, span: Span, offset: float = 0.0) -> float:
+        bound = _MAX_DEVIATIONS * sqrt(max(_MIN_VARIANCE, self.variance))
+        return max(-bound, min(log(span.seconds + _JITTER_S) - self.mean - offset, bound))
+
+
+class _Testimony(NamedTuple):
+    began_at: float
+    route: str
+    deviation: float
+    variance: float
+
+
+class UsualLatencies:
+    """The usual latency of each route. The route that was used longest ago is forgotten first."""
+
+    def __init__(self) -> None:
+        self._routes: OrderedDict[str, _Usual] = OrderedDict()
+
+    def learn(self, span: Span) -> None:
+        usual = self._routes.get(span.route)
+        if usual is None:
+            self._routes[span.route] = _Usual(log(span.seconds + _JITTER_S))
+            if len(self._routes) > _MAX_ROUTES:
+                self._routes.popitem(last=False)
+            return
+
+        self._routes.move_to_end(span.route)
+        deviation = usual.deviation_of(span)
+        usual.samples = min(usual.samples + 1, _SPAN)
+        usual.mean += deviation / usual.samples
+        usual.variance += (deviation**2 - usual.variance) / (usual.samples + 1)
+
+    def knows(self, route: str) -> bool:
+        usual = self._routes.get(route)
+        return usual is not None and usual.samples >= _MIN_SAMPLES
+
+    def testimony_of(self, now: float, span: Span, offset: float) -> _Testimony | None:
+        usual = self._routes.get(span.route)
+        if usual is None or usual.samples < _MIN_SAMPLES:
+            return None
+        # Of younger requests, only the quick ones have ended.
+        if now - span.began_at <= 2.0 * exp(usual.mean + offset):
+            return None
+        return _Testimony(
+            span.began_at, span.route, usual.deviation_of(span, offset), max(_MIN_VARIANCE, usual.variance)
+        )
+
+
+class Witnesses:
+    """Some requests, and what they show. ``offset`` is a delay that counts as none. If they are few, nothing holds."""
+
+    def __init__(self, now: float, spans: Sequence[Span], usual: UsualLatencies, offset: float = 0.0) -> None:
+        self.spans = spans
+        self._now = now
+        self._usual = usual
+        self._offset = offset
+
+    def since(self, moment: float) -> Witnesses:
+        spans = [span for span in self.spans if span.began_at >= moment]
+        return Witnesses(self._now, spans, self._usual, self._offset)
+
+    def are_harmed(self) -> bool:
+        return self._first_clear(_HARM).at_least > _HARM
+
+    def are_slow(self) -> bool:
+        return self._first_clear(_SLOW).at_least > _SLOW
+
+    def are_quick(self) -> bool:
+        return self._first_clear(_SLOW).at_most < _SLOW
+
+    def quick_since(self) -> float:
+        return self._first_clear(_SLOW).since
+
+    def delay(self) -> float:
+        """Return the delay that the latest witnesses have at least."""
+        return max(delay.at_least for delay in self._delays[1:])
+
+    def _first_clear(self, threshold: float) -> _Delay:
+        """The latest witnesses have the last word, since earlier ones may have met another load."""
+        return next((one for one in self._delays if one.at_most < threshold or one.at_least > threshold), _Delay())
+
+    @cached_property
+    def _delays(self) -> list[_Delay]:
+        latest = sorted(self.spans, key=attrgetter("began_at"), reverse=True)
+        found = (self._usual.testimony_of(self._now, span, self._offset) for span in latest)
+        testimonies = list(islice(filter(None, found), max(_WINDOWS)))
+        return [_worst_delay(testimonies[:size]) for size in _WINDOWS]
+
+
+def _worst_delay(testimonies: Sequence[_Testimony]) -> _Delay:
+    """Routes that need nothing of what the occupants hold must not hide the delay of those that do."""
+    by_route = defaultdict(list)
+    for testimony in testimonies:
+        by_route[testimony.route].append(testimony)
+    return max(map(_mean_delay, (testimonies, *by_route.values())), key=attrgetter("at_least"))
+
+
+def _mean_delay(testimonies: Sequence[_Testimony]) -> _Delay:
+    if len(testimonies) < _MIN_WITNESSES:
+        return _Delay()
+    weight = sum(1.0 / one.variance for one in testimonies)
+    mean = sum(one.deviation / one.variance for one in testimonies) / weight
+    return _Delay(mean, 1.0 / sqrt(weight), testimonies[-1].began_at)
