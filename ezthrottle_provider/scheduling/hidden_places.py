@@ -2,11 +2,12 @@
 
 Such places show only in the delay of other customers' requests, the ``witnesses``.
 
-1. While the witnesses are as quick as before occupants came to a route, the number of their requests is *harmless*.
-2. If they run more, they are *suspects*. If the witnesses are then harmed, the suspects get one ``occupant_cap``.
-3. A service may slow down by itself while a customer opens long polls. So a cap rejects nothing until it is confirmed.
+1. Many short requests can be as slow as a few long ones. Such a flood is left to the adaptive limit, which in turn
+   ignores the occupants whose requests are long by themselves.
+2. While the witnesses are as quick as before occupants came to a route, the number of their requests is *harmless*.
+3. If they run more, they are *suspects*. If the witnesses are then harmed, the suspects get one ``occupant_cap``.
+4. A service may slow down by itself while a customer opens long polls. So a cap rejects nothing until it is confirmed.
    It is from the start if the harm came with a burst, or if the requests are long on a route that is usually quick.
-4. Many short requests can be as slow as a few long ones. Such a flood is left to the adaptive limit.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from operator import attrgetter
 from statistics import fmean, median
 from typing import Final
 
+from .long_or_many import are_short, block_others, stand_out
 from .occupant_cap import OccupantCap
 from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, typical_s
 from .reserve import PRESENCE_S, RECENT_S
@@ -31,7 +33,6 @@ MIN_LONG_S: Final = 0.25
 _WARM_UP_S: Final = 5.0
 _USUAL_REQUESTS: Final = 192
 _MAX_LEVELS: Final = 64  # updates for which the occupants' running requests are remembered
-_MIN_SHORT_REQUESTS: Final = 4
 _FIRST_WITNESSES: Final = 8  # after a burst; they tell whether the harm came with it
 # A route is ordinary if it usually takes less than this many typical requests.
 _ORDINARY_FACTOR: Final = 6.0
@@ -49,11 +50,10 @@ class _RouteRecord:
 
     came_at: float
     seen_at: float
+    short_s: float  # as it was then, since the usual latency may rise
     harmless: int = 0
     harmless_at: float = -inf
-    suspected_at: float = -inf
     acquitted_until: float = -inf  # after a futile cap
-    had_short: bool = False  # a suspect's requests have turned out to be short
 
 
 class _Lengths(dict[str, float]):
@@ -82,12 +82,13 @@ class HiddenPlaces:
     def __init__(self) -> None:
         self.cap: OccupantCap | None = None
         self.capped: frozenset[Occupant] = frozenset()
-        self.harmless: frozenset[Occupant] = frozenset()  # occupants such as long polls, which need no limit
+        self.occupants: frozenset[Occupant] = frozenset()  # also the harmless ones
         self._latencies = UsualLatencies()
         self._usual: deque[Span] = deque(maxlen=_USUAL_REQUESTS)
         self._records: dict[str, _RouteRecord] = {}
         self._levels: deque[tuple[float, Counter[str]]] = deque(maxlen=_MAX_LEVELS)
         self._learning_since = inf
+        self._suspected_at = -inf
         self._delay_before = 0.0  # of the witnesses, before the suspects came
 
     def learn(self, ended: Iterable[Span]) -> None:
@@ -97,10 +98,15 @@ class HiddenPlaces:
             self._usual.append(span)
             self._learning_since = min(self._learning_since, span.ended_at)
 
-    def update(self, now: float, running: Sequence[Span], history: Sequence[Span], new: Sequence[Span]) -> None:
-        """``history`` is a sample of the ended requests, and ``new`` its part since the last call."""
+    def update(
+        self, now: float, running: Sequence[Span], history: Sequence[Span], new: Sequence[Span], *, is_surge: bool
+    ) -> None:
+        """``history`` is a sample of the ended requests, and ``new`` its part since the last call.
+
+        ``is_surge`` says that the adaptive limit has found many requests to be the cause of a slowdown.
+        """
         lengths = _Lengths(self._usual)
-        is_calm = self.cap is None and not self.harmless and sum(map(lengths.is_long, running)) < 2
+        is_calm = not self.occupants and sum(map(lengths.is_long, running)) < 2
         # The quickest requests end first, so at first every other looks long.
         if is_calm or now < self._learning_since + _WARM_UP_S:
             self._levels.clear()
@@ -108,9 +114,10 @@ class HiddenPlaces:
             return
 
         by_occupant, bystanders = self._sort_by_occupant(now, running, history, lengths)
-        levels = Counter(span.route for own in by_occupant.values() for span in own if span.is_running)
         self._update_records(now, by_occupant, lengths)
-        suspects = self._find_suspects(now, levels, by_occupant, lengths)
+        self.occupants = self._with_long_requests(by_occupant, bystanders, lengths, is_surge=is_surge)
+        levels = Counter(span.route for one in self.occupants for span in by_occupant[one] if span.is_running)
+        suspects = self._find_suspects(now, levels)
         own = [span for one in suspects for span in by_occupant[one]]
         owners = {owner for owner, _ in suspects}
         others = [span for span in bystanders if owners.isdisjoint((span.customer, span.group))]
@@ -121,10 +128,12 @@ class HiddenPlaces:
             self._levels.append((now, levels))
             self._measure_delay_before(now, suspects, others)
             self._record_harmless(now, self._witnesses(now, bystanders))
-            self._cap_if_harmful(now, suspects, own, self._witnesses(now, others), lengths)
-            if self._may_learn(now, levels):
-                self.learn(span for span in new if not (span.occupant_in(by_occupant) and lengths.is_long(span)))
-        self.harmless = frozenset(one for one in by_occupant.keys() - self.capped if self._is_harmless(one, levels))
+            if sum(span.is_running for span in own) > 1:
+                self._suspected_at = now
+                self._cap_if_harmful(now, suspects, own, self._witnesses(now, others), lengths)
+            # The delay beside growing occupants must not become usual.
+            if now - self._suspected_at > RECENT_S or len(self._usual) < _USUAL_REQUESTS / 4:
+                self.learn(span for span in new if span.occupant_in(by_occupant) is None)
 
     def _witnesses(self, now: float, spans: Sequence[Span]) -> Witnesses:
         return Witnesses(now, spans, self._latencies, self._delay_before)
@@ -135,9 +144,11 @@ class HiddenPlaces:
         """Return the recent requests of each occupant, and all others."""
         spans = [*running, *(span for span in history if span.ended_at > now - PRESENCE_S)]
         long = [span for span in filter(lengths.is_long, spans) if span.ended_at > now - RECENT_S]
-        long = [span for span in long if span.occupant_in(self.harmless) is None]
+        # Old long polls would hide who has the oldest of the other requests.
+        uncapped = {one for one in self.occupants - self.capped if one[1] not in lengths}
+        long = [span for span in long if span.occupant_in(uncapped) is None]
         found = find_occupants(long, history, self._usual, max(MIN_LONG_S, lengths.default_s))
-        occupants = found | self.capped | self.harmless
+        occupants = found | self.occupants
 
         by_occupant: dict[Occupant, list[Span]] = {one: [] for one in self.capped}
         bystanders = []
@@ -154,38 +165,42 @@ class HiddenPlaces:
         for (_, route), own in by_occupant.items():
             if route not in self._records:
                 came_at = min((span.began_at for span in own if lengths.is_long(span)), default=now)
-                self._records[route] = _RouteRecord(came_at, now)
+                # A new route may be one of the slower ordinary ones.
+                self._records[route] = _RouteRecord(came_at, now, lengths.get(route, 2.0 * lengths.default_s))
             self._records[route].seen_at = now
 
-    def _is_harmless(self, occupant: Occupant, levels: Counter[str]) -> bool:
-        _, route = occupant
-        harmless = self._records[route].harmless
-        return harmless > 0 and levels[route] <= _CLEAR_GROWTH * harmless and not self._latencies.knows(route)
+    def _with_long_requests(
+        self, by_occupant: _ByOccupant, bystanders: Sequence[Span], lengths: _Lengths, *, is_surge: bool
+    ) -> frozenset[Occupant]:
+        """Return the occupants whose requests are long by themselves, and not because they are many (rule 1)."""
+        # On an ordinary route each customer is judged by itself. Any other route is slow whoever uses it.
+        together = defaultdict(list)
+        for owner, route in by_occupant:
+            together[owner if route in lengths else "", route].append((owner, route))
 
-    def _may_learn(self, now: float, levels: Counter[str]) -> bool:
-        """The delay beside growing occupants must not become usual."""
-        growing = sum(
-            running for route, running in levels.items() if now - self._records[route].suspected_at < RECENT_S
-        )
-        return growing < 2 or len(self._usual) < _USUAL_REQUESTS / 4
+        successors = sorted((span for span in bystanders if span.route in lengths), key=attrgetter("began_at"))
+        occupants = []
+        for (_, route), members in together.items():
+            own = [span for one in members for span in by_occupant[one]]
+            short_s = self._records[route].short_s
+            if are_short(own, short_s):
+                continue
+            is_known = not self.occupants.isdisjoint(members) or self._resemble_capped(own, route, by_occupant)
+            if is_known or stand_out(own, successors, short_s):
+                occupants += members
+            elif not is_surge and block_others(own, successors, short_s, self._usual_load()):
+                occupants += members
+        return frozenset(occupants)
 
-    def _find_suspects(
-        self, now: float, levels: Counter[str], by_occupant: _ByOccupant, lengths: _Lengths
-    ) -> set[Occupant]:
+    def _resemble_capped(self, own: Sequence[Span], route: str, by_occupant: _ByOccupant) -> bool:
+        """During an outage nothing stands out any more, but further culprits may come to light."""
+        capped_s = [span.seconds for one in self.capped if one[1] == route for span in by_occupant[one]]
+        return bool(capped_s) and sum(span.seconds > median(capped_s) for span in own) > 1
+
+    def _find_suspects(self, now: float, levels: Counter[str]) -> set[Occupant]:
         routes = self._grown_routes(now, levels, _CLEAR_GROWTH) | {route for _, route in self.capped}
         routes = routes or self._grown_routes(now, levels, _SUSPECT_GROWTH)
-
-        suspects = set()
-        for (owner, route), own in by_occupant.items():
-            if route not in routes:
-                continue
-            # A new route may be one of the slower ordinary ones.
-            if _are_short(own, lengths.get(route, 2.0 * lengths.default_s)):
-                self._records[route].had_short = True
-            else:
-                self._records[route].suspected_at = now
-                suspects.add((owner, route))
-        return suspects
+        return {(owner, route) for owner, route in self.occupants if route in routes}
 
     def _grown_routes(self, now: float, levels: Counter[str], factor: float) -> set[str]:
         records = self._records.items()
@@ -219,15 +234,11 @@ class HiddenPlaces:
         self, now: float, suspects: set[Occupant], own: Sequence[Span], witnesses: Witnesses, lengths: _Lengths
     ) -> None:
         starts = sorted(span.began_at for span in own if span.is_running)
-        if len(starts) < 2 or not witnesses.are_harmed():
+        if not witnesses.are_harmed():
             return
         routes = {route for _, route in suspects}
         records = [self._records[route] for route in routes]
         long_s = max(MIN_LONG_S, *(lengths[route] for route in routes))
-        beside = witnesses.since(starts[0]).spans
-        if not _outlast(own, beside, long_s, had_short=any(record.had_short for record in records)):
-            return
-
         harmless = sum(record.harmless for record in records)
         middle = starts[len(starts) // 2]
         is_burst = not harmless and middle - min(record.came_at for record in records) < long_s
@@ -263,29 +274,3 @@ class HiddenPlaces:
         if is_unused or (has_new_routes and not cap.is_confirmed) or cap.is_futile or cap.is_disproved:
             self.cap = None
         self.capped = frozenset(() if self.cap is None else suspects)
-
-
-def _outlast(own: Sequence[Span], beside: Sequence[Span], long_s: float, *, had_short: bool) -> bool:
-    """Return whether the suspects' requests take longer than those beside them. If not, all have only waited."""
-    others_s = [span.seconds for span in beside if not span.is_running]
-    if not others_s:
-        return not had_short
-    if max(span.seconds for span in own if span.is_running) > LONG_FACTOR * fmean(others_s):
-        return True
-
-    # In a long queue, the wait hides the ratio but not the difference.
-    since = min(span.ended_at for span in beside)
-    own_s = [span.seconds for span in own if not span.is_running and span.ended_at >= since]
-    return len(own_s) > 1 and median(own_s) > median(others_s) + long_s and not had_short
-
-
-def _are_short(own: Sequence[Span], short_s: float) -> bool:
-    """Return whether short requests are a good part of an occupant's latest load."""
-    ended = sorted((span for span in own if not span.is_running), key=attrgetter("ended_at"))
-    if len(ended) < _MIN_SHORT_REQUESTS:
-        return False
-
-    since = min([ended[-_MIN_SHORT_REQUESTS].ended_at, *(span.began_at for span in own if span.is_running)])
-    latest = [span for span in own if span.ended_at >= since]
-    in_short_s = sum(span.seconds for span in latest if span.seconds <= short_s and not span.is_running)
-    return LONG_FACTOR * in_short_s > sum(span.seconds for span in latest if span.seconds > short_s)

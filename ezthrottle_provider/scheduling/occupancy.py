@@ -99,13 +99,15 @@ class Occupancy:
         running = [
             _span_of(one.caller, one.request_class.route, one.granted_at, now, is_running=True) for one in tickets
         ]
-        self._hidden.update(now, running, self._history, new)
+        self._hidden.update(
+            now, running, self._history, new, is_surge=pool.adaptive is not None and pool.adaptive.is_limited
+        )
 
         spans = [*running, *self._history]
         hidden = self._hidden_bulkhead(now, spans, threads)
         counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
         bulkheads = tuple(one for one in (hidden, counted) if one is not None)
-        pool.set_occupants(self._hidden.harmless | self._hidden.capped, bulkheads, tickets)
+        pool.set_occupants(self._hidden.occupants, bulkheads, tickets)
 
         if any(len(one.running) > one.cap for one in pool.bulkheads):
             pool.spare_others(now + _AFTERMATH_S)

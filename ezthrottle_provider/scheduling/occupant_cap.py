@@ -101,8 +101,9 @@ class OccupantCap:
     def _lower(self, now: float, running: int, witnesses: Witnesses) -> None:
         if self._before_step:
             if self.size == self._harmful:
+                # The same number has done harm for the third time.
+                self.is_confirmed |= self._retry_s > _RETRY_S
                 self._retry_s = min(2.0 * self._retry_s, _MAX_RETRY_S)
-                self.is_confirmed = True
             self._harmful = self.size
             self.size = self._before_step
         elif self.size > self._floor:

@@ -37,10 +37,9 @@ class WorkerReserve:
         self._reserve: Reserve | None = None
         self._updated_at = -inf
         self._watches_until = -inf
-        self._blocked_at = -inf  # when others last waited long, or would have without a rejection
 
     def note_long_wait(self, now: float) -> None:
-        self._blocked_at = now
+        self.table.note_blocked(now)
         self._watches_until = now + RECENT_S
 
     def finish(self, now: float, names: bytes) -> None:
@@ -76,7 +75,7 @@ class WorkerReserve:
         with self._lock:
             if now - self._updated_at >= _UPDATE_EVERY_S:
                 self._update_locked(now)
-            return self._reserve if now - self._blocked_at < PRESENCE_S else None
+            return self._reserve if abs(now - self.table.blocked_at) < PRESENCE_S else None
 
     def _update_locked(self, now: float) -> None:
         self._updated_at = now

@@ -18,6 +18,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
+from math import inf
 from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
@@ -31,9 +32,9 @@ _NAME_SIZES: Final = (56, 24, 80)  # bytes of a customer, a group and a route
 _ENTRY: Final = struct.Struct(f"dd{sum(_NAME_SIZES)}s")  # start, seconds, names
 _NAMES: Final = struct.Struct("".join(f"{size}s" for size in _NAME_SIZES))
 _ROW_SIZE: Final = (1 + _RING) * _ENTRY.size
-# The file begins with the start of each row's running request, or 0.
-_STARTS_SIZE: Final = 8 * _ROWS
-_FILE_SIZE: Final = _STARTS_SIZE + _ROWS * _ROW_SIZE
+# The file begins with the start of each row's running request, or 0. Then follows ``blocked_at``.
+_HEADER_SIZE: Final = 8 * (_ROWS + 1)
+_FILE_SIZE: Final = _HEADER_SIZE + _ROWS * _ROW_SIZE
 # Another layout needs another suffix, because old and new workers run side by side during a reload.
 _SUFFIX: Final = ".workers1"
 _MEMORY_FOLDER: Final = "/dev/shm"  # noqa: S108 - the owner of the file is checked
@@ -86,13 +87,21 @@ class WorkerTable:
             os.close(self._file)
             raise
 
-        self._starts = memoryview(self._memory)[:_STARTS_SIZE].cast("d")
+        self._starts = memoryview(self._memory)[:_HEADER_SIZE].cast("d")
         # The lowest free row is taken, and a reload doubles the workers for a while.
-        self._likely_starts = self._starts[: 2 * max(workers, self._row)]
-        self._offset = _STARTS_SIZE + self._row * _ROW_SIZE
+        self._likely_starts = self._starts[: min(_ROWS, 2 * max(workers, self._row))]
+        self._offset = _HEADER_SIZE + self._row * _ROW_SIZE
         self._ended = 0
         self._starts[self._row] = 0.0
         _remove_unused(path)
+
+    @property
+    def blocked_at(self) -> float:
+        """When requests last waited long for a worker, or would have without a rejection. Any worker sets it."""
+        return self._starts[_ROWS] or -inf
+
+    def note_blocked(self, now: float) -> None:
+        self._starts[_ROWS] = now
 
     def begin(self, now: float, names: bytes) -> None:
         _ENTRY.pack_into(self._memory, self._offset, now, 0.0, names)
@@ -113,7 +122,7 @@ class WorkerTable:
 
     def live_rows(self) -> list[int]:
         """Not thread-safe."""
-        used = [row for row in range(_ROWS) if _ENTRY.unpack_from(self._memory, _STARTS_SIZE + row * _ROW_SIZE)[0]]
+        used = [row for row in range(_ROWS) if _ENTRY.unpack_from(self._memory, _HEADER_SIZE + row * _ROW_SIZE)[0]]
         return [self._row, *(row for row in used if row != self._row and not _try_lock(self._file, os.F_TEST, row, 1))]
 
     def running(self, now: float, rows: list[int]) -> list[Span]:
@@ -124,7 +133,7 @@ class WorkerTable:
         return list(self._read(row, 1, _RING))
 
     def _read(self, row: int, first: int, count: int) -> Iterator[Span]:
-        start = _STARTS_SIZE + row * _ROW_SIZE + first * _ENTRY.size
+        start = _HEADER_SIZE + row * _ROW_SIZE + first * _ENTRY.size
         for began_at, seconds, names in _ENTRY.iter_unpack(self._memory[start : start + count * _ENTRY.size]):
             if began_at:
                 yield Span(*unpack_names(names), began_at, seconds, is_running=False)
