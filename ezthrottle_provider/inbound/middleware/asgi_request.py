@@ -61,8 +61,8 @@ class AsgiRequest(Admission):
                 caller = directory.cached(outer, now) or directory.identify(outer)
                 # ``caller.flow`` is set only while the caller may skip the lock. The fast path emits no hook events.
                 if caller is not None and caller.flow is not None and not provider.hooks.active:
-                    capped = gate.background.capped
-                    ticket = None if capped and caller.account in capped else admit_fast(now, caller, policy)
+                    is_held = gate.background.backlogged and gate.background.holds_back(caller, policy.route)
+                    ticket = None if is_held else admit_fast(now, caller, policy)
         except Exception as error:  # a bug in the limiter must never take the API down: skip the queue
             provider.reporter.report_failure("enter", error)
             caller = None

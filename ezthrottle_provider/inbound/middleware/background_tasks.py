@@ -12,13 +12,13 @@ import sys
 import time
 import types
 from collections.abc import Awaitable, Callable, Generator
+from contextvars import ContextVar
 from copy import copy
 from functools import cache, partial, wraps
-from math import inf
 from typing import Any, Final
 
-from ezthrottle_provider.inbound.concurrency.background_work import Task
 from ezthrottle_provider.inbound.concurrency.event_loops import TICK_S
+from ezthrottle_provider.inbound.concurrency.task_queues import Task
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED, Refusal
 from ezthrottle_provider.inbound.scope import ASGI_TICKET
@@ -37,6 +37,8 @@ _MAX_REST_S: Final = 0.01
 
 _Run = Callable[[Any], Awaitable[None]]
 
+_current_task: ContextVar[Task | None] = ContextVar("ezthrottle_background_task", default=None)
+
 
 def watch_background_tasks(provider: Provider) -> None:
     """Count background tasks as their customers' work from now on, if the process uses Starlette."""
@@ -47,11 +49,12 @@ def watch_background_tasks(provider: Provider) -> None:
 
 
 async def wait_for_tasks(admission: Admission, caller: Caller) -> Refusal | None:
-    """Hold a request back while its customer's tasks wait at a cap. Return a refusal if that takes too long."""
+    """Hold a request back while it would add to a backlog of tasks. Return a refusal if that takes too long."""
     provider = admission.provider
     gate = provider.gate
     account = caller.account
-    if not gate.background.holds_back(account):
+    route = admission.policy.route
+    if not gate.background.holds_back(caller, route):
         return None
 
     is_selected = provider.rollout is None or provider.rollout.is_enforced(caller, admission.policy)
@@ -65,14 +68,14 @@ async def wait_for_tasks(admission: Admission, caller: Caller) -> Refusal | None
     deadline = began_at + max_wait
     is_disconnected = None if admission.receive is None else asgi_disconnect_check(admission.receive)
     turn = Signal()
-    if gate.background.hold(account, turn):
+    if gate.background.hold(account, route, turn):
         try:
             while (left_s := deadline - gate.clock()) > 0.0:
                 may_run = await turn.wait(min(left_s, TICK_S))
                 if is_disconnected is not None and is_disconnected():
                     _report_abandoned(admission, caller, began_at)
                     return CLIENT_DISCONNECTED
-                if may_run:
+                if may_run or not gate.background.holds_back(caller, route):
                     return None
         finally:
             gate.background.unhold(account, turn)
@@ -102,7 +105,10 @@ def _wrap_once(task_class: Any) -> None:
         ticket = _ticket_of_response()
         provider = None if ticket is None else ticket.pool.nested_signer.owner()
         is_understood = hasattr(self, "func") and hasattr(self, "is_async")
-        if ticket is None or provider is None or not is_understood:
+        # A task that calls its app within the process awaits that request's tasks, so these must not wait for it.
+        outer = _current_task.get()
+        is_nested = outer is not None and outer.is_running
+        if ticket is None or provider is None or is_nested or not is_understood:
             await run(self)
         else:
             await _run_in_turn(provider, ticket, run, self)
@@ -137,19 +143,20 @@ async def _run_in_turn(provider: Provider, ticket: Ticket, run: _Run, original: 
     work = gate.background
     work.thread_limiter = current_default_thread_limiter()
     is_enforced = provider.enforce and not provider.is_off and ticket.pool.name != UNENFORCED_POOL
-    task = Task(task_id(), Signal())
+    task = Task(task_id(), Signal(), ticket.caller, ticket.request_class.route)
     name = _name_of(original.func)
 
-    queue = work.submit(gate.clock(), ticket, name, task, needs_thread=not original.is_async, is_enforced=is_enforced)
+    queue = work.submit(gate.clock(), name, task, needs_thread=not original.is_async, is_enforced=is_enforced)
+    _current_task.set(task)
     try:
-        if task not in queue.running:
+        if not task.is_running:
             await task.turn.wait(None)
 
         record = partial(queue.add_busy_time, task)
         if original.is_async:
             await _timed_in_loop(run(original), gate.clock, record)
             # A task that never awaits would never meet its cap, nor leave the event loop time for other customers.
-            if queue.cap < inf:
+            if queue.is_harmful:
                 await sleep(min(_REST_FRACTION * task.busy_s, _MAX_REST_S))
         else:
             # The app may use one task object for many responses.

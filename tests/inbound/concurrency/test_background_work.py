@@ -114,7 +114,7 @@ def test_flood_of_tasks_is_held_back_and_the_quiet_customer_stays_quick(resource
     assert "W046" in caplog.text
 
     work = service.provider.gate.background
-    assert ({}, {}) == (work.queues, work.capped)
+    assert ({}, {}) == (work.queues, work.backlogged)
 
 
 @pytest.mark.parametrize("resource", ["threads", "database", "loop", "blocked loop"])
