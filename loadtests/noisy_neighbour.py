@@ -1,5 +1,7 @@
 """Locust scenario: quiet customers call an API, and after some seconds another customer floods it.
 
+With ``--export-path``, that customer is an exporter: its flood is a few slow requests at a time.
+
 The file needs only Locust, so you can copy it. ``docs/load-testing.md`` explains its options and its result.
 
     locust -f noisy_neighbour.py --headless --host http://127.0.0.1:8000 --path /items/1 \\
@@ -24,7 +26,7 @@ from locust import FastHttpUser, LoadTestShape, between, events, task
 from locust.env import Environment
 from locust.runners import WorkerRunner
 
-__all__ = ["Everybody", "Flood", "Quiet"]
+__all__ = ["Everybody", "Exporter", "Flood", "Quiet"]
 
 _RUN_TIME_S: Final = 60  # without --run-time, so that a forgotten flood ends
 _QUIET_PAUSE_S: Final = 1.0  # of each quiet user, on average
@@ -34,7 +36,7 @@ _REJECTIONS: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILAB
 
 # The names of the requests in Locust's statistics.
 _FLOOD: Final = "flood"
-_FLOOD_REJECTED: Final = "flood, rejected"
+_EXPORT: Final = "export"
 _ALONE: Final = "quiet, alone"
 _ONSET: Final = "quiet, flood begins"
 _IN_FLOOD: Final = "quiet, in flood"
@@ -57,6 +59,7 @@ def _add_options(parser: Any) -> None:
     add = parser.add_argument
     add("--path", default="/", help="path and query; {1-100} becomes a random number in that range")
     add("--flood-path", default="", help="another path for the flood")
+    add("--export-path", default="", help="a slow path; an exporter fetches it in place of the quick flood")
     add("--method", default="GET", type=str.upper, help="HTTP method")
     add("--body", default="", help="JSON body of each request")
     add("--key-header", default="X-API-Key: {key}", type=_key_header, help="the header that carries a key")
@@ -66,6 +69,7 @@ def _add_options(parser: Any) -> None:
     add("--quiet-keys", default="", env_var="LOCUST_QUIET_KEYS", include_in_web_ui=False, help="other keys: A,B,C")
 
     add("--flood-connections", default=64, type=_positive, help="open requests of the flood")
+    add("--export-connections", default=12, type=_positive, help="open requests of the exporter")
     add("--quiet-users", default=20, type=_positive, help="each sends about one request a second")
     add("--calm-seconds", default=15.0, type=float, help="time before the flood")
     # The automatic limit takes some seconds to find, and frees a WSGI server's threads only after 4 more.
@@ -100,7 +104,8 @@ def _report_slowdown(environment: Environment, **_: Any) -> None:
     if environment.stats.total.num_failures:
         print("Failed: some requests got an error. Locust's error report lists them.")
         return
-    if not {_ALONE, _IN_FLOOD, _FLOOD} <= entries.keys():
+    noisy = _EXPORT if options.export_path else _FLOOD
+    if not {_ALONE, _IN_FLOOD, noisy} <= entries.keys():
         print("Failed: a phase had no served request. Raise --run-time or --calm-seconds, or the flood's quota.")
         environment.process_exit_code = options.exit_code_on_error
         return
@@ -132,7 +137,7 @@ class Customer(FastHttpUser):
         self.flood_begins_at = time.monotonic() + self.options.calm_seconds
 
     def send(self, name: str, path: str, key: str) -> float:
-        """Send a request. If it is one of the flood and is rejected, return the seconds to wait, and otherwise 0."""
+        """Send a request. Return the seconds to wait if the noisy customer is rejected, and otherwise 0."""
         header, _, template = self.options.key_header.partition(":")
         headers = {header: template.strip().replace("{key}", key)}
         if self.options.body:
@@ -148,8 +153,8 @@ class Customer(FastHttpUser):
             allow_redirects=False,
             catch_response=True,
         ) as response:
-            if name == _FLOOD and response.status_code in _REJECTIONS:
-                response.request_meta["name"] = _FLOOD_REJECTED
+            if name in (_FLOOD, _EXPORT) and response.status_code in _REJECTIONS:
+                response.request_meta["name"] = f"{name}, rejected"
                 response.success()
                 retry_after = response.headers.get("retry-after", "")
                 return float(retry_after) if retry_after.isdecimal() else 1.0
@@ -170,6 +175,20 @@ class Flood(Customer):
         """Send a request, and obey its Retry-After."""
         path = self.options.flood_path or self.options.path
         wait_s = self.send(_FLOOD, path, self.options.flood_key.strip())
+        time.sleep(wait_s)
+
+
+class Exporter(Customer):
+    """One of the exporting customer's connections. Its rate is tiny, but each request occupies the API for long."""
+
+    def on_start(self) -> None:
+        """Wait for the end of the calm period."""
+        time.sleep(self.options.calm_seconds)
+
+    @task
+    def export(self) -> None:
+        """Fetch an export, and obey its Retry-After."""
+        wait_s = self.send(_EXPORT, self.options.export_path, self.options.flood_key.strip())
         time.sleep(wait_s)
 
 
@@ -204,12 +223,14 @@ class Everybody(LoadTestShape):
 
     use_common_options = True
 
-    def tick(self) -> tuple[int, float] | None:
-        """Return the number of users, and how many start in a second."""
+    def tick(self) -> tuple[int, float, list[type[Customer]]] | None:
+        """Return the number of users, how many start in a second, and their kinds."""
         options = self.runner.environment.parsed_options
         if self.get_run_time() > (options.run_time or _RUN_TIME_S):
             return None
 
         Flood.fixed_count = options.flood_connections
         Quiet.fixed_count = options.quiet_users
-        return Flood.fixed_count + Quiet.fixed_count, _USERS_STARTED_PER_S
+        Exporter.fixed_count = options.export_connections
+        noisy = Exporter if options.export_path else Flood
+        return noisy.fixed_count + Quiet.fixed_count, _USERS_STARTED_PER_S, [noisy, Quiet]

@@ -6,7 +6,7 @@ The quiet customers' p95 after the flood's first 8 s is divided by that before t
 The control is the same app without the middleware.
 Locust's HTML reports are left in ``build/``.
 
-    python -m loadtests.run_locust [--frameworks flask] [--flood-s 60]
+    python -m loadtests.run_locust [--frameworks flask] [--flood-s 60] [--exporter]
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ _SERVERS: Final = {
 }
 _COLUMNS: Final = ("Request Count", "Failure Count", "50%", "95%", "100%")  # of locust's statistics
 _PATH: Final = "/work?{30000-70000}"  # microseconds of work: the quiet customers use an eighth of the capacity
+_EXPORT_PATH: Final = "/work?{2100000-3900000}"
 _QUIET_KEYS: Final = ",".join(f"free-{number}" for number in range(1, 21))
 _MAX_SLOWDOWN: Final = 3.0
 _GRACE_S: Final = 60
@@ -52,6 +53,7 @@ class Plan:
     frameworks: tuple[str, ...] = field(metadata={"choices": list(_SERVERS)})
     calm_s: int
     flood_s: int
+    exporter: bool = field(default=False, metadata={"help": "a dozen exports at a time, in place of the quick flood"})
 
 
 FULL = Plan(frameworks=tuple(_SERVERS), calm_s=14, flood_s=24)
@@ -62,8 +64,8 @@ def measure(plan: Plan, placement: Placement) -> Report:
     report = Report("Locust's statistics, times in ms", "Framework", "Middleware", "Requests", *_COLUMNS)
     _BUILD.mkdir(exist_ok=True)
     for framework in plan.frameworks:
-        ours = _run_locust(framework, "fair", plan.calm_s, plan.flood_s, placement)
-        control = _run_locust(framework, "none", plan.calm_s // 2, plan.flood_s // 2, placement)
+        ours = _run_locust(framework, "fair", plan.calm_s, plan.flood_s, placement, exporter=plan.exporter)
+        control = _run_locust(framework, "none", plan.calm_s // 2, plan.flood_s // 2, placement, exporter=plan.exporter)
         for label, statistics in (("with", ours), ("without", control)):
             for name, row in statistics.items():
                 report.row(framework, label, name, *(row[column] for column in _COLUMNS))
@@ -83,7 +85,7 @@ def _slowdown(statistics: Statistics) -> float:
 
 
 def _run_locust(
-    framework: str, limiter: Literal["fair", "none"], calm_s: int, flood_s: int, placement: Placement
+    framework: str, limiter: Literal["fair", "none"], calm_s: int, flood_s: int, placement: Placement, *, exporter: bool
 ) -> Statistics:
     """Run locust in a process of its own, because it patches sockets and threads."""
     prefix = _BUILD / f"loadtest-{framework}{'' if limiter == 'fair' else '-control'}"
@@ -95,6 +97,8 @@ def _run_locust(
         command += ["--locustfile", str(_HERE / "noisy_neighbour.py"), "--host", f"http://127.0.0.1:{server.port}"]
         command += ["--run-time", f"{seconds}s", "--calm-seconds", str(calm_s)]
         command += ["--path", _PATH, "--flood-key", "free-flood", "--quiet-keys", _QUIET_KEYS]
+        if exporter:
+            command += ["--export-path", _EXPORT_PATH]
         command += ["--csv", str(prefix), "--html", f"{prefix}.html"]
         command += ["--exit-code-on-error", "0"]  # the report judges failed requests
         done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + _GRACE_S, check=False)

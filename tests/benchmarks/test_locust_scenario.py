@@ -53,6 +53,7 @@ def run_locust(fake_api: API, *options: str) -> tuple[int, str]:
     ("options", "expected_code", "text"),
     [
         ("", 0, "flood, rejected"),
+        ("--export-path /export/{1-9} --flood-path /moved", 0, "export, rejected"),
         ("--max-slowdown 0.0001", 1, "Failed: --max-slowdown"),
         ("--quiet-keys secret-unknown", 1, "status 401"),
         ("--path /moved", 1, "status 302"),
