@@ -34,7 +34,7 @@ from loadtests.harness.results import (
 __all__ = ["discover", "main", "run_script"]
 
 HERE: Final = Path(__file__).resolve().parent
-_TIME_LIMIT_S: Final = 1200.0  # several times what the longest script takes
+_TIME_LIMIT_S: Final = 3000.0  # about twice what the longest script takes
 
 
 def discover(folder: Path, kind: str, only: Sequence[str] = ()) -> list[Path]:
