@@ -1,0 +1,85 @@
+"""Fair shares for a table of customers, which add up to 100 % in each pool. Has no side effects.
+
+The scheduler's share is among those with requests at one instant, so each of two customers that take turns has all of
+the pool. A table lists everybody of the last seconds, and shows what each would get if they all sent at once.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from math import floor
+
+from msgspec.structs import replace
+
+from .background import yield_gil
+from .samples import CustomerState
+
+
+def with_fair_shares(rows: Sequence[CustomerState], *, is_complete: bool) -> list[CustomerState]:
+    """Divide each pool among its rows. Unless ``is_complete``, leave the shares of the unlisted customers to them."""
+    divided = list(rows)
+    for members in _by_pool(rows):
+        for index, share in _fair_shares(members).items():
+            yield_gil()
+            row = rows[index]
+            divided[index] = replace(row, share=share if is_complete else min(share, row.share))
+    return divided
+
+
+def with_rounded_shares(rows: Sequence[CustomerState], *, steps: int) -> list[CustomerState]:
+    """Round ``share`` and ``use`` to multiples of 1 / ``steps``, so that each pool keeps its sums."""
+    rounded = list(rows)
+    for members in _by_pool(rows):
+        shares = _apportion({index: row.share for index, row in members.items()}, steps)
+        uses = _apportion({index: row.use for index, row in members.items()}, steps)
+        for index, row in members.items():
+            yield_gil()
+            rounded[index] = replace(row, share=shares[index], use=uses[index])
+    return rounded
+
+
+def _by_pool(rows: Sequence[CustomerState]) -> Iterable[dict[int, CustomerState]]:
+    pools: defaultdict[str, dict[int, CustomerState]] = defaultdict(dict)
+    for index, row in enumerate(rows):
+        pools[row.pool][index] = row
+    return pools.values()
+
+
+def _fair_shares(rows: Mapping[int, CustomerState]) -> dict[int, float]:
+    weights = _weights_in_pool(rows)
+    verified = sum(weights[index] for index, row in rows.items() if row.verified)
+    unverified = sum(weights[index] for index, row in rows.items() if not row.verified)
+
+    for_unverified = _part(unverified, verified + unverified)
+    if verified:
+        for_unverified = min(for_unverified, *(row.unverified_share for row in rows.values()))
+
+    per_verified = _part(1.0 - for_unverified, verified)
+    per_unverified = _part(for_unverified, unverified)
+    return {index: weights[index] * (per_verified if row.verified else per_unverified) for index, row in rows.items()}
+
+
+def _weights_in_pool(rows: Mapping[int, CustomerState]) -> dict[int, float]:
+    """Return each customer's weight. The members of a shared queue divide the weight of that queue."""
+    members: defaultdict[str, float] = defaultdict(float)
+    for row in rows.values():
+        members[row.queue] += row.weight
+    return {
+        index: row.queue_weight * _part(row.weight, members[row.queue]) if row.queue else row.weight
+        for index, row in rows.items()
+    }
+
+
+def _part(amount: float, total: float) -> float:
+    return amount / total if total else 0.0
+
+
+def _apportion(parts: Mapping[int, float], steps: int) -> dict[int, float]:
+    """Round by the method of the largest remainder."""
+    exact = {index: min(1.0, part) * steps for index, part in parts.items()}
+    counts = {index: floor(amount) for index, amount in exact.items()}
+    missing = round(sum(exact.values())) - sum(counts.values())
+    for index in sorted(exact, key=lambda index: counts[index] - exact[index])[:missing]:
+        counts[index] += 1
+    return {index: count / steps for index, count in counts.items()}
