@@ -132,6 +132,8 @@ class ProviderCore:
             cpu_s=lambda: self.cpu_s(),
             occupations=self.long_requests.occupations,
             server_backlog=self.server_queue.backlog,
+            has_one_thread=lambda: self.hosting.processes == 1 and self.hosting.threads(self.config) == 1,
+            name_of=self._name_of,
             on_error=self.reporter.report_tick_error,
         )
         self.reporter.on_rejection = self.monitor.counts.record_event

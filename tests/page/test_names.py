@@ -33,6 +33,22 @@ def test_the_page_shows_the_name_as_text_and_the_id_only_on_the_page_of_the_cust
     assert f"<dd>{ID}</dd>" in details
 
 
+def test_messages_and_the_timeline_show_the_name_of_a_customer_with_a_short_id() -> None:
+    simulation = MonitorSimulation(slots=2, max_queue=20)
+    simulation.provider.directory.remember(Customer("1", name="Acme"))
+    simulation.client("anna", pause_s=0.1)
+    simulation.client("1", pause_s=0.0, connections=30)
+    simulation.run(20.0)
+    simulation.provider.limit("1", weight=1)
+    simulation.provider.pause("1")
+
+    body = visit_with_token(simulation.provider.page(), "/").body.decode()
+    status, _, timeline = body.partition("The last hour")
+    assert ">Acme</a> sends " in status
+    for text in ("Acme sends ", "requests of Acme are rejected", "limits of Acme were changed", "Acme was paused"):
+        assert text in timeline
+
+
 def test_a_number_in_a_message_is_not_taken_for_an_id() -> None:
     assert "42 requests of Acme wait" == with_names(f"42 requests of {ID} wait", lambda account: "Acme")
 
