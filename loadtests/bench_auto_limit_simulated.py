@@ -10,6 +10,9 @@ tuning.
 * A flood passes if, compared with the right fixed limit, small customers lose at most 2 % more requests and take at
   most twice as long, and the throughput is at least 0.8. The control is the same floods without the middleware.
 * An overload by equal customers passes with a goodput of at least 0.7.
+* Exports and stuck requests pass if, compared with the same service without them, small customers lose at most 2 % more
+  requests and take at most twice as long, and at least half of the capacity is used.
+* Long polls and streams pass like normal traffic, if also at most 1 % of them are rejected.
 
 A regression bound is a share that 200 seeds of its kind have reached, less two standard errors for another number of
 seeds. The default of 22 seeds finds regressions, but meets or misses a goal partly by chance: its shares can be off by
@@ -58,6 +61,10 @@ _KINDS: Final = {
     "large": Group("large harmless customer", goal=0.99, bound=0.99),
     "night": Group("flood that began at night", goal=0.75, bound=0.695),
     "ramp": Group("flood that grew slowly", goal=0.75, bound=0.71),
+    "exports": Group("exports that fill the service", goal=0.8, bound=0.4),
+    "stuck": Group("stuck requests that fill the service", goal=0.8, bound=0.4),
+    "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.7),
+    "streams": Group("streams beside a slowdown", goal=0.95, bound=0.9),
 }
 _SLOW_FLOODS: Final = Group("flood, requests over 0.5 s", goal=0.7, bound=0.7)
 _FOUR_PROCESSES: Final = Group("flood, four processes", goal=0.7, bound=0.64)

@@ -82,7 +82,13 @@ class ProviderCore:
         self._pool_limits = PoolLimits(
             self.gate, self.hosting, default_slots=default_slots, report=self.reporter.report
         )
-        self.long_requests = LongRequests(self.gate, self.hosting, name_of=self._name_of, warn=self.reporter.hint)
+        self.long_requests = LongRequests(
+            self.gate,
+            self.hosting,
+            current_caller=lambda caller, route: self.directory.reclassify(caller, route),
+            name_of=self._name_of,
+            warn=self.reporter.hint,
+        )
         self.streams = StreamCounter(self.config.max_streams)
         self.transfers = Transfers(
             self.gate,

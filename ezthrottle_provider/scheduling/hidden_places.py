@@ -16,14 +16,15 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import nsmallest
+from itertools import islice
 from math import inf
 from operator import attrgetter
-from statistics import fmean, median
+from statistics import fmean
 from typing import Final
 
-from .long_or_many import are_short, block_others, stand_out
+from .long_or_many import are_short, block_others, outlast_all, stand_out
 from .occupant_cap import OccupantCap
-from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, typical_s
+from .occupants import LONG_FACTOR, Occupant, Span, find_occupants
 from .reserve import PRESENCE_S, RECENT_S
 from .witnesses import UsualLatencies, Witnesses
 
@@ -32,10 +33,11 @@ MIN_LONG_S: Final = 0.25
 
 _WARM_UP_S: Final = 5.0
 _USUAL_REQUESTS: Final = 192
+_MAX_IDLE_OCCUPANTS: Final = 500
 _MAX_LEVELS: Final = 64  # updates for which the occupants' running requests are remembered
 _FIRST_WITNESSES: Final = 8  # after a burst; they tell whether the harm came with it
-# A route is ordinary if it usually takes less than this many typical requests.
-_ORDINARY_FACTOR: Final = 6.0
+# A route is ordinary if it usually takes at most this many times as long as that of the median request.
+_ORDINARY_FACTOR: Final = 20.0
 # Suspects run this many times what is harmless. Those above the second factor take the suspicion off the others.
 _SUSPECT_GROWTH: Final = 1.1
 _CLEAR_GROWTH: Final = 2.0
@@ -51,6 +53,7 @@ class _RouteRecord:
     came_at: float
     seen_at: float
     short_s: float  # as it was then, since the usual latency may rise
+    delay_before: float  # of the witnesses
     harmless: int = 0
     harmless_at: float = -inf
     acquitted_until: float = -inf  # after a futile cap
@@ -60,14 +63,19 @@ class _Lengths(dict[str, float]):
     """The seconds up to which a request to each route is short. The keys are the ordinary routes."""
 
     def __init__(self, usual: Collection[Span]) -> None:
-        typical = typical_s(usual)
-        self.default_s = LONG_FACTOR * typical
         by_route = defaultdict(list)
         for span in usual:
             by_route[span.route].append(span.seconds)
-        for route, seconds in by_route.items():
-            if fmean(seconds) < _ORDINARY_FACTOR * typical:
-                self[route] = LONG_FACTOR * max(typical, fmean(seconds))
+        means_s = {route: fmean(seconds) for route, seconds in by_route.items()}
+        by_request = sorted(means_s[span.route] for span in usual) or [inf]
+        max_ordinary_s = _ORDINARY_FACTOR * by_request[len(by_request) // 2]
+
+        self.default_s = LONG_FACTOR * fmean(seconds for seconds in by_request if seconds <= max_ordinary_s)
+        for route, mean_s in means_s.items():
+            if mean_s <= max_ordinary_s:
+                self[route] = max(self.default_s, LONG_FACTOR * mean_s)
+
+        self.ordinary = [span for span in usual if span.route in self]
 
     def __missing__(self, route: str) -> float:
         return self.default_s
@@ -114,26 +122,32 @@ class HiddenPlaces:
             return
 
         by_occupant, bystanders = self._sort_by_occupant(now, running, history, lengths)
-        self._update_records(now, by_occupant, lengths)
+        self._update_records(now, by_occupant, bystanders, lengths)
         self.occupants = self._with_long_requests(by_occupant, bystanders, lengths, is_surge=is_surge)
         levels = Counter(span.route for one in self.occupants for span in by_occupant[one] if span.is_running)
         suspects = self._find_suspects(now, levels)
         own = [span for one in suspects for span in by_occupant[one]]
         owners = {owner for owner, _ in suspects}
         others = [span for span in bystanders if owners.isdisjoint((span.customer, span.group))]
+        self._set_delay_before(now, suspects, others)
 
         if self.cap is not None:
             self._update_cap(now, self.cap, suspects, own, others)
-        else:
-            self._levels.append((now, levels))
-            self._measure_delay_before(now, suspects, others)
-            self._record_harmless(now, self._witnesses(now, bystanders))
-            if sum(span.is_running for span in own) > 1:
-                self._suspected_at = now
-                self._cap_if_harmful(now, suspects, own, self._witnesses(now, others), lengths)
-            # The delay beside growing occupants must not become usual.
-            if now - self._suspected_at > RECENT_S or len(self._usual) < _USUAL_REQUESTS / 4:
-                self.learn(span for span in new if span.occupant_in(by_occupant) is None)
+            return
+
+        self._levels.append((now, levels))
+        self._record_harmless(now, self._witnesses(now, bystanders))
+        self._cap_if_harmful(now, suspects, own, self._witnesses(now, others), lengths)
+        if self._may_learn(now, by_occupant, suspects, lengths):
+            self.learn(span for span in new if span.occupant_in(by_occupant) is None)
+
+    def _may_learn(self, now: float, by_occupant: _ByOccupant, suspects: set[Occupant], lengths: _Lengths) -> bool:
+        """The delay beside those who are not known to be harmless must not become usual."""
+        harmless = self.occupants - suspects
+        doubtful = [span for one in by_occupant.keys() - harmless for span in by_occupant[one]]
+        if sum(span.is_running and lengths.is_long(span) for span in doubtful) > 1:
+            self._suspected_at = now
+        return now - self._suspected_at > RECENT_S or len(self._usual) < _USUAL_REQUESTS / 4
 
     def _witnesses(self, now: float, spans: Sequence[Span]) -> Witnesses:
         return Witnesses(now, spans, self._latencies, self._delay_before)
@@ -145,12 +159,13 @@ class HiddenPlaces:
         spans = [*running, *(span for span in history if span.ended_at > now - PRESENCE_S)]
         long = [span for span in filter(lengths.is_long, spans) if span.ended_at > now - RECENT_S]
         # Old long polls would hide who has the oldest of the other requests.
-        uncapped = {one for one in self.occupants - self.capped if one[1] not in lengths}
+        uncapped = {(owner, route) for owner, route in self.occupants - self.capped if route not in lengths}
         long = [span for span in long if span.occupant_in(uncapped) is None]
-        found = find_occupants(long, history, self._usual, max(MIN_LONG_S, lengths.default_s))
+        found = find_occupants(long, history, lengths.ordinary, max(MIN_LONG_S, lengths.default_s))
         occupants = found | self.occupants
 
-        by_occupant: dict[Occupant, list[Span]] = {one: [] for one in self.capped}
+        # A capped occupant may have only waiting requests.
+        by_occupant: dict[Occupant, list[Span]] = {one: [] for one in islice(self.capped, _MAX_IDLE_OCCUPANTS)}
         bystanders = []
         for span in spans:
             occupant = span.occupant_in(occupants)
@@ -160,42 +175,49 @@ class HiddenPlaces:
                 by_occupant.setdefault(occupant, []).append(span)
         return by_occupant, bystanders
 
-    def _update_records(self, now: float, by_occupant: _ByOccupant, lengths: _Lengths) -> None:
+    def _update_records(
+        self, now: float, by_occupant: _ByOccupant, bystanders: Sequence[Span], lengths: _Lengths
+    ) -> None:
         self._records = {route: one for route, one in self._records.items() if now - one.seen_at < PRESENCE_S}
         for (_, route), own in by_occupant.items():
             if route not in self._records:
                 came_at = min((span.began_at for span in own if lengths.is_long(span)), default=now)
                 # A new route may be one of the slower ordinary ones.
-                self._records[route] = _RouteRecord(came_at, now, lengths.get(route, 2.0 * lengths.default_s))
+                short_s = lengths.get(route, 2.0 * lengths.default_s)
+                before = Witnesses(now, [span for span in bystanders if span.ended_at <= came_at], self._latencies)
+                self._records[route] = _RouteRecord(came_at, now, short_s, max(0.0, before.delay()))
             self._records[route].seen_at = now
 
     def _with_long_requests(
         self, by_occupant: _ByOccupant, bystanders: Sequence[Span], lengths: _Lengths, *, is_surge: bool
     ) -> frozenset[Occupant]:
         """Return the occupants whose requests are long by themselves, and not because they are many (rule 1)."""
-        # On an ordinary route each customer is judged by itself. Any other route is slow whoever uses it.
+        # On the ordinary routes each customer is judged by itself. Any other route is slow whoever uses it.
         together = defaultdict(list)
         for owner, route in by_occupant:
-            together[owner if route in lengths else "", route].append((owner, route))
+            together[(owner, "") if route in lengths else ("", route)].append((owner, route))
 
         successors = sorted((span for span in bystanders if span.route in lengths), key=attrgetter("began_at"))
         occupants = []
-        for (_, route), members in together.items():
+        for (owner, _), members in together.items():
+            members = [one for one in members if not are_short(by_occupant[one], self._short_s(one))]
             own = [span for one in members for span in by_occupant[one]]
-            short_s = self._records[route].short_s
-            if are_short(own, short_s):
-                continue
-            is_known = not self.occupants.isdisjoint(members) or self._resemble_capped(own, route, by_occupant)
-            if is_known or stand_out(own, successors, short_s):
-                occupants += members
-            elif not is_surge and block_others(own, successors, short_s, self._usual_load()):
+            short_s = max(map(self._short_s, members), default=inf)
+            known = self.capped if owner else self.occupants
+            if not known.isdisjoint(members) or self._are_long(own, successors, short_s, is_surge=is_surge):
                 occupants += members
         return frozenset(occupants)
 
-    def _resemble_capped(self, own: Sequence[Span], route: str, by_occupant: _ByOccupant) -> bool:
-        """During an outage nothing stands out any more, but further culprits may come to light."""
-        capped_s = [span.seconds for one in self.capped if one[1] == route for span in by_occupant[one]]
-        return bool(capped_s) and sum(span.seconds > median(capped_s) for span in own) > 1
+    def _short_s(self, occupant: Occupant) -> float:
+        _, route = occupant
+        return self._records[route].short_s
+
+    def _are_long(self, own: Sequence[Span], others: Sequence[Span], short_s: float, *, is_surge: bool) -> bool:
+        if stand_out(own, others, short_s):
+            return True
+        if is_surge and self.cap is None:
+            return False
+        return outlast_all(own, others, short_s) or block_others(own, others, short_s, self._usual_load())
 
     def _find_suspects(self, now: float, levels: Counter[str]) -> set[Occupant]:
         routes = self._grown_routes(now, levels, _CLEAR_GROWTH) | {route for _, route in self.capped}
@@ -206,11 +228,13 @@ class HiddenPlaces:
         records = self._records.items()
         return {route for route, one in records if levels[route] > factor * one.harmless and now > one.acquitted_until}
 
-    def _measure_delay_before(self, now: float, suspects: Collection[Occupant], others: Sequence[Span]) -> None:
-        came_at = min((self._records[route].came_at for _, route in suspects), default=now)
-        before = [span for span in others if span.ended_at <= came_at]
-        if before:
-            self._delay_before = max(0.0, Witnesses(came_at, before, self._latencies).delay())
+    def _set_delay_before(self, now: float, suspects: Collection[Occupant], others: Sequence[Span]) -> None:
+        """Suspects are not to blame for a slowdown that was there before them, for as long as it lasts."""
+        was_slow = any(record.delay_before for record in self._records.values())
+        if was_slow and Witnesses(now, others, self._latencies).are_quick():
+            for record in self._records.values():
+                record.delay_before = 0.0
+        self._delay_before = min((self._records[route].delay_before for _, route in suspects), default=0.0)
 
     def _record_harmless(self, now: float, witnesses: Witnesses) -> None:
         """If the witnesses are quick, record the fewest requests that occupants have run beside them."""
@@ -234,7 +258,7 @@ class HiddenPlaces:
         self, now: float, suspects: set[Occupant], own: Sequence[Span], witnesses: Witnesses, lengths: _Lengths
     ) -> None:
         starts = sorted(span.began_at for span in own if span.is_running)
-        if not witnesses.are_harmed():
+        if len(starts) < 2 or not witnesses.are_harmed():
             return
         routes = {route for _, route in suspects}
         records = [self._records[route] for route in routes]
@@ -243,7 +267,7 @@ class HiddenPlaces:
         middle = starts[len(starts) // 2]
         is_burst = not harmless and middle - min(record.came_at for record in records) < long_s
         first = nsmallest(_FIRST_WITNESSES, witnesses.since(middle).spans, key=attrgetter("began_at"))
-        came_with_harm = is_burst and self._witnesses(now, first).are_slow()
+        came_with_harm = is_burst and not self._witnesses(now, first).are_quick()
         self.cap = OccupantCap(
             now,
             running=len(starts),
@@ -261,8 +285,6 @@ class HiddenPlaces:
     def _update_cap(
         self, now: float, cap: OccupantCap, suspects: set[Occupant], own: Sequence[Span], others: Sequence[Span]
     ) -> None:
-        if self._delay_before and Witnesses(now, others, self._latencies).are_quick():
-            self._delay_before = 0.0
         cap.update(now, own, self._witnesses(now, others))
         if cap.is_futile:
             for _, route in suspects:

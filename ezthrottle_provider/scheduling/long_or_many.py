@@ -18,6 +18,7 @@ _MIN_SUCCESSORS: Final = 4
 _MAX_SUCCESSORS: Final = 10
 # Even where latencies vary widely, hardly any request takes this many times as long as the longest of its successors.
 _OUTSTANDING: Final = 3.0
+_SLOWEST: Final = 0.9  # a quantile
 _MIN_SHORT_REQUESTS: Final = 4
 
 
@@ -31,14 +32,21 @@ def stand_out(own: Sequence[Span], others: Sequence[Span], short_s: float) -> bo
     since = min((span.began_at for span in own if span.seconds > short_s), default=0.0)
     for span in own:
         first = bisect_left(others, span.began_at, key=attrgetter("began_at"))
-        successors = others[first : first + _MAX_SUCCESSORS]
+        last = bisect_left(others, span.began_at + max(short_s, span.seconds / 2), key=attrgetter("began_at"))
+        successors = others[first : min(last, first + _MAX_SUCCESSORS)]
         if span.began_at < since or len(successors) < _MIN_SUCCESSORS:
             continue
         if span.seconds > max(short_s, _OUTSTANDING * max(one.seconds for one in successors)):
             outstanding.append(span.seconds)
-        elif not (span.is_running and any(one.is_running for one in successors)):
+        elif not span.is_running:
             ordinary_s += span.seconds
     return len(outstanding) > 1 and sum(outstanding) > ordinary_s
+
+
+def outlast_all(own: Sequence[Span], others: Sequence[Span], short_s: float) -> bool:
+    """Return whether several of the sender's requests are longer than any other: a long wait hides the ratio."""
+    longest_s = max((span.seconds for span in others), default=0.0)
+    return sum(span.seconds > longest_s + short_s for span in own) > 1
 
 
 def block_others(own: Sequence[Span], others: Sequence[Span], short_s: float, usual_load: float) -> bool:
@@ -48,11 +56,21 @@ def block_others(own: Sequence[Span], others: Sequence[Span], short_s: float, us
         return False
     # The service can run at least its usual load, so as many short requests would have ended in this time.
     drain_s = len(running) * short_s / LONG_FACTOR / max(1.0, usual_load)
-    if running[0].seconds < short_s + drain_s:
+    ended_s = sorted(span.seconds for span in others if not span.is_running) or [0.0]
+    slowest_s = ended_s[int(_SLOWEST * len(ended_s))]
+    if running[0].seconds < max(short_s + drain_s, 2.0 * slowest_s):
         return False
 
-    # Some routes may need nothing of what the sender holds.
-    behind = [span for span in others if span.began_at > running[len(running) // 2].began_at]
+    # Whatever holds up requests that came earlier is not this sender.
+    middle_at = running[(len(running) - 1) // 2].began_at
+    if sum(span.is_running and span.began_at < middle_at for span in others) > len(running) / LONG_FACTOR:
+        return False
+
+    return _are_blocked([span for span in others if span.began_at > middle_at])
+
+
+def _are_blocked(behind: Sequence[Span]) -> bool:
+    """Each route is judged by itself, since some may need nothing of what the sender holds."""
     waiting = Counter(span.route for span in behind if span.is_running)
     ended = Counter(span.route for span in behind if not span.is_running)
     blocked = sum(count for route, count in waiting.items() if count > _OUTSTANDING * ended[route])

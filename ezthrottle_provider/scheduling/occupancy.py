@@ -7,7 +7,7 @@ does not wait only leaves a record as it ends. The rest happens in ticks, on sam
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from math import ceil, exp, inf
 from statistics import fmean
@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from .bulkheads import Bulkhead
 from .callers import Caller
+from .flows import Ticket
 from .hidden_places import MIN_LONG_S, HiddenPlaces
 from .occupants import Occupant, Span, account_of_owner, is_among, owners_of
 from .pools import Pool
@@ -24,8 +25,8 @@ _MIN_INTERVAL_S: Final = 0.1
 _HISTORY: Final = 256  # ended requests
 _NEW_PER_UPDATE: Final = 8
 _MAX_RUNNING: Final = 250  # of the oldest running requests, and as many of the newest
-# Waiting occupants leave one thread in so many to others.
-_THREADS_PER_SPARE: Final = 4
+# Occupants may wait until they have this part of the threads.
+_OCCUPANTS_THREADS: Final = 0.75
 # After occupants are back within their cap, the others' backlog is still their doing for this long.
 _AFTERMATH_S: Final = 3.0
 
@@ -57,9 +58,10 @@ def occupations_of(spans: Sequence[Span], occupants: frozenset[Occupant]) -> lis
 
 
 class Occupancy:
-    """The long requests of one pool."""
+    """The long requests of one pool. ``current_caller`` returns who a caller on a route is known to be by now."""
 
-    def __init__(self, pool: Pool, now: float) -> None:
+    def __init__(self, pool: Pool, now: float, current_caller: Callable[[Caller, str], Caller]) -> None:
+        self._current_caller = current_caller
         self._occupations: Sequence[Occupation] = ()
         self._pool = pool
         self._hidden = HiddenPlaces()
@@ -68,7 +70,7 @@ class Occupancy:
         self._ended = pool.ended
         self._per_s = 0.0
         self._reserved: frozenset[Occupant] = frozenset()
-        self._blocked_at = -inf  # when requests were last known to wait long for a thread, unless occupants are shed
+        self._blocked_at = -inf  # when requests were last known to wait long for a thread
 
     def note_long_wait(self, now: float) -> None:
         """Record that a request has waited long inside the server."""
@@ -92,28 +94,36 @@ class Occupancy:
             self._hidden.learn(new)
             return
 
-        pool.charge_pending()
-        tickets = dict.fromkeys((*islice(pool.running, _MAX_RUNNING), *islice(reversed(pool.running), _MAX_RUNNING)))
-        for bulkhead in pool.bulkheads:
-            tickets |= bulkhead.running
-        running = [
-            _span_of(one.caller, one.request_class.route, one.granted_at, now, is_running=True) for one in tickets
-        ]
-        self._hidden.update(
-            now, running, self._history, new, is_surge=pool.adaptive is not None and pool.adaptive.is_limited
-        )
+        by_ticket = self._sample_running(now)
+        running = list(by_ticket.values())
+        is_surge = pool.adaptive is not None and pool.adaptive.is_limited
+        self._hidden.update(now, running, self._history, new, is_surge=is_surge)
 
         spans = [*running, *self._history]
         hidden = self._hidden_bulkhead(now, spans, threads)
         counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
-        bulkheads = tuple(one for one in (hidden, counted) if one is not None)
-        pool.set_occupants(self._hidden.occupants, bulkheads, tickets)
-
+        pool.set_occupants(self._hidden.occupants, tuple(filter(None, (hidden, counted))), by_ticket)
         if any(len(one.running) > one.cap for one in pool.bulkheads):
             pool.spare_others(now + _AFTERMATH_S)
-        blamed = [one.occupants for one in bulkheads if one.may_reject and 2 * len(one.running) >= one.cap]
-        recent = [span for span in spans if span.ended_at > now - RECENT_S] if blamed else []
-        self._occupations = occupations_of(recent, frozenset().union(*blamed))
+        self._occupations = _blame(now, spans, pool.bulkheads)
+
+    def _sample_running(self, now: float) -> dict[Ticket, Span]:
+        pool = self._pool
+        pool.charge_pending()
+        tickets = dict.fromkeys((*islice(pool.running, _MAX_RUNNING), *islice(reversed(pool.running), _MAX_RUNNING)))
+        for bulkhead in pool.bulkheads:
+            tickets |= bulkhead.running
+        return {
+            ticket: self._span_of(ticket.caller, ticket.request_class.route, ticket.granted_at, now, is_running=True)
+            for ticket in tickets
+        }
+
+    def _span_of(self, caller: Caller, route: str, began_at: float, ended_at: float, *, is_running: bool) -> Span:
+        # A customer's first requests run under its address, and must not count as somebody else's.
+        if caller.is_anonymous or not caller.verified:
+            caller = self._current_caller(caller, route)
+        customer, group = owners_of(caller)
+        return Span(customer, group, route, began_at, max(0.0, ended_at - began_at), is_running)
 
     def _take_ended(self, now: float) -> list[Span]:
         pool = self._pool
@@ -128,7 +138,7 @@ class Occupancy:
         # A cap is judged by how many of its requests ran at some moment, so none of these may be missing.
         capped = self._hidden.capped
         new = [
-            _span_of(caller, route, began_at, ended_at, is_running=False)
+            self._span_of(caller, route, began_at, ended_at, is_running=False)
             for number, (caller, route, began_at, ended_at) in enumerate(ended)
             if not number % step or (capped and is_among(capped, caller, route))
         ]
@@ -142,7 +152,7 @@ class Occupancy:
         return Bulkhead(
             occupants=self._hidden.capped,
             cap=cap.size,
-            max_present=max(cap.size, threads * (1.0 - 1.0 / _THREADS_PER_SPARE)),
+            max_present=_max_present(cap.size, threads),
             may_reject=cap.is_confirmed,
             request_s=_mean_s(now, spans, self._hidden.capped),
         )
@@ -152,6 +162,7 @@ class Occupancy:
     ) -> Bulkhead | None:
         pool = self._pool
         places = pool.limit if pool.lease is None else min(pool.limit, pool.lease.limit)
+        # Far below the limit, a bulkhead would only close the fast path.
         if 2 * (pool.in_flight + 1) < places and not self._reserved:
             return None
         reserve = find_reserve(now, spans, self._reserved, places=places, per_s=self._per_s)
@@ -166,19 +177,26 @@ class Occupancy:
             if not may_shed or now - max(self._blocked_at, pool.shed_at) > PRESENCE_S:
                 return None
 
-        cap = reserve.cap
         return Bulkhead(
             occupants=reserve.occupants,
-            cap=cap,
-            max_present=max(cap, threads * (1.0 - 1.0 / _THREADS_PER_SPARE) - 1),
+            cap=reserve.cap,
+            max_present=reserve.cap if places >= threads else _max_present(reserve.cap, threads),
             may_reject=True,
             request_s=reserve.request_s,
         )
 
 
-def _span_of(caller: Caller, route: str, began_at: float, ended_at: float, *, is_running: bool) -> Span:
-    customer, group = owners_of(caller)
-    return Span(customer, group, route, began_at, max(0.0, ended_at - began_at), is_running)
+def _blame(now: float, spans: Sequence[Span], bulkheads: Sequence[Bulkhead]) -> list[Occupation]:
+    """Describe the occupants against whom there is evidence, while they use a good part of their cap."""
+    blamed = [one.occupants for one in bulkheads if one.may_reject and 2 * len(one.running) >= one.cap]
+    if not blamed:
+        return []
+    recent = [span for span in spans if span.ended_at > now - RECENT_S]
+    return occupations_of(recent, frozenset().union(*blamed))
+
+
+def _max_present(cap: int, threads: float) -> float:
+    return max(cap, _OCCUPANTS_THREADS * threads)
 
 
 def _mean_s(now: float, spans: Sequence[Span], occupants: frozenset[Occupant]) -> float:

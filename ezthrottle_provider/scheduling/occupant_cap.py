@@ -90,7 +90,9 @@ class OccupantCap:
         if ended:
             self._is_stalled = False
             first = min(ended, key=attrgetter("ended_at"))
-            beside = [span for span in own if span.began_at < first.ended_at <= span.ended_at]
+            # Another place may have come free while it worked.
+            placed_at = (witnesses.worked_from(first) + first.ended_at) / 2
+            beside = [span for span in own if span.began_at < placed_at <= span.ended_at]
             # Later requests may have been in line behind it. But it may also have had its place before most came.
             ahead = sum(span.began_at < first.began_at for span in beside)
             places = 1 + (ahead if 2 * ahead > len(beside) else len(beside))

@@ -4,7 +4,7 @@ A customer's load is the time that its requests occupy, whether they have ended 
 victims too: while the places of a database are taken, everybody's requests are long. So a long request counts only if
 one of two things shows that it has not merely waited.
 
-1. It was *overtaken*: a later request of another customer has begun and ended beside it.
+1. It was *overtaken*: a later request has begun and ended beside it, and that is rare for others on its route.
 2. Its sender has more of the longest requests than chance explains. If a service slows down for everybody, the longest
    requests are spread over the customers as the short ones were.
 
@@ -101,7 +101,7 @@ def find_occupants(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[
     longest = sorted(long, key=attrgetter("seconds"), reverse=True)
     overdue_s = LONG_FACTOR * fmean(span.seconds for span in usual)
     overtaken = find_overtaken(longest, (span for span in ended if span.seconds <= long_s), overdue_s)
-    occupants = {(span.group or span.customer, span.route) for span in overtaken if span.route not in usual_routes}
+    occupants = _on_other_routes(overtaken, usual_routes)
 
     longest = [span for span in longest if span.occupant_in(occupants) is None]
     overtaken = find_overtaken(longest, ended, overdue_s)
@@ -109,8 +109,11 @@ def find_occupants(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[
     occupants |= _with_groups(partial(_surprising, longest, usual))
 
     crowd = _surprising(longest, usual, attrgetter("route"))
-    crowd = [span for span in crowd if span.route not in usual_routes and span.occupant_in(occupants) is None]
-    return occupants | {(span.group or span.customer, span.route) for span in crowd}
+    return occupants | _on_other_routes((span for span in crowd if not span.occupant_in(occupants)), usual_routes)
+
+
+def _on_other_routes(spans: Iterable[Span], usual_routes: Collection[str]) -> set[Occupant]:
+    return {(span.group or span.customer, span.route) for span in spans if span.route not in usual_routes}
 
 
 def find_overtaken(long: Iterable[Span], ended: Iterable[Span], overdue_s: float) -> list[Span]:
@@ -164,6 +167,7 @@ def _surprising(longest: Sequence[Span], usual: Sequence[Span], name_of: _NameOf
     usual_s: dict[str, float] = defaultdict(float)
     for span in usual:
         usual_s[name_of(span)] += span.seconds
+    usual_counts = Counter(map(name_of, usual))
     total_s = sum(usual_s.values()) or 1.0
 
     counts: Counter[str] = Counter()
@@ -172,7 +176,7 @@ def _surprising(longest: Sequence[Span], usual: Sequence[Span], name_of: _NameOf
         name = name_of(span)
         counts[name] += 1
         # The usual share is itself measured, so it is taken to be a little higher.
-        share = usual_s[name] / total_s + max(_MIN_SHARE, 0.5 / max(1, len(usual)))
+        share = max(usual_s[name] / total_s, usual_counts[name] / len(usual)) + max(_MIN_SHARE, 0.5 / len(usual))
         surprise = _surprise(counts[name], number, share)
         if name and counts[name] >= _MIN_REQUESTS and surprise >= _MIN_SURPRISE + log(number / counts[name]):
             best[name] = max((surprise, number), best.get(name, (0.0, 0)))

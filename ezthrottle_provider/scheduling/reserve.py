@@ -23,7 +23,7 @@ RECENT_S: Final = 10.0
 # Behind shorter requests, a turn comes soon enough.
 _MIN_LONG_S: Final = 0.5
 # The square-root staffing rule: a load of n places gets n + this × sqrt(n).
-_SAFETY: Final = 1.5
+_SAFETY: Final = 1.25
 
 
 class Reserve(NamedTuple):
@@ -57,14 +57,17 @@ def find_reserve(
     # The long requests of others do not leave room either.
     taken = sum(span.is_running and not span.occupant_in(occupants) for span in long)
     long = [span for span in long if span.occupant_in(occupants)]
-    heavy = _heavy_owners(long, occupants)
+    load = per_s * _seconds_of_others(now, ended, _heavy_owners(long, occupants), long_s)
+    if not load:
+        return None
+    return Reserve(frozenset(occupants), max(1, places - places_for(load, places) - taken), long)
+
+
+def _seconds_of_others(now: float, ended: Sequence[Span], heavy: set[str], long_s: float) -> float:
+    """Return the time in other customers' short requests, for each request that has ended lately."""
     recent = [span for span in ended if span.ended_at > now - PRESENCE_S]
     others = [span for span in recent if span.seconds <= long_s and heavy.isdisjoint((span.customer, span.group))]
-    if not others:
-        return None
-
-    load = per_s * sum(span.seconds for span in others) / len(recent)
-    return Reserve(frozenset(occupants), max(1, places - places_for(load, places) - taken), long)
+    return sum(span.seconds for span in others) / max(1, len(recent))
 
 
 def places_for(load: float, places: int) -> int:

@@ -93,6 +93,10 @@ class UsualLatencies:
         usual = self._routes.get(route)
         return usual is not None and usual.samples >= _MIN_SAMPLES
 
+    def seconds_of(self, route: str) -> float:
+        usual = self._routes.get(route)
+        return 0.0 if usual is None else exp(usual.mean)
+
     def testimony_of(self, now: float, span: Span, offset: float) -> _Testimony | None:
         usual = self._routes.get(span.route)
         if usual is None or usual.samples < _MIN_SAMPLES:
@@ -117,6 +121,10 @@ class Witnesses:
     def since(self, moment: float) -> Witnesses:
         spans = [span for span in self.spans if span.began_at >= moment]
         return Witnesses(self._now, spans, self._usual, self._offset)
+
+    def worked_from(self, span: Span) -> float:
+        """Estimate when a witness that has ended got its place."""
+        return span.ended_at - self._usual.seconds_of(span.route)
 
     def are_harmed(self) -> bool:
         return self._first_clear(_HARM).at_least > _HARM

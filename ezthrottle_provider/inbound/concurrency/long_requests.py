@@ -16,7 +16,7 @@ from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_path
 from ezthrottle_provider.monitor.formatting import describe_occupations
-from ezthrottle_provider.scheduling import UNENFORCED_POOL
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
 from ezthrottle_provider.scheduling.occupancy import Occupancy, Occupation
 
 from .gate import Gate
@@ -25,6 +25,7 @@ from .worker_reserve import WorkerReserve
 _REPORT_EVERY_S: Final = 60.0
 # Another occupant is reported sooner.
 _MIN_REPORT_GAP_S: Final = 5.0
+_MAX_BLAMED: Final = 3
 _NO_TABLE: Final = (
     "the workers cannot share a table of their requests ({}), so one customer's long requests can take them all: set "
     "state_dir to a writable folder"
@@ -35,10 +36,17 @@ class LongRequests:
     """``name_of`` returns the ``Customer.name`` of an account, and ``warn`` takes the id and the text of a warning."""
 
     def __init__(
-        self, gate: Gate, hosting: Hosting, *, name_of: Callable[[str], str], warn: Callable[[str, str], None]
+        self,
+        gate: Gate,
+        hosting: Hosting,
+        *,
+        current_caller: Callable[[Caller, str], Caller],
+        name_of: Callable[[str], str],
+        warn: Callable[[str, str], None],
     ) -> None:
         self._gate = gate
         self._hosting = hosting
+        self._current_caller = current_caller
         self._name_of = name_of
         self._warn = warn
         self._by_pool: dict[str, Occupancy] = {}
@@ -76,6 +84,10 @@ class LongRequests:
         found = [one for occupancy in tuple(self._by_pool.values()) for one in occupancy.occupations()]
         if self._workers is not None:
             found += self._workers.occupations(now)
+        # If many customers have one long request each, that is evidence against the route.
+        if len({one.customer for one in found}) > _MAX_BLAMED and all(one.running == 1 for one in found):
+            return []
+
         found.sort(key=lambda one: -one.running)
         return [one._replace(name=self._name_of(one.customer)) for one in found]
 
@@ -102,10 +114,10 @@ class LongRequests:
             is_watched = pool.servers is None and name != UNENFORCED_POOL and threads > 1
             if config.reserve and is_watched:
                 if name not in self._by_pool:
-                    self._by_pool[name] = Occupancy(pool, now)
+                    self._by_pool[name] = Occupancy(pool, now, self._current_caller)
                 self._by_pool[name].update(now, threads=threads, may_shed=config.shed_floods)
             elif self._by_pool.pop(name, None) is not None:
-                pool.set_occupants(frozenset(), (), ())
+                pool.set_occupants(frozenset(), (), {})
 
         for pool in held_back:
             scheduler.parking.unpark_occupants(pool)

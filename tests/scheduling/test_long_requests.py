@@ -1,0 +1,131 @@
+"""One customer's long requests beside quiet customers, on a simulated service with eight places."""
+
+import pytest
+
+from ezthrottle_provider import Customer
+from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, uniform
+
+SERVERS = {
+    "hidden pool": ({}, {}),
+    "hidden pool behind threads": ({"threads": 32}, {}),
+    "as many threads": ({"threads": 8}, {}),
+    "fixed limit": ({}, {"max_concurrent": 8}),
+    "fixed limit behind threads": ({"threads": 32}, {"max_concurrent": 8}),
+}
+SERVICE = Service(capacity=8, is_fifo=True)
+BEGINS_S, JUDGED_S, ENDS_S = 20.0, 38.0, 55.0
+
+
+def about(seconds):
+    return uniform(0.7 * seconds, 1.3 * seconds)
+
+
+def quiet(until_s=ENDS_S):
+    customers = [f"quiet {number}" for number in range(6)]
+    return Arrivals(customers=customers, per_s=8, work_s=about(0.05), path="/items", until_s=until_s)
+
+
+def exports(culprits=("noisy",)):
+    same = {"work_s": about(3.0), "path": "/export", "since_s": BEGINS_S, "until_s": ENDS_S, "rejected_s": 0.5}
+    return [ClosedLoop(customer=name, number=12 // len(culprits), **same) for name in culprits]
+
+
+def stuck(culprits=("noisy",)):
+    same = {"customers": culprits, "per_s": 2, "path": "/items"}
+    return [
+        Arrivals(work_s=about(0.05), until_s=BEGINS_S, **same),
+        Arrivals(work_s=about(8.0), since_s=BEGINS_S, until_s=ENDS_S, **same),
+    ]
+
+
+def customer_of(key):
+    return Customer(key, name=key.upper(), tier="free" if key.startswith("free") else "")
+
+
+def run(traffic, server="hidden pool", *, until_s=ENDS_S + 20, changes=None, **options):
+    process, limit = SERVERS[server]
+    queue = {"resolve": customer_of, "tiers": {"free": {"shared_queue": True}}, **limit, **options}
+    simulation = Simulation(SERVICE, traffic, queue=queue, changes=changes, **process)
+    simulation.run(until_s)
+    return simulation
+
+
+def of_quiet(simulation, since_s=0.0):
+    return Summary.of([one for one in simulation.select(since_s=since_s) if one.sent.customer.startswith("quiet")])
+
+
+@pytest.mark.parametrize("incident", [exports, stuck])
+@pytest.mark.parametrize("server", SERVERS)
+def test_quiet_customers_stay_quick_and_the_service_stays_busy(server, incident):
+    simulation = run([quiet(), *incident()], server)
+    assert of_quiet(simulation, JUDGED_S).p95_s < 0.25
+    assert {} == of_quiet(simulation).rejected
+    assert simulation.useful_s(JUDGED_S, ENDS_S) > 0.5 * SERVICE.capacity * (ENDS_S - JUDGED_S)
+
+
+@pytest.mark.parametrize("incident", [exports, stuck])
+@pytest.mark.parametrize("server", SERVERS)
+def test_control_without_the_reserve_they_wait(server, incident):
+    assert of_quiet(run([quiet(), *incident()], server, reserve=False), JUDGED_S).p95_s > 0.5
+
+
+@pytest.mark.parametrize("incident", [exports, stuck])
+@pytest.mark.parametrize("server", ["hidden pool", "fixed limit"])
+@pytest.mark.parametrize(("pattern", "number"), [("noisy {}", 3), ("free {}", 12), ("10.0.{}.1", 12)])
+def test_several_culprits_a_shared_queue_and_a_crowd_are_held_together(pattern, number, server, incident):
+    simulation = run([quiet(), *incident([pattern.format(one) for one in range(number)])], server)
+    assert of_quiet(simulation, JUDGED_S).p95_s < 0.25
+    assert {} == of_quiet(simulation).rejected
+
+
+@pytest.mark.parametrize("server", ["hidden pool", "fixed limit"])
+def test_a_customer_who_always_exports_a_little_is_held_when_it_takes_everything(server):
+    usual = ClosedLoop(customer="noisy", number=1, work_s=about(3.0), path="/export", until_s=ENDS_S)
+    assert of_quiet(run([quiet(), usual, *exports()], server), JUDGED_S).p95_s < 0.25
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_a_lone_customer_gets_everything(server):
+    own = Arrivals(customers=["noisy"], per_s=4, work_s=about(0.05), path="/items", until_s=ENDS_S)
+    ours, without = (run([own, *exports()], server, reserve=reserve) for reserve in (True, False))
+    assert ours.useful_s() >= 0.99 * without.useful_s()
+    assert "fair_share" not in Summary.of(ours.requests).rejected
+
+
+@pytest.mark.parametrize("server", ["hidden pool", "as many threads"])
+def test_the_culprits_short_requests_pass(server):
+    polls = Arrivals(customers=["noisy"], per_s=1, work_s=about(0.01), path="/status", until_s=ENDS_S)
+    simulation = run([quiet(), polls, *exports()], server)
+    assert Summary.of(simulation.select(path="/status", since_s=JUDGED_S)).p95_s < 0.25
+
+
+def test_long_polls_are_neither_held_nor_blamed_when_the_service_slows_down(caplog):
+    polls = ClosedLoop(customer="listener", number=12, away_s=about(6.0), path="/poll", since_s=10.0, until_s=ENDS_S)
+    simulation = run([quiet(), polls], changes={30.0: Service(capacity=8, is_fifo=True, speed=0.2)})
+    assert {0.0} == {one.began_s - one.sent.at_s for one in simulation.select(path="/poll", since_s=BEGINS_S)}
+    assert "W049" not in caplog.text
+
+
+def test_a_cap_that_does_not_help_is_lifted():
+    polls = ClosedLoop(customer="listener", number=12, away_s=about(3.0), path="/poll", since_s=BEGINS_S)
+    simulation = run([quiet(200), polls], changes={BEGINS_S: Service(capacity=8, speed=0.2)}, until_s=200)
+
+    def is_held(since_s, until_s):
+        return any(
+            one.began_s != one.sent.at_s for one in simulation.select(path="/poll", since_s=since_s, until_s=until_s)
+        )
+
+    assert (True, False) == (is_held(25, 35), is_held(120, 190))
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_the_culprit_is_named_while_it_lasts(server, caplog):
+    simulation = run([quiet(200), *exports()], server, until_s=30.0)
+    [warning] = [line for line in caplog.messages if "W049" in line]
+    assert "NOISY occupies the service with long requests to GET /export" in warning
+
+    [provider] = simulation.providers
+    simulation.run(ENDS_S + 15)
+    assert [] == provider.long_requests.occupations(provider.gate.clock())
+    simulation.run(ENDS_S + 60)
+    assert () == provider.gate.scheduler.pools["default"].bulkheads
