@@ -16,7 +16,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import nsmallest
-from itertools import islice
+from itertools import islice, pairwise
 from math import inf
 from operator import attrgetter
 from statistics import fmean
@@ -57,6 +57,18 @@ class _RouteRecord:
     harmless: int = 0
     harmless_at: float = -inf
     acquitted_until: float = -inf  # after a futile cap
+
+
+def _came_at(now: float, long: Iterable[Span]) -> float:
+    """Return when long requests first ran side by side, since one at a time makes nobody an occupant."""
+    ordered = sorted(long, key=attrgetter("began_at"))
+    overlaps = (later.began_at for earlier, later in pairwise(ordered) if later.began_at < earlier.ended_at)
+    return next(overlaps, ordered[0].began_at if ordered else now)
+
+
+def _grew_at(starts: Sequence[float], harmless: int, records: Iterable[_RouteRecord]) -> float:
+    """Return when the first request beyond the harmless ones began. ``starts`` are those of the running ones."""
+    return starts[harmless] if harmless else min(record.came_at for record in records)
 
 
 class _Lengths(dict[str, float]):
@@ -181,7 +193,7 @@ class HiddenPlaces:
         self._records = {route: one for route, one in self._records.items() if now - one.seen_at < PRESENCE_S}
         for (_, route), own in by_occupant.items():
             if route not in self._records:
-                came_at = min((span.began_at for span in own if lengths.is_long(span)), default=now)
+                came_at = _came_at(now, filter(lengths.is_long, own))
                 # A new route may be one of the slower ordinary ones.
                 short_s = lengths.get(route, 2.0 * lengths.default_s)
                 before = Witnesses(now, [span for span in bystanders if span.ended_at <= came_at], self._latencies)
@@ -265,7 +277,7 @@ class HiddenPlaces:
         long_s = max(MIN_LONG_S, *(lengths[route] for route in routes))
         harmless = sum(record.harmless for record in records)
         middle = starts[len(starts) // 2]
-        is_burst = not harmless and middle - min(record.came_at for record in records) < long_s
+        is_burst = len(starts) > _CLEAR_GROWTH * harmless and middle - _grew_at(starts, harmless, records) < long_s
         first = nsmallest(_FIRST_WITNESSES, witnesses.since(middle).spans, key=attrgetter("began_at"))
         came_with_harm = is_burst and not self._witnesses(now, first).are_quick()
         self.cap = OccupantCap(

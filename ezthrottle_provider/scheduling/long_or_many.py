@@ -18,6 +18,7 @@ _MIN_SUCCESSORS: Final = 4
 _MAX_SUCCESSORS: Final = 10
 # Even where latencies vary widely, hardly any request takes this many times as long as the longest of its successors.
 _OUTSTANDING: Final = 3.0
+_MOST: Final = 0.75
 _SLOWEST: Final = 0.9  # a quantile
 _MIN_SHORT_REQUESTS: Final = 4
 
@@ -36,11 +37,18 @@ def stand_out(own: Sequence[Span], others: Sequence[Span], short_s: float) -> bo
         successors = others[first : min(last, first + _MAX_SUCCESSORS)]
         if span.began_at < since or len(successors) < _MIN_SUCCESSORS:
             continue
-        if span.seconds > max(short_s, _OUTSTANDING * max(one.seconds for one in successors)):
+        if span.seconds > max(short_s, _OUTSTANDING * _longest_s(successors, span.route)):
             outstanding.append(span.seconds)
         elif not span.is_running:
             ordinary_s += span.seconds
     return len(outstanding) > 1 and sum(outstanding) > ordinary_s
+
+
+def _longest_s(successors: Sequence[Span], route: str) -> float:
+    """The few that still run on the sender's route may be another culprit's, and must not hide this one."""
+    rest = [span for span in successors if not span.is_running or span.route != route]
+    are_few = len(rest) >= max(_MIN_SUCCESSORS, _MOST * len(successors))
+    return max(span.seconds for span in (rest if are_few else successors))
 
 
 def outlast_all(own: Sequence[Span], others: Sequence[Span], short_s: float) -> bool:
