@@ -6,6 +6,7 @@ A request cannot wait in such a worker. So an occupant's is rejected if it would
 from __future__ import annotations
 
 import threading
+from functools import lru_cache
 from math import inf
 from typing import Final
 
@@ -18,6 +19,7 @@ from ezthrottle_provider.scheduling.reserve import LONG_WAIT_S, PRESENCE_S, RECE
 _UPDATE_EVERY_S: Final = 0.25
 
 
+@lru_cache(maxsize=1024)
 def names_of(caller: Caller, route: str) -> bytes:
     customer, group = owners_of(caller)
     # Without a secret, each worker has another hash of one key.
@@ -37,6 +39,7 @@ class WorkerReserve:
         self._reserve: Reserve | None = None
         self._updated_at = -inf
         self._watches_until = -inf
+        self._all_short_until = -inf  # no running request can be long before this
 
     def note_long_wait(self, now: float) -> None:
         self.table.note_blocked(now)
@@ -48,6 +51,9 @@ class WorkerReserve:
 
     def wait_s(self, now: float, names: bytes) -> float:
         """Return 0 if a request may run, or else the seconds after which there may be room for it."""
+        if self._watches_until < now <= self._all_short_until:
+            return 0.0
+
         reserve = self._current(now)
         if reserve is None:
             return 0.0
@@ -70,7 +76,8 @@ class WorkerReserve:
         return found if 2 * sum(one.running for one in found) >= reserve.cap else []
 
     def _current(self, now: float) -> Reserve | None:
-        if now > self._watches_until and self.table.longest_s(now) <= LONG_WAIT_S:
+        self._all_short_until = now - self.table.longest_s(now) + LONG_WAIT_S
+        if self._watches_until < now <= self._all_short_until:
             return None
         with self._lock:
             if now - self._updated_at >= _UPDATE_EVERY_S:

@@ -52,7 +52,6 @@ def table_path(state_dir: str, app: str) -> Path:
     return own_state_file(state_dir, f"{place:08x}-{master}", _SUFFIX)
 
 
-@lru_cache(maxsize=1024)
 def pack_names(customer: str, group: str, route: str) -> bytes:
     """Return the names of a request as a row has them. A long one is cut, and ends with a checksum of the whole."""
     fields = []
