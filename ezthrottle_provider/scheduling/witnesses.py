@@ -67,6 +67,7 @@ class _Testimony(NamedTuple):
     route: str
     deviation: float
     variance: float
+    is_running: bool
 
 
 class UsualLatencies:
@@ -104,9 +105,8 @@ class UsualLatencies:
         # Of younger requests, only the quick ones have ended.
         if now - span.began_at <= 2.0 * exp(usual.mean + offset):
             return None
-        return _Testimony(
-            span.began_at, span.route, usual.deviation_of(span, offset), max(_MIN_VARIANCE, usual.variance)
-        )
+        variance = max(_MIN_VARIANCE, usual.variance)
+        return _Testimony(span.began_at, span.route, usual.deviation_of(span, offset), variance, span.is_running)
 
 
 class Witnesses:
@@ -151,15 +151,27 @@ class Witnesses:
         latest = sorted(self.spans, key=attrgetter("began_at"), reverse=True)
         found = (self._usual.testimony_of(self._now, span, self._offset) for span in latest)
         testimonies = list(islice(filter(None, found), max(_WINDOWS)))
-        return [_worst_delay(testimonies[:size]) for size in _WINDOWS]
+        stalled = _stalled_routes(testimonies)
+        return [_worst_delay(testimonies[:size], stalled) for size in _WINDOWS]
 
 
-def _worst_delay(testimonies: Sequence[_Testimony]) -> _Delay:
+def _stalled_routes(testimonies: Sequence[_Testimony]) -> list[list[_Testimony]]:
+    """Return the latest witnesses of each route on which they all still run. Newer ones elsewhere outdate none."""
+    size = min(_WINDOWS)
+    latest = (route[:size] for route in _by_route(testimonies) if len(route) >= size)
+    return [route for route in latest if all(one.is_running for one in route)]
+
+
+def _worst_delay(testimonies: Sequence[_Testimony], stalled: Sequence[Sequence[_Testimony]]) -> _Delay:
     """Routes that need nothing of what the occupants hold must not hide the delay of those that do."""
+    return max(map(_mean_delay, (testimonies, *_by_route(testimonies), *stalled)), key=attrgetter("at_least"))
+
+
+def _by_route(testimonies: Sequence[_Testimony]) -> list[list[_Testimony]]:
     by_route = defaultdict(list)
     for testimony in testimonies:
         by_route[testimony.route].append(testimony)
-    return max(map(_mean_delay, (testimonies, *by_route.values())), key=attrgetter("at_least"))
+    return list(by_route.values())
 
 
 def _mean_delay(testimonies: Sequence[_Testimony]) -> _Delay:

@@ -129,3 +129,9 @@ def test_the_culprit_is_named_while_it_lasts(server, caplog):
     assert [] == provider.long_requests.occupations(provider.gate.clock())
     simulation.run(ENDS_S + 60)
     assert () == provider.gate.scheduler.pools["default"].bulkheads
+
+
+@pytest.mark.parametrize("incident", [exports, stuck])
+def test_a_busy_route_that_needs_no_place_does_not_hide_the_harm(incident):
+    cached = Arrivals(customers=["reader"], per_s=20, away_s=about(0.02), path="/cached", until_s=ENDS_S)
+    assert of_quiet(run([quiet(), cached, *incident()]), JUDGED_S).p95_s < 0.25

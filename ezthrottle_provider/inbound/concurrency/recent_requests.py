@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final
 
 from ezthrottle_provider.scheduling import Pool
-from ezthrottle_provider.scheduling.occupants import Span, is_among
+from ezthrottle_provider.scheduling.occupants import Span
 from ezthrottle_provider.scheduling.reserve import PRESENCE_S
 from ezthrottle_provider.scheduling.witnesses import UsualLatencies, Witnesses
 
@@ -72,8 +72,8 @@ def _running_in(now: float, pool: Pool) -> Iterator[Span]:
     # The fast path changes its requests without the lock, so they are copied in one step.
     for ticket in (*tuple(pool.fast_running)[:_MAX_RUNNING], *islice(pool.running, _MAX_RUNNING)):
         route = ticket.request_class.route
-        # An occupant's requests are long for a reason of their own.
-        if not is_among(pool.occupants, ticket.caller, route):
+        # Requests that hold others up are no witnesses. Any other long one may wait for what the tasks hold.
+        if not pool.bulkheads_of(ticket):
             seconds = max(0.0, now - ticket.granted_at)
             yield Span(ticket.caller.account, "", route, ticket.granted_at, seconds, is_running=True)
 
