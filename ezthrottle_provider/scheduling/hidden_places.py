@@ -35,6 +35,9 @@ _WARM_UP_S: Final = 5.0
 _USUAL_REQUESTS: Final = 192
 _MAX_IDLE_OCCUPANTS: Final = 500
 _MAX_LEVELS: Final = 64  # updates for which the occupants' running requests are remembered
+# A burst has this many requests, and half of them come within this time. Fewer coincide by chance.
+_MIN_BURST: Final = 4
+_BURST_S: Final = 0.5
 _FIRST_WITNESSES: Final = 8  # after a burst; they tell whether the harm came with it
 # A route is ordinary if it usually takes at most this many times as long as that of the median request.
 _ORDINARY_FACTOR: Final = 20.0
@@ -274,10 +277,10 @@ class HiddenPlaces:
             return
         routes = {route for _, route in suspects}
         records = [self._records[route] for route in routes]
-        long_s = max(MIN_LONG_S, *(lengths[route] for route in routes))
         harmless = sum(record.harmless for record in records)
         middle = starts[len(starts) // 2]
-        is_burst = len(starts) > _CLEAR_GROWTH * harmless and middle - _grew_at(starts, harmless, records) < long_s
+        is_many = len(starts) >= _MIN_BURST + _CLEAR_GROWTH * harmless
+        is_burst = is_many and middle - _grew_at(starts, harmless, records) < _BURST_S
         first = nsmallest(_FIRST_WITNESSES, witnesses.since(middle).spans, key=attrgetter("began_at"))
         came_with_harm = is_burst and not self._witnesses(now, first).are_quick()
         self.cap = OccupantCap(
@@ -299,8 +302,9 @@ class HiddenPlaces:
     ) -> None:
         cap.update(now, own, self._witnesses(now, others))
         if cap.is_futile:
-            for _, route in suspects:
-                self._records[route].acquitted_until = now + PRESENCE_S
+            # The slowdown has another cause, and its victims would be the next suspects.
+            for record in self._records.values():
+                record.acquitted_until = now + PRESENCE_S
 
         is_unused = now - cap.used_at > PRESENCE_S or not suspects or not others
         # New suspects are a better explanation than those against whom nothing has been confirmed.
