@@ -3,13 +3,14 @@
 1. A request cannot be taken back, so the occupants first *drain* to the cap. If the witnesses recover sooner, the cap
    is what runs then.
 2. The cap rises by a step whenever the witnesses are quick, but only rarely to a number that has done harm.
-3. It falls while they are slow. It is *futile* if they do not recover even at its floor.
+3. It falls while they are slow. It is *futile* if even its floor brings them no relief.
 4. It is *disproved* if they are quick beside as many requests as ran when it began.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from heapq import nlargest
 from math import inf
 from operator import attrgetter
 from typing import Final
@@ -31,6 +32,15 @@ _PATIENCE_S: Final = 10.0
 _PATIENCE_IF_CONFIRMED_S: Final = 30.0
 # No witness ends for this long in an outage. Failovers and pauses of the garbage collector are shorter.
 _OUTAGE_S: Final = 5.0
+# Requests are relieved if the latest ones take at most this part of what they took before the cap.
+_RELIEVED: Final = 0.5
+_COMPARED_REQUESTS: Final = 4
+
+
+def _latest_s(spans: Sequence[Span]) -> float:
+    """Return the highest latency among the last requests that have ended, or 0 if none has."""
+    latest = nlargest(_COMPARED_REQUESTS, (span for span in spans if not span.is_running), key=attrgetter("ended_at"))
+    return max((span.seconds for span in latest), default=0.0)
 
 
 class OccupantCap:
@@ -57,6 +67,8 @@ class OccupantCap:
         self._is_stalled = True  # no witness has ended since the cap began
         # The least time that the running witnesses have occupied at the floor, and when.
         self._least_backlog = (inf, now)
+        # The latencies of the occupants and the witnesses when the occupants first were within the cap.
+        self._uncapped_s: tuple[float, float] | None = None
 
     def update(self, now: float, own: Sequence[Span], witnesses: Witnesses) -> None:
         """``own`` has the occupants' running requests, and those that have ended lately."""
@@ -73,6 +85,7 @@ class OccupantCap:
                 self.is_disproved = running >= self._first_running and not self.is_confirmed
             return
 
+        self._watch_relief(now, own, witnesses)
         latest = witnesses.since(self._judged_from)
         if latest.are_slow():
             self._lower(now, running, witnesses)
@@ -99,6 +112,17 @@ class OccupantCap:
             self._harmful = max(2, min(self._harmful, places + 1 - places_for(self._usual_load, places)))
         elif now - self._began_at > _OUTAGE_S:
             self.is_confirmed = True
+
+    def _watch_relief(self, now: float, own: Sequence[Span], witnesses: Witnesses) -> None:
+        """Even one request that computes delays others, so a cap can help without making them quick.
+
+        The occupants' own requests then get quicker too, unlike long polls beside a slowdown that fades by itself.
+        """
+        latest_s = (_latest_s(own), _latest_s(witnesses.spans))
+        if self._uncapped_s is None:
+            self._uncapped_s = latest_s
+        elif all(0.0 < after < _RELIEVED * before for after, before in zip(latest_s, self._uncapped_s, strict=True)):
+            self._least_backlog = (inf, now)
 
     def _lower(self, now: float, running: int, witnesses: Witnesses) -> None:
         if self._before_step:

@@ -135,3 +135,12 @@ def test_the_culprit_is_named_while_it_lasts(server, caplog):
 def test_a_busy_route_that_needs_no_place_does_not_hide_the_harm(incident):
     cached = Arrivals(customers=["reader"], per_s=20, away_s=about(0.02), path="/cached", until_s=ENDS_S)
     assert of_quiet(run([quiet(), cached, *incident()]), JUDGED_S).p95_s < 0.25
+
+
+def test_a_cap_that_helps_is_kept_although_one_request_still_delays_the_others():
+    customers = [f"quiet {number}" for number in range(3)]
+    small = Arrivals(customers=customers, per_s=2, work_s=about(0.05), path="/items", until_s=150)
+    lists = ClosedLoop(customer="noisy", number=8, work_s=about(0.7), path="/list", since_s=BEGINS_S, until_s=150)
+    simulation = Simulation(Service(capacity=1, is_fifo=False), [small, lists], queue={"resolve": customer_of})
+    simulation.run(170)
+    assert of_quiet(simulation, JUDGED_S).p95_s < 0.3
