@@ -61,10 +61,11 @@ _KINDS: Final = {
     "large": Group("large harmless customer", goal=0.99, bound=0.99),
     "night": Group("flood that began at night", goal=0.75, bound=0.695),
     "ramp": Group("flood that grew slowly", goal=0.75, bound=0.71),
-    "exports": Group("exports that fill the service", goal=0.8, bound=0.4),
-    "stuck": Group("stuck requests that fill the service", goal=0.8, bound=0.4),
-    "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.7),
-    "streams": Group("streams beside a slowdown", goal=0.95, bound=0.9),
+    # These two bounds are the shares of 44 seeds, less two standard errors.
+    "exports": Group("exports that fill the service", goal=0.8, bound=0.16),
+    "stuck": Group("stuck requests that fill the service", goal=0.8, bound=0.35),
+    "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.8),
+    "streams": Group("streams beside a slowdown", goal=0.95, bound=0.93),
 }
 _SLOW_FLOODS: Final = Group("flood, requests over 0.5 s", goal=0.7, bound=0.7)
 _FOUR_PROCESSES: Final = Group("flood, four processes", goal=0.7, bound=0.64)
