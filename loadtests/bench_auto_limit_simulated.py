@@ -18,7 +18,7 @@ A regression bound is a share that 200 seeds of its kind have reached, less two 
 seeds. The default of 22 seeds finds regressions, but meets or misses a goal partly by chance: its shares can be off by
 0.2. Judge the goals with 200 seeds, which take nine times as long.
 
-    python -m loadtests.bench_auto_limit_simulated [--quick] [--seeds 200]
+    python -m loadtests.bench_auto_limit_simulated [--quick] [--seeds 200] [--reserve off]
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from math import sqrt
 from typing import Any, Final, NamedTuple
@@ -79,6 +79,7 @@ class Plan:
     """How many seeds of each kind. The seeds go through the 11 conditions of a service in turn."""
 
     seeds: int
+    reserve: str = field(default="on", metadata={"choices": ["on", "off"], "help": "the rules for long requests"})
 
 
 FULL: Final = Plan(seeds=22)
@@ -96,10 +97,12 @@ class Outcome(NamedTuple):
 
 def measure(plan: Plan) -> Report:
     """Simulate the scenarios on all cores."""
-    report = Report("Random scenarios with nothing set", "Kind", "Scenarios", "Passed", max_noise=ANY_NOISE)
+    settings = "nothing set" if plan.reserve == "on" else "reserve = false"
+    report = Report(f"Random scenarios with {settings}", "Kind", "Scenarios", "Passed", max_noise=ANY_NOISE)
     seeds = range(FIRST_UNSEEN, FIRST_UNSEEN + plan.seeds)
+    queue = NOTHING_SET if plan.reserve == "on" else {**NOTHING_SET, "reserve": False}
     with ProcessPoolExecutor() as pool:
-        pending = {kind: pool.map(partial(_simulate, kind, NOTHING_SET), seeds) for kind in _KINDS}
+        pending = {kind: pool.map(partial(_simulate, kind, queue), seeds) for kind in _KINDS}
         controls = [one.has_passed for one in pool.map(partial(_simulate, "flood", None), seeds[:_CONTROL_SEEDS])]
         found = {kind: list(outcomes) for kind, outcomes in pending.items()}
 

@@ -71,7 +71,8 @@ def derive_template(path: str, pattern: str) -> str:
 def refine_template(template: str, pattern: str) -> str:
     """Return a framework's template, or the configured ``pattern`` if that singles out some of the template's paths."""
     if pattern:
-        routed, configured = PathSet(template), PathSet(pattern)
+        routed = PathSet(template)
+        configured = PathSet(pattern)
         if routed.covers(configured) and not configured.covers(routed):
             return pattern
 

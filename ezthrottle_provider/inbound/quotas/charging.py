@@ -484,9 +484,8 @@ def _holds_may_end_it(account: Transaction, exhausted: Iterable[Quota], presumpt
     """Return whether an address would have room without its holds, and these may well be customers' requests."""
     for quota in exhausted:
         window, counter = account.find_or_create(quota)
-        is_anonymous = presumption.credential in counter.failed_credentials and (
-            quota.route or not presumption.is_likely
-        )
+        has_failed = presumption.credential in counter.failed_credentials
+        is_anonymous = has_failed and (quota.route or not presumption.is_likely)
         if is_anonymous or not (quota.is_rolling or window.left(counter) > 0):
             return False
     return True
