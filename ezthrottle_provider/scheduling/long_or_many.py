@@ -1,60 +1,43 @@
 """Tells requests that are long by themselves from those that are slow because they are many, or because all are.
 
-The *successors* of a request are other customers' ordinary requests that began just after it, and so met the same load.
-Each function takes one sender's recent requests, and the seconds up to which such a request is short.
+Each function takes one sender's recent requests, and the seconds up to which such a request is short. It compares them
+with other customers' requests to the ordinary routes.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
 from .occupants import LONG_FACTOR, Span
+from .own_time import OwnTimes
 
-_MIN_SUCCESSORS: Final = 4
-_MAX_SUCCESSORS: Final = 10
-# Even where latencies vary widely, hardly any request takes this many times as long as the longest of its successors.
+# Even where latencies vary widely, few requests have this many times the own time of the others' slowest.
 _OUTSTANDING: Final = 3.0
-_MOST: Final = 0.75
+# So many outstanding requests are no chance. One that is twice as long counts twice, but no more than that.
+_MIN_OUTSTANDING: Final = 4
 _SLOWEST: Final = 0.9  # a quantile
+_MIN_BLOCKED: Final = 4
 _MIN_SHORT_REQUESTS: Final = 4
 
 
-def stand_out(own: Sequence[Span], others: Sequence[Span], short_s: float) -> bool:
-    """Return whether most of the sender's time goes into requests that far outlast their successors.
+def stand_out(own: Sequence[Span], others: OwnTimes, short_s: float) -> bool:
+    """Return whether most of the sender's requests have far more own time than the others' slowest."""
+    long = [span for span in own if span.seconds > short_s]
+    if len(long) < 2:
+        return False
 
-    ``others`` is in the order of their starts.
-    """
-    outstanding = []
-    ordinary_s = 0.0
-    since = min((span.began_at for span in own if span.seconds > short_s), default=0.0)
-    for span in own:
-        first = bisect_left(others, span.began_at, key=attrgetter("began_at"))
-        last = bisect_left(others, span.began_at + max(short_s, span.seconds / 2), key=attrgetter("began_at"))
-        successors = others[first : min(last, first + _MAX_SUCCESSORS)]
-        if span.began_at < since or len(successors) < _MIN_SUCCESSORS:
-            continue
-        if span.seconds > max(short_s, _OUTSTANDING * _longest_s(successors, span.route)):
-            outstanding.append(span.seconds)
-        elif not span.is_running:
-            ordinary_s += span.seconds
-    return len(outstanding) > 1 and sum(outstanding) > ordinary_s
+    since = min(span.began_at for span in long)
+    unusual_s = _OUTSTANDING * max(others.slowest_s(route, since) for route in {span.route for span in long})
+    outstanding_s = max(short_s, unusual_s)
+    recent = [span for span in own if span.began_at >= since]
+    outstanding = [seconds for seconds in map(others.own_s, recent) if seconds > outstanding_s]
+    ordinary = sum(not span.is_running and others.own_s(span) <= outstanding_s / 2 for span in recent)
 
-
-def _longest_s(successors: Sequence[Span], route: str) -> float:
-    """The few that still run on the sender's route may be another culprit's, and must not hide this one."""
-    rest = [span for span in successors if not span.is_running or span.route != route]
-    are_few = len(rest) >= max(_MIN_SUCCESSORS, _MOST * len(successors))
-    return max(span.seconds for span in (rest if are_few else successors))
-
-
-def outlast_all(own: Sequence[Span], others: Sequence[Span], short_s: float) -> bool:
-    """Return whether several of the sender's requests are longer than any other: a long wait hides the ratio."""
-    longest_s = max((span.seconds for span in others), default=0.0)
-    return sum(span.seconds > longest_s + short_s for span in own) > 1
+    evidence_s = sum(min(seconds, 2 * outstanding_s) for seconds in outstanding)
+    return len(outstanding) >= max(2, ordinary) and evidence_s >= _MIN_OUTSTANDING * unusual_s
 
 
 def block_others(own: Sequence[Span], others: Sequence[Span], short_s: float, usual_load: float) -> bool:
@@ -64,25 +47,36 @@ def block_others(own: Sequence[Span], others: Sequence[Span], short_s: float, us
         return False
     # The service can run at least its usual load, so as many short requests would have ended in this time.
     drain_s = len(running) * short_s / LONG_FACTOR / max(1.0, usual_load)
-    ended_s = sorted(span.seconds for span in others if not span.is_running) or [0.0]
-    slowest_s = ended_s[int(_SLOWEST * len(ended_s))]
-    if running[0].seconds < max(short_s + drain_s, 2.0 * slowest_s):
+    slowest_s = _slowest_s(others)
+    overdue_s = max(short_s + drain_s, 2.0 * slowest_s)
+    if running[0].seconds < overdue_s:
         return False
 
     # Whatever holds up requests that came earlier is not this sender.
-    middle_at = running[(len(running) - 1) // 2].began_at
-    if sum(span.is_running and span.began_at < middle_at for span in others) > len(running) / LONG_FACTOR:
+    middle = running[(len(running) - 1) // 2]
+    if sum(span.is_running and span.began_at < middle.began_at for span in others) > len(running) / LONG_FACTOR:
         return False
 
-    return _are_blocked([span for span in others if span.began_at > middle_at])
+    behind = [span for span in others if span.began_at > middle.began_at]
+    if behind:
+        return _are_blocked(behind, slowest_s)
+
+    # The sender may have all threads, so that no other request has come in. Then its own must stand still.
+    has_moved = any(not span.is_running and span.ended_at > middle.began_at + short_s for span in own)
+    return len(running) >= _MIN_BLOCKED and middle.seconds >= overdue_s and not has_moved
 
 
-def _are_blocked(behind: Sequence[Span]) -> bool:
+def _slowest_s(spans: Sequence[Span]) -> float:
+    ended_s = sorted(span.seconds for span in spans if not span.is_running)
+    return ended_s[int(_SLOWEST * len(ended_s))] if ended_s else 0.0
+
+
+def _are_blocked(behind: Sequence[Span], slowest_s: float) -> bool:
     """Each route is judged by itself, since some may need nothing of what the sender holds."""
-    waiting = Counter(span.route for span in behind if span.is_running)
+    overdue = Counter(span.route for span in behind if span.is_running and span.seconds > slowest_s)
     ended = Counter(span.route for span in behind if not span.is_running)
-    blocked = sum(count for route, count in waiting.items() if count > _OUTSTANDING * ended[route])
-    return blocked >= _MIN_SUCCESSORS
+    blocked = sum(count for route, count in overdue.items() if count > _OUTSTANDING * ended[route])
+    return blocked >= _MIN_BLOCKED
 
 
 def are_short(own: Sequence[Span], short_s: float) -> bool:

@@ -16,19 +16,22 @@ from typing import Final, NamedTuple
 from .bulkheads import Bulkhead
 from .callers import Caller
 from .flows import Ticket
-from .hidden_places import MIN_LONG_S, HiddenPlaces
+from .hidden_places import HiddenPlaces
+from .occupant_cap import OccupantCap
 from .occupants import Occupant, Span, account_of_owner, is_among, owners_of
 from .pools import Pool
 from .reserve import PRESENCE_S, RECENT_S, find_reserve, would_block
+from .stalled_routes import StalledRoutes
+from .usual_traffic import MIN_LONG_S, UsualTraffic
 
 _MIN_INTERVAL_S: Final = 0.1
 _HISTORY: Final = 256  # ended requests
 _NEW_PER_UPDATE: Final = 8
 _MAX_RUNNING: Final = 250  # of the oldest running requests, and as many of the newest
 # Occupants may wait until they have this part of the threads.
-_OCCUPANTS_THREADS: Final = 0.75
+_OCCUPANTS_THREADS: Final = 0.5
 # After occupants are back within their cap, the others' backlog is still their doing for this long.
-_AFTERMATH_S: Final = 3.0
+_AFTERMATH_S: Final = 10.0
 
 
 class Occupation(NamedTuple):
@@ -64,7 +67,9 @@ class Occupancy:
         self._current_caller = current_caller
         self._occupations: Sequence[Occupation] = ()
         self._pool = pool
-        self._hidden = HiddenPlaces()
+        usual = UsualTraffic()
+        self._hidden = HiddenPlaces(usual)
+        self._stalled = StalledRoutes(usual)
         self._history: deque[Span] = deque(maxlen=_HISTORY)
         self._updated_at = now
         self._ended = pool.ended
@@ -91,21 +96,40 @@ class Occupancy:
         oldest = (*tuple(pool.fast_running)[:1], *islice(pool.running, 1))
         has_long = any(now - ticket.granted_at > MIN_LONG_S for ticket in oldest)
         if not (has_long or pool.occupants or pool.bulkheads):
-            self._hidden.learn(new)
+            self._hidden.note_calm(now, new)
+            self._spare_routes()
             return
 
         by_ticket = self._sample_running(now)
         running = list(by_ticket.values())
-        is_surge = pool.adaptive is not None and pool.adaptive.is_limited
-        self._hidden.update(now, running, self._history, new, is_surge=is_surge)
+        self._update_hidden(now, running, new)
 
         spans = [*running, *self._history]
         hidden = self._hidden_bulkhead(now, spans, threads)
         counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
-        pool.set_occupants(self._hidden.occupants, tuple(filter(None, (hidden, counted))), by_ticket)
-        if any(len(one.running) > one.cap for one in pool.bulkheads):
+        stalled = self._stalled_bulkhead(now, spans, threads)
+        pool.set_occupants(self._hidden.occupants, tuple(filter(None, (hidden, counted, stalled))), by_ticket)
+        self._spare_routes()
+        if self._cap_in_outage() or any(one.may_reject and len(one.running) > one.cap for one in pool.bulkheads):
             pool.spare_others(now + _AFTERMATH_S)
         self._occupations = _blame(now, spans, pool.bulkheads)
+
+    def _update_hidden(self, now: float, running: Sequence[Span], new: Sequence[Span]) -> None:
+        adaptive = self._pool.adaptive
+        had_cap = self._hidden.cap is not None
+        self._hidden.update(now, running, self._history, new, is_limited=adaptive is not None and adaptive.is_limited)
+        # The adaptive limit may have taken the first long requests for a flood, and would now hold back only victims.
+        if adaptive is not None and self._hidden.cap is not None and not had_cap:
+            adaptive.remove_window()
+
+    def _spare_routes(self) -> None:
+        if self._pool.adaptive is not None:
+            self._pool.adaptive.loads.spare(self._hidden.innocent_routes | self._stalled.names)
+
+    def _cap_in_outage(self) -> OccupantCap | None:
+        """Return the hidden cap, while its occupants are known to hold the others up."""
+        cap = self._hidden.cap
+        return cap if cap is not None and cap.is_confirmed and cap.is_outage else None
 
     def _sample_running(self, now: float) -> dict[Ticket, Span]:
         pool = self._pool
@@ -156,6 +180,14 @@ class Occupancy:
             may_reject=cap.is_confirmed,
             request_s=_mean_s(now, spans, self._hidden.capped),
         )
+
+    def _stalled_bulkhead(self, now: float, spans: Sequence[Span], threads: float) -> Bulkhead | None:
+        cap = self._cap_in_outage()
+        # Threads bound what piles up in the app, and the rest waits in the server.
+        if cap is None or threads < inf:
+            self._stalled.clear()
+            return None
+        return self._stalled.update(now, spans, self._hidden.occupants, cap)
 
     def _counted_bulkhead(
         self, now: float, spans: Sequence[Span], threads: float, *, may_shed: bool

@@ -5,6 +5,8 @@
 2. The cap rises by a step whenever the witnesses are quick, but only rarely to a number that has done harm.
 3. It falls while they are slow. It is *futile* if even its floor brings them no relief.
 4. It is *disproved* if they are quick beside as many requests as ran when it began.
+5. One request may be too many, as where many workers share a small database. A confirmed cap then *pauses* at 0 after
+   each request, so that the witnesses are quick for most of the time.
 """
 
 from __future__ import annotations
@@ -28,6 +30,12 @@ _FLOOR: Final = 1 / 3
 _RETRY_S: Final = 30.0
 _MAX_RETRY_S: Final = 600.0
 _RETRY_REQUESTS: Final = 4.0
+_PAUSE_REQUESTS: Final = 2.0  # the length of a pause
+# The witnesses may become slow by coincidence after one step, but hardly after so many.
+_CONFIRMING_STEPS: Final = 2
+# The witnesses' own backlog may keep them slow for this long after a drain.
+_RECOVERY_S: Final = 10.0
+_BACKLOG_SHRINKS_S: Final = 2.0
 _PATIENCE_S: Final = 10.0
 _PATIENCE_IF_CONFIRMED_S: Final = 30.0
 # No witness ends for this long in an outage. Failovers and pauses of the garbage collector are shorter.
@@ -46,23 +54,30 @@ def _latest_s(spans: Sequence[Span]) -> float:
 class OccupantCap:
     """One period of capping. ``is_confirmed`` says that the occupants are known to be the cause."""
 
-    def __init__(self, now: float, *, running: int, harmless: int, usual_load: float, is_confirmed: bool) -> None:
+    def __init__(
+        self, now: float, *, running: int, harmless: int, usual_load: float, is_confirmed: bool, may_pause: bool
+    ) -> None:
         self._floor = max(1, int(_FLOOR * harmless))
         # The witnesses need room for their backlog too.
         self.size = self._floor if is_confirmed else max(1, harmless)
         self.is_confirmed = is_confirmed
         self.is_futile = False
         self.is_disproved = False
+        self.is_outage = True  # the occupants drain, or the witnesses have not recovered since
+        self.first_running = running
         self.used_at = now  # when the occupants last ran as many requests as they may
 
         self._began_at = now
-        self._first_running = running
+        self._exceeded_at = now
+        self._may_pause = may_pause
+        self._request_s = 0.0  # the longest of the occupants' latest requests
         self._usual_load = usual_load
         self._was_quick = False  # since the cap last fell
         self._harmful = running
         self._harmed_at = now
         self._retry_s = _RETRY_S
-        self._before_step = 0  # the size before a step that has not been judged yet
+        self._before_step: int | None = None  # the size before a step that has not been judged yet
+        self._failed_steps = 0
         self._judged_from = now  # only witnesses that have begun since then have met this size
         self._is_stalled = True  # no witness has ended since the cap began
         # The least time that the running witnesses have occupied at the floor, and when.
@@ -73,29 +88,37 @@ class OccupantCap:
     def update(self, now: float, own: Sequence[Span], witnesses: Witnesses) -> None:
         """``own`` has the occupants' running requests, and those that have ended lately."""
         running = sum(span.is_running for span in own)
+        self._request_s = max((span.seconds for span in own), default=self._request_s)
         if running >= self.size:
             self.used_at = now
         if self._is_stalled:
             self._watch_stall(now, own, witnesses)
 
         if running > self.size:
-            self._judged_from = now
+            self.is_outage = True
+            self._exceeded_at = self._judged_from = now
             if witnesses.since(self._harmed_at).are_quick():
                 self.size = running
-                self.is_disproved = running >= self._first_running and not self.is_confirmed
+                self.is_disproved = running >= self.first_running and not self.is_confirmed
             return
 
+        if now - self._exceeded_at >= _RECOVERY_S or witnesses.are_quick():
+            self.is_outage = False
         self._watch_relief(now, own, witnesses)
         latest = witnesses.since(self._judged_from)
         if latest.are_slow():
             self._lower(now, running, witnesses)
         elif latest.are_quick():
-            self._least_backlog = (inf, now)
-            self.is_disproved = running >= self._first_running and not self.is_confirmed
-            self._was_quick = True
-            is_far_below = 2 * self.size < self._harmful
-            if running == self.size and (is_far_below or len(latest.spans) >= _WITNESSES_PER_STEP):
-                self._raise(now, max(span.seconds for span in own))
+            self._note_quick(now, running, latest)
+
+    def _note_quick(self, now: float, running: int, latest: Witnesses) -> None:
+        self._least_backlog = (inf, now)
+        self.is_disproved = running >= self.first_running and not self.is_confirmed
+        self._was_quick = True
+        is_far_below = 2 * self.size < self._harmful
+        is_judged = is_far_below or len(latest.spans) >= _WITNESSES_PER_STEP
+        if running == self.size and is_judged and (latest.have_room() or not self.is_confirmed):
+            self._raise(now)
 
     def _watch_stall(self, now: float, own: Sequence[Span], witnesses: Witnesses) -> None:
         """The first witness to end has had the first free place. That tells how many there are at most."""
@@ -125,24 +148,37 @@ class OccupantCap:
             self._least_backlog = (inf, now)
 
     def _lower(self, now: float, running: int, witnesses: Witnesses) -> None:
-        if self._before_step:
-            if self.size == self._harmful:
-                # The same number has done harm for the third time.
-                self.is_confirmed |= self._retry_s > _RETRY_S
-                self._retry_s = min(2.0 * self._retry_s, _MAX_RETRY_S)
-            self._harmful = self.size
-            self.size = self._before_step
+        # Only a long delay is worth a pause.
+        is_held_up = witnesses.since(self._judged_from).are_held_up()
+        if self._before_step is not None and (self._before_step or is_held_up):
+            self._take_step_back(self._before_step)
         elif self.size > self._floor:
             if self._was_quick:
                 self._harmful = self.size
             self.size = max(self._floor, int(_KEPT * running))
         else:
             self._check_futility(now, witnesses)
-            return
+            if not (running and is_held_up and self._may_go_below_floor(now)):
+                return
+            self.size = int(_KEPT * self.size)
 
-        self._before_step = 0
+        self._before_step = None
         self._was_quick = False
         self._harmed_at = self._judged_from = now
+
+    def _take_step_back(self, size: int) -> None:
+        self._failed_steps += 1
+        if self._failed_steps >= _CONFIRMING_STEPS:
+            self.is_confirmed = True
+        if self.size == self._harmful:
+            self._retry_s = min(2.0 * self._retry_s, _MAX_RETRY_S)
+        self._harmful = self.size
+        self.size = size
+
+    def _may_go_below_floor(self, now: float) -> bool:
+        _, shrank_at = self._least_backlog
+        is_recovering = not self._was_quick and now - shrank_at <= _BACKLOG_SHRINKS_S
+        return self._may_pause and self.is_confirmed and not is_recovering
 
     def _check_futility(self, now: float, witnesses: Witnesses) -> None:
         """After an outage the witnesses are slow until their own backlog is gone, so see whether that shrinks."""
@@ -154,10 +190,11 @@ class OccupantCap:
         patience_s = _PATIENCE_IF_CONFIRMED_S if self.is_confirmed else _PATIENCE_S
         self.is_futile = now - least_at > patience_s + max(ages_s, default=0.0)
 
-    def _raise(self, now: float, request_s: float) -> None:
-        self._before_step = 0
-        is_retry_due = now - self._harmed_at > self._retry_s + _RETRY_REQUESTS * request_s
-        if self.size + 1 >= self._harmful and self.is_confirmed and not is_retry_due:
+    def _raise(self, now: float) -> None:
+        self._before_step = None
+        pause_s = _PAUSE_REQUESTS * self._request_s
+        retry_s = self._retry_s + _RETRY_REQUESTS * self._request_s if self.size else pause_s
+        if self.size + 1 >= self._harmful and self.is_confirmed and now - self._harmed_at <= retry_s:
             return
         if self.size >= self._harmful:
             self._harmful = 2 * self.size + 1

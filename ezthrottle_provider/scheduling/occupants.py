@@ -14,8 +14,8 @@ A shared queue, or all unverified callers, may be an occupant as one *group*, if
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate
 from math import inf, log
@@ -28,6 +28,9 @@ from .flood_evidence import UNVERIFIED
 
 LONG_FACTOR: Final = 4.0
 """A long request takes this many times as long as a typical one."""
+
+EVERYBODY: Final = "*"
+"""In the place of a customer, this stands for all requests to a route."""
 
 # One long request may be an outlier.
 _MIN_REQUESTS: Final = 2
@@ -74,12 +77,21 @@ def owners_of(caller: Caller) -> tuple[str, str]:
 
 def is_among(occupants: Collection[Occupant], caller: Caller, route: str) -> bool:
     customer, group = owners_of(caller)
-    return (customer, route) in occupants or (group, route) in occupants
+    return (customer, route) in occupants or (group, route) in occupants or (EVERYBODY, route) in occupants
 
 
 def account_of_owner(owner: str) -> str:
     """Return the name under which a customer or group of ``owners_of`` is shown."""
     return owner.partition(" ")[0] if owner.startswith("ip:") else owner
+
+
+def as_seen_at(at: float, spans: Iterable[Span]) -> Iterator[Span]:
+    """Yield the requests that had begun at an earlier moment, as they were then."""
+    for span in spans:
+        if span.ended_at <= at:
+            yield span
+        elif span.began_at <= at:
+            yield span._replace(seconds=at - span.began_at, is_running=True)
 
 
 def typical_s(ended: Iterable[Span]) -> float:
@@ -164,23 +176,32 @@ def _mostly_overtaken(overtaken: Sequence[Span], ended: Sequence[Span], long_s: 
 
 def _surprising(longest: Sequence[Span], usual: Sequence[Span], name_of: _NameOf) -> list[Span]:
     """Return the requests of those names that have too many among the n longest requests, for any n."""
-    usual_s: dict[str, float] = defaultdict(float)
-    for span in usual:
-        usual_s[name_of(span)] += span.seconds
-    usual_counts = Counter(map(name_of, usual))
-    total_s = sum(usual_s.values()) or 1.0
+    ranks = defaultdict(list)
+    for rank, span in enumerate(longest, 1):
+        ranks[name_of(span)].append(rank)
+    shares = _usual_shares(usual, name_of)
+    # The usual share is itself measured, so it is taken to be a little higher.
+    margin = max(_MIN_SHARE, 0.5 / len(usual))
 
-    counts: Counter[str] = Counter()
-    best: dict[str, tuple[float, int]] = {}  # the highest surprise, and its n
-    for number, span in enumerate(longest, 1):
-        name = name_of(span)
-        counts[name] += 1
-        # The usual share is itself measured, so it is taken to be a little higher.
-        share = max(usual_s[name] / total_s, usual_counts[name] / len(usual)) + max(_MIN_SHARE, 0.5 / len(usual))
-        surprise = _surprise(counts[name], number, share)
-        if name and counts[name] >= _MIN_REQUESTS and surprise >= _MIN_SURPRISE + log(number / counts[name]):
-            best[name] = max((surprise, number), best.get(name, (0.0, 0)))
-    return [span for position, span in enumerate(longest) if position < best.get(name_of(span), (0.0, 0))[1]]
+    found = []
+    for name, own in ranks.items():
+        share = shares.get(name, 0.0) + margin
+        tests = [(count, rank) for count, rank in enumerate(own, 1) if count >= _MIN_REQUESTS and count > share * rank]
+        results = [(_surprise(count, rank, share), count, rank) for count, rank in tests]
+        passed = [(value, count) for value, count, rank in results if value >= _MIN_SURPRISE + log(rank / count)]
+        if name and passed:
+            _, count = max(passed)
+            found += [longest[rank - 1] for rank in own[:count]]
+    return found
+
+
+def _usual_shares(usual: Sequence[Span], name_of: _NameOf) -> dict[str, float]:
+    """Return each name's share of the usual requests or of their time, whichever is larger."""
+    seconds = defaultdict(list)
+    for span in usual:
+        seconds[name_of(span)].append(span.seconds)
+    total_s = sum(map(sum, seconds.values())) or 1.0
+    return {name: max(sum(own) / total_s, len(own) / len(usual)) for name, own in seconds.items()}
 
 
 def _surprise(count: int, number: int, share: float) -> float:

@@ -24,6 +24,8 @@ RECENT_S: Final = 10.0
 _MIN_LONG_S: Final = 0.5
 # The square-root staffing rule: a load of n places gets n + this × sqrt(n).
 _SAFETY: Final = 1.25
+# Occupants with only this part of the places are not why the others lack them.
+_MIN_PLACES: Final = 1 / 3
 
 
 class Reserve(NamedTuple):
@@ -60,7 +62,8 @@ def find_reserve(
     load = per_s * _seconds_of_others(now, ended, _heavy_owners(long, occupants), long_s)
     if not load:
         return None
-    return Reserve(frozenset(occupants), max(1, places - places_for(load, places) - taken), long)
+    cap = max(1, int(_MIN_PLACES * places), places - places_for(load, places) - taken)
+    return Reserve(frozenset(occupants), cap, long)
 
 
 def _seconds_of_others(now: float, ended: Sequence[Span], heavy: set[str], long_s: float) -> float:

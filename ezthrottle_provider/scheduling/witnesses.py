@@ -19,6 +19,9 @@ from .occupants import Span
 # It takes more delay to set a cap than to keep one.
 _HARM: Final = log(1.8)
 _SLOW: Final = log(1.5)
+_HELD_UP: Final = log(4.5)
+# Where requests share a processor, this delay shows that it is fully used.
+_BUSY: Final = log(1.25)
 
 _MAX_ROUTES: Final = 1_000
 _MIN_SAMPLES: Final = 5
@@ -33,6 +36,9 @@ _MAX_DEVIATIONS: Final = 4.0
 _MIN_WITNESSES: Final = 3
 # The latest few witnesses show an outage at once, and more of them show a mild slowdown.
 _WINDOWS: Final = (4, 12, 48)
+# As each witness says only so much, a large slowdown is measured in several rounds.
+_ROUNDS: Final = 3
+_MAX_MARGIN: Final = log(2.7)
 
 
 class _Delay(NamedTuple):
@@ -40,11 +46,13 @@ class _Delay(NamedTuple):
 
     mean: float = 0.0
     error: float = inf
+    witnesses: int = 1
     since: float = inf  # when the first of its witnesses began
 
     @property
     def at_least(self) -> float:
-        return self.mean - 2.0 * self.error
+        # A few witnesses may all be cache misses, which a variance does not foresee.
+        return self.mean - (2.0 + 4.0 / self.witnesses) * self.error
 
     @property
     def at_most(self) -> float:
@@ -119,12 +127,17 @@ class Witnesses:
         self._offset = offset
 
     def since(self, moment: float) -> Witnesses:
-        spans = [span for span in self.spans if span.began_at >= moment]
+        return self.among([span for span in self.spans if span.began_at >= moment])
+
+    def among(self, spans: Sequence[Span]) -> Witnesses:
         return Witnesses(self._now, spans, self._usual, self._offset)
 
     def worked_from(self, span: Span) -> float:
         """Estimate when a witness that has ended got its place."""
         return span.ended_at - self._usual.seconds_of(span.route)
+
+    def are_held_up(self) -> bool:
+        return self._beyond(_HELD_UP - _SLOW).are_slow()
 
     def are_harmed(self) -> bool:
         return self._first_clear(_HARM).at_least > _HARM
@@ -135,12 +148,31 @@ class Witnesses:
     def are_quick(self) -> bool:
         return self._first_clear(_SLOW).at_most < _SLOW
 
+    def have_room(self) -> bool:
+        """Return whether quick witnesses seem to be not delayed at all."""
+        return self._first_clear(_SLOW).mean < _BUSY
+
     def quick_since(self) -> float:
         return self._first_clear(_SLOW).since
 
     def delay(self) -> float:
         """Return the delay that the latest witnesses have at least."""
         return max(delay.at_least for delay in self._delays[1:])
+
+    def slowdown(self) -> float:
+        """Return the delay that the witnesses have at most, if they are slower than usual; else 0."""
+        witnesses = self
+        for _ in range(_ROUNDS):
+            rest = max(delay.at_least for delay in witnesses._delays)
+            if rest <= 0.0:
+                break
+            witnesses = witnesses._beyond(rest)
+        if witnesses is self:
+            return 0.0
+        return witnesses._offset + min(_MAX_MARGIN, 2.0 * witnesses._delays[1].error)
+
+    def _beyond(self, delay: float) -> Witnesses:
+        return Witnesses(self._now, self.spans, self._usual, self._offset + delay)
 
     def _first_clear(self, threshold: float) -> _Delay:
         """The latest witnesses have the last word, since earlier ones may have met another load."""
@@ -179,4 +211,4 @@ def _mean_delay(testimonies: Sequence[_Testimony]) -> _Delay:
         return _Delay()
     weight = sum(1.0 / one.variance for one in testimonies)
     mean = sum(one.deviation / one.variance for one in testimonies) / weight
-    return _Delay(mean, 1.0 / sqrt(weight), testimonies[-1].began_at)
+    return _Delay(mean, 1.0 / sqrt(weight), len(testimonies), testimonies[-1].began_at)

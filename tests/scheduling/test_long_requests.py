@@ -3,7 +3,7 @@
 import pytest
 
 from ezthrottle_provider import Customer
-from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, uniform
+from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, constant, uniform
 
 SERVERS = {
     "hidden pool": ({}, {}),
@@ -144,3 +144,82 @@ def test_a_cap_that_helps_is_kept_although_one_request_still_delays_the_others()
     simulation = Simulation(Service(capacity=1, is_fifo=False), [small, lists], queue={"resolve": customer_of})
     simulation.run(170)
     assert of_quiet(simulation, JUDGED_S).p95_s < 0.3
+
+
+def long_exports(number=12, seconds=20.0):
+    return ClosedLoop(customer="noisy", number=number, work_s=about(seconds), path="/export", since_s=BEGINS_S)
+
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_victims_outwait_a_first_wave_that_is_longer_than_max_wait(server):
+    victims = of_quiet(run([quiet(90), long_exports()], server, until_s=120))
+    assert ({}, victims.total) == (victims.rejected, victims.served)
+
+
+def test_a_max_wait_that_was_set_holds_for_victims_too():
+    simulation = run([quiet(90), long_exports()], "fixed limit", until_s=120, max_wait=5)
+    assert of_quiet(simulation).rejected["max_wait"] > 20
+    assert 5.0 == pytest.approx(max(waited_s(one) for one in simulation.select(path="/items")), abs=0.3)
+
+
+def waited_s(request):
+    return (request.ended_s if request.began_s is None else request.began_s) - request.sent.at_s
+
+
+def test_victims_wait_for_a_minute_at_most():
+    simulation = run([quiet(40), long_exports(seconds=200)], "fixed limit", until_s=120)
+    assert 60.0 == pytest.approx(max(waited_s(one) for one in simulation.select(path="/items")), abs=1.0)
+
+
+def test_the_culprits_own_requests_get_no_more_time():
+    simulation = run([quiet(90), long_exports()], "fixed limit", until_s=120)
+    ended = [one for one in simulation.select(path="/export") if one.ended_s is not None]
+    assert 10.0 == pytest.approx(max(map(waited_s, ended)), abs=0.3)
+
+
+@pytest.mark.parametrize(("reserve", "expected"), [(True, range(300)), (False, range(1_000, 10_000))])
+def test_the_app_does_not_work_through_the_requests_of_clients_that_left_in_the_outage(reserve, expected):
+    customers = [f"quiet {number}" for number in range(6)]
+    busy = Arrivals(customers=customers, per_s=60, work_s=about(0.05), path="/items", timeout_s=constant(3.0))
+    simulation = run([busy, long_exports()], until_s=120, reserve=reserve)
+    assert of_quiet(simulation).late in expected
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("places", "per_s", "culprits", "stuck_s"), [(8, 20, 2, 1.2), (3, 4, 1, 2.3), (20, 5, 3, 4.0)])
+def test_an_outage_does_not_become_usual_before_its_cause_is_found(places, per_s, culprits, stuck_s, seed):
+    same = {"customers": [f"noisy {number}" for number in range(culprits)], "path": "/items"}
+    traffic = [
+        Arrivals(customers=["quiet 0", "quiet 1"], per_s=per_s, work_s=about(0.05), path="/items", until_s=70),
+        Arrivals(per_s=1.8 * places / stuck_s, work_s=about(0.05), until_s=BEGINS_S, **same),
+        Arrivals(per_s=1.8 * places / stuck_s, work_s=about(stuck_s), since_s=BEGINS_S, until_s=70, **same),
+    ]
+    simulation = Simulation(Service(capacity=places, is_fifo=True), traffic, queue={"resolve": customer_of}, seed=seed)
+    simulation.run(90)
+    assert of_quiet(simulation, 45).median_s < 0.1
+
+
+@pytest.mark.parametrize(("reserve", "expected"), [(True, True), (False, False)])
+def test_exports_take_pauses_where_one_for_each_worker_is_too_many(reserve, expected):
+    small = Arrivals(customers=["quiet 0", "quiet 1"], per_s=20, work_s=about(0.05), path="/items", until_s=150)
+    queue = {"resolve": customer_of, "reserve": reserve}
+    simulation = Simulation(Service(capacity=3, is_fifo=True), [small, long_exports(12, 2.0)], queue=queue, processes=4)
+    simulation.run(150)
+    assert expected == (of_quiet(simulation, 60).median_s < 0.2)
+    assert Summary.of(simulation.select(path="/export", since_s=60)).served > 20
+
+
+@pytest.mark.parametrize(("polls_from_s", "slow_from_s"), [(15.0, 40.0), (45.0, 30.0)], ids=["before", "after"])
+@pytest.mark.parametrize(("reserve", "expected"), [(True, False), (False, True)])
+def test_polls_a_little_longer_than_other_requests_are_no_flood_in_a_slowdown(
+    polls_from_s, slow_from_s, reserve, expected
+):
+    customers = [f"quiet {number}" for number in range(20)]
+    usual = Arrivals(customers=customers, per_s=12, work_s=about(1.0), path="/items", until_s=90)
+    polls = ClosedLoop(customer="listener", number=70, away_s=about(4.0), path="/poll", since_s=polls_from_s)
+    changes = {slow_from_s: Service(capacity=32, speed=0.45)}
+    queue = {"resolve": customer_of, "reserve": reserve}
+    simulation = Simulation(Service(capacity=32), [usual, polls], queue=queue, changes=changes)
+    simulation.run(90)
+    started = [one for one in simulation.select(path="/poll", since_s=60) if one.began_s is not None]
+    assert expected == (max(map(waited_s, started)) > 1.0)

@@ -6,12 +6,12 @@ It only reads what the pools record anyway, and a bounded part of that, so it ad
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Final
 
 from ezthrottle_provider.scheduling import Pool
-from ezthrottle_provider.scheduling.occupants import Span
+from ezthrottle_provider.scheduling.occupants import Span, as_seen_at
 from ezthrottle_provider.scheduling.reserve import PRESENCE_S
 from ezthrottle_provider.scheduling.witnesses import UsualLatencies, Witnesses
 
@@ -50,7 +50,8 @@ class RecentRequests:
     def witnesses(self, at: float, *, without: Collection[str]) -> Witnesses:
         """Return what the requests showed at some moment, without those of some accounts."""
         others = (span for span in (*self._running, *self._history) if span.customer not in without)
-        return Witnesses(at, list(_as_seen_at(at, others)), self._usual)
+        present = (span for span in others if span.ended_at > at - PRESENCE_S)
+        return Witnesses(at, list(as_seen_at(at, present)), self._usual)
 
     def _ended_in(self, pool: Pool) -> list[Span]:
         spans = []
@@ -76,11 +77,3 @@ def _running_in(now: float, pool: Pool) -> Iterator[Span]:
         if not pool.bulkheads_of(ticket):
             seconds = max(0.0, now - ticket.granted_at)
             yield Span(ticket.caller.account, "", route, ticket.granted_at, seconds, is_running=True)
-
-
-def _as_seen_at(at: float, spans: Iterable[Span]) -> Iterator[Span]:
-    for span in spans:
-        if span.began_at <= at < span.ended_at:
-            yield span._replace(seconds=at - span.began_at, is_running=True)
-        elif at - PRESENCE_S < span.ended_at <= at:
-            yield span

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from heapq import nlargest
 from math import inf, log, sqrt
@@ -10,6 +9,7 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Final
 
+from ezthrottle_provider.scheduling.harmless_level import HarmlessLevel
 from ezthrottle_provider.scheduling.occupant_cap import OccupantCap
 from ezthrottle_provider.scheduling.occupants import Span
 from ezthrottle_provider.scheduling.reserve import PRESENCE_S, RECENT_S
@@ -22,8 +22,6 @@ MIN_SUSPECT_TASKS: Final = 2
 _SETTLE_S: Final = 0.5
 _GROWTH_PER_S: Final = 0.1
 
-_MAX_LEVELS: Final = 64  # ticks for which the number of running tasks is remembered
-_HARMLESS_FOR_S: Final = 300.0
 _HARMLESS_DELAY: Final = log(1.5)
 # Suspects exceed what is harmless by this part of it, and by this many standard deviations of random arrivals.
 _SUSPECT_EXCESS: Final = 0.5
@@ -64,22 +62,19 @@ class MeasuredCap:
 class HiddenCap:
     """A cap on tasks that may hold a database's connections, by the rule of ``scheduling/hidden_places.py``.
 
-    From outside, they look like tasks that only wait. But as many as have run beside quick witnesses are *harmless*,
-    and tasks that came when the witnesses were slow already are not the cause.
+    Neither a harmless number of tasks is suspect, nor those that came when the witnesses were slow already.
     """
 
     def __init__(self, now: float, *, came_in_slowdown: bool) -> None:
         self.search: OccupantCap | None = None
         self.has_helped = False  # the witnesses are better off under the cap
-        self.harmless = 0
-        self._harmless_at = -inf
+        self.harmless = HarmlessLevel()
         self._capped_at = -inf
         self._futile = (-inf, inf)  # when a cap was last lifted as futile, and the witnesses' latency then
         self._kept_until = -inf
         self._acquitted_until = now + PRESENCE_S if came_in_slowdown else -inf
         # So many ran when the acquittal ended. Tasks that only wait level off, while those that lack places pile up.
         self._acquitted = 0
-        self._levels: deque[tuple[float, int]] = deque(maxlen=_MAX_LEVELS)
 
     @property
     def size(self) -> float:
@@ -90,13 +85,13 @@ class HiddenCap:
         return self.search is not None and (self.has_helped or self.search.is_confirmed)
 
     def suspects(self, now: float, running: int) -> bool:
-        level = max(self.harmless, self._acquitted)
+        level = max(self.harmless.running, self._acquitted)
         margin = max(_SUSPECT_EXCESS * level, _SUSPECT_DEVIATIONS * sqrt(level))
         return running >= max(MIN_SUSPECT_TASKS, level + margin) and now > self._acquitted_until
 
     def record_harmless(self, now: float, running: int, witnesses: Witnesses) -> None:
         """If the witnesses are quick, record the fewest tasks that have run beside them."""
-        self._levels.append((now, running))
+        self.harmless.observe(now, running)
         if now <= self._acquitted_until:
             self._acquitted = running
         # The latest few witnesses may all be on routes that need nothing of what the tasks hold.
@@ -105,13 +100,7 @@ class HiddenCap:
 
         self._acquitted_until = -inf
         self._acquitted = 0
-        since = witnesses.quick_since()
-        before = [level for at, level in self._levels if at <= since]
-        beside = [level for at, level in self._levels if at > since]
-        least = min([before[-1], *beside]) if before else 0
-        if least >= self.harmless or now - self._harmless_at > _HARMLESS_FOR_S:
-            self.harmless = least
-            self._harmless_at = now
+        self.harmless.record(now, witnesses)
 
     def restore_on_relapse(self, now: float, running: int, witnesses: Witnesses) -> None:
         """Each capped queue still runs one task. If these fill the places, only lifting shows what the caps did."""
@@ -123,9 +112,10 @@ class HiddenCap:
             self.begin(now, running)
 
     def begin(self, now: float, running: int) -> None:
-        self.search = OccupantCap(now, running=running, harmless=self.harmless, usual_load=0.0, is_confirmed=False)
+        self.search = OccupantCap(
+            now, running=running, harmless=self.harmless.running, usual_load=0.0, is_confirmed=False, may_pause=False
+        )
         self._capped_at = now
-        self._levels.clear()
 
     def update(self, now: float, own: Sequence[Span], witnesses: Witnesses) -> None:
         """Move the cap, or lift it. ``own`` has the running tasks, and those that have ended lately."""
@@ -133,6 +123,7 @@ class HiddenCap:
         if search is None:
             return
 
+        self.harmless.observe(now, sum(span.is_running for span in own))
         search.update(now, own, witnesses)
         if witnesses.since(self._capped_at).are_quick():
             self.has_helped = True

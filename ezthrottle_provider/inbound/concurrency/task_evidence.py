@@ -60,7 +60,7 @@ class TaskEvidence:
             if self._judge_hidden(now, queue, cap, is_suspect=queue in suspects):
                 blamed.append(queue)
 
-        has_grown = any(len(queue.running) > cap.harmless for queue, cap in caps.items())
+        has_grown = any(len(queue.running) > cap.harmless.running for queue, cap in caps.items())
         is_computing = any(queue.busy_fraction > _BUSY_FRACTION for queue in queues)
         self._requests.learn(is_calm=not (has_caps or has_grown or is_computing))
         return blamed

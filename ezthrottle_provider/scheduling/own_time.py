@@ -1,0 +1,66 @@
+"""A request's *own time*: how long it has occupied a place, without the wait that it has shared with other requests.
+
+Places are mostly handed out in order. So once a later request has ended, an earlier one has had its place, and its time
+from then on is its own. Where all requests share a processor instead, own times grow alike, and can still be compared.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from math import inf
+from operator import attrgetter
+from typing import Final
+
+from .occupants import Span
+
+# A route with fewer requests is too quiet to compare with.
+_MIN_PEERS: Final = 4
+_SLOWEST: Final = 0.9  # a quantile
+
+
+class _Peers:
+    """The requests that others are compared with."""
+
+    def __init__(self, spans: Iterable[Span]) -> None:
+        self._spans = sorted(spans, key=attrgetter("began_at"))
+        self._starts = [span.began_at for span in self._spans]
+        ends = (inf if span.is_running else span.ended_at for span in reversed(self._spans))
+        # For each position, this is the earliest end among the requests from there on.
+        self._first_ends = [*reversed(list(accumulate(ends, min))), inf]
+
+    def own_s(self, span: Span) -> float:
+        overtaken_at = self._first_ends[bisect_right(self._starts, span.began_at)]
+        return max(0.0, span.ended_at - overtaken_at)
+
+    def slowest_s(self, since: float) -> float:
+        recent = [span for span in self._spans if span.ended_at >= since]
+        ended = [self.own_s(span) for span in recent if not span.is_running]
+        # The slowest requests end last, so the running ones count too, unless they may all still be waiting.
+        running = [self.own_s(span) for span in recent if span.is_running]
+        known = sorted([*ended, *filter(None, running)])
+        return known[int(_SLOWEST * len(known))] if known else 0.0
+
+
+class OwnTimes:
+    """Measures requests against ``others``: those to the same route if there are some, else those to every route."""
+
+    def __init__(self, others: Sequence[Span]) -> None:
+        by_route = defaultdict(list)
+        for span in others:
+            by_route[span.route].append(span)
+        busy = {route: _Peers(spans) for route, spans in by_route.items() if len(spans) >= _MIN_PEERS}
+        self._peers = busy or {"": _Peers(others)}
+
+    def own_s(self, span: Span) -> float:
+        """Return the least own time that a request has had."""
+        return min(peers.own_s(span) for peers in self._peers_of(span.route))
+
+    def slowest_s(self, route: str, since: float) -> float:
+        """Return an own time that few of the others have exceeded since some moment."""
+        return max(peers.slowest_s(since) for peers in self._peers_of(route))
+
+    def _peers_of(self, route: str) -> Iterable[_Peers]:
+        return (self._peers[route],) if route in self._peers else self._peers.values()

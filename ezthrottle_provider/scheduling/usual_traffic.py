@@ -1,0 +1,101 @@
+"""What a pool's requests are like while no customer holds the others up. Long and slow are measured against it.
+
+An outage must not become usual, so nothing is learnt from requests that have met a slowdown. Only one that has lasted
+for a minute is taken for the way in which the service works now.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable
+from math import inf
+from statistics import fmean
+from typing import Final
+
+from .occupants import LONG_FACTOR, Span
+from .reserve import RECENT_S
+from .witnesses import UsualLatencies
+
+MIN_LONG_S: Final = 0.25
+"""No shorter request makes its sender an occupant."""
+
+_REQUESTS: Final = 192
+_LASTING_S: Final = 60.0
+# The quickest requests end first. So learning takes this long, this many requests, and this many of their latencies.
+_WARM_UP_S: Final = 5.0
+_WARM_UP_REQUESTS: Final = 8
+_WARM_UP_LATENCIES: Final = 8.0
+# A route is ordinary if it usually takes at most this many times as long as that of the median request.
+_ORDINARY_FACTOR: Final = 20.0
+
+
+class Lengths(dict[str, float]):
+    """The seconds up to which a request to each route is short. The keys are the ordinary routes."""
+
+    def __init__(self, usual: Collection[Span]) -> None:
+        by_route = defaultdict(list)
+        for span in usual:
+            by_route[span.route].append(span.seconds)
+        means_s = {route: fmean(seconds) for route, seconds in by_route.items()}
+        by_request = sorted(means_s[span.route] for span in usual) or [inf]
+        max_ordinary_s = _ORDINARY_FACTOR * by_request[len(by_request) // 2]
+
+        self.mean_s = fmean(seconds for seconds in by_request if seconds <= max_ordinary_s)
+        self.default_s = LONG_FACTOR * self.mean_s
+        for route, mean_s in means_s.items():
+            if mean_s <= max_ordinary_s:
+                self[route] = max(self.default_s, LONG_FACTOR * mean_s)
+
+        self.ordinary = [span for span in usual if span.route in self]
+
+    def __missing__(self, route: str) -> float:
+        return self.default_s
+
+    def is_long(self, span: Span) -> bool:
+        """On other routes less is enough, because their requests must not pass for ordinary ones."""
+        return span.seconds > MIN_LONG_S and span.seconds > self.get(span.route, self.mean_s)
+
+
+class UsualTraffic:
+    """A sample of the usual requests, and the usual latency of each route."""
+
+    def __init__(self) -> None:
+        self.latencies = UsualLatencies()
+        self.is_known = False  # the warm-up is over
+        self._spans: deque[Span] = deque(maxlen=_REQUESTS)
+        self._first_at = inf
+        self._slow_since = -inf
+        self._slow_at = -inf
+        self._learns_from = -inf  # requests that began earlier have met a slowdown
+
+    def lengths(self) -> Lengths:
+        return Lengths(self._spans)
+
+    def load(self) -> float:
+        """Return the mean number of running requests, as far as the sample shows it."""
+        period_s = self._spans[-1].ended_at - self._spans[0].began_at
+        return sum(span.seconds for span in self._spans) / max(1.0, period_s)
+
+    def note_slowdown(self, now: float, *, has_suspects: bool) -> None:
+        """Record that requests may be delayed now. Beside suspects that never becomes usual."""
+        if has_suspects or now - self._slow_at > RECENT_S:
+            self._slow_since = now
+        if now - self._slow_since < _LASTING_S:
+            self._learns_from = now
+        self._slow_at = now
+
+    def accept_slowdown(self, now: float) -> None:
+        """Take the present slowdown as usual, because nobody's requests have caused it."""
+        self._slow_since = now - _LASTING_S
+        self._slow_at = now
+
+    def learn(self, now: float, ended: Iterable[Span]) -> None:
+        for span in ended:
+            if span.began_at > self._learns_from:
+                self.latencies.learn(span)
+                self._spans.append(span)
+                self._first_at = min(self._first_at, span.began_at)
+
+        if not self.is_known and len(self._spans) >= _WARM_UP_REQUESTS:
+            needed_s = max(_WARM_UP_S, _WARM_UP_LATENCIES * self.lengths().mean_s)
+            self.is_known = now - self._first_at >= needed_s

@@ -1,0 +1,244 @@
+"""What becomes of a request that cannot start at once: it waits in its queue, or one of the queue limits rejects it.
+
+A *victim* waits because of another customer's long requests. No prediction rejects it, and nor does a lack of threads.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .backlog import Backlog, choose_victim, is_lifo, note_arrival, predict_wait, service_time_s
+from .flow_table import FlowTable, Unit
+from .flows import Flow, Parked, PoolState, State, Ticket, demand_weights
+from .pools import Pool
+from .shared_queues import is_capped, note_waiting
+
+# These are looked up once, because each access to an enum member costs 40 ns.
+_WAITING: Final = State.WAITING
+_REJECTED: Final = State.REJECTED
+
+# Retry-After is capped at the larger of 60 s and 6 * max_wait: a predicted wait is as noisy as the costs behind it.
+_MAX_RETRY_AFTER_S: Final = 60.0
+_MAX_RETRY_AFTER_WAITS: Final = 6.0
+# Predictions are inexact, so only a predicted wait over twice max_wait is rejected.
+_PREDICTION_MARGIN: Final = 2.0
+# A customer with fewer waiting requests is never rejected on a prediction.
+_MIN_PREDICTED_QUEUE: Final = 2
+_BRIEF_S: Final = 0.5  # a wait that clients do not mind
+# A backlog that lasts longer than this fraction of max_wait is not a burst.
+_MAX_BURST_WAITS: Final = 0.5
+
+
+class WaitingRoom(FlowTable):
+    """The waiting requests and their limits. The ``Scheduler`` takes requests out of it."""
+
+    def __init__(self, *, unverified_share: float, min_cost: float, unit: Unit) -> None:
+        super().__init__(unverified_share=unverified_share, min_cost=min_cost, unit=unit)
+        self.max_queue = 0  # waiting requests per key
+        self.max_queue_total = 0  # waiting requests in all pools
+        self.max_wait = 0.0  # seconds
+        # Victims may wait for this long, if it is more than ``max_wait``.
+        self.max_wait_in_outage = 0.0
+        # This part of max_queue_total is kept for customers that have only just begun to wait.
+        self.reserved_places = 0
+        # If the server hides disconnects, ``cancel`` is not called for them.
+        self.sees_disconnects = True
+
+        self.backlog = Backlog()
+        # The next ``dispatch`` returns these tickets, which were granted or rejected as a side effect.
+        self.decided: list[Ticket] = []
+
+    def _enqueue_or_reject(self, now: float, ticket: Ticket, pool: Pool, blocked_by: int) -> None:
+        leaf = ticket.flow
+        customer = leaf.customer
+        ticket.position = leaf.waiting
+        customer.disable_fast_path()
+
+        if not customer.waiting:
+            for flow in (customer, customer.contender):
+                if not flow.waiting and now - flow.picked_at >= _BRIEF_S:
+                    flow.waits_since = now
+        if not self.sees_disconnects:
+            note_arrival(now, customer)
+        if is_lifo(now, customer):
+            self._reject_late(now, leaf)
+
+        ticket.expected_s = 0.0 if customer.profile is None else customer.profile.held_s(ticket.request_class.route)
+        reason = self._rejection_reason(now, ticket, pool)
+        is_full = self.backlog.count >= self.max_queue_total - self.reserved_places
+        if is_full and not reason and not self._find_place(now, ticket, pool):
+            reason = "max_queue_total"
+
+        if reason:
+            self._reject(ticket, reason)
+            if leaf is not customer:
+                leaf.parent.discard_new(leaf)
+            customer.parent.discard_new(customer)
+        else:
+            self._enqueue(now, ticket, pool, blocked_by)
+            if customer.contender is not customer:
+                self.parking.park_queue_if_blocked(now, customer.contender, pool)
+
+    def _enqueue(self, now: float, ticket: Ticket, pool: Pool, blocked_by: int) -> None:
+        leaf = ticket.flow
+        priority = ticket.request_class.priority
+        customer = leaf.customer
+        ticket.state = _WAITING
+        ticket.reason = ""
+        ticket.waker = None
+        ticket.priority = ticket.caller.priority if priority is None else priority
+        self.backlog.add(ticket)
+
+        if leaf is not customer and leaf.waiting == 1:
+            leaf.parent.activate(leaf)
+        if not customer.demand_weight:
+            customer.parent.add_demand(customer, customer.limits.weight, now)
+        if customer.contender is not customer:
+            note_waiting(now, customer.contender)
+        if pool.needs_checks and self.shared is not None:
+            self.shared.note_pool_demand(pool, pool.in_flight + self.backlog.count)
+
+        if customer.waiting > 1:
+            return
+        customer.picked_at = now
+        if not customer.parked:
+            # The penalty of an unverified caller applies to its whole group, which ``_next_customer`` parks.
+            if blocked_by and (customer.verified or blocked_by != Parked.PENALTY):
+                self.parking.park(now, customer, pool, blocked_by)
+            else:
+                pool.activate(customer)
+
+    def _find_place(self, now: float, ticket: Ticket, pool: Pool) -> bool:
+        """Return whether a request may wait although the backlog is full. This may reject another in its place."""
+        # Places are reserved only where threads bound the backlog anyway.
+        if self.reserved_places and is_victim(ticket):
+            return True
+        if pool.bulkheads and not all(bulkhead.holds_victims for bulkhead in pool.bulkheads_of(ticket)):
+            return False
+        return self._may_use_reserve(now, ticket.flow.customer) or self._evict_for(now, ticket.flow)
+
+    def _rejection_reason(self, now: float, ticket: Ticket, pool: Pool) -> str:
+        """Return the per-customer queue limit that a new request would exceed, or ""."""
+        leaf = ticket.flow
+        limits = leaf.customer.limits
+        if pool.bulkheads and pool.full_bulkheads_of(ticket):
+            return self._occupant_rejection_reason(now, ticket, pool)
+        if pool.adaptive is not None and not pool.adaptive.may_reject:
+            # No lasting overload has been found yet, so more requests may be allowed to run soon.
+            return ""
+        if leaf.waiting >= self.max_queue:
+            return "max_queue"
+        if leaf.customer.waiting < _MIN_PREDICTED_QUEUE or is_victim(ticket):
+            return ""
+
+        max_s = _PREDICTION_MARGIN * self.max_wait
+        # A customer without its own limits waits at most until the pool has drained, which is cheaper to compute.
+        drains_late = pool.waiting_s + ticket.expected_s > max_s * pool.slots
+        may_be_late = drains_late or limits.max_concurrent is not None or limits.rps is not None
+        if leaf.customer.contender is not leaf.customer and is_capped(leaf.customer.contender):
+            may_be_late = True
+        if may_be_late and predict_wait(leaf, leaf.waiting + 1, service_time_s(ticket)) > max_s:
+            return "predicted_wait"
+        return ""
+
+    def _occupant_rejection_reason(self, now: float, ticket: Ticket, pool: Pool) -> str:
+        if is_on_trial(ticket, pool):
+            return ""
+        if lacks_thread(ticket, pool):
+            pool.note_shed(now)
+            return "fair_share"
+        return "max_queue" if ticket.flow.waiting >= self.max_queue else ""
+
+    def _evict_for(self, now: float, leaf: Flow) -> bool:
+        """Reject a waiting request to make room in the full backlog for ``leaf``; return False if that is unfair."""
+        victim = choose_victim(self.backlog, self.pools.values(), leaf.customer)
+        if victim is None or self._may_use_reserve(now, victim.flow.customer):
+            # No other customer has to make room, so only the key's own oldest request may go.
+            victim = leaf.head if is_lifo(now, leaf.customer) else None
+        if victim is None:
+            return False
+
+        self._withdraw(now, victim)
+        self.decided.append(self._reject(victim, "max_queue_total"))
+        return True
+
+    def _may_use_reserve(self, now: float, customer: Flow) -> bool:
+        """Return whether a customer has only just begun to wait, as for a page load, and may use ``reserved_places``.
+
+        Unverified callers do not qualify while verified customers have recent requests: new addresses are easy to get.
+        """
+        pool = customer.pool
+        if not self.reserved_places:
+            return False
+        if not customer.verified:
+            verified_weight, _ = demand_weights(pool)
+            if verified_weight:
+                return False
+
+        is_backlog_long = pool.waiting_s > _BRIEF_S * pool.slots
+        is_backlog_lasting = now - self.backlog.since > _MAX_BURST_WAITS * self.max_wait
+        if is_backlog_long and is_backlog_lasting:
+            return False
+        return now - customer.contender.waits_since < _BRIEF_S
+
+    def _reject_late(self, now: float, leaf: Flow) -> None:
+        """Reject the oldest requests of a key served newest first, if its queue is full or they would time out."""
+        max_s = _PREDICTION_MARGIN * self.max_wait
+        while (oldest := leaf.head) is not None and not is_victim(oldest):
+            is_full = leaf.waiting >= self.max_queue
+            if not is_full:
+                may_predict = leaf.customer.waiting >= _MIN_PREDICTED_QUEUE
+                left_s = max_s - (now - oldest.submitted_at)
+                would_time_out = may_predict and predict_wait(leaf, leaf.waiting, service_time_s(oldest)) > left_s
+                if not would_time_out:
+                    return
+
+            self._withdraw(now, oldest)
+            self.decided.append(self._reject(oldest, "predicted_wait"))
+
+    def _reject(self, ticket: Ticket, reason: str) -> Ticket:
+        leaf = ticket.flow
+        pool = leaf.customer.pool
+        service_s = service_time_s(ticket)
+        # The pool's mean is no reason to reject a request, but it tells a newcomer how long the others will take.
+        if not service_s and pool.waiting > leaf.customer.waiting:
+            service_s = pool.costs.held_s
+
+        wait_s = predict_wait(leaf, leaf.waiting + 1, service_s)
+        for bulkhead in pool.full_bulkheads_of(ticket) if pool.bulkheads else ():
+            wait_s = max(wait_s, bulkhead.wait_s(leaf.customer.waiting))
+        ticket.predicted_s = min(wait_s, max(_MAX_RETRY_AFTER_S, _MAX_RETRY_AFTER_WAITS * self.max_wait))
+        ticket.reason = reason
+        ticket.state = _REJECTED
+        return ticket
+
+    def _withdraw(self, now: float, ticket: Ticket) -> None:
+        """Remove a waiting ticket from every list and count."""
+        leaf = ticket.flow
+        pool = self.pools[ticket.request_class.pool]
+        customer = leaf.customer
+        self.backlog.remove(ticket)
+
+        if leaf is not customer and not leaf.waiting:
+            leaf.parent.dequeue(leaf)
+        if not customer.waiting and customer.is_active:
+            pool.deactivate(customer)
+        pool.note_withdrawn(now, leaf)
+
+
+def lacks_thread(ticket: Ticket, pool: Pool) -> bool:
+    """Return whether an occupant's request would wait on a thread that other customers need."""
+    return any(len(one.running) + pool.waiting >= one.max_present for one in pool.full_bulkheads_of(ticket))
+
+
+def is_on_trial(ticket: Ticket, pool: PoolState) -> bool:
+    """Return whether no bulkhead that holds a request back has evidence enough to reject it."""
+    return not any(bulkhead.may_reject for bulkhead in pool.full_bulkheads_of(ticket))
+
+
+def is_victim(ticket: Ticket) -> bool:
+    """Return whether a request came while other customers' long requests held the service up."""
+    pool = ticket.pool
+    if ticket.submitted_at >= pool.spares_others_until:
+        return False
+    return all(bulkhead.holds_victims for bulkhead in pool.bulkheads_of(ticket))
