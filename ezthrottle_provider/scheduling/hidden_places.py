@@ -20,7 +20,7 @@ from typing import Final
 
 from .long_or_many import are_short, block_others, stand_out
 from .occupant_cap import OccupantCap
-from .occupants import Occupant, Span, find_occupants
+from .occupants import Occupant, Span, find_occupants, find_stuck
 from .own_time import OwnTimes
 from .reserve import PRESENCE_S, RECENT_S
 from .route_record import CLEAR_GROWTH, RouteRecord
@@ -28,8 +28,27 @@ from .usual_traffic import MIN_LONG_S, Lengths, UsualTraffic
 from .witnesses import Witnesses
 
 _MAX_IDLE_OCCUPANTS: Final = 500
+_MAJORITY: Final = 0.5
 
 _ByOccupant = Mapping[Occupant, Sequence[Span]]
+
+
+def _stuck_on_their_routes(long: Sequence[Span], history: Sequence[Span], lengths: Lengths) -> set[Occupant]:
+    """Victims are overtaken too, but only on routes that need nothing of what the occupants hold."""
+    found = set()
+    for route in lengths.keys() & {span.route for span in long}:
+        own = [span for span in long if span.route == route]
+        short = [span for span in history if span.route == route and not lengths.is_long(span)]
+        found |= find_stuck(own, short, max(MIN_LONG_S, lengths[route]))
+    return found
+
+
+def _without_majorities(found: set[Occupant], capped: frozenset[Occupant], lengths: Lengths) -> set[Occupant]:
+    """If most customers of an ordinary route are overtaken, they are victims, and slow cache hits overtake them."""
+    accused = Counter(route for _, route in found - capped)
+    customers = Counter(route for _, route in {(span.customer, span.route) for span in lengths.ordinary})
+    victimised = {route for route, count in customers.items() if accused[route] > max(2, _MAJORITY * count)}
+    return {(owner, route) for owner, route in found if route not in victimised}
 
 
 class HiddenPlaces:
@@ -55,12 +74,13 @@ class HiddenPlaces:
 
         ``is_limited`` says that the adaptive limit holds requests back.
         """
-        lengths = self._usual.lengths()
+        lengths = self._usual.lengths
         is_calm = not self.occupants and sum(map(lengths.is_long, running)) < 2
         if is_calm or not self._usual.is_known:
             self.note_calm(now, new)
             return
 
+        history = list(filter(lengths.has_needed_place, history))
         candidates, bystanders = self._sort_by_occupant(now, running, history, lengths)
         self._update_records(now, candidates, bystanders)
         self.occupants = self._with_long_requests(candidates, bystanders, lengths)
@@ -109,8 +129,9 @@ class HiddenPlaces:
         # Old long polls would hide who has the oldest of the other requests.
         uncapped = {(owner, route) for owner, route in self.occupants - self.capped if route not in lengths}
         long = [span for span in long if span.occupant_in(uncapped) is None]
-        found = find_occupants(long, history, lengths.ordinary, max(MIN_LONG_S, lengths.default_s))
-        occupants = found | self.occupants
+        long_s = max(MIN_LONG_S, lengths.default_s)
+        found = find_occupants(long, history, lengths.ordinary, long_s) | _stuck_on_their_routes(long, history, lengths)
+        occupants = _without_majorities(found, self.capped, lengths) | self.occupants
 
         # A capped occupant may have only waiting requests.
         by_occupant: dict[Occupant, list[Span]] = {one: [] for one in islice(self.capped, _MAX_IDLE_OCCUPANTS)}
@@ -147,12 +168,11 @@ class HiddenPlaces:
 
         occupants = []
         unproven = []
-        for (owner, _), members in together.items():
-            known = self.capped if owner else self.occupants
-            if known.isdisjoint(members):
-                unproven.append(members)
-            else:
+        for members in together.values():
+            if any(self._is_proven(one, lengths) for one in members):
                 occupants += members
+            else:
+                unproven.append(members)
         if not unproven:
             return frozenset(occupants)
 
@@ -166,13 +186,18 @@ class HiddenPlaces:
                 occupants += members
         return frozenset(occupants)
 
+    def _is_proven(self, occupant: Occupant, lengths: Lengths) -> bool:
+        """A customer on an ordinary route must stand out anew before it is capped."""
+        _, route = occupant
+        may_be_capped = route in lengths and not self._records[route].does_no_harm
+        return occupant in (self.capped if may_be_capped else self.occupants)
+
     def _have_become_short(self, occupant: Occupant, own: Sequence[Span]) -> bool:
         """Harmless requests that are nearly long stay an occupant's, or the adaptive limit would see a slowdown."""
         _, route = occupant
         record = self._records[route]
-        running_s = [span.seconds for span in own if span.is_running]
-        is_harmless = occupant not in self.capped and not record.harmless.is_exceeded_by(len(running_s))
-        if is_harmless and max(running_s, default=0.0) > record.short_s / 2:
+        is_nearly_long = any(span.is_running and span.seconds > record.short_s / 2 for span in own)
+        if is_nearly_long and record.does_no_harm and occupant not in self.capped:
             return False
         return are_short(own, record.short_s)
 

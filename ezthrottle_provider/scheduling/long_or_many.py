@@ -16,7 +16,7 @@ from .own_time import OwnTimes
 
 # Even where latencies vary widely, few requests have this many times the own time of the others' slowest.
 _OUTSTANDING: Final = 3.0
-# So many outstanding requests are no chance. One that is twice as long counts twice, but no more than that.
+# So many outstanding requests are no chance, and neither are two that are twice as long, or one for all of them.
 _MIN_OUTSTANDING: Final = 4
 _SLOWEST: Final = 0.9  # a quantile
 _MIN_BLOCKED: Final = 4
@@ -26,22 +26,25 @@ _MIN_SHORT_REQUESTS: Final = 4
 def stand_out(own: Sequence[Span], others: OwnTimes, short_s: float) -> bool:
     """Return whether most of the sender's requests have far more own time than the others' slowest."""
     long = [span for span in own if span.seconds > short_s]
-    if len(long) < 2:
+    if not long:
         return False
 
     since = min(span.began_at for span in long)
-    unusual_s = _OUTSTANDING * max(others.slowest_s(route, since) for route in {span.route for span in long})
+    unusual_s = _OUTSTANDING * others.slowest_s(long, since)
     outstanding_s = max(short_s, unusual_s)
     recent = [span for span in own if span.began_at >= since]
     outstanding = [seconds for seconds in map(others.own_s, recent) if seconds > outstanding_s]
     ordinary = sum(not span.is_running and others.own_s(span) <= outstanding_s / 2 for span in recent)
 
+    if len(outstanding) == 1:
+        # In a stall every request's own time grows, so the service must have been working beside this one.
+        return not ordinary and max(map(others.outlasted_s, long)) > _MIN_OUTSTANDING * outstanding_s
     evidence_s = sum(min(seconds, 2 * outstanding_s) for seconds in outstanding)
     return len(outstanding) >= max(2, ordinary) and evidence_s >= _MIN_OUTSTANDING * unusual_s
 
 
 def block_others(own: Sequence[Span], others: Sequence[Span], short_s: float, usual_load: float) -> bool:
-    """Return whether nothing has ended behind the sender's requests, for longer than their number explains."""
+    """Return whether other requests stand still behind the sender's, for longer than their number explains."""
     running = sorted((span for span in own if span.is_running), key=attrgetter("began_at"))
     if len(running) < 2:
         return False

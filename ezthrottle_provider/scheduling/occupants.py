@@ -112,11 +112,11 @@ def find_occupants(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[
     usual_routes = {span.route for span in usual}
     longest = sorted(long, key=attrgetter("seconds"), reverse=True)
     overdue_s = LONG_FACTOR * fmean(span.seconds for span in usual)
-    overtaken = find_overtaken(longest, (span for span in ended if span.seconds <= long_s), overdue_s)
+    overtaken = _find_overtaken(longest, (span for span in ended if span.seconds <= long_s), overdue_s)
     occupants = _on_other_routes(overtaken, usual_routes)
 
     longest = [span for span in longest if span.occupant_in(occupants) is None]
-    overtaken = find_overtaken(longest, ended, overdue_s)
+    overtaken = _find_overtaken(longest, ended, overdue_s)
     occupants |= _with_groups(partial(_mostly_overtaken, overtaken, ended, long_s))
     occupants |= _with_groups(partial(_surprising, longest, usual))
 
@@ -124,11 +124,22 @@ def find_occupants(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[
     return occupants | _on_other_routes((span for span in crowd if not span.occupant_in(occupants)), usual_routes)
 
 
+def find_stuck(long: Sequence[Span], short: Sequence[Span], long_s: float) -> set[Occupant]:
+    """Among few places, several customers need only one very long request each, with no short one since."""
+    last_short_at = {(span.customer, span.route): span.began_at for span in sorted(short, key=attrgetter("began_at"))}
+    very_long = [span for span in long if span.seconds > LONG_FACTOR * long_s]
+    return {
+        (span.customer, span.route)
+        for span in _find_overtaken(very_long, short, long_s)
+        if span.began_at > last_short_at.get((span.customer, span.route), -inf)
+    }
+
+
 def _on_other_routes(spans: Iterable[Span], usual_routes: Collection[str]) -> set[Occupant]:
     return {(span.group or span.customer, span.route) for span in spans if span.route not in usual_routes}
 
 
-def find_overtaken(long: Iterable[Span], ended: Iterable[Span], overdue_s: float) -> list[Span]:
+def _find_overtaken(long: Iterable[Span], ended: Iterable[Span], overdue_s: float) -> list[Span]:
     """Return the long requests that began ``overdue_s`` before an ended one, and outlasted it by as much."""
     ordered = sorted(ended, key=attrgetter("began_at"))
     starts = [span.began_at for span in ordered]

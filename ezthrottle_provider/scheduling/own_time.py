@@ -6,7 +6,7 @@ from then on is its own. Where all requests share a processor instead, own times
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
@@ -35,6 +35,11 @@ class _Peers:
         overtaken_at = self._first_ends[bisect_right(self._starts, span.began_at)]
         return max(0.0, span.ended_at - overtaken_at)
 
+    def outlasted_s(self, span: Span) -> float:
+        """The first ends only rise, so the last request that has ended before this one is found by bisection."""
+        overtakers = bisect_left(self._first_ends, span.ended_at)
+        return max(0.0, self._starts[overtakers - 1] - span.began_at) if overtakers else 0.0
+
     def slowest_s(self, since: float) -> float:
         recent = [span for span in self._spans if span.ended_at >= since]
         ended = [self.own_s(span) for span in recent if not span.is_running]
@@ -58,9 +63,14 @@ class OwnTimes:
         """Return the least own time that a request has had."""
         return min(peers.own_s(span) for peers in self._peers_of(span.route))
 
-    def slowest_s(self, route: str, since: float) -> float:
-        """Return an own time that few of the others have exceeded since some moment."""
-        return max(peers.slowest_s(since) for peers in self._peers_of(route))
+    def outlasted_s(self, span: Span) -> float:
+        """Return for how long after a request's start others have still come and gone beside it."""
+        return min(peers.outlasted_s(span) for peers in self._peers_of(span.route))
+
+    def slowest_s(self, spans: Iterable[Span], since: float) -> float:
+        """Return an own time that few of these requests' peers have exceeded since some moment."""
+        routes = {span.route for span in spans}
+        return max(peers.slowest_s(since) for route in routes for peers in self._peers_of(route))
 
     def _peers_of(self, route: str) -> Iterable[_Peers]:
         return (self._peers[route],) if route in self._peers else self._peers.values()

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from math import inf, sqrt
-from operator import attrgetter
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, find_overtaken, typical_s
+from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, find_stuck, typical_s
 
 LONG_WAIT_S: Final = 1.0
 """Where occupants cannot wait, they are rejected only once requests have waited this long for a place."""
@@ -51,7 +50,7 @@ def find_reserve(
     long_s = max(_MIN_LONG_S, LONG_FACTOR * typical_s(ended))
     long = [span for span in spans if span.seconds > long_s and span.ended_at > now - PRESENCE_S]
     short = [span for span in ended if span.seconds <= long_s]
-    found = find_occupants(long, ended, short, long_s) | _stuck(long, short, long_s)
+    found = find_occupants(long, ended, short, long_s) | find_stuck(long, short, long_s)
     occupants = _still_long(found.union(known), long, short)
     if not occupants or places < 2:
         return None
@@ -76,17 +75,6 @@ def _seconds_of_others(now: float, ended: Sequence[Span], heavy: set[str], long_
 def places_for(load: float, places: int) -> int:
     """Return the reserve for a mean number of running requests. For more than half of all places they must compete."""
     return max(1, min(round(load + _SAFETY * sqrt(load)), places // 2))
-
-
-def _stuck(long: Sequence[Span], short: Sequence[Span], long_s: float) -> set[Occupant]:
-    """Among few places, several customers need only one very long request each, with no short one since."""
-    last_short_at = {(span.customer, span.route): span.began_at for span in sorted(short, key=attrgetter("began_at"))}
-    very_long = [span for span in long if span.seconds > LONG_FACTOR * long_s]
-    return {
-        (span.customer, span.route)
-        for span in find_overtaken(very_long, short, long_s)
-        if span.began_at > last_short_at.get((span.customer, span.route), -inf)
-    }
 
 
 def _still_long(occupants: set[Occupant], long: Sequence[Span], short: Sequence[Span]) -> set[Occupant]:

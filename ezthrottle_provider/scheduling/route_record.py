@@ -39,7 +39,7 @@ class RouteRecord:
     def __init__(
         self, now: float, route: str, own: Sequence[Span], others: Sequence[Span], usual: UsualTraffic
     ) -> None:
-        lengths = usual.lengths()
+        lengths = usual.lengths
         self._usual = usual
         self._is_ordinary = route in lengths
         # This stays as it is, although the usual latency may rise. A new route may be one of the slower ordinary ones.
@@ -59,10 +59,13 @@ class RouteRecord:
         self._acquitted_until = -inf
 
     @property
+    def does_no_harm(self) -> bool:
+        return self._seems_harmless or not self.harmless.is_exceeded_by(self.running)
+
+    @property
     def is_innocent(self) -> bool:
         """Whether the requests to a route without ordinary ones are known not to have caused a slowdown."""
-        is_harmless = self._seems_harmless or not self.harmless.is_exceeded_by(self.running)
-        return self.running > 0 and not self._is_ordinary and is_harmless
+        return self.running > 0 and not self._is_ordinary and self.does_no_harm
 
     def is_suspect(self, now: float, running: int) -> bool:
         if now <= self._acquitted_until:

@@ -37,7 +37,7 @@ class StalledRoutes:
         self, now: float, spans: Sequence[Span], occupants: Collection[Occupant], cap: OccupantCap
     ) -> Bulkhead | None:
         """Find further stalled routes, and return the bulkhead for all of them."""
-        lengths = self._usual.lengths()
+        lengths = self._usual.lengths
         by_route = defaultdict(list)
         for span in spans:
             # A younger request may yet turn out to be short.

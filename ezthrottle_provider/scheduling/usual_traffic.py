@@ -27,6 +27,9 @@ _WARM_UP_REQUESTS: Final = 8
 _WARM_UP_LATENCIES: Final = 8.0
 # A route is ordinary if it usually takes at most this many times as long as that of the median request.
 _ORDINARY_FACTOR: Final = 20.0
+# A request may have been a cache hit if it takes at most this part of the time of its route's slow requests.
+_HIT_FRACTION: Final = 0.25
+_SLOW: Final = 0.9  # a quantile
 
 
 class Lengths(dict[str, float]):
@@ -47,9 +50,16 @@ class Lengths(dict[str, float]):
                 self[route] = max(self.default_s, LONG_FACTOR * mean_s)
 
         self.ordinary = [span for span in usual if span.route in self]
+        self._hit_s = {
+            route: _HIT_FRACTION * sorted(by_route[route])[int(_SLOW * len(by_route[route]))] for route in self
+        }
 
     def __missing__(self, route: str) -> float:
         return self.default_s
+
+    def has_needed_place(self, span: Span) -> bool:
+        """Cache hits stay quick in any outage, so they show neither that places are free nor whose turn has come."""
+        return span.seconds >= self._hit_s.get(span.route, 0.0)
 
     def is_long(self, span: Span) -> bool:
         """On other routes less is enough, because their requests must not pass for ordinary ones."""
@@ -61,15 +71,13 @@ class UsualTraffic:
 
     def __init__(self) -> None:
         self.latencies = UsualLatencies()
+        self.lengths = Lengths(())
         self.is_known = False  # the warm-up is over
         self._spans: deque[Span] = deque(maxlen=_REQUESTS)
         self._first_at = inf
         self._slow_since = -inf
         self._slow_at = -inf
         self._learns_from = -inf  # requests that began earlier have met a slowdown
-
-    def lengths(self) -> Lengths:
-        return Lengths(self._spans)
 
     def load(self) -> float:
         """Return the mean number of running requests, as far as the sample shows it."""
@@ -90,12 +98,16 @@ class UsualTraffic:
         self._slow_at = now
 
     def learn(self, now: float, ended: Iterable[Span]) -> None:
-        for span in ended:
-            if span.began_at > self._learns_from:
-                self.latencies.learn(span)
-                self._spans.append(span)
-                self._first_at = min(self._first_at, span.began_at)
+        calm = [span for span in ended if span.began_at > self._learns_from]
+        if not calm:
+            return
 
-        if not self.is_known and len(self._spans) >= _WARM_UP_REQUESTS:
-            needed_s = max(_WARM_UP_S, _WARM_UP_LATENCIES * self.lengths().mean_s)
-            self.is_known = now - self._first_at >= needed_s
+        self._spans.extend(calm)
+        self.lengths = Lengths(self._spans)
+        for span in filter(self.lengths.has_needed_place, calm):
+            self.latencies.learn(span)
+
+        self._first_at = min(self._first_at, calm[0].began_at)
+        needed_s = max(_WARM_UP_S, _WARM_UP_LATENCIES * self.lengths.mean_s)
+        if len(self._spans) >= _WARM_UP_REQUESTS and now - self._first_at >= needed_s:
+            self.is_known = True

@@ -132,8 +132,9 @@ def test_the_culprit_is_named_while_it_lasts(server, caplog):
 
 
 @pytest.mark.parametrize("incident", [exports, stuck])
-def test_a_busy_route_that_needs_no_place_does_not_hide_the_harm(incident):
-    cached = Arrivals(customers=["reader"], per_s=20, away_s=about(0.02), path="/cached", until_s=ENDS_S)
+@pytest.mark.parametrize(("path", "hit_s"), [("/cached", 0.02), ("/items", 0.005)], ids=["another route", "the same"])
+def test_requests_that_need_no_place_do_not_hide_the_harm(path, hit_s, incident):
+    cached = Arrivals(customers=["reader"], per_s=20, away_s=about(hit_s), path=path, until_s=ENDS_S)
     assert of_quiet(run([quiet(), cached, *incident()]), JUDGED_S).p95_s < 0.25
 
 
@@ -223,3 +224,9 @@ def test_polls_a_little_longer_than_other_requests_are_no_flood_in_a_slowdown(
     simulation.run(90)
     started = [one for one in simulation.select(path="/poll", since_s=60) if one.began_s is not None]
     assert expected == (max(map(waited_s, started)) > 1.0)
+
+
+@pytest.mark.parametrize("server", ["hidden pool", "hidden pool behind threads"])
+def test_six_culprits_are_found_although_each_has_only_a_request_or_two(server):
+    simulation = run([quiet(), *stuck([f"noisy {number}" for number in range(6)])], server)
+    assert of_quiet(simulation, JUDGED_S).p95_s < 0.25

@@ -38,4 +38,4 @@ def test_own_time_tells_culprit_from_victim_where_latency_does_not():
     own_times = OwnTimes(quiet)
     assert fmean(span.seconds for span in noisy) < 1.1 * fmean(span.seconds for span in quiet)
     assert fmean(map(own_times.own_s, noisy)) > 0.5
-    assert own_times.slowest_s("/", 0.0) < 0.05
+    assert own_times.slowest_s(noisy, 0.0) < 0.05
