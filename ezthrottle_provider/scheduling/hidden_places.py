@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Final
 
+from .jams import Jams
 from .long_or_many import are_short, block_others, stand_out
 from .occupant_cap import OccupantCap
 from .occupants import Occupant, Span, find_occupants, find_stuck
@@ -28,7 +29,6 @@ from .usual_traffic import MIN_LONG_S, Lengths, UsualTraffic
 from .witnesses import Witnesses
 
 _MAX_IDLE_OCCUPANTS: Final = 500
-_MAJORITY: Final = 0.5
 
 _ByOccupant = Mapping[Occupant, Sequence[Span]]
 
@@ -43,14 +43,6 @@ def _stuck_on_their_routes(long: Sequence[Span], history: Sequence[Span], length
     return found
 
 
-def _without_majorities(found: set[Occupant], capped: frozenset[Occupant], lengths: Lengths) -> set[Occupant]:
-    """If most customers of an ordinary route are overtaken, they are victims, and slow cache hits overtake them."""
-    accused = Counter(route for _, route in found - capped)
-    customers = Counter(route for _, route in {(span.customer, span.route) for span in lengths.ordinary})
-    victimised = {route for route, count in customers.items() if accused[route] > max(2, _MAJORITY * count)}
-    return {(owner, route) for owner, route in found if route not in victimised}
-
-
 class HiddenPlaces:
     """Watches the requests of a pool, and sets ``cap`` for the ``capped`` occupants."""
 
@@ -60,6 +52,7 @@ class HiddenPlaces:
         self.occupants: frozenset[Occupant] = frozenset()  # also the harmless ones
         self.innocent_routes: frozenset[str] = frozenset()
         self._usual = usual
+        self._jams = Jams()
         self._records: dict[str, RouteRecord] = {}
 
     def note_calm(self, now: float, new: Sequence[Span]) -> None:
@@ -81,6 +74,7 @@ class HiddenPlaces:
             return
 
         history = list(filter(lengths.has_needed_place, history))
+        self._jams.update(now, [*running, *history], self.occupants, lengths)
         candidates, bystanders = self._sort_by_occupant(now, running, history, lengths)
         self._update_records(now, candidates, bystanders)
         self.occupants = self._with_long_requests(candidates, bystanders, lengths)
@@ -130,8 +124,9 @@ class HiddenPlaces:
         uncapped = {(owner, route) for owner, route in self.occupants - self.capped if route not in lengths}
         long = [span for span in long if span.occupant_in(uncapped) is None]
         long_s = max(MIN_LONG_S, lengths.default_s)
-        found = find_occupants(long, history, lengths.ordinary, long_s) | _stuck_on_their_routes(long, history, lengths)
-        occupants = _without_majorities(found, self.capped, lengths) | self.occupants
+        ended = self._in_line(history, lengths)
+        found = find_occupants(long, ended, lengths.ordinary, long_s) | _stuck_on_their_routes(long, ended, lengths)
+        occupants = found | self.occupants
 
         # A capped occupant may have only waiting requests.
         by_occupant: dict[Occupant, list[Span]] = {one: [] for one in islice(self.capped, _MAX_IDLE_OCCUPANTS)}
@@ -143,6 +138,10 @@ class HiddenPlaces:
             else:
                 by_occupant.setdefault(occupant, []).append(span)
         return by_occupant, bystanders
+
+    def _in_line(self, spans: Sequence[Span], lengths: Lengths) -> list[Span]:
+        """Return the requests that can show whose turn had come."""
+        return [span for span in spans if span.is_running or lengths.is_long(span) or not self._jams.has_passed(span)]
 
     def _update_records(self, now: float, candidates: _ByOccupant, bystanders: Sequence[Span]) -> None:
         self._records = {route: one for route, one in self._records.items() if now - one.seen_at < PRESENCE_S}
@@ -176,7 +175,7 @@ class HiddenPlaces:
         if not unproven:
             return frozenset(occupants)
 
-        others = [span for span in bystanders if span.route in lengths]
+        others = [span for span in self._in_line(bystanders, lengths) if span.route in lengths]
         own_times = OwnTimes(others)
         usual_load = self._usual.load()
         for members in unproven:
