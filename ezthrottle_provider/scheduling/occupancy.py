@@ -1,7 +1,8 @@
 """Keeps long requests from taking all of a pool: samples its requests, applies both rules, and sets its bulkheads.
 
-The rules are ``reserve`` for places that can be counted, and ``hidden_places`` for those inside the app. A request that
-does not wait only leaves a record as it ends. The rest happens in ticks, on samples of a bounded size.
+The rules are ``reserve`` for places that can be counted, and ``hidden_places`` for those inside the app. In an
+outage, ``stalled_routes`` also holds the victims. A request that does not wait only leaves a record as it ends. The
+rest happens in ticks, on samples of a bounded size.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ class WaitingRoom(FlowTable):
         # Places are reserved only where threads bound the backlog anyway.
         if self.reserved_places and is_victim(ticket):
             return True
-        if pool.bulkheads and not all(bulkhead.holds_victims for bulkhead in pool.bulkheads_of(ticket)):
+        if pool.bulkheads and pool.is_capped_occupant(ticket):
             return False
         return self._may_use_reserve(now, ticket.flow.customer) or self._evict_for(now, ticket.flow)
 
@@ -239,6 +239,4 @@ def is_on_trial(ticket: Ticket, pool: PoolState) -> bool:
 def is_victim(ticket: Ticket) -> bool:
     """Return whether a request came while other customers' long requests held the service up."""
     pool = ticket.pool
-    if ticket.submitted_at >= pool.spares_others_until:
-        return False
-    return all(bulkhead.holds_victims for bulkhead in pool.bulkheads_of(ticket))
+    return ticket.submitted_at < pool.spares_others_until and not pool.is_capped_occupant(ticket)

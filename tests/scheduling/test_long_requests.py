@@ -3,6 +3,8 @@
 import pytest
 
 from ezthrottle_provider import Customer
+from ezthrottle_provider.config import load
+from ezthrottle_provider.monitor.sampler import wait_cause
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, constant, uniform
 
 SERVERS = {
@@ -157,10 +159,26 @@ def test_victims_outwait_a_first_wave_that_is_longer_than_max_wait(server):
     assert ({}, victims.total) == (victims.rejected, victims.served)
 
 
-def test_a_max_wait_that_was_set_holds_for_victims_too():
-    simulation = run([quiet(90), long_exports()], "fixed limit", until_s=120, max_wait=5)
-    assert of_quiet(simulation).rejected["max_wait"] > 20
-    assert 5.0 == pytest.approx(max(waited_s(one) for one in simulation.select(path="/items")), abs=0.3)
+@pytest.mark.parametrize("max_wait", [5, 10, 10.0])
+def test_a_max_wait_that_was_set_holds_for_victims_too(max_wait):
+    simulation = run([quiet(90), long_exports()], "fixed limit", until_s=120, max_wait=max_wait)
+    assert of_quiet(simulation).rejected["max_wait"] > 10
+    assert max_wait == pytest.approx(max(waited_s(one) for one in simulation.select(path="/items")), abs=0.3)
+
+
+def test_max_wait_stays_unset_through_a_file_and_an_update(tmp_path):
+    file = tmp_path / "ezthrottle.toml"
+    file.write_text("[inbound]\nmax_queue = 5\n")
+    config = load(file).updated(max_concurrent=4)
+    assert (10, 60) == (config.max_wait, config.max_wait_in_outage)
+    assert 10 == config.updated(max_wait=10.0).max_wait_in_outage
+
+
+def test_the_dashboard_says_that_victims_wait_for_their_turn():
+    [provider] = run([quiet(), long_exports()], until_s=40).providers
+    pool = provider.gate.scheduler.pools["default"]
+    causes = {(name.partition(" ")[0], wait_cause(pool, flow)) for name, flow in pool.root.children.items()}
+    assert {("id:quiet", "turn"), ("id:noisy", "long requests")} == {one for one in causes if one[1]}
 
 
 def waited_s(request):

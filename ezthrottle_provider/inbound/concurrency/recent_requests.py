@@ -74,6 +74,6 @@ def _running_in(now: float, pool: Pool) -> Iterator[Span]:
     for ticket in (*tuple(pool.fast_running)[:_MAX_RUNNING], *islice(pool.running, _MAX_RUNNING)):
         route = ticket.request_class.route
         # Requests that hold others up are no witnesses. Any other long one may wait for what the tasks hold.
-        if not pool.bulkheads_of(ticket):
+        if not pool.is_capped_occupant(ticket):
             seconds = max(0.0, now - ticket.granted_at)
             yield Span(ticket.caller.account, "", route, ticket.granted_at, seconds, is_running=True)
