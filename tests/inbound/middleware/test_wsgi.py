@@ -621,3 +621,15 @@ def test_queue_drains_one_second_before_the_grace_period_ends():
         draining.append(harness.provider.gate.draining)
         worker.alive = False
     assert [False, False, False, True] == draining
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("options", [{"threads": 1}, {"threads": 8, "max_concurrent": 2}], ids=["sync", "fixed"])
+def test_headers_announce_the_capacity_of_all_workers(options, workers):
+    harness = AppHarness(**options)
+    harness.provider.hosting.count_processes = lambda: workers
+    harness.provider.gate.tick()
+    response = harness.request(key="acme")
+    response.read()
+    announced = {name.lower(): value for name, value in dict(response.headers).items()}["x-ezthrottle-max-concurrent"]
+    assert workers * options.get("max_concurrent", 1) == int(announced)
