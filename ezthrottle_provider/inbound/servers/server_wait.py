@@ -1,8 +1,9 @@
 """Measures how long a WSGI request has waited before the middleware: for a worker, or for one of its threads.
 
 On a TCP connection the kernel knows when the request arrived. On a Unix socket it does not, and with TLS the request is
-sent only after a worker has shaken hands. There the wait is estimated from the length of the server's queue. If a
-trusted proxy sends ``X-Request-Start``, which also covers a queue in the proxy, the longer of the two waits counts.
+sent only after a worker has shaken hands. There the wait is estimated from the length of the server's queue.
+mod_wsgi passes the time of arrival. If a trusted proxy sends ``X-Request-Start``, which also covers a queue in the
+proxy, the longer of the two waits counts.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ _READ_EVERY_S: Final = 0.005
 _READ_EMPTY_EVERY_S: Final = 0.05
 # Even twice this wait is too short for ``shedding`` to notice.
 _CALM_S: Final = 0.015
+_MOD_WSGI_START: Final = "mod_wsgi.request_start"
 _GAP_SPAN: Final = 32  # requests in the moving mean of the time between two
 
 
@@ -51,6 +53,8 @@ class ServerWait:
 
     def _from_server(self, now: float, environ: Mapping[str, Any]) -> float | None:
         wait_s = wsgi_seconds_since_arrival(environ)
+        if wait_s is None and _MOD_WSGI_START in environ:
+            wait_s = _seconds_since_apache(environ[_MOD_WSGI_START])
         if wait_s is None:
             return self._from_queue_length(now)
 
@@ -86,6 +90,13 @@ class ServerWait:
         if started_at is None:
             return None
         return self._proxy_clocks.wait_s(now, peer, unix_time - started_at)
+
+
+def _seconds_since_apache(request_start: object) -> float | None:
+    """Apache runs on this machine, so its clock is ours. The unit depends on the version of mod_wsgi."""
+    unix_time = time.time()
+    started_at = parse_request_start(str(request_start), unix_time)
+    return None if started_at is None else max(0.0, unix_time - started_at)
 
 
 class QueueEstimate:

@@ -15,8 +15,9 @@ _IS_LINUX: Final = sys.platform == "linux"
 
 # Fields of ``struct tcp_info``, see <linux/tcp.h>. For a listening socket, ``tcpi_unacked`` is the length of its queue.
 _TCP_INFO: Final = 11
-_TCPI_UNACKED: Final = struct.Struct("24xI")
-_TCPI_LAST_DATA_RECV: Final = struct.Struct("52xI")
+# gVisor leaves these fields at 0. So each is read with one that is positive on Linux: the backlog, or the segment size.
+_TCPI_UNACKED_AND_SACKED: Final = struct.Struct("24xII")
+_TCPI_SND_MSS_AND_LAST_DATA_RECV: Final = struct.Struct("16xI32xI")
 
 # See sock_diag(7).
 _AF_NETLINK: Final = 16
@@ -34,9 +35,11 @@ def seconds_since_last_data(connection: socket.socket) -> float:
     """Return how long ago the last bytes arrived on a TCP connection."""
     if not _IS_LINUX:
         raise OSError("TCP_INFO is read only on Linux")
-    info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCPI_LAST_DATA_RECV.size)
-    milliseconds: int = _TCPI_LAST_DATA_RECV.unpack(info)[0]
-    return milliseconds / 1000
+    info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCPI_SND_MSS_AND_LAST_DATA_RECV.size)
+    segment_size, milliseconds = _TCPI_SND_MSS_AND_LAST_DATA_RECV.unpack(info)
+    if not segment_size:
+        raise OSError("the kernel does not report the age of data")
+    return int(milliseconds) / 1000
 
 
 def accept_queue_length(listener: socket.socket) -> int:
@@ -45,9 +48,11 @@ def accept_queue_length(listener: socket.socket) -> int:
         raise OSError("accept queues are read only on Linux")
     if listener.family == socket.AF_UNIX:
         return _unix_queue_length(listener.fileno())
-    info = listener.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCPI_UNACKED.size)
-    length: int = _TCPI_UNACKED.unpack(info)[0]
-    return length
+    info = listener.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCPI_UNACKED_AND_SACKED.size)
+    length, backlog = _TCPI_UNACKED_AND_SACKED.unpack(info)
+    if not backlog:
+        raise OSError("the kernel does not report the queues of TCP sockets")
+    return int(length)
 
 
 def call_with_socket(function: Callable[[socket.socket], T], fd: int) -> T:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from ezthrottle_provider import Provider
 from ezthrottle_provider.inbound.servers.request_start import ProxyClocks, parse_request_start
 from ezthrottle_provider.inbound.servers.server_wait import QueueEstimate
-from ezthrottle_provider.inbound.servers.sockets import accept_queue_length, call_with_socket
+from ezthrottle_provider.inbound.servers.sockets import accept_queue_length, call_with_socket, seconds_since_last_data
 from tests.inbound.middleware.wsgi_harness import AppHarness
 
 NOW = 1_800_000_000.0
@@ -46,6 +46,26 @@ def test_accept_queue_length_is_read_from_the_kernel(is_unix, tmp_path, monkeypa
 
         assert 3 == call_with_socket(accept_queue_length, listener.fileno())
         assert os.get_blocking(listener.fileno())
+
+
+class GVisorSocket:
+    family = socket.AF_INET
+
+    def getsockopt(self, level, option, size):
+        return bytes(size)
+
+
+@on_linux
+@pytest.mark.parametrize("read", [seconds_since_last_data, accept_queue_length])
+def test_a_kernel_that_fills_in_nothing_is_not_believed(read):
+    with pytest.raises(OSError, match="does not report"):
+        read(GVisorSocket())
+
+
+@pytest.mark.parametrize("write", [lambda at: str(int(at * 1e6)), lambda at: at], ids=["microseconds", "seconds"])
+def test_wait_is_read_from_mod_wsgi(write):
+    environ = {"mod_wsgi.request_start": write(time.time() - 100.25)}
+    assert 100.2 < Provider(threads=4).server_queue.measure(0.0, environ) < 160
 
 
 def test_wait_estimate_follows_queue_length_and_is_capped_by_queue_age():

@@ -84,6 +84,14 @@ def test_worker_count_is_detected(kind: str, workers: int, start: Start) -> None
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize(("kind", "warns"), [("granian wsgi", True), ("granian", False)])
+def test_granian_with_threads_says_that_its_wait_cannot_be_measured(kind: str, warns: bool, start: Start) -> None:
+    server = start(f"{SERVERS[kind]} 1 --blocking-threads {4 if warns else 1}")
+    pid_and_count(server)
+    assert warns == ("W023" in server.log)
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["gunicorn", "uvicorn"])
 def test_worker_count_follows_web_concurrency_if_the_server_does(
     kind: str, start: Start, monkeypatch: pytest.MonkeyPatch
