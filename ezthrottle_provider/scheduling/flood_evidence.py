@@ -9,7 +9,9 @@ A customer is a *flooder* if all of this holds:
 2. It uses more than its weighted share of the worker's time.
 3. It sent more than usual in each of the latest intervals. That excludes a burst, and a large customer whose requests
    queue by chance or because the app has slowed down. If the queue lasts and does not drain, any steady rate counts.
-4. It has a *victim*: a customer who has waited too, and who uses so much less that chance does not explain it.
+4. It has a *victim*: a customer who has waited too, and who uses so much less that chance does not explain it. A few
+   anonymous requests are an uptime monitor's, and no reason to reject a customer.
+5. Requests wait for over a second, or it has far more of them in flight than a browser or a small thread pool.
 
 Anybody can get more addresses, so unverified callers are also judged together, as the customer ``UNVERIFIED``.
 """
@@ -34,6 +36,9 @@ _MAX_CUSTOMERS: Final = 200
 
 _MIN_PILE: Final = 4.0  # waiting requests
 _PILE_PER_THREAD: Final = 2.0
+_LONG_WAIT_S: Final = 1.0
+_MAX_ORDINARY_IN_FLIGHT: Final = 15.0
+_MIN_VISITS_PER_S: Final = 1.0
 _SURGE_FACTOR: Final = 1.5  # of the usual rate
 _VICTIM_FACTOR: Final = 4.0
 # The square root of a random count has a standard deviation of 0.5, whatever its mean. Equal customers are compared
@@ -147,8 +152,11 @@ class FloodEvidence:
         own_threads = self.share_of(name) * capacity.threads * capacity.processes
         return waiting >= max(_MIN_PILE, _PILE_PER_THREAD * own_threads)
 
-    def flooders(self, usual_rates: Mapping[str, float]) -> list[str]:
-        """Return the customers for whom all four rules hold. ``usual_rates`` are in requests per second."""
+    def flooders(self, usual_rates: Mapping[str, float], *, has_begun: bool) -> list[str]:
+        """Return the customers for whom all five rules hold. ``usual_rates`` are in requests per second.
+
+        Once shedding ``has_begun``, it keeps the waits short, so rule 5 would spare the equals of those who are shed.
+        """
         suspects = [name for name in self.customers if self.is_piling_up(name) and self._is_above_share(name)]
 
         # Other visitors must not suffer for a few addresses that can be told apart.
@@ -158,7 +166,17 @@ class FloodEvidence:
             suspects.remove(UNVERIFIED)
 
         surging = [name for name in suspects if self._is_surging(name, usual_rates.get(name, 0.0))]
-        return [name for name in surging if self._has_victim(name)]
+        return [name for name in surging if self._has_victim(name) and (has_begun or self._is_severe(name))]
+
+    def may_harm_visitors(self, suspect: str) -> bool:
+        """Return whether unverified callers can be a suspect's victims (rule 4)."""
+        visits_per_s = self.customers[UNVERIFIED].requests / self._length_s * self._capacity.processes
+        return visits_per_s >= _MIN_VISITS_PER_S or not self.customers[suspect].is_verified
+
+    def _is_severe(self, name: str) -> bool:
+        usage = self.customers[name]
+        in_flight = (usage.waited_s + usage.served_s) / self._length_s * self._capacity.processes
+        return self.total.mean_wait_s > _LONG_WAIT_S or in_flight > _MAX_ORDINARY_IN_FLIGHT
 
     def share_of(self, name: str) -> float:
         if name == UNVERIFIED:
@@ -183,9 +201,9 @@ class FloodEvidence:
         # A customer that is only in the first or last interval may be a large one that is just leaving or coming.
         others = {name for interval in self._intervals[1:-1] for name in interval.customers} - {suspect, UNVERIFIED}
         use_s = self.customers[suspect].use_s
-        if suspect == UNVERIFIED:
+        if suspect == UNVERIFIED or not self.may_harm_visitors(suspect):
             others = {name for name in others if self.customers[name].is_verified}
-        else:
+        if suspect != UNVERIFIED:
             # Among many equal customers, the largest and the smallest are far apart by chance.
             use_s = min(use_s, self._typical_use_s)
         return any(self._uses_far_less(name, use_s) and self._was_lighter(name, suspect) for name in others)

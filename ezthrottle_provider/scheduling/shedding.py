@@ -11,6 +11,9 @@ protection fades, but the work goes on.
 Rule 4: a flooder is not rejected while it is served less than its share, or less for its weight than another flooder.
 Rule 5: a customer stops being a flooder when few of its requests are overdue. That others have stopped waiting is no
 sign of an end, because shedding has caused it.
+Rule 6: nobody is rejected for sharing an address with a flooder (``shared_addresses``).
+
+A shared queue counts as one customer.
 """
 
 from __future__ import annotations
@@ -20,8 +23,9 @@ from dataclasses import dataclass
 from math import inf, sqrt
 from typing import Final
 
-from .callers import Caller
-from .flood_evidence import CONFIRMING_INTERVALS, UNVERIFIED, Capacity, FloodEvidence, Interval
+from .callers import Caller, Limits
+from .flood_evidence import CONFIRMING_INTERVALS, UNVERIFIED, Capacity, FloodEvidence, Interval, RequestSums
+from .shared_addresses import SharedAddresses
 
 NOTICEABLE_WAIT_S: Final = 0.04
 """Shorter waits are ignored: the kernel measures them in steps of up to 10 ms, and a busy machine causes them too."""
@@ -83,11 +87,22 @@ class _Flooder:
     all_served_s: float = 0.0  # of all customers, since it was found
 
 
+def _name_of(caller: Caller) -> str:
+    return caller.account if caller.account_queue or not caller.verified else caller.queue_name
+
+
+def _sums_of(interval: Interval, caller: Caller) -> list[RequestSums]:
+    name = _name_of(caller)
+    limits = caller.limits if name == caller.account else caller.tier_limits or Limits()
+    return interval.sums_for(name, limits.weight, is_verified=caller.verified)
+
+
 class _Flooders:
     """The customers whose requests may be rejected, and rules 1, 4 and 5 about them."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, _Flooder] = {}
+        self.harm_visitors = True  # unverified callers count as other customers
         self._others_seen_at = -inf
         self._presence_s = _MIN_PRESENCE_S
 
@@ -96,7 +111,7 @@ class _Flooders:
             self.by_name[name] = _Flooder(weight, share, now)
 
     def find(self, caller: Caller) -> _Flooder | None:
-        flooder = self.by_name.get(caller.account)
+        flooder = self.by_name.get(_name_of(caller))
         if flooder is None and not caller.verified:
             return self.by_name.get(UNVERIFIED)
         return flooder
@@ -170,6 +185,7 @@ class Shedder:
         self.capacity = Capacity()
         self.history: deque[tuple[float, Caller]] = deque(maxlen=_HISTORY_REQUESTS)
         self.is_watching = False
+        self.shared_addresses = SharedAddresses()
         self._before_queue: tuple[tuple[float, Caller], ...] = ()  # ``history`` when the queue began
         self._current = Interval(0.0, 0.0)
         self._previous = self._current
@@ -190,7 +206,8 @@ class Shedder:
 
         flooder = self._flooders.find(caller)
         if flooder is None:
-            self._flooders.note_other_customer(now)
+            if caller.verified or self._flooders.harm_visitors:
+                self._flooders.note_other_customer(now)
             return False
 
         flooder.requests += 1
@@ -199,7 +216,9 @@ class Shedder:
             return False
         flooder.overdue += 1
 
-        if not may_reject or self._flooders.are_alone(now) or self._flooders.is_behind(flooder):
+        if not may_reject or caller in self.shared_addresses:
+            return False
+        if self._flooders.are_alone(now) or self._flooders.is_behind(flooder):
             return False
         return self._budget_s > 0.0
 
@@ -218,7 +237,7 @@ class Shedder:
         max_budget_s = max(NOTICEABLE_WAIT_S, self._service_s) * self.capacity.threads
         self._budget_s = min(self._budget_s + _REJECTION_BUDGET * served_s, max_budget_s)
 
-        for usage in self._current.sums_for(caller.account, caller.limits.weight, is_verified=caller.verified):
+        for usage in _sums_of(self._current, caller):
             usage.served += 1
             usage.served_s += served_s
         self._flooders.note_served(caller, served_s)
@@ -259,7 +278,7 @@ class Shedder:
 
         interval = self._current
         interval.last_arrival = arrived_at
-        for usage in interval.sums_for(caller.account, caller.limits.weight, is_verified=caller.verified):
+        for usage in _sums_of(interval, caller):
             usage.requests += 1
             usage.waited_s += wait_s
         if interval.is_complete(now):
@@ -294,7 +313,10 @@ class Shedder:
         self._standing.add(interval)
         if len(self._standing.intervals) >= CONFIRMING_INTERVALS:
             evidence = FloodEvidence(tuple(self._standing.intervals), self.capacity)
-            for name in evidence.flooders(self._usual_rates()):
+            flooders = evidence.flooders(self._usual_rates(), has_begun=bool(self._flooders.by_name))
+            if flooders:
+                self._flooders.harm_visitors = any(map(evidence.may_harm_visitors, flooders))
+            for name in flooders:
                 self._flooders.add(now, name, evidence.customers[name].weight, evidence.share_of(name))
 
     def _usual_rates(self) -> dict[str, float]:
@@ -308,7 +330,7 @@ class Shedder:
         if length_s < _MIN_HISTORY_S and len(requests) < _HISTORY_REQUESTS:
             return {}
 
-        counts = Counter(caller.account for _, caller in requests)
+        counts = Counter(_name_of(caller) for _, caller in requests)
         counts[UNVERIFIED] = sum(1 for _, caller in requests if not caller.verified)
         # The counts may have been low by chance, so two standard deviations are added.
         return {name: (count + 2 * sqrt(count)) / length_s for name, count in counts.items()}

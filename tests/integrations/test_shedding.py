@@ -12,7 +12,7 @@ from django.contrib.auth.models import User
 from django.http import HttpResponse
 from flask import Flask, request
 
-from ezthrottle_provider import Provider, nested_headers
+from ezthrottle_provider import Provider, nested_headers, set_customer
 from ezthrottle_provider.testing import FakeClock
 from flask_ezthrottle import FairQueue
 
@@ -118,3 +118,44 @@ def test_django_loads_no_user_for_a_request_that_is_shed(monkeypatch):
         loaded.clear()
         assert (429, []) == (send("flood", waited()).status_code, loaded)
         assert (200, [1]) == (send("quiet", waited()).status_code, loaded)
+
+
+@pytest.mark.parametrize(("quiet_address", "is_shed"), [("192.0.2.2", True), ("192.0.2.1", False)])
+def test_an_address_is_shed_only_if_the_app_names_one_customer_there(quiet_address, is_shed):
+    site = FlaskSite()
+    site.app.before_request(lambda: set_customer(request, request.headers["x-auth-token"]) and None)
+    addresses = {"flood": "192.0.2.1", "quiet": quiet_address, "other": "192.0.2.3"}
+
+    def send(customer, headers):
+        if customer == "quiet":
+            site.app.test_client().get("/work", headers={"x-api-key": "a", "x-auth-token": "other", **headers}).close()
+        headers = {"x-auth-token": customer, "x-forwarded-for": addresses[customer], **headers}
+        return site.app.test_client().get("/work", headers=headers, buffered=True)
+
+    statuses = send_flood(send)
+    assert (is_shed, False) == (("flood", 429) in statuses, ("quiet", 429) in statuses)
+
+
+def api_keys(get_response):
+    def middleware(request):
+        request.user = User(pk=["quiet", "flood"].index(request.headers.get("x-token") or request.GET["token"]) + 1)
+        return get_response(request)
+
+    return middleware
+
+
+@pytest.mark.parametrize("is_in_query", [False, True])
+def test_nobody_is_shed_for_the_cookie_of_a_load_balancer(is_in_query):
+    def view(request):
+        site.clock.advance(WORK_S)
+        return HttpResponse()
+
+    def send(customer, headers):
+        if is_in_query:
+            return site.client.get("/", {"token": customer}, headers=headers)
+        return site.client.get("/", headers={"x-token": customer, **headers})
+
+    middleware = [f"{__name__}.api_keys", FAIR_QUEUE]
+    with serving(view, middleware=middleware, identify="user", trust_keys=False, **BEHIND_PROXY) as site:
+        site.client.cookies["SERVERID"] = "web1"
+        assert {("quiet", 200), ("flood", 200), ("flood", 429)} == set(send_flood(send))

@@ -15,6 +15,10 @@ from ezthrottle_provider.scheduling.flood_evidence import Capacity
 from ezthrottle_provider.scheduling.shedding import ServerBacklog, Shedder
 
 _MAX_SESSIONS: Final = 1_000
+# Proxies and tracers set these headers anew for each request.
+_PER_REQUEST: Final = frozenset(
+    {"HTTP_X_REQUEST_START", "HTTP_X_REQUEST_ID", "HTTP_TRACEPARENT", "HTTP_X_AMZN_TRACE_ID"}
+)
 _NOT_MEASURED: Final = (
     "the time that requests wait for a thread of the server cannot be measured here, so a flood that fills all threads "
     "delays every customer. Name your proxy in trusted_proxies, and let it send the time. In nginx: "
@@ -59,9 +63,11 @@ class ServerQueue:
         self._thread.rejected_at = now if is_rejected else None
         return is_rejected
 
-    def finish(self, caller: Caller, served_s: float) -> None:
+    def finish(self, caller: Caller, served_s: float, reported_customer: object) -> None:
+        """``reported_customer`` is what the app has given ``set_customer``, if anything."""
         with self._lock:
             self.shedder.finish(caller, served_s)
+            self.shedder.shared_addresses.record(caller, getattr(reported_customer, "id", reported_customer))
 
     def backlog(self, now: float) -> ServerBacklog:
         with self._lock:
@@ -85,5 +91,8 @@ class ServerQueue:
 
 
 def _session_of(environ: Mapping[str, Any]) -> int | None:
-    credentials = (environ.get("HTTP_AUTHORIZATION"), environ.get("HTTP_COOKIE"))
-    return hash(credentials) if any(credentials) else None
+    """The app may find its user in any header, or in the query. A cookie alone may be a load balancer's."""
+    if not (environ.get("HTTP_AUTHORIZATION") or environ.get("HTTP_COOKIE")):
+        return None
+    headers = [item for item in environ.items() if item[0].startswith("HTTP_") and item[0] not in _PER_REQUEST]
+    return hash((environ.get("REMOTE_ADDR"), environ.get("QUERY_STRING"), *headers))

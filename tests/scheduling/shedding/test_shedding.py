@@ -4,8 +4,9 @@ from collections import Counter
 
 import pytest
 
+from ezthrottle_provider import Customer
 from ezthrottle_provider.api_keys import public_hash
-from testsupport.simulation.traffic import Outcome, Process, Service, Summary, constant
+from testsupport.simulation.traffic import Outcome, Process, SentRequest, Service, Summary, constant
 
 from .scenarios import FIRST_UNSEEN, NOTHING_SET, Scenario, check_nothing_is_rejected, check_protection, failures
 
@@ -38,11 +39,41 @@ def test_shedding_works_beside_a_fixed_limit():
     assert "" == check_protection(flood(workers=1, threads=4), {**NOTHING_SET, "max_concurrent": 4})
 
 
-@pytest.mark.parametrize("flooders", [3, 6])
-def test_several_flooders_are_shed(flooders):
-    scenario = Scenario().add_quiet()
-    for number in range(flooders):
-        scenario.add_connections(f"flood {number}", 48 // flooders)
+def with_scripts(customers, threads, name="flood", **options):
+    scenario = Scenario(**options).add_quiet()
+    for number in range(customers):
+        scenario.add_connections(f"{name} {number}", threads)
+    return scenario
+
+
+@pytest.mark.parametrize(
+    ("flooders", "threads", "workers"), [(3, 16, 4), (6, 8, 2)], ids=["many threads", "long waits"]
+)
+def test_several_flooders_are_shed(flooders, threads, workers):
+    assert "" == check_protection(with_scripts(flooders, threads, workers=workers))
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_shared_queue_is_shed_as_one(is_shared):
+    queue = {"resolve": lambda key: Customer(key, tier=key.split()[0]), "tiers": {"quiet": {}}}
+    queue["tiers"]["free"] = {"shared_queue": is_shared}
+    assert is_shared == ("" == check_protection(with_scripts(48, 1, "free"), queue))
+
+
+def monitor():
+    return [SentRequest(5.0 * number, "192.0.2.9", 0.001) for number in range(12)]
+
+
+def test_an_uptime_monitor_is_no_victim_and_keeps_no_flooder_shed():
+    assert not rejected(Scenario(workers=2, traffic=[monitor()]).add_connections("flood", 100).run())
+    simulation = Scenario(traffic=[monitor()]).add_quiet(until_s=30.0).add_connections("flood", 48).run()
+    assert rejected(simulation, until_s=30.0)
+    assert not rejected(simulation, since_s=45.0)
+
+
+def test_anonymous_visitors_are_victims():
+    visitors = [f"192.0.2.{number}" for number in range(20)]
+    scenario = Scenario().add_arrivals(visitors, 0.08, path="/quiet").add_connections("flood", 48)
     assert "" == check_protection(scenario)
 
 
@@ -114,6 +145,9 @@ def test_throughput_is_kept_under_a_flood_too_large_to_shed():
 
 
 HARMLESS = {
+    "an import with eight threads": with_scripts(1, 8, workers=2),
+    "six such imports, behind which others wait for less than a second": with_scripts(6, 8),
+    "a browser that loads many thumbnails": with_scripts(1, 6, workers=1, work_s=0.1),
     "a customer that is alone": Scenario().add_connections("flood", 48),
     "a burst": Scenario().add_quiet().add_connections("large", 30, until_s=17.0),
     "one large batch": Scenario(workers=1).add_quiet().add_connections("large", 200, most=200),
