@@ -145,15 +145,15 @@ class HiddenPlaces:
 
     def _update_records(self, now: float, candidates: _ByOccupant, bystanders: Sequence[Span]) -> None:
         self._records = {route: one for route, one in self._records.items() if now - one.seen_at < PRESENCE_S}
-        starts: dict[str, list[float]] = defaultdict(list)
+        running: dict[str, list[Span]] = defaultdict(list)
         for (_, route), own in candidates.items():
             if route not in self._records:
                 self._records[route] = RouteRecord(now, route, own, bystanders, self._usual)
             self._records[route].seen_at = now
-            starts[route] += [span.began_at for span in own if span.is_running]
+            running[route] += [span for span in own if span.is_running]
 
         for route, record in self._records.items():
-            record.observe(now, sorted(starts[route]), bystanders)
+            record.observe(now, running[route], bystanders)
 
     def _with_long_requests(
         self, candidates: _ByOccupant, bystanders: Sequence[Span], lengths: Lengths

@@ -23,6 +23,8 @@ _ORDINARY_GROWTH: Final = 1.1
 # A burst has this many requests, and half of them come within this time. Fewer coincide by chance.
 _MIN_BURST: Final = 4
 _BURST_S: Final = 0.5
+# Each customer's own excess still starts slowly on an innocent route. A crowd has none, and would come in at once.
+_MAX_INNOCENT_CUSTOMERS: Final = 3
 _FIRST_WITNESSES: Final = 8  # after a burst; they tell whether the harm came with it
 
 
@@ -47,6 +49,7 @@ class RouteRecord:
         self.seen_at = now
         self.harmless = HarmlessLevel()
         self.running = 0
+        self._customers = 0  # of the running requests
 
         self._came_at = _came_at(now, filter(lengths.is_long, own))
         before = Witnesses(self._came_at, list(as_seen_at(self._came_at, others)), usual.latencies)
@@ -65,7 +68,7 @@ class RouteRecord:
     @property
     def is_innocent(self) -> bool:
         """Whether the requests to a route without ordinary ones are known not to have caused a slowdown."""
-        return self.running > 0 and not self._is_ordinary and self.does_no_harm
+        return 0 < self._customers <= _MAX_INNOCENT_CUSTOMERS and not self._is_ordinary and self.does_no_harm
 
     def is_suspect(self, now: float, running: int) -> bool:
         if now <= self._acquitted_until:
@@ -80,12 +83,12 @@ class RouteRecord:
     def acquit(self, now: float) -> None:
         self._acquitted_until = now + PRESENCE_S
 
-    def observe(self, now: float, starts: Sequence[float], others: Sequence[Span]) -> None:
-        """``starts`` are those of the running requests, in order."""
-        self.running = len(starts)
+    def observe(self, now: float, running: Sequence[Span], others: Sequence[Span]) -> None:
+        self.running = len(running)
+        self._customers = len({span.customer for span in running})
         self.harmless.observe(now, self.running)
         if now - self._burst_at > PRESENCE_S:
-            self._watch_burst(starts)
+            self._watch_burst(sorted(span.began_at for span in running))
         if not self._has_harmed and self.harmless.is_exceeded_by(self.running):
             witnesses = Witnesses(now, others, self._usual.latencies, self.delay_before)
             self._has_harmed = witnesses.are_slow()
