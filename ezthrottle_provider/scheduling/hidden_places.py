@@ -55,10 +55,10 @@ class HiddenPlaces:
         self._jams = Jams()
         self._records: dict[str, RouteRecord] = {}
 
-    def note_calm(self, now: float, new: Sequence[Span]) -> None:
+    def note_calm(self, now: float, new: Sequence[Span], running: Sequence[Span] = ()) -> None:
         """Call this in the place of ``update`` while no request is long."""
         self.innocent_routes = frozenset()
-        self._usual.learn(now, new)
+        self._usual.learn(now, new, running)
 
     def update(
         self, now: float, running: Sequence[Span], history: Sequence[Span], new: Sequence[Span], *, is_limited: bool
@@ -70,7 +70,7 @@ class HiddenPlaces:
         lengths = self._usual.lengths
         is_calm = not self.occupants and sum(map(lengths.is_long, running)) < 2
         if is_calm or not self._usual.is_known:
-            self.note_calm(now, new)
+            self.note_calm(now, new, running)
             return
 
         history = list(filter(lengths.has_needed_place, history))

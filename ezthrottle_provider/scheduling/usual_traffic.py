@@ -97,7 +97,7 @@ class UsualTraffic:
         self._slow_since = now - _LASTING_S
         self._slow_at = now
 
-    def learn(self, now: float, ended: Iterable[Span]) -> None:
+    def learn(self, now: float, ended: Iterable[Span], running: Iterable[Span] = ()) -> None:
         calm = [span for span in ended if span.began_at > self._learns_from]
         if not calm:
             return
@@ -108,6 +108,12 @@ class UsualTraffic:
             self.latencies.learn(span)
 
         self._first_at = min(self._first_at, calm[0].began_at)
-        needed_s = max(_WARM_UP_S, _WARM_UP_LATENCIES * self.lengths.mean_s)
-        if len(self._spans) >= _WARM_UP_REQUESTS and now - self._first_at >= needed_s:
-            self.is_known = True
+        if not self.is_known:
+            self.is_known = self._has_warmed_up(now - self._first_at, running)
+
+    def _has_warmed_up(self, age_s: float, running: Iterable[Span]) -> bool:
+        if len(self._spans) < _WARM_UP_REQUESTS or age_s < max(_WARM_UP_S, _WARM_UP_LATENCIES * self.lengths.mean_s):
+            return False
+        # Only a route's cache hits may have ended so far.
+        awaits_slow_ones = any(span.route in self.lengths and span.seconds > age_s / 2 for span in running)
+        return not awaits_slow_ones or age_s > _LASTING_S
