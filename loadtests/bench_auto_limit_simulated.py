@@ -51,7 +51,7 @@ _CONTROL_SEEDS: Final = 6
 # The goals pull against each other: any tuning that passed more floods also throttled more harmless surges.
 _KINDS: Final = {
     "calm": Group("normal traffic", goal=0.98, bound=0.98),
-    "surge": Group("harmless surge", goal=0.85, bound=0.82),
+    "surge": Group("harmless surge", goal=0.85, bound=0.85),
     "flood": Group("flood", goal=0.8, bound=0.765),
     "start": Group("flood at startup", goal=0.55, bound=0.53),
     "crowd": Group("overload by equal customers", goal=0.7, bound=0.7),
@@ -61,10 +61,10 @@ _KINDS: Final = {
     "large": Group("large harmless customer", goal=0.99, bound=0.99),
     "night": Group("flood that began at night", goal=0.75, bound=0.695),
     "ramp": Group("flood that grew slowly", goal=0.75, bound=0.71),
-    # These two bounds are the shares of 44 seeds, less two standard errors.
-    "exports": Group("exports that fill the service", goal=0.8, bound=0.16),
+    # These two bounds lie below the shares of 100 seeds by at most two standard errors.
+    "exports": Group("exports that fill the service", goal=0.8, bound=0.27),
     "stuck": Group("stuck requests that fill the service", goal=0.8, bound=0.35),
-    "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.8),
+    "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.87),
     "streams": Group("streams beside a slowdown", goal=0.95, bound=0.93),
 }
 _SLOW_FLOODS: Final = Group("flood, requests over 0.5 s", goal=0.7, bound=0.7)
