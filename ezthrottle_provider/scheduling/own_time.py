@@ -15,10 +15,10 @@ from operator import attrgetter
 from typing import Final
 
 from .occupants import Span
+from .usual_traffic import slow_quantile
 
 # A route with fewer requests is too quiet to compare with.
 _MIN_PEERS: Final = 4
-_SLOWEST: Final = 0.9  # a quantile
 
 
 class _Peers:
@@ -45,8 +45,7 @@ class _Peers:
         ended = [self.own_s(span) for span in recent if not span.is_running]
         # The slowest requests end last, so the running ones count too, unless they may all still be waiting.
         running = [self.own_s(span) for span in recent if span.is_running]
-        known = sorted([*ended, *filter(None, running)])
-        return known[int(_SLOWEST * len(known))] if known else 0.0
+        return slow_quantile([*ended, *filter(None, running)])
 
 
 class OwnTimes:

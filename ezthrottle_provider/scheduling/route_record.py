@@ -20,6 +20,8 @@ CLEAR_GROWTH: Final = 2.0
 
 # A request that begins on a route that is usually quick is a surprise, so less growth is suspicious there.
 _ORDINARY_GROWTH: Final = 1.1
+# A new route may be one of the slower ordinary ones, so its requests may take longer and still be short.
+_NEW_ROUTE_FACTOR: Final = 2.0
 # A burst has this many requests, and half of them come within this time. Fewer coincide by chance.
 _MIN_BURST: Final = 4
 _BURST_S: Final = 0.5
@@ -44,8 +46,8 @@ class RouteRecord:
         lengths = usual.lengths
         self._usual = usual
         self._is_ordinary = route in lengths
-        # This stays as it is, although the usual latency may rise. A new route may be one of the slower ordinary ones.
-        self.short_s = lengths.get(route, 2.0 * lengths.default_s)
+        # This stays as it is, although the usual latency may rise.
+        self.short_s = lengths.get(route, _NEW_ROUTE_FACTOR * lengths.default_s)
         self.seen_at = now
         self.harmless = HarmlessLevel()
         self.running = 0

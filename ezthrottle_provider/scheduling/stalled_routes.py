@@ -44,7 +44,8 @@ class StalledRoutes:
             if span.route in lengths and now - span.began_at > lengths[span.route] and not span.occupant_in(occupants):
                 by_route[span.route].append(span)
         for route, victims in by_route.items():
-            if sum(map(lengths.is_long, nlargest(_LATEST, victims, key=attrgetter("began_at")))) == _LATEST:
+            latest = nlargest(_LATEST, victims, key=attrgetter("began_at"))
+            if len(latest) == _LATEST and all(map(lengths.is_long, latest)):
                 self.names |= {route}
         if not self.names:
             return None

@@ -29,7 +29,14 @@ _WARM_UP_LATENCIES: Final = 8.0
 _ORDINARY_FACTOR: Final = 20.0
 # A request may have been a cache hit if it takes at most this part of the time of its route's slow requests.
 _HIT_FRACTION: Final = 0.25
-_SLOW: Final = 0.9  # a quantile
+_SLOW_QUANTILE: Final = 0.9
+
+
+def slow_quantile(seconds: Collection[float]) -> float:
+    """Return the 90th percentile of some durations, or 0 if there are none."""
+    if not seconds:
+        return 0.0
+    return sorted(seconds)[int(_SLOW_QUANTILE * len(seconds))]
 
 
 class Lengths(dict[str, float]):
@@ -50,9 +57,7 @@ class Lengths(dict[str, float]):
                 self[route] = max(self.default_s, LONG_FACTOR * mean_s)
 
         self.ordinary = [span for span in usual if span.route in self]
-        self._hit_s = {
-            route: _HIT_FRACTION * sorted(by_route[route])[int(_SLOW * len(by_route[route]))] for route in self
-        }
+        self._hit_s = {route: _HIT_FRACTION * slow_quantile(by_route[route]) for route in self}
 
     def __missing__(self, route: str) -> float:
         return self.default_s
@@ -62,7 +67,7 @@ class Lengths(dict[str, float]):
         return span.seconds >= self._hit_s.get(span.route, 0.0)
 
     def is_long(self, span: Span) -> bool:
-        """On other routes less is enough, because their requests must not pass for ordinary ones."""
+        """A route that is not ordinary has a lower threshold, so that its requests do not pass for ordinary ones."""
         return span.seconds > MIN_LONG_S and span.seconds > self.get(span.route, self.mean_s)
 
 

@@ -62,7 +62,7 @@ class MeasuredCap:
 class HiddenCap:
     """A cap on tasks that may hold a database's connections, by the rule of ``scheduling/hidden_places.py``.
 
-    Neither a harmless number of tasks is suspect, nor those that came when the witnesses were slow already.
+    Tasks are not suspect if their number is harmless, or if the witnesses were already slow when they came.
     """
 
     def __init__(self, now: float, *, came_in_slowdown: bool) -> None:
