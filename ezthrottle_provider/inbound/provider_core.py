@@ -277,6 +277,7 @@ class ProviderCore:
         threads = self.hosting.threads(config) or 0
         self.hints.threads = threads
         self.reporter.rejection_log.threads = threads
+        self.reporter.shedding_advice = "" if self.hosting.server is None else self.hosting.server.shedding_advice
         self.streams.max_per_customer = config.max_streams
         self.transfers.max_hold = config.max_hold
         self._pool_limits.apply(config, standalone=self.sync_thread is None, has_unenforced=has_unenforced)

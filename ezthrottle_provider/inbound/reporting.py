@@ -23,6 +23,8 @@ class Reporter:
     def __init__(self, hooks: Hooks, clock: Callable[[], float]) -> None:
         self.rejection_log = RejectionLog()
         self.on_rejection: Callable[[events.Refused], None] = lambda event: None
+        self.shedding_advice = ""  # logged when the first request is shed
+        self.muted_hints: frozenset[str] = frozenset()  # their ids
         self._hooks = hooks
         self._clock = clock
         self._log = LoggingHook()
@@ -30,10 +32,15 @@ class Reporter:
 
     def report(self, event: events.Event) -> None:
         """Log an event, and pass it to the hooks."""
+        if type(event) is events.Hinted and event.id in self.muted_hints:
+            return
         self._log(event)
         if type(event) is events.Refused:
             self.rejection_log.count(event)
             self.on_rejection(event)
+            if event.reason == "fair_share" and self.shedding_advice:
+                advice, self.shedding_advice = self.shedding_advice, ""
+                self.warn_once("W054", advice)
         if self._hooks:
             self._hooks.emit(event)
 

@@ -5,10 +5,14 @@ Those that ordinary requests need are names for ``getattr``, since a function wo
 
 from __future__ import annotations
 
+import sys
+import traceback
 from collections.abc import Callable
 from typing import Any, Final
 
-__all__ = ["BODY_STREAM", "HEADER_STORE", "call_on_close", "hand_over_resources", "skip_logging"]
+from django.core.handlers.base import BaseHandler
+
+__all__ = ["BODY_STREAM", "HEADER_STORE", "call_on_close", "hand_over_resources", "loading_handler", "skip_logging"]
 
 BODY_STREAM: Final = "_stream"
 """A request's wrapper of ``wsgi.input``. Without it, a slow upload keeps its slot."""
@@ -33,6 +37,15 @@ def hand_over_resources(response: Any, replacement: Any) -> None:
     # ``response.close`` is only the fallback, because it sends the signal ``request_finished`` a second time.
     for close in getattr(response, "_resource_closers", [response.close]):
         call_on_close(replacement, close)
+
+
+def loading_handler() -> BaseHandler | None:
+    """Return the handler that is creating its middleware. Without it, a rejection passes all other middleware."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_code.co_name == "load_middleware" and isinstance(frame.f_locals.get("self"), BaseHandler):
+            handler: BaseHandler = frame.f_locals["self"]
+            return handler
+    return None
 
 
 def skip_logging(response: Any) -> None:

@@ -3,6 +3,7 @@
 import time
 from collections import Counter
 
+import flask
 import pytest
 
 from testsupport.frameworks.django_project import FAIR_QUEUE, serving  # first: it configures Django
@@ -159,3 +160,87 @@ def test_nobody_is_shed_for_the_cookie_of_a_load_balancer(is_in_query):
     with serving(view, middleware=middleware, identify="user", trust_keys=False, **BEHIND_PROXY) as site:
         site.client.cookies["SERVERID"] = "web1"
         assert {("quiet", 200), ("flood", 200), ("flood", 429)} == set(send_flood(send))
+
+
+class Stack:
+    """Middleware of the app that counts its calls, and adds CORS headers, a cookie and the id of the request."""
+
+    calls = 0
+
+    def __init__(self, get_response=None):
+        self.get_response = get_response
+        Stack.calls = 0
+
+    def __call__(self, request):
+        return self.decorate(self.get_response(request), request.headers)
+
+    def decorate(self, response, headers):
+        Stack.calls += 1
+        response.headers["access-control-allow-origin"] = headers.get("origin", "none")
+        response.headers["x-request-id"] = headers.get("x-request-id", "none")
+        response.set_cookie("visit", "1")
+        return response
+
+
+@pytest.fixture(params=["flask", "django"])
+def flooded(request):
+    """Yield ``send(customer, headers, path)`` and the clock of an app with a ``Stack`` and a 429 of its own."""
+    if request.param == "flask":
+        site = FlaskSite()
+        stack = Stack()
+        site.app.after_request(lambda response: stack.decorate(response, flask.request.headers))
+        site.app.register_error_handler(429, lambda error: ("Sorry", 429))
+        send_flood(site.send)
+        yield site.send, site.provider.gate.clock
+        return
+
+    def view(request, *_):
+        site.clock.advance(WORK_S)
+        return HttpResponse()
+
+    def send(customer, headers):
+        site.client.cookies.clear()
+        return site.client.get("/", headers={"x-api-key": customer, **headers})
+
+    def sorry(request, refusal):
+        return HttpResponse("Sorry", status=429)
+
+    middleware = [f"{__name__}.Stack", FAIR_QUEUE]
+    with serving(view, middleware=middleware, trust_keys=True, on_refusal=sorry, **BEHIND_PROXY) as site:
+        send_flood(send)
+        yield send, site.clock
+
+
+def test_a_known_flooder_is_rejected_before_the_apps_middleware_with_the_apps_own_response(flooded):
+    send, _ = flooded
+    browser = {"origin": "https://a.example"}
+    first = send("flood", {**waited(), **browser, "x-request-id": "1", "cf-ray": "1"})
+    calls = Stack.calls
+    second = send("flood", {**waited(), **browser, "x-request-id": "2", "cf-ray": "2"})
+
+    assert calls == Stack.calls
+    assert (429, "Sorry", "1") == (second.status_code, second.text, second.headers["retry-after"])
+    assert "https://a.example" == second.headers["access-control-allow-origin"]
+    assert ("1", None) == (first.headers["x-request-id"], second.headers.get("x-request-id"))
+    assert "set-cookie" not in second.headers and not getattr(second, "cookies", None)
+
+
+def test_a_rejection_is_rendered_again_for_another_origin(flooded):
+    send, _ = flooded
+    for origin in ("https://a.example", "https://b.example"):
+        response = send("flood", {**waited(), "origin": origin})
+        assert (429, origin) == (response.status_code, response.headers["access-control-allow-origin"])
+
+
+def test_a_rejection_is_rendered_again_after_some_seconds(flooded):
+    send, clock = flooded
+    send("flood", waited())
+    clock.advance(5.1)
+    calls = Stack.calls
+    send("flood", waited())
+    assert calls + 1 == Stack.calls
+
+
+def test_a_flooders_request_that_has_not_waited_is_served_despite_a_rendered_rejection(flooded):
+    send, _ = flooded
+    assert [429, 200] == [send("flood", waited(seconds)).status_code for seconds in (30.0, 0.0)]

@@ -4,26 +4,38 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.server_wait import ServerWait
 from ezthrottle_provider.scheduling import Caller
 from ezthrottle_provider.scheduling.flood_evidence import Capacity
 from ezthrottle_provider.scheduling.shedding import ServerBacklog, Shedder
 
-_MAX_SESSIONS: Final = 1_000
-# Proxies and tracers set these headers anew for each request.
-_PER_REQUEST: Final = frozenset(
-    {"HTTP_X_REQUEST_START", "HTTP_X_REQUEST_ID", "HTTP_TRACEPARENT", "HTTP_X_AMZN_TRACE_ID"}
-)
+_MAX_RENDERED: Final = 256
 _NOT_MEASURED: Final = (
     "the time that requests wait for a thread of the server cannot be measured here, so a flood that fills all threads "
     "delays every customer. Name your proxy in trusted_proxies, and let it send the time. In nginx: "
     'proxy_set_header X-Request-Start "t=${msec}";'
 )
+
+
+class Response(NamedTuple):
+    status: int
+    phrase: str
+    headers: list[tuple[str, str]]
+    body: bytes
+
+
+class RenderedRejection(NamedTuple):
+    """A rejection as the app has sent it, for ``middleware/early_rejection.py``."""
+
+    response: Response
+    flooder: tuple[Caller, RoutePolicy] | None  # who was shed; None if the dispatcher has rejected the request
+    expires_at: float
 
 
 class ServerQueue:
@@ -35,12 +47,12 @@ class ServerQueue:
         self.measure = ServerWait(hosting, is_trusted_proxy=is_trusted_proxy).measure
         self.shedder = Shedder()
         self.may_warn = True
+        self.rendered: OrderedDict[int, RenderedRejection] = OrderedDict()  # by the fingerprint of a request
         self._hosting = hosting
         self._warn = warn
         # The lock is reentrant, because the garbage collector may end a request on a thread that holds it.
         self._lock = threading.RLock()
         self._thread = threading.local()
-        self._flooders_by_session: OrderedDict[int, Caller] = OrderedDict()
 
     def configure(self, config: InboundConfig) -> None:
         threads = self._hosting.threads(config) or 1
@@ -73,26 +85,9 @@ class ServerQueue:
         with self._lock:
             return self.shedder.backlog(now)
 
-    def flooder_of_session(self, environ: Mapping[str, Any]) -> Caller | None:
-        """Return the flooder who last sent these credentials, which saves loading the user of a session."""
-        caller = self._flooders_by_session.get(_session_of(environ) or 0)
-        return caller if caller is not None and self.shedder.is_flooder(caller) else None
-
-    def remember_session(self, environ: Mapping[str, Any], caller: Caller) -> None:
-        session = _session_of(environ)
-        if session is None or not caller.verified:
-            return
+    def keep(self, fingerprint: int, rejection: RenderedRejection) -> None:
         with self._lock:
-            self._flooders_by_session.pop(session, None)
-            if self.shedder.is_flooder(caller):
-                self._flooders_by_session[session] = caller
-            if len(self._flooders_by_session) > _MAX_SESSIONS:
-                self._flooders_by_session.popitem(last=False)
-
-
-def _session_of(environ: Mapping[str, Any]) -> int | None:
-    """The app may find its user in any header, or in the query. A cookie alone may be a load balancer's."""
-    if not (environ.get("HTTP_AUTHORIZATION") or environ.get("HTTP_COOKIE")):
-        return None
-    headers = [item for item in environ.items() if item[0].startswith("HTTP_") and item[0] not in _PER_REQUEST]
-    return hash((environ.get("REMOTE_ADDR"), environ.get("QUERY_STRING"), *headers))
+            self.rendered.pop(fingerprint, None)
+            self.rendered[fingerprint] = rejection
+            if len(self.rendered) > _MAX_RENDERED:
+                self.rendered.popitem(last=False)
