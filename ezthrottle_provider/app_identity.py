@@ -18,7 +18,13 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-_OWN_PACKAGES: Final = ("ezthrottle_provider", "starlette_ezthrottle", "django_ezthrottle", "flask_ezthrottle")
+_OWN_PACKAGES: Final = (
+    "ezthrottle_provider",
+    "starlette_ezthrottle",
+    "django_ezthrottle",
+    "flask_ezthrottle",
+    "gunicorn_ezthrottle",
+)
 _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 _LIBRARY_FOLDERS: Final = ("site-packages", "dist-packages")
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib") + os.sep

@@ -329,7 +329,9 @@ class MetricsApp:
                     series = json.dumps((family.name, sample.name, sample.labels))
                     values[series] = sample.value
 
-            totals, workers = self._totals.exchange(counters, {} if is_last else gauges, now=time.time())
+            dispatcher = self._provider.dispatcher
+            server = "" if dispatcher is None else dispatcher.name
+            totals, workers = self._totals.exchange(counters, {} if is_last else gauges, now=time.time(), server=server)
             return families, totals, workers
 
     def _count(self, event: Event) -> None:

@@ -35,8 +35,13 @@ class WorkerTotals:
         # This replaces the file on Windows, where each worker reports only itself.
         self._unshared: dict[str, Any] = {}
 
-    def exchange(self, counters: Values, gauges: Values, *, now: float) -> tuple[Values, list[Values]]:
-        """Store this worker's values. Return the totals, and the gauges of each live worker. Raises ``OSError``."""
+    def exchange(
+        self, counters: Values, gauges: Values, *, now: float, server: str = ""
+    ) -> tuple[Values, list[Values]]:
+        """Store this worker's values. Return the totals, and the gauges of each live worker. Raises ``OSError``.
+
+        If the gauges are those of a whole ``server``, they replace what its other workers have stored.
+        """
         with _locked_json(self._path) if fcntl else nullcontext(self._unshared) as state:
             workers = _live_workers(state, now)
             is_new_server = not workers and not self._added and state.get("parent") != os.getppid()
@@ -46,7 +51,7 @@ class WorkerTotals:
                 total, _ = totals.get(series, (0.0, now))
                 gain = max(0.0, value - self._added.get(series, 0.0))
                 totals[series] = (total + gain, now)
-            workers[f"{os.getpid()}/{id(self)}"] = (now, gauges)
+            workers[server or f"{os.getpid()}/{id(self)}"] = (now, gauges)
             state.update(parent=os.getppid(), totals=totals, workers=workers)
 
         self._added = counters

@@ -7,7 +7,6 @@ The *directory* identifies callers, if need be through the user's ``resolve`` fu
 
 from __future__ import annotations
 
-import secrets
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -26,23 +25,26 @@ from ezthrottle_provider.inbound.identity.directory import Directory
 from ezthrottle_provider.inbound.identity.nested_calls import NestedCallSigner
 from ezthrottle_provider.inbound.quotas.enforcement import Quotas
 from ezthrottle_provider.inbound.quotas.periods import calendar_clock
+from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, Dispatcher
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.instrumentation import Hooks
 from ezthrottle_provider.monitor.history import Monitor
-from ezthrottle_provider.scheduling import Caller, State, Ticket
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller, State, Ticket
 from ezthrottle_provider.scheduling.servers import Servers
 
 from .cost import CostReader
 from .rate_limit_headers import HeaderBuilder
 from .reporting import Reporter
 from .rollout import Rollout
-from .routes import PolicyTable
+from .routes import PolicyTable, RoutePolicy
 from .scope import RESPONSE, Scope, has_reported_cost, merge_app_values
 
 if TYPE_CHECKING:
     from ezthrottle_provider.sharing.sync_thread import SyncThread
 
 
+_GRANTED: Final = State.GRANTED
+_WAITING: Final = State.WAITING
 _IDENTITY_KEYS: Final = ("identify", "trust_keys", "resolve", "trusted_proxies", "client_header")
 
 
@@ -59,6 +61,8 @@ class ProviderCore:
         self.is_off = False  # an operator has switched the queue off
         self.paused: frozenset[str] = frozenset()  # the accounts that an operator has paused
         self.sync_thread: SyncThread | None = None  # None without Redis
+        self.dispatcher: Dispatcher | None = None  # set if requests queue in another process
+        self.on_configure: Callable[[], None] = lambda: None  # called when a config has been applied
 
         self._init_reporting()
         self._init_concurrency(default_slots)
@@ -115,7 +119,7 @@ class ProviderCore:
 
     def _init_identity(self) -> None:
         secret = self.config.secret
-        self._secret = secret.reveal() if secret is not None else secrets.token_bytes(32)
+        self._secret = secret.reveal() if secret is not None else THIS_SERVER.random_secret()
         self.nested_signer = NestedCallSigner(self._secret, time.time, weakref.ref(self))
         self.directory = self._build_directory(self.config)
 
@@ -172,6 +176,31 @@ class ProviderCore:
         _, address = self.directory.key_and_address(scope)
         return self.directory.caller_of("ip:" + address)
 
+    def submit(
+        self, now: float, caller: Caller, policy: RoutePolicy, scope: Scope, *, would_reject: bool = False
+    ) -> Ticket:
+        """Submit a request to the gate. A dry run does not simulate one that another limit ``would_reject``."""
+        gate = self.gate
+        signer = self.nested_signer
+        shadow = gate.shadow
+
+        is_unenforced = policy.pool == UNENFORCED_POOL
+        if is_unenforced or shadow is not None:
+            ticket = gate.force_acquire(now, caller, policy)
+            is_simulated = not is_unenforced and not would_reject
+            if shadow is not None and is_simulated and not signer.verify(scope["headers"]):
+                shadow.submit(now, ticket)
+            return ticket
+
+        ticket = gate.acquire(now, caller, policy)
+        if ticket.state is not _GRANTED and signer.verify(scope["headers"]) is not None:
+            # A signed call of the API to itself never waits, because the outer request holds a slot.
+            gate.force_grant(ticket)
+        elif ticket.state is _WAITING and self.rollout is not None:
+            # In a rollout, a customer within its fair share need not wait.
+            gate.grant_if_within_share(ticket)
+        return ticket
+
     def record_response(self, ticket: Ticket, scope: Scope, response: Mapping[str, Any]) -> None:
         """Store the ``status`` and ``headers`` of a response, and update the quotas with the costs known so far."""
         scope[RESPONSE] = response
@@ -202,6 +231,8 @@ class ProviderCore:
             may_have_cost = self.has_custom_costs or has_reported_cost(scope)
             if may_have_cost and ticket.state is State.GRANTED:
                 cost = self._cost_reader.queue_cost(ticket, self.gate.clock(), scope)
+            if self.dispatcher is not None and ticket.state is State.GRANTED:
+                self.dispatcher.on_finish(ticket, cost)
             self.gate.release(ticket, cost)
         except Exception as error:  # the response must still be sent
             self.reporter.report_failure("leave", error)
@@ -238,6 +269,18 @@ class ProviderCore:
         self._pool_limits.server_pools = pools
         self._apply(self.config)
 
+    def delegate_to(self, dispatcher: Dispatcher) -> None:
+        """Leave the queue to a dispatcher, and with it the fair shares in Redis and the dashboard's figures."""
+        self.dispatcher = dispatcher
+        self.reporter.on_rejection = dispatcher.on_rejection
+        self._pool_limits.is_dispatched = True
+        self._apply(self.config)
+
+    @property
+    def secret(self) -> bytes:
+        """What keys are hashed with: the configured secret, or a random one."""
+        return self._secret
+
     def _build_directory(self, config: InboundConfig) -> Directory:
         return Directory(
             config,
@@ -267,6 +310,7 @@ class ProviderCore:
         if self.is_off or not config.enforce:
             self.gate.force_grant_all()
         self.gate.poll()
+        self.on_configure()
 
     def _configure_quotas(self, config: InboundConfig) -> None:
         self.quotas.configure(config)
@@ -325,8 +369,12 @@ class ProviderCore:
         transfers = self.transfers
         if transfers.blocked or transfers.detached or transfers.deferred_releases:
             yield transfers.on_tick
-        if self.monitor.counts.recent_rejections:
+        if self.monitor.counts.recent_rejections or self.dispatcher is not None:
             yield self.reporter.rejection_log.on_tick
+        yield self._warn_about_workers
+        if self.dispatcher is not None:
+            return
+
         yield self.hints.on_tick
         if self.gate.shadow is not None:
             yield self.gate.shadow.on_tick
@@ -335,7 +383,6 @@ class ProviderCore:
         yield lambda now: self.long_requests.on_tick(now, self.config)
         yield self._update_pool_limits
         yield self._drain_if_stopping
-        yield self._warn_about_workers
         yield self.monitor.on_tick
 
     def _update_pool_limits(self, now: float) -> None:
@@ -359,5 +406,7 @@ class ProviderCore:
             return
         if self.hosting.processes > 1:
             self._warned_of_workers = True
-            for warning in per_process_warnings(self.config, self.hosting.processes):
+            # A dispatcher enforces all other limits for the whole server.
+            only_quotas = self.dispatcher is not None
+            for warning in per_process_warnings(self.config, self.hosting.processes, only_quotas=only_quotas):
                 self.reporter.warn(warning)

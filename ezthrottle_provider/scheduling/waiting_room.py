@@ -123,7 +123,7 @@ class WaitingRoom(FlowTable):
         limits = leaf.customer.limits
         if pool.bulkheads and pool.full_bulkheads_of(ticket):
             return self._occupant_rejection_reason(now, ticket, pool)
-        if pool.adaptive is not None and not pool.adaptive.may_reject:
+        if pool.adaptive is not None and not pool.adaptive.may_reject and pool.in_flight < pool.limit:
             # No lasting overload has been found yet, so more requests may be allowed to run soon.
             return ""
         if leaf.waiting >= self.max_queue:

@@ -7,7 +7,13 @@ import importlib.util
 from collections.abc import Iterator
 from pathlib import Path
 
-PACKAGES = ("ezthrottle_provider", "starlette_ezthrottle", "django_ezthrottle", "flask_ezthrottle")
+PACKAGES = (
+    "ezthrottle_provider",
+    "starlette_ezthrottle",
+    "django_ezthrottle",
+    "flask_ezthrottle",
+    "gunicorn_ezthrottle",
+)
 
 
 def modules_of(package: str) -> list[Path]:

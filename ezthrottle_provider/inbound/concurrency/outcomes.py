@@ -70,7 +70,7 @@ class Outcomes:
         is_rejected = outcome.rejection is not None
         if is_rejected:
             self._report_once(outcome)
-            self._uncount(ticket)
+            self.uncount(ticket)
         if outcome.finished is not None:
             self._hooks.emit(replace(outcome.finished, refused=is_rejected))
 
@@ -79,7 +79,7 @@ class Outcomes:
             outcome.is_reported = True
             self.report(outcome.rejection)
 
-    def _uncount(self, ticket: Ticket) -> None:
+    def uncount(self, ticket: Ticket) -> None:
         """Take a request out of the dashboard's counts of served requests. Its time stays charged."""
         with self._lock:
             ticket.pool.ended -= 1

@@ -1,0 +1,83 @@
+"""What the middleware knows of a *dispatcher*: a process that queues the requests of all workers of one server.
+
+gunicorn's ``FairWorker`` has one (``integrations/gunicorn_ezthrottle``). A request that comes from it has had its
+``Turn``, so it does not queue again. The middleware still identifies it, charges its quotas and renders its rejection.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, Protocol
+
+from ezthrottle_provider.errors import Refusal
+from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.scope import Scope
+from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.scheduling import Caller, Ticket
+
+_SECRET_BYTES: Final = 32
+
+
+class Rate(NamedTuple):
+    """A customer's fair share, and the headers that announce it."""
+
+    rps: float
+    max_concurrent: int
+    headers: tuple[tuple[bytes, bytes], ...]
+
+
+class Turn(Protocol):
+    """One request that the dispatcher has handed to this worker."""
+
+    @property
+    def refusal(self) -> Refusal | None:
+        """Set if the app is only to render this rejection."""
+
+    @property
+    def arrived_at(self) -> float:
+        """When the request began to wait, by ``time.monotonic``."""
+
+    def begin(self, provider: Any, policy: RoutePolicy) -> None:
+        """Record that the request has reached the middleware of a ``Provider``, which has found its route."""
+
+    def covers(self, caller: Caller) -> bool:
+        """Return whether the dispatcher has enforced the limits of the caller that the middleware has found."""
+
+    def on_ticket(self, ticket: Ticket) -> Rate | None:
+        """Record the request's ticket in this process. Return the rate to announce."""
+
+    def on_response(self, scope: Scope, status: int) -> None:
+        """Record the status, and the customer that the app has named."""
+
+
+class Dispatcher(Protocol):
+    """A provider's connection to the dispatcher."""
+
+    @property
+    def name(self) -> str:
+        """The same text in all workers of one server."""
+
+    def on_rejection(self, event: Refused) -> None:
+        """Record that this process has rejected the current request."""
+
+    def on_finish(self, ticket: Ticket, cost: float | None) -> None:
+        """Record that the current request has released its slot."""
+
+    def ask(self, question: str, *arguments: object) -> Any:
+        """Return the dispatcher's ``snapshot``, ``view``, ``customer`` or ``name_of``. Raises ``ConnectionError``."""
+
+
+class ThisServer:
+    """What the server of this process offers to providers. ``FairWorker`` sets both before it loads the app."""
+
+    def __init__(self) -> None:
+        self.secret: bytes | None = None  # the same in all workers, so that they agree on the hash of a key
+        self.join: Callable[[Any], object] = lambda provider: None  # connects a ``Provider`` to the dispatcher
+
+    def random_secret(self) -> bytes:
+        """Return the secret for a provider whose config has none."""
+        return self.secret or secrets.token_bytes(_SECRET_BYTES)
+
+
+THIS_SERVER: Final = ThisServer()

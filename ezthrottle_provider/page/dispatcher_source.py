@@ -1,0 +1,57 @@
+"""Dashboard data for a server whose workers share a dispatcher (``inbound/servers/dispatcher.py``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from ezthrottle_provider.monitor.samples import Finding
+
+from .local_source import CustomerDetails, ProviderSource, View
+
+
+class DispatcherSource:
+    """Shows the queue of all workers. ``ask`` reaches the dispatcher, or raises ``ConnectionError``."""
+
+    def __init__(self, ask: Callable[..., Any], *, local: ProviderSource) -> None:
+        self._ask = ask
+        self._local = local
+
+    def view(self) -> View:
+        try:
+            view: View = self._ask("view")
+        except ConnectionError as error:
+            return View(findings=(Finding("unknown", "calm", f"the dashboard is loading: {error}"),))
+        # Only the app's process knows these.
+        overrides = {**view.overrides, **self._local.overrides()}
+        return replace(view, destinations=self._local.monitor.destinations(), overrides=overrides)
+
+    def customer(self, name: str) -> CustomerDetails | None:
+        try:
+            details: CustomerDetails | None = self._ask("customer", name)
+        except ConnectionError:
+            return None
+        return details
+
+    def name_of(self, account: str) -> str:
+        try:
+            return self._local.name_of(account) or str(self._ask("name_of", account))
+        except ConnectionError:
+            return ""
+
+
+class LateSource:
+    """Chooses its source for each call: a dashboard is created before its provider knows the server."""
+
+    def __init__(self, current: Callable[[], DispatcherSource | ProviderSource]) -> None:
+        self._current = current
+
+    def view(self) -> View:
+        return self._current().view()
+
+    def customer(self, name: str) -> CustomerDetails | None:
+        return self._current().customer(name)
+
+    def name_of(self, account: str) -> str:
+        return self._current().name_of(account)

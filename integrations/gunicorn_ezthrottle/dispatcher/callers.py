@@ -1,0 +1,137 @@
+"""Who has sent a request, and to which route. The app knows both better, so its workers are asked or listened to.
+
+The provider's directory applies its usual rules, so an invented key gains nothing. A user of the framework is learned
+like a customer that the app names: the first request with a session queues under its address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from ezthrottle_provider import Customer, Provider
+from ezthrottle_provider.inbound.identity.key_owners import put_bounded
+from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.scope import Scope, scope_of
+from ezthrottle_provider.scheduling import Caller, Ticket
+from gunicorn_ezthrottle.messages import Report, Settings
+
+__all__ = ["AskWorker", "Callers", "identity_settings", "key_from_worker"]
+
+AskWorker = Callable[..., Awaitable[Any]]
+"""Asks any worker for a ``key`` or a ``customer``. Raises ``ConnectionError`` if none can answer."""
+
+_KEY: Final = "ezthrottle.key"  # in a scope: the result of the app's ``identify``
+_KEY_FROM_WORKER: Final = f"{__name__}:key_from_worker"
+_KEY_TIMEOUT_S: Final = 1.0
+_MAX_ROUTES: Final = 4096
+_MAX_PROXIES: Final = 1000
+_FORWARDING_HEADERS: Final = ("HTTP_X_FORWARDED_FOR", "HTTP_X_REAL_IP", "HTTP_CF_CONNECTING_IP", "HTTP_TRUE_CLIENT_IP")
+
+
+def key_from_worker(headers: object, scope: Mapping[str, Any]) -> Any:
+    """Stands for the app's ``identify`` function."""
+    return scope.get(_KEY)
+
+
+def identity_settings(settings: Settings, resolve: Callable[[str], Awaitable[Customer | None]]) -> dict[str, Any]:
+    """Return the config keys that replace the app's functions."""
+    identify: str = settings.config["identify"]
+    if identify == "user":
+        # Only the app can find the name that ``resolve`` would get, so its result is learned from the response.
+        return {}
+    is_function = identify.partition(":")[0] not in ("header", "cookie", "bearer", "ip")
+    return {
+        "identify": _KEY_FROM_WORKER if is_function else identify,
+        "resolve": resolve if settings.has_resolve else None,
+    }
+
+
+class Callers:
+    """Identifies the requests of one provider."""
+
+    def __init__(self, provider: Provider, ask_worker: AskWorker) -> None:
+        self._provider = provider
+        self._ask_worker = ask_worker
+        self._routes: OrderedDict[RoutePolicy, RoutePolicy] = OrderedDict()  # the app's, by that of the path alone
+        # By peer: the header, and the place from its end, at which the app finds the client (as ProxyFix does).
+        self._proxies: OrderedDict[str, tuple[str, int]] = OrderedDict()
+
+    def scope_of(self, environ: dict[str, Any]) -> Scope:
+        scope = scope_of(environ)
+        if (proxy := self._proxies.get(environ["REMOTE_ADDR"])) is not None:
+            header, place = proxy
+            addresses = _addresses_in(environ.get(header, ""))
+            if place < len(addresses):
+                scope["client"] = (addresses[place], 0)
+        return scope
+
+    def policy_of(self, scope: Scope) -> RoutePolicy:
+        policy = self._provider.policies.for_scope(scope)
+        return self._routes.get(policy, policy)
+
+    def known_caller(self, scope: Scope) -> Caller | None:
+        """Return the caller of a request, or None if ``look_up`` must be called."""
+        provider = self._provider
+        return None if provider.config.identify == _KEY_FROM_WORKER else provider.identify(scope)
+
+    async def look_up(self, scope: Scope, *, may_ask: bool) -> Caller:
+        """Return the caller of a request. Without an answer, that is its address."""
+        provider = self._provider
+        if not may_ask:
+            _, address = provider.directory.key_and_address(scope)
+            return provider.directory.caller_of("ip:" + address)
+
+        if provider.config.identify == _KEY_FROM_WORKER:
+            environ = {**scope["headers"].environ, "REMOTE_ADDR": (scope["client"] or ("",))[0]}
+            with suppress(ConnectionError, TimeoutError):
+                async with asyncio.timeout(_KEY_TIMEOUT_S):
+                    scope[_KEY] = await self._ask_worker("key", environ)
+        return provider.identify(scope) or await provider.resolve(scope)
+
+    def learn_route(self, scope: Scope, route: tuple[Any, ...]) -> RoutePolicy:
+        """Record the route that the app has found for a path, and return its policy."""
+        of_path = self._provider.policies.for_scope(scope)
+        name, pattern, cost_multiplier, pool, priority, exempt = route
+        policy = replace(
+            of_path,
+            route=name,
+            pattern=pattern,
+            cost_multiplier=cost_multiplier,
+            # During a reload, a worker may have other pools.
+            pool=pool if pool in self._provider.gate.scheduler.pools else of_path.pool,
+            priority=priority,
+            exempt=exempt,
+        )
+        put_bounded(self._routes, of_path, policy, _MAX_ROUTES)
+        return policy
+
+    def learn(self, ticket: Ticket, scope: Scope, report: Report) -> None:
+        """Learn from the response to a request who its caller was."""
+        if report.client != (scope["client"] or ("",))[0]:
+            self._learn_proxy(scope, report.client)
+
+        provider = self._provider
+        is_news = report.customer != ticket.caller.reported_customer
+        if provider.learns_customers and (is_news or (report.customer is None and report.status >= 400)):
+            provider.auto_identify.learn(ticket, ticket.caller, scope, report.status, report.customer)
+
+    def _learn_proxy(self, scope: Scope, client: str) -> None:
+        environ = scope["headers"].environ
+        peer = environ["REMOTE_ADDR"]
+        scope["client"] = (client, 0) if client else None
+        self._proxies.pop(peer, None)
+        for header in _FORWARDING_HEADERS:
+            addresses = _addresses_in(environ.get(header, ""))
+            if client != peer and client in addresses:
+                put_bounded(self._proxies, peer, (header, addresses.index(client)), _MAX_PROXIES)
+                return
+
+
+def _addresses_in(header: str) -> list[str]:
+    """Return the addresses in a header, the last first."""
+    return [address.strip() for address in reversed(header.split(",")) if address.strip()]

@@ -1,0 +1,339 @@
+"""The workers of the server, as the dispatcher sees them.
+
+A worker is *active* from its ``Ready``. After SIGTERM it is *draining*: it serves on while requests wait and no active
+worker remains. Then it is *leaving*, and each of its places is dismissed when it is idle. Connections are accepted only
+for active workers; during a restart they wait in the kernel, as they do without a dispatcher.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import itertools
+import os
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Any, Final, Protocol
+
+from gunicorn_ezthrottle.channel import Channel
+from gunicorn_ezthrottle.messages import (
+    Answer,
+    Hello,
+    Job,
+    Leave,
+    Listener,
+    NewPlace,
+    Notes,
+    Question,
+    Ready,
+    Report,
+    Settings,
+    Stop,
+)
+
+from .fair_queue import Request
+from .standby import Standby
+
+__all__ = ["Crew", "Place"]
+
+# When the server stops, all workers get their signal within this time. Until then, one may only seem to remain.
+_SIGNAL_SPREAD_S: Final = 0.5
+# Waiting requests are rejected this long before the master would kill the workers.
+_DRAIN_MARGIN_S: Final = 1.0
+# A worker with more unread bytes is stuck, and gets no notes or questions.
+_MAX_UNSENT_BYTES: Final = 1 << 20
+
+
+class _State(enum.Enum):
+    JOINING = enum.auto()
+    ACTIVE = enum.auto()
+    DRAINING = enum.auto()
+    LEAVING = enum.auto()
+
+
+class _Worker:
+    def __init__(self, control: Channel) -> None:
+        self.control = control
+        self.state = _State.JOINING
+        self.hello = Hello(0, {})
+        self.listeners: dict[object, socket.socket] = {}  # by what all workers' copies of a socket have in common
+        self.places: set[Place] = set()
+        self.idle: list[Place] = []
+        self.has_provider = False
+        self.stopped_at = inf
+        self.questions: dict[int, asyncio.Future[Any]] = {}
+
+
+class Place:
+    """A thread of a worker, which serves one request at a time."""
+
+    def __init__(self, worker: _Worker, channel: Channel) -> None:
+        self.worker = worker
+        self.channel = channel
+        self.request: Request | None = None
+        self.is_unreachable = False  # its job could not be sent
+
+
+class Server(Protocol):
+    """Whom the crew tells what happens."""
+
+    def on_hello(self, hello: Hello) -> None: ...
+    def on_settings(self, settings: Settings) -> None: ...
+    def on_question(self, question: Question) -> Any: ...
+    def on_crew_change(self) -> None: ...
+    def on_progress(self, request: Request, message: object) -> None: ...
+    def on_report(self, request: Request | None, report: Report, next_request: Request | None) -> None: ...
+    def on_lost(self, request: Request, *, is_unread: bool) -> None: ...
+
+
+class Crew:
+    """Talks to the workers, and knows which places are free."""
+
+    def __init__(self, server: Server, standby: Standby) -> None:
+        self._standby = standby
+        self._server = server
+        self._loop = asyncio.get_running_loop()
+        self._workers: list[_Worker] = []
+        self._listeners: dict[object, socket.socket] = {}
+        self._numbers = itertools.count()
+
+    # -- capacity ------------------------------------------------------------------------------------------------
+
+    def count(self) -> tuple[int, int]:
+        """Return the numbers of workers and of places. A worker that leaves counts until its last request has ended."""
+        sizes = [len(one.places) for one in self._workers if one.places and one.state is not _State.JOINING]
+        return len(sizes), sum(sizes)
+
+    def descriptors(self) -> int:
+        return len(self._listeners) + sum(1 + len(worker.places) for worker in self._workers)
+
+    def update_listeners(self, listen_on: Callable[[list[socket.socket]], None]) -> None:
+        """Pass the sockets of the active workers to ``listen_on``, and close the others."""
+        wanted = {key for worker in self._workers if worker.state is _State.ACTIVE for key in worker.listeners}
+        needed = wanted.union(*(worker.listeners for worker in self._workers if worker.state is _State.JOINING))
+        listen_on([self._listeners[key] for key in wanted])
+        for key in self._listeners.keys() - needed:
+            self._listeners.pop(key).close()
+
+    def free_place(self) -> Place | None:
+        """Return an idle place of the worker that has the most, because the threads of one worker share a core."""
+        best: list[Place] = []
+        for worker in self._workers:
+            if len(worker.idle) > len(best):
+                best = worker.idle
+        return best[-1] if best else None
+
+    def hand_over(self, place: Place, request: Request, job: Job) -> None:
+        place.worker.idle.remove(place)
+        place.request = request
+        try:
+            self._send(place.channel, job, request.connection.descriptor)
+        except OSError:
+            # ``_read_place`` sees the end of the channel next.
+            place.is_unreachable = True
+            with suppress(OSError):
+                place.channel.socket.shutdown(socket.SHUT_RDWR)
+
+    # -- stopping ------------------------------------------------------------------------------------------------
+
+    @property
+    def is_draining(self) -> bool:
+        return any(worker.state is _State.DRAINING for worker in self._workers)
+
+    def dismiss_drained(self, now: float, *, has_work: bool) -> bool:
+        """Let go the draining workers that are not needed. Return True if requests wait, but their time is over."""
+        has_active = any(worker.state is _State.ACTIVE for worker in self._workers)
+        is_over = False
+        for worker in [one for one in self._workers if one.state is _State.DRAINING]:
+            draining_s = now - worker.stopped_at
+            is_late = draining_s >= worker.hello.gunicorn["graceful_timeout"] - _DRAIN_MARGIN_S
+            if is_late or not has_work or (has_active and draining_s >= _SIGNAL_SPREAD_S):
+                self._dismiss(worker)
+                is_over = is_late
+        return is_over and has_work and not has_active and not self.is_draining
+
+    def _dismiss(self, worker: _Worker) -> None:
+        worker.state = _State.LEAVING
+        for place in tuple(worker.idle):
+            self._dismiss_place(place)
+        self._server.on_crew_change()
+
+    def _dismiss_place(self, place: Place) -> None:
+        with suppress(OSError):
+            place.channel.send(Leave())
+        self._close_place(place)
+
+    # -- the control channel -------------------------------------------------------------------------------------
+
+    def add(self, control: socket.socket) -> None:
+        worker = _Worker(self._channel_of(control))
+        self._workers.append(worker)
+        self._loop.add_reader(control, self._read_control, worker)
+
+    def _read_control(self, worker: _Worker) -> None:
+        try:
+            self._on_control(worker, *worker.control.receive())
+            while worker.control.has_message:
+                self._on_control(worker, *worker.control.receive())
+        except BlockingIOError:
+            return
+        except (EOFError, OSError):
+            self._drop_worker(worker)
+
+    def _on_control(self, worker: _Worker, message: object, descriptor: int | None) -> None:
+        match message:
+            case Hello():
+                worker.hello = message
+            case Listener() if descriptor is not None:
+                self._add_listener(worker, socket.socket(fileno=descriptor))
+            case NewPlace() if descriptor is not None:
+                place = Place(worker, self._channel_of(socket.socket(fileno=descriptor)))
+                worker.places.add(place)
+                self._loop.add_reader(descriptor, self._read_place, place)
+            case Ready():
+                self._send(worker.control, Ready(), self._standby.exit.fileno())
+                worker.state = _State.ACTIVE
+                worker.idle = list(worker.places)
+                self._server.on_hello(worker.hello)
+                self._server.on_crew_change()
+            case Settings():
+                worker.has_provider = True
+                self._server.on_settings(message)
+            case Stop(drains=False):
+                self._dismiss(worker)
+            case Stop() if worker.state is _State.ACTIVE:
+                worker.state = _State.DRAINING
+                worker.stopped_at = time.monotonic()
+                self._server.on_crew_change()
+            case Question(number):
+                self._send(worker.control, Answer(number, self._server.on_question(message)))
+            case Answer(number, value) if number in worker.questions and not worker.questions[number].done():
+                worker.questions[number].set_result(value)
+
+    def _add_listener(self, worker: _Worker, listener: socket.socket) -> None:
+        # With --reuse-port each worker has a socket of its own, and not all systems give those an inode.
+        owner = worker.hello.pid if worker.hello.gunicorn["reuse_port"] else 0
+        key = (listener.getsockname(), os.fstat(listener.fileno()).st_ino, owner)
+        if key in self._listeners:
+            listener.close()
+        worker.listeners[key] = self._listeners.setdefault(key, listener)
+
+    def _drop_worker(self, worker: _Worker) -> None:
+        self._workers.remove(worker)
+        worker.state = _State.LEAVING
+        self._close(worker.control)
+        for question in worker.questions.values():
+            if not question.done():
+                question.set_exception(ConnectionError("the worker has ended"))
+        # A busy place ends when its own channel does.
+        for place in tuple(worker.idle):
+            self._close_place(place)
+        self._server.on_crew_change()
+
+    def _reachable(self, *, needs_provider: bool) -> _Worker | None:
+        """Return the least busy worker that reads its control channel."""
+        workers = [
+            worker
+            for worker in self._workers
+            if worker.state in (_State.ACTIVE, _State.DRAINING)
+            and (worker.has_provider or not needs_provider)
+            and len(worker.control.unsent) < _MAX_UNSENT_BYTES
+        ]
+        return max(workers, key=lambda worker: len(worker.idle), default=None)
+
+    def may_ask(self) -> bool:
+        return self._reachable(needs_provider=True) is not None
+
+    async def ask(self, name: str, *arguments: object) -> Any:
+        """Ask any worker. Raises ``ConnectionError`` if none can answer."""
+        worker = self._reachable(needs_provider=True)
+        if worker is None:
+            raise ConnectionError("no worker has loaded the middleware")
+
+        number = next(self._numbers)
+        answer = worker.questions[number] = self._loop.create_future()
+        try:
+            self._send(worker.control, Question(number, name, arguments))
+            return await answer
+        finally:
+            del worker.questions[number]
+
+    def pass_on(self, notes: Notes) -> bool:
+        """Send notes to any worker. Return False if none can take them now."""
+        worker = self._reachable(needs_provider=True)
+        if worker is None:
+            return False
+        with suppress(OSError):
+            self._send(worker.control, notes)
+        return True
+
+    # -- places --------------------------------------------------------------------------------------------------
+
+    def _read_place(self, place: Place) -> None:
+        try:
+            messages = [place.channel.receive()[0]]
+            while place.channel.has_message:
+                messages.append(place.channel.receive()[0])
+        except BlockingIOError:
+            return
+        except (EOFError, OSError) as error:
+            # Linux resets a socket whose other end is closed with unread bytes.
+            self._drop_place(place, is_unread=place.is_unreachable or isinstance(error, ConnectionResetError))
+            return
+
+        for message in messages:
+            if isinstance(message, Report):
+                self._on_report(place, message)
+            elif place.request is not None:
+                self._server.on_progress(place.request, message)
+
+    def _on_report(self, place: Place, report: Report) -> None:
+        worker = place.worker
+        request = place.request
+        place.request = None if report.next_job is None else self._standby.claim(report.next_job)
+        if report.next_job is None:
+            worker.idle.append(place)
+            if report.is_last or worker.state is _State.LEAVING:
+                self._dismiss(worker)
+        self._server.on_report(request, report, place.request)
+
+    def _drop_place(self, place: Place, *, is_unread: bool) -> None:
+        """A place ends by itself only with its worker."""
+        self._close_place(place)
+        if place.request is not None:
+            self._server.on_lost(place.request, is_unread=is_unread)
+        self._dismiss(place.worker)
+
+    def _close_place(self, place: Place) -> None:
+        place.worker.places.discard(place)
+        if place in place.worker.idle:
+            place.worker.idle.remove(place)
+        self._close(place.channel)
+
+    # -- channels ------------------------------------------------------------------------------------------------
+
+    def _channel_of(self, end: socket.socket) -> Channel:
+        end.setblocking(False)
+        return Channel(end)
+
+    def _send(self, channel: Channel, message: object, descriptor: int | None = None) -> None:
+        channel.send(message, descriptor)
+        if channel.unsent:
+            self._loop.add_writer(channel.socket, self._flush, channel)
+
+    def _flush(self, channel: Channel) -> None:
+        try:
+            channel.flush()
+        except OSError:
+            # The reader notices the end too.
+            channel.unsent.clear()
+        if not channel.unsent:
+            self._loop.remove_writer(channel.socket)
+
+    def _close(self, channel: Channel) -> None:
+        self._loop.remove_reader(channel.socket)
+        self._loop.remove_writer(channel.socket)
+        channel.close()

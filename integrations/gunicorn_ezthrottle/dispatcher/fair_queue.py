@@ -1,0 +1,315 @@
+"""Takes a request through the gate of the dispatcher's provider, as ``Admission`` does in the middleware.
+
+Quotas, pauses and ``max_streams`` are left to the middleware, which knows for certain who has sent a request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable
+from functools import partial
+from math import inf, nan
+from typing import Any, Final, NamedTuple
+
+from ezthrottle_provider import Customer, Provider
+from ezthrottle_provider.config import InboundConfig, Pool
+from ezthrottle_provider.config.schema import options_of
+from ezthrottle_provider.errors import ConfigError, Refusal
+from ezthrottle_provider.inbound.auto_identify import AutoIdentify
+from ezthrottle_provider.inbound.refusals import reject_caller, reject_ticket
+from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenforced
+from ezthrottle_provider.inbound.scope import Scope
+from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, Rate
+from ezthrottle_provider.scheduling import SLOW_START_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
+from gunicorn_ezthrottle.messages import Report, Settings
+
+from .callers import AskWorker, Callers, identity_settings
+from .connections import Connection
+
+__all__ = ["Capacity", "FairQueue", "Request", "slots_of_server"]
+
+# The workers give these warnings themselves, or they are about the threads and the CPU of an app's own process.
+_MUTED_HINTS: Final = frozenset({"W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W048"})
+
+
+class Capacity(NamedTuple):
+    """What the server can run and hold."""
+
+    workers: int
+    places: int
+    max_waiting: int
+
+
+class Request:
+    """A request whose head has arrived. Without a ``ticket`` it is exempt, malformed, or not yet identified."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.arrived_at = connection.since
+        self.queue: FairQueue | None = None  # None if it has not entered one, or has left it
+        self.scope: Scope = {}
+        self.policy: RoutePolicy | None = None
+        self.ticket: Ticket | None = None
+        self.is_enforced = False
+        self.refusal: Refusal | None = None
+        self.rejected_at = inf
+
+
+class FairQueue:
+    """The queue for one config. ``on_decided`` gets each request that is granted, rejected or exempt."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        capacity: Capacity,
+        *,
+        ask_worker: AskWorker,
+        may_ask: Callable[[], bool],
+        on_decided: Callable[[Request], None],
+    ) -> None:
+        self._ask_worker = ask_worker
+        self._may_ask = may_ask
+        self._on_decided = on_decided
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
+        self._lookups: set[asyncio.Task[None]] = set()
+        self._applied = (settings, capacity)
+
+        THIS_SERVER.secret = settings.secret
+        # The workers have logged the warnings of this config.
+        logging.disable()
+        try:
+            self.provider = provider = Provider(self._config_of(settings, capacity))
+        finally:
+            logging.disable(logging.NOTSET)
+        provider.reporter.muted_hints = _MUTED_HINTS
+        provider.hosting.count_processes = lambda: 1
+        # This process's CPU time says nothing about the app's.
+        provider.cpu_s = lambda: nan
+        # The workers tell other servers of a new plan.
+        provider.auto_identify = AutoIdentify(provider, on_new_plan=lambda one: provider.directory.update_customer(one))
+        self._callers = Callers(provider, ask_worker)
+        provider.start()
+
+    # -- the config ----------------------------------------------------------------------------------------------
+
+    def configure(self, settings: Settings, capacity: Capacity) -> bool:
+        """Apply a config. Return False if it needs another queue, because it has another Redis or secret, say."""
+        if (settings, capacity) == self._applied:
+            return True
+        if settings.secret != self.provider.secret:
+            return False
+        try:
+            self.provider.controls.replace_base(self._config_of(settings, capacity))
+        except ConfigError:
+            return False
+
+        self._applied = (settings, capacity)
+        # Between two workers, requests keep their places in the queue.
+        self.provider.gate.pause(paused=not capacity.places)
+        return True
+
+    def _config_of(self, settings: Settings, capacity: Capacity) -> InboundConfig:
+        # After an upgrade and a reload, the workers may know keys that this process does not.
+        values = {name: value for name, value in settings.config.items() if name in options_of(InboundConfig)}
+        values.update(
+            identity_settings(settings, self._resolve),
+            threads=None,
+            max_concurrent=slots_of_server(values["max_concurrent"], capacity),
+            pools={
+                name: Pool(max_concurrent=slots_of_server(pool.max_concurrent, capacity))
+                for name, pool in values["pools"].items()
+            },
+            max_queue_total=min(values["max_queue_total"], capacity.max_waiting),
+        )
+        return InboundConfig(**values)
+
+    async def _resolve(self, key: str) -> Customer | None:
+        customer: Customer | None = await self._ask_worker("customer", key)
+        return customer
+
+    # -- before a worker has the request -------------------------------------------------------------------------
+
+    def enter(self, request: Request) -> None:
+        request.queue = self
+        try:
+            scope = request.scope = self._callers.scope_of(request.connection.environ)
+            policy = request.policy = self._callers.policy_of(scope)
+            if policy.exempt or (scope["method"] == "OPTIONS" and is_preflight(scope)):
+                self._on_decided(request)
+            elif (caller := self._callers.known_caller(scope)) is not None:
+                self._submit(request, caller, policy)
+            else:
+                lookup = self._loop.create_task(self._look_up(request, policy))
+                self._lookups.add(lookup)
+                lookup.add_done_callback(self._lookups.discard)
+        except Exception as error:  # a bug in the limiter must never take the API down
+            self._fail_open(request, error)
+
+    async def _look_up(self, request: Request, policy: RoutePolicy) -> None:
+        try:
+            caller = await self._callers.look_up(request.scope, may_ask=self._may_ask())
+            if request.queue is self:
+                self._submit(request, caller, policy)
+        except Exception as error:  # a bug in the limiter must never take the API down
+            self._fail_open(request, error)
+
+    def _fail_open(self, request: Request, error: Exception) -> None:
+        self.provider.reporter.report_failure("enter", error)
+        if request.queue is self:
+            self.withdraw(request)
+            self._on_decided(request)
+
+    def _submit(self, request: Request, caller: Caller, policy: RoutePolicy) -> None:
+        provider = self.provider
+        gate = provider.gate
+        now = gate.clock()
+        provider.controls.poll(now)
+        if gate.ticker_stopped:
+            gate.ticker(self._loop)
+
+        caller = provider.directory.caller_on_route(caller, policy.route)
+        if provider.rollout is not None and not provider.rollout.is_enforced(caller, policy):
+            policy = unenforced(policy)
+        ticket = request.ticket = provider.submit(now, caller, policy, request.scope)
+        request.is_enforced = provider.enforce and policy.pool != UNENFORCED_POOL
+
+        # The thread that syncs with Redis decides tickets too.
+        with gate.lock:
+            is_waiting = ticket.state is State.WAITING
+            if is_waiting:
+                ticket.waker = partial(self._wake, request, ticket)
+                due = min(now + SLOW_START_TICK_S, gate.scheduler.next_due() or inf)
+        if is_waiting:
+            gate.tick_by(due)
+        else:
+            self._decide(request, ticket)
+
+    def _wake(self, request: Request, ticket: Ticket) -> None:
+        if threading.get_ident() == self._thread:
+            self._decide(request, ticket)
+        else:
+            self._loop.call_soon_threadsafe(self._decide, request, ticket)
+
+    def _decide(self, request: Request, ticket: Ticket) -> None:
+        if request.ticket is not ticket:
+            return
+        if ticket.state is State.REJECTED:
+            provider = self.provider
+            headers = provider.header_builder.rate_of(ticket).headers
+            request.rejected_at = provider.gate.clock()
+            request.refusal, event = reject_ticket(ticket, at=request.rejected_at, headers=headers)
+            provider.reporter.report(event)
+        self._on_decided(request)
+
+    def grant_ahead(self) -> None:
+        """Grant the next request before a slot is free, unless a limit of the config is what it waits for."""
+        _, capacity = self._applied
+        pool = self.provider.gate.scheduler.pools["default"]
+        if pool.lease is None and pool.limit >= capacity.places > 0:
+            self.provider.gate.grant_ahead(pool)
+
+    def reject_if_overdue(self, now: float, request: Request) -> bool:
+        """Apply ``max_wait`` to a granted request that gets no place, because streams or exempt requests hold them."""
+        provider = self.provider
+        ticket = request.ticket
+        if ticket is None or request.policy is None or provider.is_off or not provider.enforce:
+            return False
+        if now - request.arrived_at < provider.config.max_wait_in_outage:
+            return False
+
+        self.withdraw(request)
+        request.rejected_at = now
+        request.refusal, event = reject_caller(
+            ticket.caller, request.policy, "max_wait", ticket.pool.costs.held_s, at=now, headers=(), enforced=True
+        )
+        provider.reporter.report(event)
+        return True
+
+    def withdraw(self, request: Request) -> None:
+        """Take out a request that no worker has served."""
+        ticket, request.ticket, request.queue = request.ticket, None, None
+        if ticket is None:
+            return
+        if ticket.state is State.WAITING:
+            self.provider.gate.abandon(ticket)
+        elif ticket.state is State.GRANTED:
+            self.provider.gate.release(ticket, 0.0)
+
+    # -- in a worker ---------------------------------------------------------------------------------------------
+
+    def begin(self, now: float, request: Request) -> Rate | None:
+        """Record that a worker gets the request. Return the rate to announce."""
+        ticket = request.ticket
+        if ticket is None or request.refusal is not None:
+            return None
+        # The wait for the place is no work.
+        ticket.granted_at = now
+        # Until a request has ended, only the worker can tell what one costs.
+        return self.provider.header_builder.rate_of(ticket) if ticket.pool.ended else None
+
+    def route(self, request: Request, route: tuple[Any, ...]) -> None:
+        """Record the route that the app has found."""
+        if request.policy is None:
+            return
+        policy = self._callers.learn_route(request.scope, route)
+        ticket = request.ticket
+        if ticket is not None and ticket.state is State.GRANTED:
+            with self.provider.gate.lock:
+                if ticket.request_class.pool == policy.pool:
+                    ticket.request_class = policy
+            if policy.exempt:
+                self.release(request, 0.0)
+
+    def release(self, request: Request, cost: float | None) -> None:
+        if request.ticket is not None and request.ticket.state is State.GRANTED:
+            self.provider.gate.release(request.ticket, cost)
+
+    def finish(self, request: Request, report: Report) -> None:
+        """Charge a request to whoever has really sent it, and learn from its response."""
+        provider = self.provider
+        ticket = request.ticket
+        if report.rejection is not None:
+            provider.monitor.counts.record_event(report.rejection)
+        if ticket is None or request.refusal is not None:
+            return
+
+        try:
+            if report.status:
+                self._callers.learn(ticket, request.scope, report)
+            if report.rejection is None:
+                provider.monitor.counts.record_error_response(ticket, report.status)
+            if report.account not in ("", ticket.caller.account) and ticket.state is State.GRANTED:
+                self._charge_instead(ticket, report)
+        finally:
+            self.release(request, report.cost)
+        if report.rejection is not None and report.rejection.enforced:
+            provider.gate.outcomes.uncount(ticket)
+
+    def _charge_instead(self, ticket: Ticket, report: Report) -> None:
+        """An address pays for its turn all the same, or unknown credentials would always be first in line."""
+        gate = self.provider.gate
+        policy: Any = ticket.request_class  # a RoutePolicy
+        caller = self.provider.directory.caller_of(report.account)
+        real = gate.start(ticket.granted_at, caller, policy, submitted_at=ticket.submitted_at)
+        gate.release(real, report.cost)
+        if not ticket.caller.account.startswith("ip:"):
+            gate.release(ticket, 0.0)
+
+
+def slots_of_server(setting: int | str | None, capacity: Capacity) -> int | str:
+    """Return the ``max_concurrent`` of the whole server, for a setting that is meant for one worker."""
+    workers = max(1, capacity.workers)
+    places = max(1, capacity.places)
+    if isinstance(setting, int):
+        return min(setting * workers, places)
+    # Workers without threads are few enough to bound what can pile up in the app.
+    if places == workers:
+        return places
+
+    low, _, high = (setting or "").partition("-")
+    if not high:
+        return f"1-{places}"
+    return f"{min(int(low) * workers, places)}-{min(int(high) * workers, places)}"

@@ -1,0 +1,231 @@
+"""A worker's control channel: connects the app's provider to the dispatcher.
+
+A thread reads the channel, so that the dispatcher is answered while every place is busy. It calls the app's
+``identify`` and ``resolve`` for requests that wait, and passes the dispatcher's lines and events to the log and hooks.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import select
+import socket
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, Final
+
+from ezthrottle_provider import Provider
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.config.schema import options_of
+from ezthrottle_provider.inbound.scope import scope_of
+from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.scheduling import Ticket
+
+from .channel import Channel
+from .messages import Answer, Hello, Job, Listener, NewPlace, Notes, Question, Ready, Settings
+from .turn import JobTurn, plain_customer
+
+__all__ = ["Link"]
+
+_ANSWER_TIMEOUT_S: Final = 2.0
+_MAX_LOOKUPS: Final = 16  # as many as the dispatcher asks for at once
+_SECOND_PROVIDER: Final = (
+    "the server has several apps with a Provider each, and FairWorker follows the config of the first that it meets. "
+    "The others enforce their limits in each worker: let them share one Provider"
+)
+_OWN_REDIS: Final = (
+    "FairWorker cannot use a Redis client of the app, so it orders the requests of this server alone, and each worker "
+    "enforces the shared limits: set redis_url instead"
+)
+
+
+class _Current(threading.local):
+    turn: JobTurn | None = None
+
+
+class Link:
+    """The ``Dispatcher`` of a worker's provider. It outlasts the dispatcher's process, which may be replaced."""
+
+    def __init__(self) -> None:
+        self.name = f"gunicorn/{os.getppid()}"
+        self.provider: Provider | None = None
+        self.current = _Current()
+        self._channel: Channel | None = None
+        self._lock = threading.RLock()  # for sending, and for ``join``
+        self._sent: tuple[InboundConfig, bool] | None = None  # the config, and whether the queue was switched off
+        self._numbers = itertools.count()
+        self._answers: dict[int, Future[Any]] = {}
+        self._lookups = ThreadPoolExecutor(_MAX_LOOKUPS, thread_name_prefix="ezthrottle-lookup")
+
+    # -- for the worker ------------------------------------------------------------------------------------------
+
+    @property
+    def is_open(self) -> bool:
+        return self._channel is not None
+
+    @property
+    def has_hooks(self) -> bool:
+        return self.provider is not None and self.provider.hooks.active
+
+    def open(self, channel: Channel, hello: Hello, listeners: Iterable[int], places: int) -> list[Channel]:
+        """Introduce this worker on a new control channel, and return the channels of its places."""
+        channel.send(hello)
+        for descriptor in listeners:
+            channel.send(Listener(), descriptor)
+
+        channels = []
+        for _ in range(places):
+            own, other = socket.socketpair()
+            own.setblocking(True)
+            with other:
+                channel.send(NewPlace(), other.fileno())
+            channels.append(Channel(own))
+
+        with self._lock:
+            self._channel = channel
+            self._sent = None
+            self._send_settings()
+            self.send(Ready())
+        return channels
+
+    def listen(self, channel: Channel, wakeup: int, on_wakeup: Callable[[bytes], None]) -> None:
+        """Serve the control channel until it closes. ``on_wakeup`` gets what is written to the pipe ``wakeup``."""
+        poll = select.poll()
+        poll.register(channel.socket, select.POLLIN)
+        poll.register(wakeup, select.POLLIN)
+        with suppress(OSError, EOFError):
+            while True:
+                ready = [channel.socket.fileno()] if channel.has_message else [fd for fd, _ in poll.poll()]
+                if wakeup in ready:
+                    with suppress(BlockingIOError):
+                        on_wakeup(os.read(wakeup, 64))
+                else:
+                    self._on_message(channel.receive()[0])
+        if self._channel is channel:
+            self.close()
+
+    def send(self, message: object) -> None:
+        """Send a message. If the dispatcher has died, ``listen`` notices."""
+        # A forked process has no channel, and may have inherited the lock while it was held.
+        if self._channel is None:
+            return
+        with self._lock, suppress(OSError):
+            if self._channel is not None:
+                self._channel.send(message)
+
+    def begin_turn(self, job: Job, place: Channel) -> JobTurn:
+        """Make a job the current one of this thread."""
+        turn = self.current.turn = JobTurn(job, place, self.join)
+        return turn
+
+    def close(self) -> None:
+        self._channel = None
+
+    # -- for the provider ----------------------------------------------------------------------------------------
+
+    def join(self, provider: Provider) -> bool:
+        """Give the dispatcher the config of the first provider. Return whether this is that one."""
+        if provider is self.provider:
+            return True
+
+        with self._lock:
+            is_first = self.provider is None
+            if is_first:
+                self.provider = provider
+        if provider is not self.provider:
+            provider.reporter.warn_once("W055", _SECOND_PROVIDER)
+            return False
+
+        if is_first:
+            provider.on_configure = self._send_settings
+            self._send_settings()
+            if provider.controls.own_redis:
+                provider.reporter.warn_once("W055", _OWN_REDIS)
+            else:
+                provider.delegate_to(self)
+        return True
+
+    def on_rejection(self, event: Refused) -> None:
+        if self.current.turn is not None:
+            self.current.turn.rejection = event
+
+    def on_finish(self, ticket: Ticket, cost: float | None) -> None:
+        if self.current.turn is not None:
+            self.current.turn.on_finish(ticket, cost)
+
+    def ask(self, question: str, *arguments: object) -> Any:
+        if self._channel is None:
+            raise ConnectionError("the dispatcher is not running")
+
+        number = next(self._numbers)
+        answer = self._answers[number] = Future()
+        try:
+            self.send(Question(number, question, arguments))
+            value = answer.result(_ANSWER_TIMEOUT_S)
+        except TimeoutError:
+            raise ConnectionError("the dispatcher does not answer") from None
+        finally:
+            del self._answers[number]
+        if isinstance(value, ConnectionError):
+            raise value
+        return value
+
+    def _send_settings(self) -> None:
+        provider = self.provider
+        if provider is None or self._channel is None:
+            return
+        with self._lock:
+            # The dispatcher reads the switch itself, unless that is in a Redis which it cannot reach.
+            config, is_off = provider.config, provider.is_off and provider.controls.own_redis
+            if self._sent is None or self._sent[0] is not config or self._sent[1] != is_off:
+                self._sent = (config, is_off)
+                self.send(_settings_of(config, provider.secret, is_off=is_off))
+
+    # -- for the dispatcher --------------------------------------------------------------------------------------
+
+    def _on_message(self, message: object) -> None:
+        match message:
+            case Answer(number, value):
+                if (answer := self._answers.get(number)) is not None:
+                    answer.set_result(value)
+            case Question():
+                # This fails only while the interpreter exits.
+                with suppress(RuntimeError):
+                    self._lookups.submit(self._look_up, message)
+            case Notes():
+                self._pass_on(message)
+
+    def _look_up(self, question: Question) -> None:
+        """Both lookups report the failures of the app's function, and raise nothing."""
+        assert self.provider is not None, "the dispatcher asks only a worker that has sent its settings"
+        directory = self.provider.directory
+        value: object = None
+        if question.name == "key":
+            scope = scope_of(*question.arguments)
+            value = directory.keys.configured_key_of(scope["headers"], scope)
+        elif directory.resolver is not None:
+            (key,) = question.arguments
+            value = plain_customer(directory.resolver.resolve_blocking(key, "").customer)
+        self.send(Answer(question.number, value))
+
+    def _pass_on(self, notes: Notes) -> None:
+        for logger, level, text in notes.lines:
+            logging.getLogger(logger).log(level, "%s", text)
+        if self.provider is not None:
+            for event in notes.events:
+                self.provider.hooks.emit(event)
+
+
+def _settings_of(config: InboundConfig, secret: bytes, *, is_off: bool) -> Settings:
+    values = {name: getattr(config, name) for name in options_of(InboundConfig)}
+    # The workers compute costs and keep the usage.
+    values.update(resolve=None, usage_db="", cost="seconds" if config.cost == "seconds" else "requests")
+    if is_off:
+        values["enforce"] = False
+    # A default that is passed on would count as set.
+    if config.max_wait_in_outage != config.max_wait:
+        del values["max_wait"]
+    return Settings(values, secret, has_resolve=config.resolve is not None)

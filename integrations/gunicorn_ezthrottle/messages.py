@@ -1,0 +1,137 @@
+"""What a worker and the dispatcher tell each other.
+
+A worker has one *control* channel, and one channel for each *place*: a thread that serves one request at a time. ::
+
+    control   worker: Hello, Listener ..., NewPlace ..., Ready, and then Settings and Stop at any time
+              dispatcher: Ready, and then Notes at any time
+              either: Question, which the other follows with its Answer
+    place     dispatcher: Job or Leave
+              worker: after a Job perhaps Routed and Released, and then always Report
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from ezthrottle_provider.errors import Refusal
+from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.servers.dispatcher import Rate
+from ezthrottle_provider.instrumentation import Event, Refused
+
+__all__ = [
+    "Answer",
+    "Hello",
+    "Job",
+    "Leave",
+    "Listener",
+    "NewPlace",
+    "Notes",
+    "Question",
+    "Ready",
+    "Released",
+    "Report",
+    "Routed",
+    "Settings",
+    "Stop",
+    "route_of",
+]
+
+
+class Hello(NamedTuple):
+    pid: int
+    gunicorn: dict[str, Any]  # those of its settings that are plain values
+
+
+class Listener(NamedTuple):
+    """Comes with the descriptor of a listening socket."""
+
+
+class NewPlace(NamedTuple):
+    """Comes with the descriptor of the place's channel."""
+
+
+class Ready(NamedTuple):
+    """The worker has sent all its sockets, or the dispatcher has got them. It adds the descriptor of the standby."""
+
+
+class Settings(NamedTuple):
+    """The config of the app's middleware, without its functions."""
+
+    config: dict[str, Any]
+    secret: bytes
+    has_resolve: bool
+
+
+class Stop(NamedTuple):
+    """The worker is to end. If it ``drains``, it first serves the waiting requests that no other worker would."""
+
+    drains: bool
+
+
+class Notes(NamedTuple):
+    """What the dispatcher has for the app's log and hooks."""
+
+    lines: list[tuple[str, int, str]]  # logger, level and text
+    events: list[Event]
+
+
+class Question(NamedTuple):
+    number: int
+    name: str
+    arguments: tuple[Any, ...]
+
+
+class Answer(NamedTuple):
+    number: int
+    value: Any
+
+
+class Job(NamedTuple):
+    """Comes with the descriptor of a client's connection."""
+
+    number: int
+    received: bytes  # the head of the request, and perhaps a part of its body
+    family: int
+    peer: Any
+    listener: Any  # its address
+    is_probed: bool  # the first byte of the response has been sent, see ``handed_socket``
+    arrived_at: float
+    refusal: Refusal | None
+    account: str  # whose limits the dispatcher has enforced; "" if it has no config yet
+    route: tuple[Any, ...]  # ``route_of`` the policy with which it has queued
+    rate: Rate | None
+
+
+class Leave(NamedTuple):
+    """The place gets no more jobs."""
+
+
+class Routed(NamedTuple):
+    """The app has found another route for the request than the dispatcher."""
+
+    route: tuple[Any, ...]
+
+
+class Released(NamedTuple):
+    """The request has released its slot, but goes on as a stream."""
+
+    cost: float | None
+
+
+class Report(NamedTuple):
+    """The end of a job."""
+
+    is_last: bool = False  # the worker is to end, without another job
+    wants_events: bool = False  # its provider has hooks
+    status: int = 0  # 0 if no response has passed the middleware
+    cost: float | None = None  # None: the time that it took
+    customer: Any = None  # whom the app has named: a ``Customer``, an id or a ``User``
+    account: str = ""  # the customer that the middleware has found before the app, if any
+    client: str = ""  # the address that the middleware has seen
+    rejection: Refused | None = None  # by a quota, a pause or ``max_streams``
+    next_job: int | None = None  # the number of the job that the place has taken from the standby, and now serves
+
+
+def route_of(policy: RoutePolicy) -> tuple[Any, ...]:
+    """Return the settings of a route that the order of requests depends on."""
+    return policy.route, policy.pattern, policy.cost_multiplier, policy.pool, policy.priority, policy.exempt

@@ -1,0 +1,118 @@
+"""The request that a place serves: what the dispatcher has decided, and what the middleware finds out about it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import fields
+from typing import Any
+from uuid import UUID
+
+from ezthrottle_provider import Customer, Provider
+from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.inbound.scope import Scope, User, reported_customer
+from ezthrottle_provider.inbound.servers.dispatcher import Rate
+from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.scheduling import Caller, Ticket
+
+from .channel import Channel
+from .messages import Job, Released, Report, Routed, route_of
+
+__all__ = ["JobTurn", "plain_customer"]
+
+
+class JobTurn:
+    """The ``Turn`` of a job. ``join`` connects a provider to the dispatcher, and returns whether it is that one's."""
+
+    def __init__(self, job: Job, channel: Channel, join: Callable[[Provider], bool]) -> None:
+        self.refusal = job.refusal
+        self.arrived_at = job.arrived_at
+        self.rejection: Refused | None = None  # by the middleware
+        self._job = job
+        self._channel: Channel | None = channel  # None once the job has been reported
+        self._join = join
+        self._provider: Provider | None = None  # None unless the dispatcher has its config
+        self._releases_early = False
+        self._ticket: Ticket | None = None
+        self._cost: float | None = None
+        self._status = 0
+        self._customer: Any = None
+        self._account = ""
+        self._client = ""
+
+    def begin(self, provider: Provider, policy: RoutePolicy) -> None:
+        if not self._join(provider):
+            return
+        self._provider = provider
+        self._releases_early = policy.hold != "body"
+        route = route_of(policy)
+        if route != self._job.route:
+            self._send(Routed(route))
+
+    def covers(self, caller: Caller) -> bool:
+        if self._provider is None or self._provider.dispatcher is None:
+            return False
+        if caller.account == self._job.account:
+            return True
+        # The dispatcher learns keys from all workers, so it knows more than one that has only found an address.
+        if self._job.account and (caller.is_anonymous or not caller.verified):
+            return True
+        limits = filter(None, (caller.limits, caller.tier_limits))
+        return all(one.rps is None and one.max_concurrent is None for one in limits)
+
+    def on_ticket(self, ticket: Ticket) -> Rate | None:
+        if self._provider is None:
+            return None
+        self._ticket = ticket
+        if ticket.caller.verified and not ticket.caller.is_anonymous:
+            self._account = ticket.caller.account
+        return None if self._provider.dispatcher is None else self._job.rate
+
+    def on_response(self, scope: Scope, status: int) -> None:
+        provider = self._provider
+        if provider is None:
+            return
+
+        self._status = status
+        self._client = (scope.get("client") or ("",))[0]
+        if provider.learns_customers:
+            self._customer = plain_customer(reported_customer(scope))
+        elif self._account.startswith("id:"):
+            self._customer = plain_customer(provider.directory.accounts.get(self._account[3:]))
+
+    def on_finish(self, ticket: Ticket, cost: float | None) -> None:
+        if ticket is not self._ticket:
+            return
+        self._cost = cost
+        if self._releases_early:
+            self._send(Released(cost))
+
+    def report(self, *, is_last: bool, wants_events: bool, next_job: int | None) -> Report:
+        """End the turn."""
+        self._channel = None
+        return Report(
+            is_last=is_last,
+            wants_events=wants_events,
+            status=self._status,
+            cost=self._cost,
+            customer=self._customer,
+            account=self._account,
+            client=self._client,
+            rejection=self.rejection,
+            next_job=next_job,
+        )
+
+    def _send(self, message: object) -> None:
+        # If the dispatcher has died, the request goes on, and its report fails too.
+        with suppress(OSError):
+            if self._channel is not None:
+                self._channel.send(message)
+
+
+def plain_customer(named: object) -> Customer | User | str | int | UUID | None:
+    """Return what the app has named without any class of the app; None if that is no customer."""
+    if isinstance(named, Customer) and type(named) is not Customer:
+        return Customer(**{field.name: getattr(named, field.name) for field in fields(Customer)})
+    if isinstance(named, UUID):
+        return str(named)
+    return named if isinstance(named, Customer | User | str | int) else None

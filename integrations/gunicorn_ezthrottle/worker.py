@@ -1,0 +1,324 @@
+"""The worker class. It accepts no connection itself, and serves those that the dispatcher hands over.
+
+gunicorn's master imports this module. The core package is imported only in a worker, and most of it only after the app:
+it tells apps apart by the module that imports it first.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+
+from gunicorn.workers.sync import SyncWorker
+
+from .channel import Channel
+from .handed_socket import HandedSocket
+from .launcher import Launcher
+
+if TYPE_CHECKING:
+    from .link import Link
+    from .messages import Job
+    from .turn import JobTurn
+
+__all__ = ["FairWorker"]
+
+_POLL_S: Final = 0.5
+_START_TIMEOUT_S: Final = 20.0
+# If a dispatcher ends so often within this time, it is given up.
+_MAX_FAILURES: Final = 3
+_FAILURE_WINDOW_S: Final = 5.0
+_REQUESTS_TO_WARN: Final = 20
+_NO_TLS: Final = (
+    "FairWorker cannot read a request behind gunicorn's own TLS, so requests are not queued, and it works as %s does. "
+    "End TLS in a proxy to get fair queues"
+)
+_NO_DISPATCHER: Final = (
+    "FairWorker cannot run its dispatcher (%s), so requests are not queued, and it works as sync does"
+)
+_NO_MIDDLEWARE: Final = (
+    "no request has reached the middleware of ezthrottle-provider, so FairWorker serves them in the order of arrival"
+)
+
+
+class _Listener(NamedTuple):
+    """Stands for the socket on which the dispatcher has accepted a connection. gunicorn only asks for its address."""
+
+    address: Any
+
+    def getsockname(self) -> Any:
+        return self.address
+
+
+class FairWorker(SyncWorker):
+    """A gunicorn worker whose requests wait in fair queues: ``gunicorn -k gunicorn_ezthrottle.FairWorker``.
+
+    The app needs its middleware as on any server. It runs one request at a time, or one in each of ``--threads``.
+    """
+
+    _launcher: ClassVar[Launcher | None] = None  # one for each master
+    _link: Link
+    _standby: socket.socket  # see ``dispatcher/standby.py``
+
+    def __new__(cls, age: int, ppid: int, sockets: Any, app: Any, timeout: Any, cfg: Any, log: Any) -> Any:
+        if not cfg.is_ssl:
+            return super().__new__(cls)
+
+        from gunicorn.workers.gthread import ThreadWorker
+
+        if age == 1:
+            log.warning(_NO_TLS, "gthread" if cfg.threads > 1 else "sync")
+        plain = ThreadWorker if cfg.threads > 1 else SyncWorker
+        return plain(age, ppid, sockets, app, timeout, cfg, log)
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        if FairWorker._launcher is None:
+            FairWorker._launcher = Launcher(self.cfg.worker_tmp_dir)
+        self._server = FairWorker._launcher
+        self._channels: list[Channel] = []
+        self._is_terminated = False
+        self._is_interrupted = False  # by a signal after which it must not take another request
+
+    # -- signals -------------------------------------------------------------------------------------------------
+
+    def handle_exit(self, sig: int, frame: FrameType | None) -> None:
+        self._is_terminated = True
+        super().handle_exit(sig, frame)
+        # The signal has written to this pipe already, unless the app has taken it over.
+        with suppress(OSError):
+            os.write(self.PIPE[1], bytes([signal.SIGTERM]))
+
+    def handle_quit(self, sig: int, frame: FrameType | None) -> None:
+        self._is_interrupted = True
+        super().handle_quit(sig, frame)
+
+    def handle_abort(self, sig: int, frame: FrameType | None) -> None:
+        self._is_interrupted = True
+        super().handle_abort(sig, frame)
+
+    def _on_wakeup(self, signals: bytes) -> None:
+        """Tell the dispatcher of a signal. Its handler may have to wait until a request has ended."""
+        from .messages import Stop
+
+        if signal.SIGTERM in signals:
+            self._link.send(Stop(drains=True))
+        elif self._must_leave:
+            self._link.send(Stop(drains=False))
+
+    @property
+    def _must_leave(self) -> bool:
+        """After SIGTERM the dispatcher decides that, because waiting requests may still need this worker."""
+        return self._is_interrupted or not (self.alive or self._is_terminated)
+
+    # -- start and end -------------------------------------------------------------------------------------------
+
+    def load_wsgi(self) -> None:
+        from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
+
+        THIS_SERVER.secret = self._server.secret
+        # It starts while the app loads. ``run`` tries again, and reports a failure.
+        with suppress(OSError):
+            self._server.start_dispatcher()
+        super().load_wsgi()
+
+    def run(self) -> None:
+        from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
+
+        from .link import Link
+
+        self._link = Link()
+        THIS_SERVER.join = self._link.join
+        os.register_at_fork(after_in_child=self._forget_dispatcher)
+
+        app = self.wsgi
+        self.wsgi = self._with_turn(app)
+        try:
+            self._serve_dispatchers()
+        except OSError as error:
+            self.log.error(_NO_DISPATCHER, error)
+            self._close_channels()
+            self.wsgi = app
+            super().run()
+
+    def _serve_dispatchers(self) -> None:
+        """Serve one dispatcher, and the next if it dies. Raises ``OSError`` if none keeps running."""
+        failures: list[float] = []
+        while True:
+            try:
+                self._serve(self._connect())
+                return
+            except (EOFError, ConnectionError):
+                self._close_channels()
+            if not self.alive or not self.is_parent_alive():
+                return
+
+            now = time.monotonic()
+            failures = [at for at in (*failures, now) if now - at < _FAILURE_WINDOW_S]
+            if len(failures) >= _MAX_FAILURES:
+                raise OSError("it ends again and again")
+            self.log.warning("The dispatcher of FairWorker has ended, and is started again")
+
+    def _connect(self) -> list[Channel]:
+        """Return the channels of this worker's places, once the dispatcher has them."""
+        from .messages import Hello, Stop
+
+        self._server.start_dispatcher()
+        control = Channel(self._server.connect())
+        self._channels = [control]
+        control.socket.settimeout(_START_TIMEOUT_S)
+        hello = Hello(os.getpid(), _plain_settings(self.cfg))
+        places = self._link.open(control, hello, [listener.fileno() for listener in self.sockets], self.cfg.threads)
+        self._channels += places
+
+        descriptor = self._await_ready(control)
+        if descriptor is None:
+            raise OSError("too many open files")
+        self._standby = socket.socket(fileno=descriptor)
+        self._standby.setblocking(False)
+
+        listen = partial(self._link.listen, control, self.PIPE[0], self._on_wakeup)
+        threading.Thread(target=listen, name="ezthrottle-link", daemon=True).start()
+        if self._is_terminated:
+            self._link.send(Stop(drains=True))
+        return places
+
+    def _await_ready(self, control: Channel) -> int | None:
+        """Return the descriptor of the standby."""
+        control.socket.settimeout(_POLL_S)
+        deadline = time.monotonic() + _START_TIMEOUT_S
+        for _ in range(_MAX_FAILURES):
+            while self._server.has_dispatcher() and time.monotonic() < deadline:
+                self.notify()
+                with suppress(TimeoutError):
+                    _, standby = control.receive()
+                    control.socket.setblocking(True)
+                    return standby
+            self._server.start_dispatcher()
+        raise OSError("it does not start")
+
+    def _close_channels(self) -> None:
+        self._link.close()
+        for channel in self._channels:
+            # This wakes the threads that read from it.
+            with suppress(OSError):
+                channel.socket.shutdown(socket.SHUT_RDWR)
+        self._channels = []
+
+    def _forget_dispatcher(self) -> None:
+        """A process that the app forks must not hide the death of this worker from the dispatcher."""
+        self._link.close()
+        self._server.close()
+        for channel in self._channels:
+            channel.close()
+
+    # -- requests ------------------------------------------------------------------------------------------------
+
+    def _serve(self, places: list[Channel]) -> None:
+        """Return when the worker is to end. Raises ``EOFError`` or ``ConnectionError`` if the dispatcher does."""
+        if len(places) == 1:
+            # As in the sync worker, the app runs in the main thread, and ``--timeout`` limits each request.
+            places[0].socket.settimeout(self.timeout or _POLL_S)
+            self._serve_place(places[0], is_main=True)
+            return
+
+        threads = [threading.Thread(target=self._serve_in_thread, args=(place,), daemon=True) for place in places]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            while thread.is_alive() and self._link.is_open and self._is_wanted():
+                thread.join(min(1.0, self.timeout or _POLL_S))
+        if not self._link.is_open or (self.alive and self.is_parent_alive()):
+            raise EOFError
+
+    def _serve_in_thread(self, place: Channel) -> None:
+        with suppress(EOFError, ConnectionError):
+            self._serve_place(place, is_main=False)
+
+    def _serve_place(self, place: Channel, *, is_main: bool) -> None:
+        from .messages import Job
+
+        standby = Channel(self._standby)
+        taken: tuple[Job, int | None] | None = None
+        while taken is not None or not is_main or self._is_wanted():
+            try:
+                job, descriptor = taken or place.receive()
+            except TimeoutError:
+                continue
+            if not isinstance(job, Job):
+                return
+
+            if is_main:
+                self.notify()
+            turn = self._serve_job(job, descriptor, place)
+
+            taken = None
+            if self.alive:
+                with suppress(BlockingIOError):
+                    taken = standby.receive()
+            is_last = taken is None and self._must_leave
+            next_job = None if taken is None else taken[0].number
+            place.send(turn.report(is_last=is_last, wants_events=self._link.has_hooks, next_job=next_job))
+            if is_last:
+                return
+
+    def _is_wanted(self) -> bool:
+        """Tell the master that this worker is alive. Return whether the master is."""
+        self.notify()
+        return self.is_parent_alive()
+
+    def _serve_job(self, job: Job, descriptor: int | None, place: Channel) -> JobTurn:
+        link = self._link
+        turn = link.begin_turn(job, place)
+        if descriptor is None:
+            self.log.error("A connection is lost, because this worker has too many open files")
+        else:
+            if job.refusal is not None:
+                # With --max-requests, rejections would have the worker restarted again and again.
+                self.nr -= 1
+            client = HandedSocket(descriptor, job.family, received=job.received, is_probed=job.is_probed)
+            listener: Any = _Listener(job.listener)
+            self.handle(listener, client, job.peer)
+
+        link.current.turn = None
+        if self.nr == _REQUESTS_TO_WARN and link.provider is None:
+            self.log.warning(_NO_MIDDLEWARE)
+        return turn
+
+    def _with_turn(self, app: Callable[..., Iterable[bytes]]) -> Callable[..., Iterable[bytes]]:
+        from ezthrottle_provider.inbound.scope import REFUSAL, TURN, EnvironValue
+
+        has_threads = self.cfg.threads > 1
+        current = self._link.current
+
+        def call_app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+            turn = current.turn
+            assert turn is not None
+            environ["wsgi.multithread"] = has_threads
+            environ[TURN] = EnvironValue(turn)
+            if turn.refusal is not None:
+                environ[REFUSAL] = EnvironValue(turn.refusal)
+            return app(environ, start_response)
+
+        return call_app
+
+
+def _plain_settings(settings: Any) -> dict[str, Any]:
+    """Return the settings of gunicorn that are no functions or classes. Some of them tell its parser what to accept."""
+    values = {name: setting.value for name, setting in settings.settings.items()}
+    return {name: value for name, value in values.items() if _is_plain(value)}
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, dict):
+        return all(map(_is_plain, value.items()))
+    if isinstance(value, list | tuple):
+        return all(map(_is_plain, value))
+    return value is None or isinstance(value, str | int | float)
