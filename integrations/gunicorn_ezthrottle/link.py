@@ -182,7 +182,7 @@ class Link:
             config, is_off = provider.config, provider.is_off and provider.controls.own_redis
             if self._sent is None or self._sent[0] is not config or self._sent[1] != is_off:
                 self._sent = (config, is_off)
-                self.send(_settings_of(config, provider.secret, is_off=is_off))
+                self.send(_settings_of(provider, config, is_off=is_off))
 
     # -- for the dispatcher --------------------------------------------------------------------------------------
 
@@ -219,7 +219,7 @@ class Link:
                 self.provider.hooks.emit(event)
 
 
-def _settings_of(config: InboundConfig, secret: bytes, *, is_off: bool) -> Settings:
+def _settings_of(provider: Provider, config: InboundConfig, *, is_off: bool) -> Settings:
     values = {name: getattr(config, name) for name in options_of(InboundConfig)}
     # The workers compute costs and keep the usage.
     values.update(resolve=None, usage_db="", cost="seconds" if config.cost == "seconds" else "requests")
@@ -228,4 +228,4 @@ def _settings_of(config: InboundConfig, secret: bytes, *, is_off: bool) -> Setti
     # A default that is passed on would count as set.
     if config.max_wait_in_outage != config.max_wait:
         del values["max_wait"]
-    return Settings(values, secret, has_resolve=config.resolve is not None)
+    return Settings(values, provider.secret, config.resolve is not None, provider.hooks.active)

@@ -60,6 +60,7 @@ class Settings(NamedTuple):
     config: dict[str, Any]
     secret: bytes
     has_resolve: bool
+    wants_events: bool  # the provider has hooks
 
 
 class Stop(NamedTuple):
@@ -122,7 +123,7 @@ class Report(NamedTuple):
     """The end of a job."""
 
     is_last: bool = False  # the worker is to end, without another job
-    wants_events: bool = False  # its provider has hooks
+    wants_events: bool = False  # the app may add hooks at any time
     status: int = 0  # 0 if no response has passed the middleware
     cost: float | None = None  # None: the time that it took
     customer: Any = None  # whom the app has named: a ``Customer``, an id or a ``User``

@@ -119,6 +119,12 @@ class _Server:
     def on_settings(self, settings: Settings) -> None:
         self._settings = settings
         self._configure()
+        if settings.wants_events:
+            self._pass_on_events()
+
+    def _pass_on_events(self) -> None:
+        if self._queue is not None and not self._queue.provider.hooks:
+            self._queue.provider.hooks.add(self._notes.add_event)
 
     def on_crew_change(self) -> None:
         self._connections.limit = max(1, self._max_descriptors - _OWN_DESCRIPTORS - self._crew.descriptors())
@@ -308,9 +314,9 @@ class _Server:
     def _finish(self, now: float, request: Request, report: Report) -> None:
         self._lines.finish(now, request)
         self._connections.linger(request.connection)
+        if report.wants_events:
+            self._pass_on_events()
         if request.queue is not None:
-            if report.wants_events and not request.queue.provider.hooks:
-                request.queue.provider.hooks.add(self._notes.add_event)
             request.queue.finish(request, report)
 
     def on_lost(self, request: Request, *, is_unread: bool) -> None:

@@ -1,0 +1,1 @@
+"""gunicorn's ``FairWorker``, on real servers."""
