@@ -78,6 +78,8 @@ SETUPS: Final = (
     Setup("fastapi", "uvicorn"),
     Setup("fastapi", "uvicorn", "/def"),
     Setup("fastapi", "uvicorn", "/blocks"),
+    Setup("flask", "gunicorn --workers 4 -k gunicorn_ezthrottle.FairWorker"),
+    Setup("django", "gunicorn --workers 3 -k gunicorn_ezthrottle.FairWorker", behind_nginx=True),
     Setup("flask", "gunicorn --workers 4"),
     Setup("flask", "gunicorn --workers 4 --max-requests 1000"),
     Setup("flask", "gunicorn --workers 2 --threads 2"),

@@ -1,7 +1,7 @@
 """The noisy neighbour under locust, with nothing set, for Starlette, Django and Flask.
 
 The API works on 8 requests at once, as one with 8 database connections does; the middleware is not told so. Starlette
-runs on uvicorn, Django and Flask on gunicorn with 32 threads, and also ("-sync") on plain ``gunicorn --workers 4``.
+runs on uvicorn, Django and Flask on four ``FairWorker``s of gunicorn, and also ("-sync") on four of its own workers.
 The quiet customers' p95 after the flood's first 8 s is divided by that before the flood.
 The control is the same app without the middleware.
 Locust's HTML reports are left in ``build/``.
@@ -31,8 +31,8 @@ _HERE: Final = Path(__file__).resolve().parent
 _BUILD: Final = _HERE.parent / "build"
 _SERVERS: Final = {
     "starlette": "uvicorn-starlette",
-    "django": "gthread-django",
-    "flask": "gthread-flask",
+    "django": "fair-django",
+    "flask": "fair-flask",
     "django-sync": "sync-django",
     "flask-sync": "sync-flask",
 }

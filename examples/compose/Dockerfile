@@ -1,15 +1,15 @@
-# The FastAPI example with this checkout's library, hence built from the checkout's root, as compose.yaml does.
+# The API in this folder with this checkout's library, hence built from the checkout's root, as compose.yaml does.
 # For an app of your own, change the files that are copied into /srv.
 FROM python:3.13-slim
 
 COPY pyproject.toml hatch_build.py README.md LICENSE /src/
 COPY ezthrottle_provider /src/ezthrottle_provider
 COPY integrations /src/integrations
-RUN pip install --no-cache-dir "/src[fast,redis,starlette]" fastapi httptools uvicorn
+RUN pip install --no-cache-dir "/src[flask,gunicorn,redis]"
 
 WORKDIR /srv
-COPY examples/fastapi_app/*.py examples/compose/ezthrottle.toml ./
+COPY examples/compose/app.py examples/compose/ezthrottle.toml ./
 USER nobody
 
-# The client's address is told by trusted_proxies and client_header, so the server is not to believe another header.
-CMD ["uvicorn", "--host", "0.0.0.0", "--port", "8000", "--no-proxy-headers", "app:app"]
+# Requests wait in their customers' queues, and eight run at once.
+CMD ["gunicorn", "--bind", "0.0.0.0:8000", "-k", "gunicorn_ezthrottle.FairWorker", "--workers", "2", "--threads", "4", "--no-control-socket", "app:app"]

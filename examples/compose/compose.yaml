@@ -1,4 +1,4 @@
-# Three processes of an API behind one nginx. Through Redis they act as one: a customer has one share, wherever its requests arrive.
+# Three gunicorn servers of an API behind one nginx. Through Redis they act as one: a customer has one share, wherever its requests arrive.
 #
 # Start it:     cd examples/compose
 #               export EZTHROTTLE_SECRET=$(openssl rand -hex 32)

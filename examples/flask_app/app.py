@@ -1,12 +1,12 @@
 """A Flask app with a fair queue for every customer, configured by the file beside it.
 
-Start it:   gunicorn --chdir examples/flask_app --threads 32 app:app
+Start it:   gunicorn --chdir examples/flask_app -k gunicorn_ezthrottle.FairWorker --threads 8 app:app
 Try it:     curl -i -H 'x-api-key: e66bf550d9593ce6ae363b3b6148b8ab' http://127.0.0.1:8000/report
             curl -iN -H 'x-api-key: 76e1bc8fc714fb1f54cf19ca65492e26' http://127.0.0.1:8000/stream
             curl -Z -H 'x-api-key: 76e1bc8fc714fb1f54cf19ca65492e26' 'http://127.0.0.1:8000/export?[1-9]'
 
-A waiting request keeps its thread, so there are 32 threads for eight slots. X-EZTHROTTLE-RPS is the customer's present
-rate. The last command makes nine requests at once, more than the rate allows: some wait, and some are rejected.
+X-EZTHROTTLE-RPS is the customer's present rate. The last command makes nine requests at once, more than the rate
+allows: some wait, and some are rejected.
 """
 
 from __future__ import annotations

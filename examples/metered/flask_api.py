@@ -1,6 +1,6 @@
 """A Flask app that names its customers itself, and sells words by the hour.
 
-Start it:   gunicorn --chdir examples/metered --threads 32 flask_api:app
+Start it:   gunicorn --chdir examples/metered -k gunicorn_ezthrottle.FairWorker --threads 8 flask_api:app
 Try it:     curl -i -H 'authorization: Bearer demo-key-of-bob' 'http://127.0.0.1:8000/shout?text=a+b+c+d+e'
 
 RateLimit says how many words are left. bob has ten, so his third request gets a 429.

@@ -1,6 +1,6 @@
 """A WSGI app without a framework, behind a gateway that has verified its customers.
 
-Start it:   gunicorn --chdir examples/wsgi_app --threads 32 app:app
+Start it:   gunicorn --chdir examples/wsgi_app -k gunicorn_ezthrottle.FairWorker --threads 8 app:app
 Try it:     curl -i -H 'x-customer: acme' -H 'x-forwarded-for: 198.51.100.7' http://127.0.0.1:8000/report
             curl -i http://127.0.0.1:8000/health     # passes untouched
 

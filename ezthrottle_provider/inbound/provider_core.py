@@ -25,7 +25,7 @@ from ezthrottle_provider.inbound.identity.directory import Directory
 from ezthrottle_provider.inbound.identity.nested_calls import NestedCallSigner
 from ezthrottle_provider.inbound.quotas.enforcement import Quotas
 from ezthrottle_provider.inbound.quotas.periods import calendar_clock
-from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, Dispatcher
+from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, DispatcherLink
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.instrumentation import Hooks
 from ezthrottle_provider.monitor.history import Monitor
@@ -61,7 +61,7 @@ class ProviderCore:
         self.is_off = False  # an operator has switched the queue off
         self.paused: frozenset[str] = frozenset()  # the accounts that an operator has paused
         self.sync_thread: SyncThread | None = None  # None without Redis
-        self.dispatcher: Dispatcher | None = None  # set if requests queue in another process
+        self.dispatcher: DispatcherLink | None = None  # set if requests queue in another process
         self.on_configure: Callable[[], None] = lambda: None  # called when a config has been applied
 
         self._init_reporting()
@@ -269,7 +269,7 @@ class ProviderCore:
         self._pool_limits.server_pools = pools
         self._apply(self.config)
 
-    def delegate_to(self, dispatcher: Dispatcher) -> None:
+    def delegate_to(self, dispatcher: DispatcherLink) -> None:
         """Leave the queue to a dispatcher, and with it the fair shares in Redis and the dashboard's figures."""
         self.dispatcher = dispatcher
         self.reporter.on_rejection = dispatcher.on_rejection

@@ -47,7 +47,7 @@ class _Current(threading.local):
 
 
 class Link:
-    """The ``Dispatcher`` of a worker's provider. It outlasts the dispatcher's process, which may be replaced."""
+    """The ``DispatcherLink`` of a worker's provider. It outlasts the dispatcher's process, which may be replaced."""
 
     def __init__(self) -> None:
         self.name = f"gunicorn/{os.getppid()}"

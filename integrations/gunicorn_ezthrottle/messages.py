@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from ezthrottle_provider.errors import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
-from ezthrottle_provider.inbound.servers.dispatcher import Rate
+from ezthrottle_provider.inbound.servers.dispatcher import FairRate
 from ezthrottle_provider.instrumentation import Event, Refused
 
 __all__ = [
@@ -100,7 +100,7 @@ class Job(NamedTuple):
     refusal: Refusal | None
     account: str  # whose limits the dispatcher has enforced; "" if it has no config yet
     route: tuple[Any, ...]  # ``route_of`` the policy with which it has queued
-    rate: Rate | None
+    rate: FairRate | None
 
 
 class Leave(NamedTuple):

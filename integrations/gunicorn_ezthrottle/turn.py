@@ -11,7 +11,7 @@ from uuid import UUID
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope, User, reported_customer
-from ezthrottle_provider.inbound.servers.dispatcher import Rate
+from ezthrottle_provider.inbound.servers.dispatcher import FairRate
 from ezthrottle_provider.instrumentation import Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
 
@@ -22,7 +22,7 @@ __all__ = ["JobTurn", "plain_customer"]
 
 
 class JobTurn:
-    """The ``Turn`` of a job. ``join`` connects a provider to the dispatcher, and returns whether it is that one's."""
+    """The ``DispatchedTurn`` of a job. ``join`` is ``Link.join``."""
 
     def __init__(self, job: Job, channel: Channel, join: Callable[[Provider], bool]) -> None:
         self.refusal = job.refusal
@@ -60,7 +60,7 @@ class JobTurn:
         limits = filter(None, (caller.limits, caller.tier_limits))
         return all(one.rps is None and one.max_concurrent is None for one in limits)
 
-    def on_ticket(self, ticket: Ticket) -> Rate | None:
+    def on_ticket(self, ticket: Ticket) -> FairRate | None:
         if self._provider is None:
             return None
         self._ticket = ticket

@@ -47,6 +47,8 @@ COMMANDS: Final[Mapping[str, str]] = {
 }
 _OTHER_COMMANDS: Final[Mapping[str, str]] = {
     "uvicorn-starlette": f"{_UVICORN} {_SITES}:starlette",
+    "fair-flask": f"{_GUNICORN} --workers 4 -k gunicorn_ezthrottle.FairWorker {_SITES}:flask()",
+    "fair-django": f"{_GUNICORN} --workers 4 -k gunicorn_ezthrottle.FairWorker {_SITES}:django_wsgi()",
     "sync-flask": f"{_GUNICORN} --workers 4 {_SITES}:flask()",
     "sync-django": f"{_GUNICORN} --workers 4 {_SITES}:django_wsgi()",
     "uvicorn-pool": f"{_UVICORN} loadtests.harness.pools:asgi",

@@ -94,7 +94,7 @@ def test_the_app_trusts_the_network_of_nginx_and_reads_the_header_that_nginx_set
 
 def test_nginx_proxies_to_the_port_of_the_app():
     assert ["api:8000"] == re.findall(r"server (\S+:\d+);", NGINX)
-    assert '"--port", "8000"' in DOCKERFILE
+    assert '"0.0.0.0:8000"' in DOCKERFILE
     assert NGINX.count("{") == NGINX.count("}")
     assert [] == [line for line in map(str.strip, NGINX.splitlines()) if line and line[-1] not in "{};"]
 

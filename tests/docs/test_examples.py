@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import http.client
 import json
+import re
 import subprocess
 import sys
 import time
@@ -17,6 +18,7 @@ import aiohttp
 import pytest
 
 from ezthrottle_provider.config import examine
+from ezthrottle_provider.testing import RedisServer
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 ACME = {"x-api-key": "e66bf550d9593ce6ae363b3b6148b8ab"}
@@ -26,7 +28,7 @@ FLOOD_S = 2.5
 THREADS = 24  # three for each of the eight slots
 
 UVICORN = "uvicorn --app-dir {folder} --port {port} app:app"
-GUNICORN = "gunicorn --chdir {folder} --bind 127.0.0.1:{port} --threads 32 app:app"
+GUNICORN = "gunicorn --chdir {folder} --bind 127.0.0.1:{port} -k gunicorn_ezthrottle.FairWorker --threads 8 app:app"
 
 pytestmark = pytest.mark.skipif(not EXAMPLES.is_dir(), reason="the examples are in the checkout, not in the wheel")
 
@@ -167,7 +169,7 @@ def test_flask_example_streams_and_has_a_custom_rejection(free_port: int) -> Non
     with served("flask_app", free_port, by=GUNICORN) as connection:
         status, headers, body = ask(connection, "/report", ACME)
         assert (200, b'{"rows":42}\n') == (status, body)
-        assert 4 == int(headers["x-ezthrottle-max-concurrent"])  # the initial window: nothing was measured yet
+        assert 8 == int(headers["x-ezthrottle-max-concurrent"])
         assert "x-ezthrottle-rps" not in ask(connection, "/health")[1]
         status, _, body = ask(connection, "/stream", ZOE)
         assert (200, 5) == (status, body.count(b"\n"))
@@ -208,3 +210,15 @@ def test_wsgi_example_identifies_customers_by_the_gateways_header(free_port: int
             shares.append(int(headers["x-ezthrottle-max-concurrent"]))
         assert [8, 4] == shares
         assert "x-ezthrottle-rps" not in ask(connection, "/health")[1]
+
+
+def test_the_command_of_the_compose_example_serves_its_customers(
+    free_port: int, store_server: RedisServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDIS_URL", store_server.url)
+    monkeypatch.setenv("EZTHROTTLE_SECRET", 64 * "a")
+    [command] = re.findall(r"^CMD (.*)", (EXAMPLES / "compose" / "Dockerfile").read_text(), flags=re.MULTILINE)
+    by = " ".join(json.loads(command)).replace("0.0.0.0:8000", "127.0.0.1:{port} --chdir {folder}")
+    with served("compose", free_port, by=by) as connection:
+        status, headers, body = ask(connection, "/items/1", bearer("ada"))
+    assert (200, b'{"number":1}\n', "enabled") == (status, body, headers["x-ezthrottle-account-queue"])

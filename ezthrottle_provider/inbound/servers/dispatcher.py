@@ -1,7 +1,7 @@
 """What the middleware knows of a *dispatcher*: a process that queues the requests of all workers of one server.
 
 gunicorn's ``FairWorker`` has one (``integrations/gunicorn_ezthrottle``). A request that comes from it has had its
-``Turn``, so it does not queue again. The middleware still identifies it, charges its quotas and renders its rejection.
+turn, so it does not queue again. The middleware still identifies it, charges its quotas and renders its rejection.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ezthrottle_provider.scheduling import Caller, Ticket
 _SECRET_BYTES: Final = 32
 
 
-class Rate(NamedTuple):
+class FairRate(NamedTuple):
     """A customer's fair share, and the headers that announce it."""
 
     rps: float
@@ -27,7 +27,7 @@ class Rate(NamedTuple):
     headers: tuple[tuple[bytes, bytes], ...]
 
 
-class Turn(Protocol):
+class DispatchedTurn(Protocol):
     """One request that the dispatcher has handed to this worker."""
 
     @property
@@ -44,14 +44,14 @@ class Turn(Protocol):
     def covers(self, caller: Caller) -> bool:
         """Return whether the dispatcher has enforced the limits of the caller that the middleware has found."""
 
-    def on_ticket(self, ticket: Ticket) -> Rate | None:
+    def on_ticket(self, ticket: Ticket) -> FairRate | None:
         """Record the request's ticket in this process. Return the rate to announce."""
 
     def on_response(self, scope: Scope, status: int) -> None:
         """Record the status, and the customer that the app has named."""
 
 
-class Dispatcher(Protocol):
+class DispatcherLink(Protocol):
     """A provider's connection to the dispatcher."""
 
     @property

@@ -79,12 +79,16 @@ class Callers:
         provider = self._provider
         return None if provider.config.identify == _KEY_FROM_WORKER else provider.identify(scope)
 
+    def address_of(self, scope: Scope) -> Caller:
+        directory = self._provider.directory
+        _, address = directory.key_and_address(scope)
+        return directory.caller_of("ip:" + address)
+
     async def look_up(self, scope: Scope, *, may_ask: bool) -> Caller:
         """Return the caller of a request. Without an answer, that is its address."""
         provider = self._provider
         if not may_ask:
-            _, address = provider.directory.key_and_address(scope)
-            return provider.directory.caller_of("ip:" + address)
+            return self.address_of(scope)
 
         if provider.config.identify == _KEY_FROM_WORKER:
             environ = {**scope["headers"].environ, "REMOTE_ADDR": (scope["client"] or ("",))[0]}

@@ -118,6 +118,9 @@ class Crew:
         for key in self._listeners.keys() - needed:
             self._listeners.pop(key).close()
 
+    def running(self) -> list[Request]:
+        return [place.request for worker in self._workers for place in worker.places if place.request is not None]
+
     def free_place(self) -> Place | None:
         """Return an idle place of the worker that has the most, because the threads of one worker share a core."""
         best: list[Place] = []

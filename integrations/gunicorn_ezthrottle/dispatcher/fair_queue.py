@@ -21,7 +21,7 @@ from ezthrottle_provider.inbound.auto_identify import AutoIdentify
 from ezthrottle_provider.inbound.refusals import reject_caller, reject_ticket
 from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenforced
 from ezthrottle_provider.inbound.scope import Scope
-from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, Rate
+from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, FairRate
 from ezthrottle_provider.scheduling import SLOW_START_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
 from gunicorn_ezthrottle.messages import Report, Settings
 
@@ -48,6 +48,7 @@ class Request:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.arrived_at = connection.since
+        self.began_at = inf  # when a worker got it
         self.queue: FairQueue | None = None  # None if it has not entered one, or has left it
         self.scope: Scope = {}
         self.policy: RoutePolicy | None = None
@@ -148,6 +149,16 @@ class FairQueue:
         except Exception as error:  # a bug in the limiter must never take the API down
             self._fail_open(request, error)
 
+    def adopt(self, request: Request) -> None:
+        """Count a request that a worker has got before there was a config."""
+        request.queue = self
+        scope = request.scope = self._callers.scope_of(request.connection.environ)
+        policy = request.policy = self._callers.policy_of(scope)
+        if not policy.exempt:
+            caller = self._callers.known_caller(scope) or self._callers.address_of(scope)
+            gate = self.provider.gate
+            request.ticket = gate.start(request.began_at, caller, policy, submitted_at=request.arrived_at)
+
     async def _look_up(self, request: Request, policy: RoutePolicy) -> None:
         try:
             caller = await self._callers.look_up(request.scope, may_ask=self._may_ask())
@@ -240,7 +251,7 @@ class FairQueue:
 
     # -- in a worker ---------------------------------------------------------------------------------------------
 
-    def begin(self, now: float, request: Request) -> Rate | None:
+    def begin(self, now: float, request: Request) -> FairRate | None:
         """Record that a worker gets the request. Return the rate to announce."""
         ticket = request.ticket
         if ticket is None or request.refusal is not None:

@@ -153,6 +153,9 @@ class _Server:
         self._queue = FairQueue(
             self._settings, capacity, ask_worker=crew.ask, may_ask=crew.may_ask, on_decided=self._on_decided
         )
+        for request in crew.running():
+            if request.queue is None and request.connection.environ and request.refusal is None:
+                self._queue.adopt(request)
         for request in waiting:
             self._queue.enter(request)
 
@@ -237,6 +240,7 @@ class _Server:
 
     def _job_of(self, now: float, request: Request) -> Job:
         connection = request.connection
+        request.began_at = now
         return Job(
             number=next(self._job_numbers),
             received=connection.received,
@@ -341,25 +345,12 @@ class _Server:
         """Do what needs no haste. An idle server has no sweeps."""
         self._is_sweep_scheduled = False
         now = time.monotonic()
-        # While all places are busy for long, the clients of these requests may leave.
-        if any(now - offered_at > _SWEEP_S for _, offered_at in self._standby.offers.values()):
-            self._recall()
-            for unreported in self._standby.take_unreported(now):
-                self.on_lost(unreported, is_unread=False)
-            self._schedule_fill()
-
+        self._recall_stale(now)
         for connection in self._connections.hung_up():
             request = self._parked.get(connection)
             if request is not None and self._has_left(now, request):
                 self._abandon(request)
-
-        for request in tuple(self._lines.granted.waiting):
-            if request.queue is not None and request.queue.reject_if_overdue(now, request):
-                self._lines.discard(request)
-                self._on_decided(request)
-        for request in tuple(self._lines.rejected.waiting):
-            if now - request.rejected_at >= _MAX_RENDER_WAIT_S:
-                self._answer(request)
+        self._end_overdue_waits(now)
 
         has_connections = self._connections.sweep(now)
         if self._crew.is_draining:
@@ -368,3 +359,20 @@ class _Server:
                 self._reject_all()
         if has_connections or self._crew.is_draining:
             self._schedule_sweep()
+
+    def _recall_stale(self, now: float) -> None:
+        """While all places are busy for long, the clients of the jobs on standby may leave, or wait too long."""
+        if any(now - offered_at > _SWEEP_S for _, offered_at in self._standby.offers.values()):
+            self._recall()
+            for unreported in self._standby.take_unreported(now):
+                self.on_lost(unreported, is_unread=False)
+            self._schedule_fill()
+
+    def _end_overdue_waits(self, now: float) -> None:
+        for request in tuple(self._lines.granted.waiting):
+            if request.queue is not None and request.queue.reject_if_overdue(now, request):
+                self._lines.discard(request)
+                self._on_decided(request)
+        for request in tuple(self._lines.rejected.waiting):
+            if now - request.rejected_at >= _MAX_RENDER_WAIT_S:
+                self._answer(request)

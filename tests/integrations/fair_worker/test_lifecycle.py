@@ -197,44 +197,50 @@ def test_the_app_is_the_first_to_import_what_tells_apps_apart():
 def test_in_100_reloads_and_kills_under_load_only_running_requests_of_killed_workers_fail(gunicorn, threads):
     server = gunicorn("--workers", 2, "--threads", threads, app="wsgi", trust_keys=True, max_wait=60)
     server.get()
-    outcomes = {}
+    answered, failed = [], []  # the name and the worker's pid; the start and the end
     is_over = threading.Event()
 
     def client(customer):
         while not is_over.is_set():
-            name = f"{customer}-{time.monotonic_ns()}"
-            outcomes[name] = server.get(f"/work?name={name}&s=0.01", f"customer-{customer % 3}")
+            name, sent_at = f"{customer}-{time.monotonic_ns()}", time.monotonic()
+            response = server.get(f"/work?name={name}&s=0.01", f"customer-{customer % 3}")
+            if response.status == 200 and response.body:
+                answered.append((name, response.json()["pid"]))
+            else:
+                failed.append((sent_at, time.monotonic()))
 
     def workers():
-        return {one for one in psutil.Process(server.master.pid).children() if one.status() != psutil.STATUS_ZOMBIE}
+        return {child.pid for child in psutil.Process(server.master.pid).children()}
 
     def wait_for_new_workers(old):
-        until(lambda: 2 == len(workers()) and workers().isdisjoint(old))
-        pids = {worker.pid for worker in workers()}
-        until(lambda: pids <= {one.json()["pid"] for one in list(outcomes.values())[-50:] if one.status == 200})
+        until(lambda: 2 == len(workers() - old) and workers().isdisjoint(old))
+        until(lambda: workers() <= {pid for _, pid in answered[-50:]})
 
     clients = [threading.Thread(target=client, args=(number,)) for number in range(16)]
     for thread in clients:
         thread.start()
     chance = random.Random(1)
-    failed_by_event = {"reload": Counter(), "kill": Counter()}
+    kills = []
     try:
         wait_for_new_workers(set())
         for _ in range(100):
-            event = chance.choice(["reload", "kill"])
-            before = len(outcomes)
-            old = workers() if event == "reload" else {chance.choice(sorted(workers(), key=lambda one: one.pid))}
-            server.master.send_signal(signal.SIGHUP) if event == "reload" else next(iter(old)).kill()
+            old = workers()
+            if chance.random() < 0.5:
+                server.master.send_signal(signal.SIGHUP)
+            else:
+                old = {chance.choice(sorted(old))}
+                os.kill(*old, signal.SIGKILL)
+                kills.append(time.monotonic())
             wait_for_new_workers(old)
-            failed_by_event[event][sum(one.status != 200 for one in list(outcomes.values())[before:])] += 1
     finally:
         is_over.set()
         for thread in clients:
             thread.join()
 
-    print(len(outcomes), "requests; events by the number of failed requests:", failed_by_event)
-    assert [0] == list(failed_by_event["reload"])
-    assert max(failed_by_event["kill"]) <= threads
+    # A failure belongs to the first kill during its request. The clock was read a moment after that.
+    causes = Counter(next((at for at in kills if start <= at <= end + 0.1), None) for start, end in failed)
+    print(f"{len(answered)} answered and {len(failed)} failed in {len(kills)} kills and {100 - len(kills)} reloads")
+    assert None not in causes and max(causes.values()) <= threads
     served = Counter(server.lines("served"))
     assert {1} == set(served.values())
-    assert {name for name, one in outcomes.items() if one.status == 200} <= served.keys()
+    assert {name for name, _ in answered} <= served.keys()
