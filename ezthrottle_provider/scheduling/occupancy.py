@@ -86,6 +86,11 @@ class Occupancy:
         """Return who is known to occupy the pool. An idle server with threads has no ticks to end that."""
         return self._occupations if any(one.running for one in self._pool.bulkheads) else ()
 
+    def spans_of_occupants(self, now: float) -> list[Span]:
+        """Return the running and the latest requests of those whom a bulkhead caps."""
+        spans = [*self._sample_running(now).values(), *self._history]
+        return [span for span in spans if any(bulkhead.contains(span) for bulkhead in self._pool.bulkheads)]
+
     def update(self, now: float, *, threads: float, may_shed: bool) -> None:
         """Set the pool's bulkheads. ``threads`` is how many requests the server can hold, running or waiting."""
         if now - self._updated_at < _MIN_INTERVAL_S:

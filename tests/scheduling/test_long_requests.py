@@ -5,6 +5,8 @@ import pytest
 from ezthrottle_provider import Customer
 from ezthrottle_provider.config import load
 from ezthrottle_provider.monitor.sampler import wait_cause
+from ezthrottle_provider.scheduling.occupants import Span
+from ezthrottle_provider.scheduling.reserve import is_in_burst
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, constant, uniform
 
 SERVERS = {
@@ -92,6 +94,37 @@ def test_a_lone_customer_gets_everything(server):
     ours, without = (run([own, *exports()], server, reserve=reserve) for reserve in (True, False))
     assert ours.useful_s() >= 0.99 * without.useful_s()
     assert "fair_share" not in Summary.of(ours.requests).rejected
+
+
+def charts(for_s):
+    """Return 36 connections that ask for a chart at once, and go on for so long."""
+    times = {"since_s": BEGINS_S, "until_s": BEGINS_S + for_s, "rejected_s": 0.5}
+    return ClosedLoop(customer="noisy", number=36, work_s=about(1.5), path="/chart", **times)
+
+
+def test_a_page_of_long_requests_is_delayed_and_not_rejected():
+    page = Summary.of(run([quiet(), charts(for_s=0.9)], "as many threads").select(customer="noisy"))
+    assert ({}, 36) == (page.rejected, page.served)
+
+
+def test_control_a_script_that_goes_on_is_rejected():
+    simulation = run([quiet(), charts(for_s=ENDS_S - BEGINS_S)], "as many threads")
+    assert "fair_share" in Summary.of(simulation.select(customer="noisy")).rejected
+    assert of_quiet(simulation, JUDGED_S).p95_s < 0.25
+
+
+@pytest.mark.parametrize(
+    ("began_and_lasted", "now", "wait_s", "expected"),
+    [
+        pytest.param([(100, 2), (102, 2)], 104, 3.5, True, id="came with the first"),
+        pytest.param([(100, 2), (102, 2)], 104, 2.0, False, id="came after the first response"),
+        pytest.param([(90, 2), (100, 2), (102, 2)], 104, 3.5, True, id="a page before a pause does not count"),
+        pytest.param([(100, 20)], 120, 19.5, False, id="too much for a page"),
+    ],
+)
+def test_what_belongs_to_a_burst(began_and_lasted, now, wait_s, expected):
+    spans = [Span("noisy", "", "/chart", *times, is_running=False) for times in began_and_lasted]
+    assert expected == is_in_burst(now, wait_s, spans)
 
 
 @pytest.mark.parametrize("server", ["hidden pool", "as many threads"])

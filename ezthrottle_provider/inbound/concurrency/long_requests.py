@@ -18,6 +18,7 @@ from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_
 from ezthrottle_provider.monitor.formatting import describe_occupations
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
 from ezthrottle_provider.scheduling.occupancy import Occupancy, Occupation
+from ezthrottle_provider.scheduling.reserve import PRESENCE_S, is_in_burst
 
 from .gate import Gate
 from .worker_reserve import WorkerReserve
@@ -52,6 +53,7 @@ class LongRequests:
         self._by_pool: dict[str, Occupancy] = {}
         self._workers: WorkerReserve | None = None
         self._workers_pid = 0  # the process that has opened the table, or tried to
+        self._rejected_at = -inf
         self._reported = ("", -inf)  # the account, and when
 
     def workers(self, config: InboundConfig) -> WorkerReserve | None:
@@ -78,6 +80,21 @@ class LongRequests:
         for watcher in (*self._by_pool.values(), self._workers):
             if watcher is not None:
                 watcher.note_long_wait(now)
+
+    def spares_burst(self, now: float, wait_s: float) -> bool:
+        """Return whether an occupant's request that cannot wait in the app is to run, and not to be rejected.
+
+        ``wait_s`` is its wait inside the server. Once a request is rejected, the occupant's retries are no burst.
+        """
+        if now - self._rejected_at >= PRESENCE_S:
+            with self._gate.lock:
+                spans = [span for one in self._by_pool.values() for span in one.spans_of_occupants(now)]
+            if self._workers is not None:
+                spans += self._workers.spans_of_occupants(now)
+            if is_in_burst(now, wait_s, spans):
+                return True
+        self._rejected_at = now
+        return False
 
     def occupations(self, now: float) -> list[Occupation]:
         """Return who occupies the service now, those with the most requests first."""

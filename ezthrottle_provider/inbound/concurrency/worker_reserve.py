@@ -13,7 +13,7 @@ from typing import Final
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, pack_names, unpack_names
 from ezthrottle_provider.scheduling import Caller
 from ezthrottle_provider.scheduling.occupancy import Occupation, occupations_of
-from ezthrottle_provider.scheduling.occupants import owners_of
+from ezthrottle_provider.scheduling.occupants import Span, owners_of
 from ezthrottle_provider.scheduling.reserve import LONG_WAIT_S, PRESENCE_S, RECENT_S, Reserve, find_reserve, would_block
 
 _UPDATE_EVERY_S: Final = 0.25
@@ -66,6 +66,14 @@ class WorkerReserve:
             return 0.0
         self.note_long_wait(now)
         return reserve.request_s / reserve.cap
+
+    def spans_of_occupants(self, now: float) -> list[Span]:
+        """Return the running requests of the occupants, and their latest long ones."""
+        reserve = self._reserve
+        if reserve is None:
+            return []
+        running = [span for span in self.table.running(now, self._rows) if span.occupant_in(reserve.occupants)]
+        return [*running, *reserve.long]
 
     def occupations(self, now: float) -> list[Occupation]:
         reserve = self._current(now)
