@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 _CACHE_READ: Final = "cache_read_input_tokens"
 # The fields that add up to the input, and to the output. The first format that a response uses applies.
 _FORMATS: Final = (
-    (("prompt_tokens",), ("completion_tokens",)),  # OpenAI's chat and embeddings
+    (("prompt_tokens",), ("completion_tokens",)),  # OpenAI's chat and embeddings, SGLang
     (("input_tokens", "cache_creation_input_tokens", _CACHE_READ), ("output_tokens",)),  # Anthropic, OpenAI's Responses
     (("promptTokenCount", "toolUsePromptTokenCount"), ("candidatesTokenCount", "thoughtsTokenCount")),  # Gemini
     (("prompt_eval_count",), ("eval_count",)),  # Ollama
@@ -24,7 +24,7 @@ _MARKERS: Final = (b'_tokens"', b'TokenCount"', b'eval_count"', b'prompt_n"')
 # An event ends at a blank line, or at the start of the next JSON line.
 _EVENT_END: Final = re.compile(rb"\n(?:\r?\n|(?={))")
 _SSE_FRAMING: Final = re.compile(r"^(?:data:|\w*:.*)", re.MULTILINE)
-_USAGE_KEY: Final = re.compile(r'"(usage|usageMetadata|timings|prompt_eval_count|eval_count)"\s*:\s*')
+_USAGE_KEY: Final = re.compile(r'"(usage|usageMetadata|timings|meta_info|prompt_eval_count|eval_count)"\s*:\s*')
 # Of a long event or chunk only this much of each end is read, because usage is never amid the output.
 _EDGE_BYTES: Final = 65_536
 # This bounds the work on an incomplete event. A real one has three such keys at most.
@@ -95,14 +95,25 @@ class UsageReader:
 
 def _counts_in(text: str) -> Iterator[tuple[str, int]]:
     """Yield an event's counts. A "usage" elsewhere than where APIs put it is content, such as a tool's argument."""
-    for event in _objects(_decode(_SSE_FRAMING.sub("", text))):
+    events = _objects(_decode(_SSE_FRAMING.sub("", text)))
+    # SGLang answers a list of prompts with a list of results, each with its own counts.
+    results = _objects([event.get("meta_info") for event in events])
+    for name in ("prompt_tokens", "completion_tokens"):
+        if total := sum(result[name] for result in results if _is_count(result.get(name))):
+            yield name, total
+
+    for event in events:
         parents = _objects([event, event.get("message"), event.get("response"), event.get("x_groq")])
         reports = [parent.get(key) for parent in parents for key in ("usage", "usageMetadata", "timings")]
         ollama_report = {name: event.get(name) for name in ("prompt_eval_count", "eval_count")}
         for report in _objects([*reports, ollama_report]):
             for name, count in report.items():
-                if name in _FIELDS and type(count) is int and 0 < count < 2**53:
+                if name in _FIELDS and _is_count(count):
                     yield name, count
+
+
+def _is_count(value: Any) -> bool:
+    return type(value) is int and 0 < value < 2**53
 
 
 def _decode(text: str) -> list[Any]:

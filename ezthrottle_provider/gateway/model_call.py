@@ -50,6 +50,7 @@ class _Members(msgspec.Struct):
     input: Raw = _ABSENT
     content: Raw = _ABSENT
     documents: Raw = _ABSENT
+    text: Raw = _ABSENT
     texts: Raw = _ABSENT
     messages: Raw = _ABSENT
     n: Raw = _ABSENT
@@ -242,7 +243,9 @@ def _prompts_of(members: _Members, path: str) -> Raw:
         return members.messages
     if path.endswith(("/completion", "/completions")) and "/chat/" not in path:
         return members.prompt
-    if path.endswith(("/embed", "/embedding", "/embeddings")):
+    if path in ("/generate", "/encode"):
+        return members.text
+    if path.endswith(("/embed", "/embedding", "/embeddings", "/pooling", "/classify")):
         return members.input or members.content or members.texts
     if path.endswith(("/rerank", "/reranking")):
         return members.documents or members.texts

@@ -1,4 +1,4 @@
-"""What is particular to model servers (llama.cpp, Ollama, vLLM): the paths and hosts that are open."""
+"""What is particular to model servers (llama.cpp, Ollama, vLLM, SGLang): the paths and hosts that are open."""
 
 from __future__ import annotations
 
@@ -20,13 +20,17 @@ LISTINGS: Final = re.compile(
 )
 INFERENCE: Final = re.compile(
     r"POST (/api/(chat|generate|embed|embeddings)|/v2/(embed|rerank)|/v1/(images/generations|chat/completions/batch)"
+    r"|/generate|/encode|/pooling|/inference/v1/generate|/cohere/v2/chat"
     r"|(/v1)?/(chat/completions|completions?|responses|infill|embeddings?|messages(/count_tokens)?|rerank(ing)?"
-    r"|(de)?tokenize|audio/(speech|transcriptions|translations)))"
+    r"|score|classify|(de)?tokenize|audio/(speech|transcriptions|translations)))"
 )
-# The paths that control vLLM, Ollama and llama.cpp. They are closed on an upstream that may be one of these.
+# The paths that control vLLM, SGLang, Ollama and llama.cpp. They are closed on an upstream that may be one of these.
 ADMIN_PATHS: Final = re.compile(
-    r"/(pause|resume|sleep|wake_up|abort_requests|collective_rpc|scale_elastic_ep|server_info|invocations"
-    r"|reset_\w+_cache|(start|stop)_profile|update_weights|init_weight_transfer_engine|v1/(un)?load_lora_adapter"
+    r"/(pause|resume|sleep|wake_up|abort_requests?|collective_rpc|scale_elastic_ep|(get_)?server_info|invocations"
+    r"|(reset_\w+|flush)_cache|(start|stop)_profile|(v1/)?(un)?load_lora_adapter\w*|checkpoint/(prepare|restore)"
+    r"|update_weight\w+|(start|finish)_\w*weight_update|weights?_checker|(init|shutdown)_weight_transfer_engine"
+    r"|(init|destroy)_weights_\w+|(get|send)_weights_\w+|release_kv_cache_memory|(release|resume)_memory_occupation"
+    r"|(pause|continue)_generation|[gs]et_internal_state|configure_logging|slow_down|v1/fault_tolerance/apply"
     r"|api/(pull|push|create|copy|delete|blobs/sha256.+)|props|lora-adapters|models/(un)?load)/?"
 )
 _HOST_NAME: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::[0-9]{1,5})?")

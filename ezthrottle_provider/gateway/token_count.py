@@ -15,7 +15,10 @@ from .model_call import BYTES_PER_TOKEN, ModelCall
 
 # The ends of the paths at which a model writes text, and of those at which it only reads.
 _WRITING: Final = ("/chat", "/generate", "/completion", "/completions", "/batch", "/responses", "/infill", "/messages")
-_READING: Final = ("/embed", "/embedding", "/embeddings", "/rerank", "/reranking", "/speech", "/generations")
+_READING: Final = (
+    *("/embed", "/embedding", "/embeddings", "/encode", "/pooling"),
+    *("/rerank", "/reranking", "/score", "/classify", "/speech", "/generations"),
+)
 _BASE64: Final = (string.ascii_letters + string.digits + "+/").encode()
 # Ollama answers so to a request without a prompt.
 _ONLY_LOADED: Final = re.compile(rb'"done_reason": ?"(un)?load"')

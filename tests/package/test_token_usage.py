@@ -133,3 +133,16 @@ def test_the_sdks_read_the_same_numbers() -> None:
     start = anthropic.Usage(**START).model_dump()
     delta = anthropic.MessageDeltaUsage(**DELTA).model_dump()
     assert (50, 7, 30) == UsageReader().finish(events({"message": {"usage": start}}, {"usage": delta}))
+
+
+def generated(prompt: int, output: int) -> dict:
+    return {"text": "…", "meta_info": {"id": "1", "prompt_tokens": prompt, "completion_tokens": output}}
+
+
+@pytest.mark.parametrize(
+    "body",
+    [plain(generated(50, 7)), plain([generated(20, 3), generated(30, 4)]), events(generated(50, 1), generated(50, 7))],
+    ids=["one prompt", "a list", "a stream"],
+)
+def test_sglangs_own_format_is_read(body: bytes) -> None:
+    assert TokenUsage(50, 7, 0) == UsageReader().finish(body)
