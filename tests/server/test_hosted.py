@@ -16,7 +16,7 @@ from ezthrottle_provider import EZThrottle, verify_webhook_signature
 from ezthrottle_provider.keys.keyring import Keyring
 from tests.server.api_calls import forward, unwrap, wait_for_result
 from testsupport.helpers import until
-from testsupport.outbound.fake_api import API, respond_by_path
+from testsupport.outbound.fake_api import API, respond_by_path, respond_when
 from testsupport.outbound.fixtures import stores
 from testsupport.outbound.job_server import Servers
 
@@ -241,3 +241,12 @@ def test_the_first_secret_of_the_operator_replaces_that_of_the_config(servers: S
     server = servers(webhook_secret=OTHER)
     assert 200 == unwrap(forward(server, "/api/v1/webhook-secrets", body={"primary_secret": SECRET}))[0]
     assert not unwrap(forward(server, "/api/v1/webhook-secrets", "GET"))[1]["has_secondary"]
+
+
+def test_a_follow_up_with_several_regions_races_like_a_first_job(servers: Servers, destination: API) -> None:
+    destination.always = respond_when(lambda: destination.paths[-1] == "/first" or len(destination.calls) > 2)
+    routes = [{"name": "iad"}, {"name": "fra"}]
+    server = servers(destinations={"127.0.0.1": {"routes": routes, "max_concurrent": 4}})
+    follow_up = {"url": f"{destination.url}/next", "regions": ["iad", "fra"]}
+    forward(server, "/api/v1/jobs", body={"url": f"{destination.url}/first", "onSuccess": follow_up})
+    until(lambda: destination.paths.count("/next") == 2, within_s=20)
