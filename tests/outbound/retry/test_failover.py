@@ -370,3 +370,44 @@ def test_hanging_request_moves_to_a_recovered_route_without_new_traffic(clients:
         # The request would time out only after 30 s.
         assert time.monotonic() - begun < 15
         destination.always = None
+
+
+def two_routes(clients: Clients, spare: API) -> EZThrottle:
+    entries = [{"name": "main", "prefer": 200}, {"name": "spare", "url": spare.url}]
+    return clients(destinations={"127.0.0.1": {"routes": entries, "max_concurrent": 10}})
+
+
+@pytest.mark.parametrize("root_status", [404, 501])
+def test_slow_requests_on_a_healthy_route_are_sent_once(clients: Clients, destination: API, root_status: int) -> None:
+    async def respond(request: web.Request) -> web.Response:
+        await asyncio.sleep(1.5 if request.path == "/report" else 0.0)
+        return web.Response(status=root_status if request.path == "/" else 200)
+
+    destination.always = respond
+    with api() as spare:
+        client = two_routes(clients, spare)
+        client.queue_and_wait(f"{destination.url}/quick", timeout=5)
+        jobs = client.submit_many([{"url": f"{destination.url}/report"}] * 3)
+        assert all(client.wait(job["job_id"], timeout=20).ok for job in jobs)
+        assert 3 == (destination.paths + spare.paths).count("/report")
+        assert destination.paths.count("/") <= 5
+        assert all(client.destinations()[0].routes.values())
+
+
+def test_a_request_leaves_a_route_that_answers_nothing(clients: Clients, destination: API) -> None:
+    with api() as spare:
+        client = two_routes(clients, spare)
+        client.queue_and_wait(destination.url, timeout=5)
+        destination.always = respond_when(lambda: spare.calls)
+        # The request would time out only after a minute.
+        assert client.queue_and_wait(f"{destination.url}/report", timeout=20).ok
+        assert ["/report"] == spare.paths
+
+
+def test_a_post_is_rerouted_after_a_status_that_its_policy_names(clients: Clients, destination: API) -> None:
+    destination.always = respond_by_path(pay=502)
+    with api() as spare:
+        client = two_routes(clients, spare)
+        options = {"method": "POST", "timeout": 20}
+        assert "outcome_unknown" == client.queue_and_wait(f"{destination.url}/pay", **options).reason
+        assert client.queue_and_wait(f"{destination.url}/pay", retry_policy={"reroute_codes": [502]}, **options).ok
