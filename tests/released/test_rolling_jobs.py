@@ -11,6 +11,7 @@ import pytest
 
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
+from testsupport.outbound.fake_api import api, respond_when
 from testsupport.releases import FIRST, LATEST
 
 from .programs import LISTENS, TODAY, Program, Programs
@@ -102,3 +103,23 @@ def test_no_job_is_lost_when_workers_of_both_versions_are_killed(
         running = deploy(programs, jobs, version, running, Program.close)
     jobs.settle(killed=True)
     jobs.read()
+
+
+@pytest.mark.parametrize("new_submits", [True, False], ids=["an older worker", "an older app"])
+def test_a_timeout_fallback_starts_once_whichever_version_runs_its_job(
+    programs: Programs, released: Path, store_server: RedisServer, new_submits: bool
+) -> None:
+    options = {"store": store_server.url, "namespace": store_server.fresh_namespace()}
+    options |= {"plaintext": True, "allow_private": True}
+    app, worker = (TODAY, released) if new_submits else (released, TODAY)
+    with api() as primary, api() as backup:
+        primary.always = respond_when(lambda: backup.calls, status=500)
+        clients = [programs.client(app, idle=True, **options), programs.client(worker, **options)]
+        for client in clients:
+            client.await_start()
+
+        fallback = {"url": backup.url, "method": "POST", "trigger": {"type": "on_timeout", "timeout_ms": 200}}
+        job = {"url": primary.url, "method": "POST", "timeout_ms": 1_000, "fallback_job": fallback}
+        [receipt] = clients[0].ask("submit_many", [job])
+        [(status, _, _)] = clients[0].ask("results", [receipt["job_id"]], 30)
+        assert (200, 1) == (status, len(backup.calls))

@@ -19,7 +19,6 @@ from ezthrottle_provider.outbound.stores.interface import Store, pages
 from .saved_limits import delete_pauses
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.outbound.stores.redis.shard import Shard
     from ezthrottle_provider.outbound.stores.redis.store import RedisStore
 
 # This stands in a broadcast in place of an origin. Older versions ignore it, as they know no such destination.
@@ -68,7 +67,7 @@ def resume_in_redis(store: RedisStore, order: Resumption, lift_here: Callable[[R
         else:
             schedulers = list(store.reader.scan_names("lanes", destination, shard=number))
             for queue in store.reader.scan_names("later", destination, shard=number):
-                _advance_retries(shard, queue)
+                shard.advance_retries(queue)
 
         for page in pages(schedulers):
             paused.update(shard.execute("unpause", int(order.only_budgets), len(page), *page))
@@ -81,12 +80,6 @@ def _usual_origins(order: Resumption) -> list[str]:
     is_bare_ipv6 = host.count(":") > 1 and not host.startswith("[")
     authority = f"[{host}]" if is_bare_ipv6 else host
     return [origin_of(f"{scheme}://{authority}") for scheme in ("http", "https")]
-
-
-def _advance_retries(shard: Shard, queue: bytes) -> None:
-    after = shard.execute("advance", queue, b"")
-    while after:
-        after = shard.execute("advance", queue, after)
 
 
 def _decode(stored: bytes | None) -> list[Resumption]:

@@ -11,10 +11,12 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from ezthrottle_provider.outbound.http.models import BeforeSend, Failure
+from ezthrottle_provider.outbound.http.models import BeforeSend, Failure, RawResponse
 from ezthrottle_provider.outbound.jobs.job import Pairs
 from ezthrottle_provider.outbound.jobs.states import CANCELLED, PendingJob
-from ezthrottle_provider.outbound.retry.policy import may_reroute
+from ezthrottle_provider.outbound.jobs.workflows import fallback_timeout_ms
+from ezthrottle_provider.outbound.ratelimit.signed_requests import signature_lasts_s
+from ezthrottle_provider.outbound.retry.policy import EXPIRED, may_reroute
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.outbound.stores.interface import Store, settle
 from ezthrottle_provider.outbound.webhooks.endpoints import Receivers
@@ -23,8 +25,10 @@ from .attempt import Attempt, AttemptRunner, unsent_attempt
 from .cooldowns import CooldownKeeper
 from .dispatcher import Dispatcher, EngineHooks, JobHandle
 from .events import JobEvent
+from .fallback_timer import FallbackTimer
 from .hooks import Credentials, WebhookHooks
 from .loop import PreciseTimer
+from .recoveries import Recoveries
 from .redirects import POSTPONED
 from .reroutes import count_reroutes
 
@@ -55,10 +59,13 @@ class JobSender:
         self._cooldowns = cooldowns
         self._attempts = attempts
         self._webhook_hooks = WebhookHooks(store, settings, receivers)
+        self._recoveries = Recoveries(dispatcher)
         self._credentials = Credentials()
+        self._fallback_timer = FallbackTimer(store, engine)
 
     def close(self) -> None:
         self.timer.close()
+        self._recoveries.close()
         self._credentials.close()
 
     async def send(self, handle: JobHandle, pending: PendingJob, before_send: BeforeSend, at: float) -> Attempt:
@@ -71,6 +78,8 @@ class JobSender:
         # The deadline may have passed while the job waited for a budget.
         if job.execute_before is not None and (reason := pending.skip_reason(int(time.time() * 1000))):
             return unsent_attempt(reason)
+        if time.time() - pending.created_at / 1000 > signature_lasts_s(job):
+            return unsent_attempt(EXPIRED)
 
         headers: Pairs = ()
         if job.delivers:
@@ -97,7 +106,10 @@ class JobSender:
             self._events.emit(JobEvent(kind="dispatching", job_id=pending.id, attempt=pending.attempts + 1))
 
         self._cooldowns.request_started(handle, pending, max(at, time.monotonic()))
-        attempt = await self._attempts.run(scheduler, pending, before_send, safe=may_repeat, headers=headers + backlog)
+        sending = self._attempts.run(scheduler, pending, before_send, safe=may_repeat, headers=headers + backlog)
+        if timeout_ms := fallback_timeout_ms(job):
+            sending = self._fallback_timer.watch(pending, sending, at, timeout_ms)
+        attempt = await sending
         return await self._after_request(handle, pending, attempt, headers, backlog, before_send)
 
     async def _after_request(
@@ -115,6 +127,8 @@ class JobSender:
             return attempt
         if pending.job.delivers:
             await self._webhook_hooks.record_result(pending, attempt.result)
+            if isinstance(attempt.result, RawResponse) and 200 <= attempt.result.status < 300:
+                self._recoveries.record_success(pending.job)
         elif headers:
             attempt = await self._resend_after_401(handle, pending, attempt, headers, backlog, before_send)
 

@@ -126,6 +126,19 @@ class SQLiteDispatcher(Dispatcher):
         if self.registry.set_separate_queue(queue, separate, time.monotonic()):
             self._refresh(queue)
 
+    async def advance_retries(self, delivery: Job) -> bool:
+        stored = self._store.find_queue(delivery)
+        queue = None if stored is None else self.registry.queues.get(stored.number)
+        if queue is None or not queue.may_have_scheduled:
+            return False
+
+        # The store finds a row by its due time. So the write blocks, and leaves out the jobs that are in memory.
+        queue.unload_scheduled()
+        try:
+            return self._store.advance_queue(queue.number, queue.loaded)
+        finally:
+            self._refresh(queue)
+
     # --- choosing the next job
 
     def schedule(self, scheduler: KeyScheduler) -> None:

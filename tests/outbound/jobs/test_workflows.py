@@ -127,19 +127,52 @@ def test_workflow_fails_at_its_time_limit(client: EZThrottle, destination: API) 
 
 
 def test_cancelling_a_job_cancels_its_fallback_and_starts_no_follow_up(clients: Clients, destination: API) -> None:
+    destination.always = hang_on_slow_path
     client = clients()
-    later = int(time.time() * 1000) + 60_000
-    trigger = {"type": "on_timeout", "timeout_ms": 1}
-    job = client.submit_job(
-        url=f"{destination.url}/a",
-        retry_at=later,
-        fallback_job={"url": f"{destination.url}/b", "trigger": trigger},
-        on_failure={"url": f"{destination.url}/c"},
-    )
-    assert client.waiting == 2
+    fallback = {"url": f"{destination.url}/b", "trigger": after_ms(1), "retry_at": int(time.time() * 1000) + 60_000}
+    job = client.submit_job(url=f"{destination.url}/slow", fallback_job=fallback, on_failure={"url": destination.url})
+    until(lambda: client.waiting == 2)
     assert client.cancel(job["job_id"])
     wait_until_idle(client)
-    assert destination.paths == []
+    assert set(destination.paths) <= {"/slow"}
+
+
+def after_ms(timeout_ms: int) -> dict[str, object]:
+    return {"type": "on_timeout", "timeout_ms": timeout_ms}
+
+
+def test_the_wait_for_a_turn_does_not_count_towards_a_fallbacks_timeout(clients: Clients, destination: API) -> None:
+    with api() as backup:
+        client = clients(rps=2)
+        fallback = {"url": backup.url, "method": "POST", "trigger": after_ms(1_500)}
+        jobs = client.submit_many([{"url": destination.url, "method": "POST", "fallback_job": fallback}] * 6)
+        assert all(client.wait(job["job_id"], timeout=20).ok for job in jobs)
+        assert (6, []) == (len(destination.calls), backup.calls)
+
+
+def test_a_fallback_keeps_its_time_while_its_job_waits_for_a_retry(client: EZThrottle, destination: API) -> None:
+    destination.responses.append(web.Response(status=429, headers={"Retry-After": "60"}))
+    with api() as backup:
+        began = time.monotonic()
+        job = client.submit_job(url=destination.url, fallback_job={"url": backup.url, "trigger": after_ms(400)})
+        assert client.wait(job["job_id"], timeout=20).ok
+        assert backup.calls[0].at - began >= 0.39
+
+
+def test_a_job_that_cannot_be_sent_starts_its_timeout_fallback_at_once(client: EZThrottle, destination: API) -> None:
+    fallback = {"url": f"{destination.url}/b", "trigger": after_ms(3_600_000)}
+    job = client.submit_job(url=destination.url, regions=["mars"], region_policy="strict", fallback_job=fallback)
+    assert client.wait(job["job_id"], timeout=20).ok
+    assert ["/b"] == destination.paths
+
+
+@pytest.mark.parametrize(("policy", "requests"), [({"retry_codes": [503]}, 2), ({"retry_codes": [429]}, 1), ({}, 1)])
+def test_a_post_is_retried_only_after_a_status_that_its_policy_names(
+    client: EZThrottle, destination: API, policy: dict, requests: int
+) -> None:
+    destination.responses.append(web.Response(status=503))
+    client.queue_and_wait(destination.url, method="POST", retry_policy=policy, timeout=20)
+    assert requests == len(destination.calls)
 
 
 def test_job_that_waits_for_its_fallback_completes_after_a_restart(clients: Clients, destination: API) -> None:

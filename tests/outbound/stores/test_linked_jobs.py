@@ -19,12 +19,14 @@ OUTCOMES = {"ok": JobOutcome(200), "fail": JobOutcome(404), "time": JobOutcome(r
 MAX_RETRIES = 2
 
 
-def enabled(state: State, retries: int) -> Iterator[tuple[str, str]]:
+def enabled(state: State, retries: int, *, on_timeout: bool) -> Iterator[tuple[str, str]]:
     """Yield the possible next events, each with its job."""
     if state["job"] == "todo":
         yield from (("job", action) for action in ("ok", "fail", "cancel"))
         if retries < MAX_RETRIES:
             yield "job", "retry"
+        if on_timeout and not state["fallback"]:
+            yield "job", "is slow"
     elif state["job"] == "waits":
         yield "job", "cancel"
     if state["fallback"] == "todo":
@@ -46,7 +48,7 @@ def after(state: State, target: str, action: str) -> State:
             state["failure"] = "todo"
 
     match target, action:
-        case "job", "retry":
+        case "job", "retry" | "is slow":
             state["fallback"] = state["fallback"] or "todo"
         case "job", "fail":
             state["fallback"] = state["fallback"] or "todo"
@@ -90,11 +92,14 @@ class WorkflowHarness:
         )
         self.jobs.clear()
         self.store.submit([job])
+        self.jobs["job"].sent_at = 1
 
     def apply(self, target: str, action: str) -> None:
         pending = self.jobs[target]
         if action == "cancel":
             assert self.store.cancel(pending.id)
+        elif action == "is slow":
+            self.wait(lambda on_done: self.store.start_fallback(pending, on_done))
         elif action == "retry":
             self.wait(
                 lambda on_done: self.store.reschedule(pending, RetryLater(pending.due, 1, 0, status=500), on_done)
@@ -130,7 +135,7 @@ def name_of(pending: PendingJob) -> str:
 def test_store_matches_the_model_for_every_order_of_events(tmp_path: Path, on_timeout: bool) -> None:
     store = SQLiteStore(tmp_path / "jobs.db")
     harness = WorkflowHarness(store)
-    first = {"job": "todo", "fallback": "todo" if on_timeout else "", "limit": "todo", "success": "", "failure": ""}
+    first = {"job": "todo", "fallback": "", "limit": "todo", "success": "", "failure": ""}
     paths: list[tuple[tuple[tuple[str, str], ...], State]] = [((), first)]
     ended = 0
     while paths:
@@ -139,7 +144,7 @@ def test_store_matches_the_model_for_every_order_of_events(tmp_path: Path, on_ti
         for target, action in events:
             harness.apply(target, action)
         assert harness.state() == expected, events
-        more = list(enabled(expected, events.count(("job", "retry"))))
+        more = list(enabled(expected, events.count(("job", "retry")), on_timeout=on_timeout))
         paths += [((*events, event), after(expected, *event)) for event in more]
         ended += not more
         for pending in tuple(harness.jobs.values()):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections import Counter
 from collections.abc import Iterator
@@ -22,7 +23,7 @@ from ezthrottle_provider.outbound.retry.classify import classify_response
 from ezthrottle_provider.outbound.retry.policy import RetryDecision, decide_retry
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, respond_by_path
-from testsupport.outbound.fixtures import Clients
+from testsupport.outbound.fixtures import Clients, stores
 
 DAY_S = 86_400
 SCHEDULE_S = OutboundConfig().webhook_schedule
@@ -140,3 +141,37 @@ def test_a_redirect_loop_is_a_failed_attempt(clients: Clients, destination: API)
     client = clients(webhook_secret=SECRET)
     [receipt] = client.send_event(f"{destination.url}/loop", "step")
     assert (True, 2) == (client.wait(receipt["job_id"], 30).ok, client.status(receipt["job_id"]).tries)
+
+
+@stores("sqlite", "redis", extended=("cluster",))
+@pytest.mark.parametrize("sign", ["a success", "resend_events"])
+def test_a_receiver_that_is_back_gets_its_waiting_events_in_order(
+    clients: Clients, destination: API, sign: str
+) -> None:
+    client = clients(webhook_schedule=[3_600], webhook_secret="a secret of ours, long enough")
+    destination.responses.append(web.Response(status=503))
+    for number in range(5):
+        client.send_event(destination.url, f"event.{number}", order_key="customer")
+    until(lambda: any(delivery.cause for delivery in client.deliveries(destination.url)))
+
+    if sign == "resend_events":
+        # The failure is visible a moment before the engine has noted that it is saved.
+        until(lambda: not client.waiting, meanwhile=lambda: client.resend_events(destination.url), within_s=20)
+    else:
+        client.send_event(destination.url, "other")
+        until(lambda: not client.waiting, within_s=20)
+    types = [json.loads(call.body)["type"] for call in destination.calls[1:]]
+    assert [f"event.{number}" for number in range(5)] == [one for one in types if one != "other"]
+
+
+def test_an_event_that_is_always_rejected_is_not_sent_after_each_success(clients: Clients, destination: API) -> None:
+    async def respond(request: web.Request) -> web.Response:
+        return web.Response(status=500 if b"poison" in await request.read() else 200)
+
+    destination.always = respond
+    client = clients(webhook_schedule=[3_600], webhook_secret="a secret of ours, long enough")
+    client.send_event(destination.url, "poison")
+    for _ in range(20):
+        [receipt] = client.send_event(destination.url, "other")
+        client.wait(receipt["job_id"], timeout=20)
+    assert sum(b"poison" in call.body for call in destination.calls) <= 3

@@ -1,10 +1,10 @@
-"""Makes the postponed jobs of a resumed destination due at once."""
+"""Makes the postponed jobs of a resumed destination, or of a receiver that is back, due at once."""
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from ezthrottle_provider.outbound.jobs.states import DUE_ON_HOLD, RATE_LIMITED
 
@@ -15,13 +15,23 @@ _POSTPONED: Final = "SELECT due, id FROM todo WHERE queue = ? AND due > ? AND du
 _SET_DUE: Final = "UPDATE todo SET due = ? WHERE queue = ? AND due = ? AND id = ?"
 
 
-def advance_retries(connection: sqlite3.Connection, queues: Iterable[int], skip: Collection[int], now_ms: int) -> bool:
-    """Make the retries in these queues due now. Return False if ``skip`` has the number of one, which then stays."""
-    is_complete = True
+class Advanced(NamedTuple):
+    """The numbers of retries that were made due, and that were skipped."""
+
+    due: int
+    skipped: int
+
+
+def advance_retries(
+    connection: sqlite3.Connection, queues: Iterable[int], skip: Collection[int], now_ms: int
+) -> Advanced:
+    """Make the retries in these queues due now, except those whose number is in ``skip``."""
+    due_count = 0
+    skipped = 0
     for queue in queues:
         postponed = connection.execute(_POSTPONED, (queue, now_ms, DUE_ON_HOLD, LINKED_BIT, RATE_LIMITED)).fetchall()
         changes = [(now_ms, queue, due, number) for due, number in postponed if number not in skip]
         connection.executemany(_SET_DUE, changes)
-        if len(changes) < len(postponed):
-            is_complete = False
-    return is_complete
+        due_count += len(changes)
+        skipped += len(postponed) - len(changes)
+    return Advanced(due_count, skipped)

@@ -5,7 +5,8 @@
     unpause only_certain n, n schedulers   end their cooldowns; with only_certain 1, not those of unknown scope.
                                            Returns the schedulers that had one
     advance queue after                    make a page of the queue's retries due now, after this member of todo (empty: from
-                                           the start). Returns ``after`` for the next page; empty after the last
+                                           the start). Returns ``after`` for the next page (empty after the last), and
+                                           how many retries it has made due
     review  cursor                         make this worker the one whose config is asked for (``ask_for_config`` in
                                            dispatch.lua), and check a page of the waiting schedulers. Returns the next cursor (0: done)
 --]]
@@ -62,6 +63,7 @@ function operations.advance()
     local due = '1' .. format('%013.0f', now_ms)
     if after == '' then after = name .. due .. TOP end
     local members = call('ZRANGEBYLEX', K.todo, '(' .. after, '(' .. name .. '2', 'LIMIT', 0, page_size)
+    local count = 0
     for _, member in ipairs(members) do
       local id = sub(member, -16)
       local _, attempts, mark, uncounted = state_of(id)
@@ -71,9 +73,10 @@ function operations.advance()
         call('ZREM', K.todo, member)
         set_state(id, due, attempts, mark, uncounted)
         enqueue(queue_at(name), due, id)
+        count = count + 1
       end
     end
-    return members[page_size] or ''
+    return {members[page_size] or '', count}
   end
 end
 
