@@ -1,7 +1,7 @@
-"""The messages by which processes share the budgets and cooldowns of outbound API keys.
+"""The messages by which processes share the budgets, cooldowns and slots of outbound API keys.
 
-They become the KEYS and ARGV of ``lua/budget.lua`` and ``lua/pause.lua``, whose headers describe them. A budget has a
-unit, such as tokens. It is a token *bucket* if the API reports it, and a sliding *window* if it is configured.
+They become the KEYS and ARGV of ``budget.lua``, ``pause.lua`` and ``slots.lua``, whose headers describe them. A budget
+has a unit, such as tokens. It is a token *bucket* if the API reports it, and a sliding *window* if it is configured.
 
 A *cooldown* is the wait after a 429 (``outbound/ratelimit/cooldowns.py``), and a *deadline* its end. With a *claim*,
 processes compete to send a cooldown's one *probe*: a request that tests whether the API serves requests again.
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from .connection.client import ScriptCall
 from .connection.errors import BadReplyError
 from .connection.key_names import KeyNames
-from .connection.scripts import BUDGET, PAUSE
+from .connection.scripts import BUDGET, PAUSE, SLOTS
 from .exchange.messages import MAX_INT, integers
 
 
@@ -101,6 +101,7 @@ class Verdict(NamedTuple):
     granted: bool
     wait_s: float  # if granted, the delay until it may start; else the delay until it should ask again
     taken: dict[str, float]  # total units taken from each bucket so far
+    spent: tuple[float, ...] = ()  # the units in each window
 
 
 def budget_call(names: KeyNames, budgets: Sequence[SharedBudget]) -> ScriptCall:
@@ -112,14 +113,15 @@ def budget_call(names: KeyNames, budgets: Sequence[SharedBudget]) -> ScriptCall:
 
 def parse_verdicts(reply: object, budgets: Sequence[SharedBudget]) -> list[list[Verdict]]:
     """Return the verdicts on the requests of each budget, in order. Raises ``BadReplyError``."""
-    expected_length = sum(len(budget.requests) * (2 + len(budget.buckets)) for budget in budgets)
+    expected_length = sum(len(budget.requests) * (2 + len(budget.buckets) + len(budget.windows)) for budget in budgets)
     numbers = iter(integers(reply, expected_length))
 
     def next_verdict(budget: SharedBudget) -> Verdict:
         granted = next(numbers) == 1
         wait_us = next(numbers)
         taken = {unit: float(next(numbers)) for unit, _, _ in budget.buckets}
-        return Verdict(granted, wait_us / 1e6, taken)
+        spent = tuple(next(numbers) / 1000 for _ in budget.windows)
+        return Verdict(granted, wait_us / 1e6, taken, spent)
 
     return [[next_verdict(budget) for _ in budget.requests] for budget in budgets]
 
@@ -175,3 +177,46 @@ def parse_cooldowns(reply: Any, expected: int) -> list[CooldownReply]:
 def _deadlines(rows: Sequence[Any]) -> dict[str, float]:
     names = (word.decode() if isinstance(word, bytes) else str(word) for word in rows[::2])
     return {name or "-": int(left_us) / 1e6 for name, left_us in zip(names, rows[1::2], strict=True)}
+
+
+class SlotClaim(NamedTuple):
+    """What one process holds and wants of a concurrency limit."""
+
+    name: str  # identifies the limit in Redis
+    limit: int  # 0 if none is known
+    held: int
+    wanted: int  # in addition
+    # What responses have stated since the last claim, or 0.
+    announced_limit: int
+    announced_interval_us: int
+
+
+class SlotReply(NamedTuple):
+    """The answer to a ``SlotClaim``."""
+
+    granted: int
+    keep: int  # slots that may be reused without asking
+    ahead: int  # processes whose turn comes first
+    processes: int  # that use the limit
+    # What the API has last stated to any process, or 0.
+    announced_limit: int
+    announced_interval_us: int
+
+
+def slot_keys(names: KeyNames, name: str) -> list[str]:
+    """Return the keys of one limit. The first exists while any process uses it."""
+    return [names.key(f"slots:{name}:{part}") for part in ("users", "claims", "announced")]
+
+
+def slots_call(names: KeyNames, process: str, lease_s: float, claims: Sequence[SlotClaim]) -> ScriptCall:
+    """Return the call of ``slots.lua`` for these claims."""
+    keys = [key for claim in claims for key in slot_keys(names, claim.name)]
+    numbers = [_unsigned(number) for claim in claims for number in claim[1:]]
+    return SLOTS, keys, [process, _unsigned(lease_s * 1000), *numbers]
+
+
+def parse_slots(reply: object, expected: int) -> list[SlotReply]:
+    """Parse the reply to ``expected`` claims. Raises ``BadReplyError``."""
+    size = len(SlotReply._fields)
+    numbers = integers(reply, expected * size)
+    return [SlotReply(*numbers[start : start + size]) for start in range(0, len(numbers), size)]

@@ -19,6 +19,7 @@ from ezthrottle_provider.errors import OverBudgetError, StoreError
 from ezthrottle_provider.outbound.http.models import TOO_LATE, BeforeSend, Failure, RawResponse, Request, Transport
 from ezthrottle_provider.outbound.jobs.states import CANCELLED, JobOutcome, PendingJob
 from ezthrottle_provider.outbound.jobs.waits import Wait
+from ezthrottle_provider.outbound.pacer.turns import PREPARE_S
 from ezthrottle_provider.outbound.ratelimit.budgets import BudgetReservation
 from ezthrottle_provider.outbound.ratelimit.pauses import budget_marker, total_marker
 from ezthrottle_provider.outbound.retry.policy import OVER_BUDGET
@@ -255,6 +256,9 @@ class JobRunner:
     ) -> BudgetReservation | None:
         """Wait for a job's turn under the total, if there is one, and then for its key's own budgets."""
         if turn is None:
+            # A job may be assigned a second ahead. Charged now, it would leave the budget's window too early.
+            if (early_s := at - PREPARE_S - time.monotonic()) > 0.0:
+                await asyncio.sleep(early_s)
             return await self._budgets.reserve(self.dispatcher, handle, pending.job)
 
         self._turns[pending.id] = turn

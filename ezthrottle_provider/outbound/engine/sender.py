@@ -31,6 +31,7 @@ from .loop import PreciseTimer
 from .recoveries import Recoveries
 from .redirects import POSTPONED
 from .reroutes import count_reroutes
+from .transport_watch import TransportWatch
 
 # A request that is no later than this counts as on time.
 _SEND_TOLERANCE_S: Final = 0.002
@@ -60,6 +61,7 @@ class JobSender:
         self._attempts = attempts
         self._webhook_hooks = WebhookHooks(store, settings, receivers)
         self._recoveries = Recoveries(dispatcher)
+        self._transports = TransportWatch(settings)
         self._credentials = Credentials()
         self._fallback_timer = FallbackTimer(store, engine)
 
@@ -75,11 +77,8 @@ class JobSender:
         settings = handle.scheduler.destination.settings
         may_repeat = settings.idempotent or job.repeatable
 
-        # The deadline may have passed while the job waited for a budget.
-        if job.execute_before is not None and (reason := pending.skip_reason(int(time.time() * 1000))):
+        if reason := _expiry_reason(pending):
             return unsent_attempt(reason)
-        if time.time() - pending.created_at / 1000 > signature_lasts_s(job):
-            return unsent_attempt(EXPIRED)
 
         headers: Pairs = ()
         if job.delivers:
@@ -99,6 +98,7 @@ class JobSender:
         if not may_repeat and not await self._mark_sent(pending):
             return unsent_attempt(CANCELLED)
 
+        self._transports.record_job(job)
         backlog: Pairs = ()
         if self._settings.config.tell_destinations and not job.delivers:
             backlog = self._dispatcher.backlog_headers(handle)
@@ -211,3 +211,12 @@ class JobSender:
         marked: asyncio.Future[bool] = self._loop.create_future()
         self._store.mark_sent(pending, partial(self._post, settle, marked))
         return await marked
+
+
+def _expiry_reason(pending: PendingJob) -> str:
+    """Return why a job is not sent if its deadline has passed while it waited for a budget, or its signature has."""
+    job = pending.job
+    now = time.time()
+    if now - pending.created_at / 1000 > signature_lasts_s(job):
+        return EXPIRED
+    return "" if job.execute_before is None else pending.skip_reason(int(now * 1000))

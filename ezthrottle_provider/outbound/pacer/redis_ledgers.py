@@ -1,7 +1,6 @@
 """The ledgers of totals (``ratelimit/totals.py``) in Redis, where the jobs and transports of all processes share them.
 
-A thread sends the calls, many in one round trip. While Redis is unavailable, jobs wait. A transport goes on with its
-process's share of the rate and of what was left of the budgets, and reports what it has spent when Redis is back.
+A thread sends the calls, many in one round trip. ``redis_link.py`` has the rule for when Redis is away.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ import msgspec
 from ezthrottle_provider.outbound.ratelimit import totals
 from ezthrottle_provider.outbound.ratelimit.budgets import MAX_ARRIVAL_DELAY_S, WINDOW_SLICES, Cost
 from ezthrottle_provider.outbound.ratelimit.totals import Answer, Ask, Ledger, Total
+from ezthrottle_provider.sharing.circuit_breaker import CircuitBreaker
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
@@ -52,8 +52,8 @@ _KEYS: Final = ("state", "key_due", "line", "until", "costs", "processes")
 _MAX_CALLS_PER_TRIP: Final = 50
 _THREAD_IDLE_S: Final = 5.0
 _CLOSE_TIMEOUT_S: Final = 1.0
-# After a failure, Redis is left alone for this long.
-_RETRY_S: Final = 0.5
+# A request that its process's share holds back asks again after this long.
+_RECHECK_S: Final = 0.5
 # The clock of Redis is taken to drift from this machine's by at most this many seconds in a second.
 _MAX_DRIFT: Final = 0.001
 # A turn that was given without Redis has this stamp. Its cost is not corrected later.
@@ -91,7 +91,7 @@ class _Share:
         answer = self.ledger.ask(now, share, ask)
         if not answer.stamp:
             # Redis may be back soon, with more to give.
-            return answer._replace(at=min(answer.at, now + _RETRY_S), earliest_at=now)
+            return answer._replace(at=min(answer.at, now + _RECHECK_S), earliest_at=now)
         for unit in {quota.unit for quota in budgets}:
             self.unreported[unit] = self.unreported.get(unit, 0.0) + ask.cost.get(unit, 0.0)
         return answer._replace(stamp=_FALLBACK_STAMP)
@@ -111,8 +111,7 @@ class RedisLedgers:
 
         # Only the thread uses these.
         self._shares: OrderedDict[str, _Share] = OrderedDict()
-        self._failures = 0  # in a row
-        self._retry_at = -inf
+        self._breaker = CircuitBreaker()
         self._offset_s = inf  # the monotonic clock minus that of Redis
         self._offset_at = 0.0
 
@@ -155,7 +154,7 @@ class RedisLedgers:
     def _run(self) -> None:
         client = None
         while calls := self._wait_for_calls():
-            if time.monotonic() >= self._retry_at:
+            if self._breaker.allows(time.monotonic()):
                 try:
                     client = client or self._connect()
                     self._send(client, calls)
@@ -192,7 +191,7 @@ class RedisLedgers:
             offset_s = self._update_offset(sent_at, now, redis_now)
             self._shares[call.total.name] = _Share(processes, spent, now)
             call.answered.set_result(Answer(at + offset_s, stamp, earliest_at + offset_s, expected_at + offset_s))
-        self._failures = 0
+        self._breaker.record_success()
 
     def _encode(self, call: _Call) -> ScriptCall:
         total = call.total
@@ -209,20 +208,17 @@ class RedisLedgers:
         return self._offset_s
 
     def _record_failure(self, error: Exception) -> None:
-        # One failure may be a slow reply or a stale connection, so only the second begins an outage.
-        self._failures += 1
-        if self._failures > 1:
-            self._retry_at = time.monotonic() + _RETRY_S
-        if self._failures == 2:
+        if self._breaker.is_closed:
             effect = "this process keeps its share of" if self._falls_back else "jobs wait for"
             cause = error.advice if isinstance(error, RedisUnavailableError) else type(error).__name__
             _log.warning("Redis is unavailable, so %s rps_total and budget_total: %s", effect, cause)
+        self._breaker.record_failure(time.monotonic())
 
     def _answer_without_redis(self, call: _Call) -> Answer:
         now = time.monotonic()
-        if self._falls_back and self._failures > 1:
+        if self._falls_back:
             return self._share(call.total).ask(now, call.total, call.ask)
-        return Answer(max(now, self._retry_at))
+        return Answer(max(now, self._breaker.probe_at or now))
 
     def _share(self, total: Total) -> _Share:
         share = self._shares.setdefault(total.name, _Share())

@@ -76,7 +76,8 @@ class Turn:
                 self.cancel()
 
         delay_s = max(0.0, self.not_before - now)
-        key_interval_s = 0.0 if self.skips_key_rate else 1.0 / self._limiter.rps
+        # The requests of a burst have had their send times, and are not spaced again.
+        key_interval_s = 0.0 if self.skips_key_rate or self._limiter.burst > 1 else 1.0 / self._limiter.rps
         ask = Ask(self._key, key_interval_s, self._cost, delay_s, self.answer.stamp)
         self._asking = self._ledgers.ask(self._total, ask)
         if not self._asking.done():

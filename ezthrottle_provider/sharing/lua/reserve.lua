@@ -21,10 +21,11 @@ Invariants
     Each time goes to one process. So a message must not be resent: the times that it gives back would be granted
     twice. If the reply is lost, its times are lost.
     Bounds: the 1000 earliest returned times are kept. Both keys expire ten seconds after they stop being useful. tat is at
-    most a minute and an interval ahead, even if the server's clock was set back.
+    most a minute (or a longer horizon) and an interval ahead, even if the server's clock was set back.
 --]]
 
-local MAX_HORIZON_US = 60000000
+local MAX_HORIZON_US = 1e12
+local MAX_AHEAD_US = 60000000
 local MAX_INTERVAL_US = 1e12
 local MAX_LATE_US = 50000
 local KEY_TTL_MS = 10000
@@ -68,7 +69,7 @@ local function reserve(tat_key, returned_key, rate)
   local oldest = now - math.min(interval, MAX_LATE_US)
   local tat = tonumber(redis.call('GET', tat_key)) or 0
   if tat < oldest then tat = interval > MAX_LATE_US and now or oldest end
-  tat = math.min(tat, now + MAX_HORIZON_US + interval)
+  tat = math.min(tat, now + math.max(MAX_AHEAD_US, horizon) + interval)
 
   -- Collect the times returned by this and by earlier messages, without duplicates.
   local members = redis.call('ZRANGE', returned_key, 0, -1)

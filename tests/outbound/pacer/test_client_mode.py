@@ -26,8 +26,8 @@ from urllib3 import Timeout
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound.adapters import AdapterCore
-from ezthrottle_provider.outbound.pacer.key_state import PacerWaiter
 from ezthrottle_provider.outbound.pacer.pacer import Pacer
+from ezthrottle_provider.outbound.pacer.waiting_line import PacerWaiter
 from ezthrottle_provider.outbound.retry import policy
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.requests import EZThrottleAdapter

@@ -284,8 +284,8 @@ def test_restrictions_from_the_environment_do_not_apply_to_transports(
 
 def test_every_option_is_either_supported_or_engine_only() -> None:
     """A new option must be listed as engine-only, or here with a test of its effect."""
-    supported = set("rps timeout allow_private allow_hosts deny_hosts destinations apis namespace".split())
+    supported = set("rps burst timeout allow_private allow_hosts deny_hosts destinations apis namespace".split())
     assert supported | adapters._ENGINE_ONLY_KEYS == set(options_of(OutboundConfig))
     supported = set("rps max_rps budget cost max_concurrent max_concurrent_total key_scope limits_per judge".split())
-    supported |= {"idempotent", "key_header", "strict", "timeout", "rps_total", "budget_total"}
+    supported |= {"burst", "idempotent", "key_header", "strict", "timeout", "rps_total", "budget_total"}
     assert supported | adapters._ENGINE_ONLY_DESTINATION_KEYS == set(options_of(DestinationEntry))

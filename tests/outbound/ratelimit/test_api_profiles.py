@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections.abc import Callable, Iterator
 from itertools import cycle, islice
 
@@ -17,6 +18,8 @@ from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.ratelimit.known_apis import known_apis
 from ezthrottle_provider.outbound.ratelimit.limiter import RateLimitInfo
+from ezthrottle_provider.outbound.ratelimit.llm_tokens import Estimator
+from ezthrottle_provider.outbound.ratelimit.signed_requests import signature_lasts_s
 from ezthrottle_provider.outbound.retry.classify import analyse_response
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.requests import EZThrottleAdapter
@@ -80,6 +83,8 @@ def limit_of(url: str, key: str = "secret") -> str:
         ("mediawiki", 200, '<api><error code="maxlag"/></api>', {"X-Database-Lag": "6"}),
         ("", 200, '{"error": {"code": "maxlag", "lag": 6}}', {}),
         ("binance", 418, '{"code": -1003, "msg": "banned"}', {}),
+        ("hubspot", 423, '{"status": "error", "message": "locked"}', {}),
+        ("", 200, '{"error_message": "You have exceeded your rate-limit.", "status": "OVER_QUERY_LIMIT"}', {}),
     ],
 )
 def test_a_refusal_is_retried(post: Callable, destination: API, status: int, body: str, headers: dict) -> None:
@@ -130,3 +135,57 @@ def test_hubspot_searches_share_a_rate_of_their_own() -> None:
 
 def test_all_keys_share_binances_limit() -> None:
     assert limit_of("https://api.binance.com/api/v3/order", "a") == limit_of("https://api.binance.com/api/v3/time", "b")
+
+
+@pytest.mark.parametrize("like", ["google-maps", ""])
+@pytest.mark.parametrize("message", ["Enable Billing on the project.", "You have exceeded your daily request quota."])
+def test_googles_errors_that_waiting_does_not_end_are_results(post: Callable, destination: API, message: str) -> None:
+    body = {"error_message": message, "results": [], "status": "OVER_QUERY_LIMIT"}
+    destination.responses.append(web.json_response(body))
+    assert body == post(destination.url).json()
+
+
+SIGNED = "symbol=X&timestamp=1798500000000&signature=ab12"
+BINANCE_KEY = {"X-MBX-APIKEY": "k"}
+
+
+@pytest.mark.parametrize(
+    ("query", "body", "headers", "expected_s"),
+    [
+        (SIGNED, "", BINANCE_KEY, 4.0),
+        ("recvWindow=60000", SIGNED, BINANCE_KEY, 59.0),
+        (f"recvWindow=soon&{SIGNED}", "", BINANCE_KEY, 4.0),
+        ("symbol=X", "", BINANCE_KEY, math.inf),
+        (SIGNED, "", {}, math.inf),
+    ],
+)
+def test_how_long_a_signature_lasts(query: str, body: str, headers: dict, expected_s: float) -> None:
+    job = Job(url=f"https://api.binance.com/order?{query}", headers=tuple(headers.items()), body=body.encode())
+    assert expected_s == signature_lasts_s(job)
+
+
+def test_a_signed_request_that_would_expire_fails_unsent(clients: Clients, destination: API) -> None:
+    url = f"{destination.url}/?recvWindow=1000&{SIGNED}"
+    with httpx.Client(transport=EZThrottleTransport(rps=0.5, max_wait=60), headers=BINANCE_KEY) as client:
+        client.get(url)
+        with pytest.raises(httpx.PoolTimeout, match="its signature would expire"):
+            client.get(url)
+
+    jobs = clients(rps=0.7)
+    _, second = jobs.submit_many([{"url": url, "headers": BINANCE_KEY}] * 2)
+    assert "execution_deadline_exceeded" == jobs.wait(second["job_id"], timeout=20).reason
+    assert len(destination.calls) <= 2
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        {"type": "input_audio", "input_audio": {"data": "A" * 640_000, "format": "mp3"}},
+        {"type": "audio_url", "audio_url": {"url": "data:audio/mpeg;base64," + "A" * 640_000}},
+        {"inline_data": {"mime_type": "audio/mp3", "data": "A" * 640_000}},
+    ],
+    ids=["OpenAI", "vLLM", "Gemini"],
+)
+def test_half_a_minute_of_audio_is_estimated_at_10_to_32_tokens_a_second(part: dict) -> None:
+    body = json.dumps({"messages": [{"role": "user", "content": [part]}]}).encode()
+    assert 300 <= Estimator().estimate("/v1/chat/completions", body).prompt <= 960

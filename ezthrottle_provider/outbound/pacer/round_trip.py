@@ -1,0 +1,175 @@
+"""One sync of a pacer with Redis: the scripts for several API keys, sent together (``redis_link.py``)."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.connection.scripts import RESERVE, Script, read_lua
+from ezthrottle_provider.sharing.exchange.messages import RateReservation, ReserveReply, ReserveRequest
+from ezthrottle_provider.sharing.pacer_messages import (
+    CooldownReply,
+    CooldownUpdate,
+    SlotReply,
+    Verdict,
+    budget_call,
+    cooldown_call,
+    parse_cooldowns,
+    parse_slots,
+    parse_verdicts,
+    slots_call,
+)
+
+from .key_state import KeyState
+from .resuming import ResumeCheck
+from .send_times import HORIZON_S
+from .slots import LEASE_S, Slots
+
+NAMES: Final = KeyNames("outbound")
+_RAISE_RATE: Final = Script("raise_rate", read_lua("raise_rate"))
+_HORIZON_US: Final = round(HORIZON_S * 1e6)
+_MAX_EARLY_S: Final = 7 * 86_400.0  # within the bounds of reserve.lua
+
+
+class RoundTrip:
+    """Construct and ``apply`` it under the pacer's lock; ``send`` it outside. A probe asks for no budget."""
+
+    def __init__(self, keys: list[KeyState], slots: list[Slots], *, with_cooldowns: bool, is_probe: bool) -> None:
+        now = time.monotonic()
+        self._began_at = now
+        self._keys = keys
+        self._slots = slots
+        self._claims = [one.build_claim() for one in slots]
+
+        self._rates = _rates_of(keys)
+
+        # For each key whose budgets need a sync: the waiters whose costs are to be reserved.
+        budgeted = [key for key in keys if key.reports.sync_at is not None or key.reports.spent_alone]
+        self.costs = [(key, [] if is_probe else key.needing_reservation(now)) for key in budgeted]
+        self._spent_alone = [dict(key.reports.spent_alone) for key in budgeted]
+        self._budgets = [key.build_budget_request(now, waiters) for key, waiters in self.costs]
+
+        self._cooldowns = [key.build_cooldown_report(now) for key in keys] if with_cooldowns else []
+        self._formers = [(key, name) for key in keys for name in key.formers] if with_cooldowns else []
+        self._cooldowns += [CooldownUpdate(name, 0, {}) for _, name in self._formers]
+        self._resumed = ResumeCheck(keys if with_cooldowns else ())
+
+        # The replies keep these values if the round trip fails.
+        self._cooldown_replies: Sequence[CooldownReply | None] = [None] * len(self._cooldowns)
+        self._verdicts: Sequence[Sequence[Verdict]] = ()  # by key and waiter: whether its cost was reserved
+        self._slot_replies: Sequence[SlotReply] = ()
+        self._reserved: Sequence[ReserveReply | None] = [None] * len(self._rates)
+
+    def send(self, client: RedisClient, process: str) -> None:
+        """Run all scripts in one round trip, and parse their replies."""
+        calls: dict[object, ScriptCall] = {rates: rates.call() for rates in self._rates}
+        if self.costs:
+            calls["budgets"] = budget_call(NAMES, self._budgets)
+        if raised := {name: at_us for rates in self._rates for name, at_us in rates.raised.items()}:
+            calls["raise"] = (_RAISE_RATE, [NAMES.key("pace:" + name) for name in raised], [*map(str, raised.values())])
+        if self._claims:
+            calls["slots"] = slots_call(NAMES, process, LEASE_S, self._claims)
+        if self._resumed.keys:
+            calls["resumed"] = self._resumed.call()
+        if self._cooldowns:
+            calls["cooldowns"] = cooldown_call(NAMES, self._cooldowns)
+
+        replies = dict(zip(calls, client.call(list(calls.values())), strict=True))
+        if self._cooldowns:
+            self._cooldown_replies = parse_cooldowns(replies["cooldowns"], len(self._cooldowns))
+        if self._resumed.keys:
+            self._resumed.parse(replies["resumed"])
+        reserved = [ReserveReply.parse(replies[rates], rates.request) for rates in self._rates]
+        if self.costs:
+            self._verdicts = parse_verdicts(replies["budgets"], self._budgets)
+        if self._claims:
+            self._slot_replies = parse_slots(replies["slots"], len(self._claims))
+        # This comes last, so that no send times are used if any reply is bad.
+        self._reserved = reserved
+
+    def apply(self, now: float, *, is_rejoining: bool) -> list[tuple[Slots, float]]:
+        """Apply the replies. Return when each limit's next claim is due."""
+        self._apply_cooldowns(now)
+        for rates, reply in zip(self._rates, self._reserved, strict=True):
+            rates.apply(now, reply)
+        next_claims = self._apply_slots(now, is_rejoining=is_rejoining)
+
+        # Units that were refunded during the round trip need another round trip.
+        for key, _ in self.costs:
+            key.reports.sync_at = now if key.reports.has_window_refunds and self._verdicts else None
+        for (key, waiters), spent, verdicts in zip(self.costs, self._spent_alone, self._verdicts, strict=False):
+            key.reports.record_sent(spent)
+            key.apply_budget_reply(now, waiters, verdicts)
+        return next_claims
+
+    def _apply_cooldowns(self, now: float) -> None:
+        self._resumed.apply_locked(now)
+        for key, update, reply in zip(self._keys, self._cooldowns, self._cooldown_replies, strict=False):
+            key.apply_cooldown_reply(now, update, reply)
+            key.synced_at = self._began_at
+        for (key, name), reply in zip(self._formers, self._cooldown_replies[len(self._keys) :], strict=True):
+            if reply is not None and name in key.formers:
+                key.formers[name] = {scope: now + left_s for scope, left_s in reply.deadlines.items()}
+
+    def _apply_slots(self, now: float, *, is_rejoining: bool) -> list[tuple[Slots, float]]:
+        claims = zip(self._slots, self._claims, strict=True)
+        if not self._slot_replies:
+            return [(slots, slots.record_failure(now, claim)) for slots, claim in claims]
+
+        next_claims = []
+        for (slots, claim), reply in zip(claims, self._slot_replies, strict=True):
+            # After an outage, Redis has not seen all processes yet.
+            slots.processes = max(reply.processes, slots.processes if is_rejoining else 1)
+            next_claims.append((slots, slots.apply_reply(now, claim, reply)))
+        return next_claims
+
+
+class _Rates:
+    """The part of a sync that reserves send times, for keys that may use them ``early_us`` before they are due."""
+
+    def __init__(self, keys: list[KeyState], early_us: int) -> None:
+        self._keys = keys
+        self._early_us = early_us
+        rates = []
+        for key in keys:
+            count = 0 if key.send_times.requested_at is None else key.send_times_wanted
+            rates.append(RateReservation(key.name, max(1, round(1e6 / key.limiter.rps)), count))
+        self.request = ReserveRequest(_HORIZON_US + early_us, tuple(rates))
+
+        # The keys that may be waiting for the interval of a lower rate, with the latest that their next time can be.
+        self.raised = {
+            key.name: self.request.horizon_us + rate.interval_us
+            for key, rate in zip(keys, rates, strict=True)
+            if key.send_times.may_wait_for_old_rate(rate.interval_us)
+        }
+
+    def call(self) -> ScriptCall:
+        return RESERVE, self.request.keys(NAMES), self.request.arguments()
+
+    def apply(self, now: float, reply: ReserveReply | None) -> None:
+        for index, (key, rate) in enumerate(zip(self._keys, self.request.reservations, strict=True)):
+            if not rate.count:
+                continue
+            key.send_times.requested_at = None
+            if reply is None:
+                continue
+
+            times = reply.times[index]
+            if times or key.name in self.raised:
+                key.send_times.booked_interval_us = rate.interval_us
+            if times:
+                key.send_times.add_batch([now + max(0, at_us - reply.at_us - self._early_us) / 1e6 for at_us in times])
+            else:
+                key.send_times.back_off(now, key.limiter.rps)
+
+
+def _rates_of(keys: list[KeyState]) -> list[_Rates]:
+    """Group keys by their horizon. A burst uses send times before they are due, so it needs a longer one."""
+    groups: defaultdict[int, list[KeyState]] = defaultdict(list)
+    for key in keys:
+        groups[round(min(key.limiter.burst_s, _MAX_EARLY_S) * 1e6)].append(key)
+    return [_Rates(group, early_us) for early_us, group in groups.items()]
