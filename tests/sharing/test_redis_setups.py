@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import redis
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.cli.doctor import _check_sharing
@@ -212,3 +213,12 @@ def test_detailed_status_is_published_only_while_watched(own_server):
         assert len(brief) < len(whole) / 8
         own_server.ask("DEL", names.key("watched"))
         until(lambda: all(one.is_brief for one in parse_statuses(client.read_statuses().rows)))
+
+
+def test_the_advice_for_a_full_server_names_its_limit_on_connections(own_server):
+    with redis.Redis.from_url(own_server.url) as other:
+        other.config_set("maxclients", 1)
+        client = RedisClient(own_server.url, None, names=KeyNames("app"))
+        with closing(client), pytest.raises(RedisUnavailableError) as raised:
+            client.read_statuses()
+    assert "maxclients" in raised.value.advice
