@@ -214,7 +214,7 @@ class JobSender:
 
 
 def _expiry_reason(pending: PendingJob) -> str:
-    """Return why a job is not sent if its deadline has passed while it waited for a budget, or its signature has."""
+    """Return the failure reason of a job whose deadline or signature has expired while it waited; else empty."""
     job = pending.job
     now = time.time()
     if now - pending.created_at / 1000 > signature_lasts_s(job):

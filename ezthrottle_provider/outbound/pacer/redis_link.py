@@ -75,7 +75,7 @@ class RedisLink:
         self._only_budgets = only_budgets
         self._process = secrets.token_hex(8)
         self._breaker = CircuitBreaker()
-        self._rejoined_at = -inf  # from then on, the share no longer applies beside Redis
+        self._rejoined_at = -inf  # until then, a request needs both a grant from Redis and room in the share
         self._keys_to_sync: dict[KeyState, None] = {}
         self._claims: list[tuple[float, int, Slots]] = []  # a heap by ``Slots.sync_at``; other entries are stale
         self._thread_running = False
@@ -244,7 +244,7 @@ class RedisLink:
                 del self._keys_to_sync[key]
             self._trip_began_at = now
             slots = self._due_slots_locked(now, keys)
-            # A reply that comes too late loses what it grants, so nothing is asked for until Redis answers in time.
+            # A reply that comes too late loses what it grants, so no budget is asked for until Redis answers in time.
             is_probe = not self._breaker.is_closed
             self._breaker.allows(now)
             return RoundTrip(keys, slots, with_cooldowns=not self._only_budgets, is_probe=is_probe)

@@ -39,7 +39,7 @@ class Slots:
     held: int = 0  # leased, whether in use or not
     processes: int = 1  # that Redis has last seen using the limit
     sync_at: float = inf  # when the next claim is due; set by ``RedisLink``
-    _announced_limit: int = 0  # like the next, from responses since the last claim
+    _announced_limit: int = 0  # this and the interval are from responses since the last claim
     _announced_interval_us: int = 0
     _keep: int = 0
     _is_refused: bool = False  # the last claim got less than it wanted
