@@ -5,7 +5,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
-VERSIONS := tests/packaging/test_versions.py tests/packaging/test_compiled.py
+VERSIONS := tests/packaging/test_versions.py
 MANUAL := *.md docs examples loadtests/*.md loadtests/noisy_neighbour.py ezthrottle_provider/outbound/ratelimit/apis.toml
 
 # The tests start hundreds of processes, and each would compile all that it imports anew.
@@ -37,7 +37,7 @@ test-extended: $(VENV)/.dev ## the tests that run long, start many servers or me
 	 $(BIN)/python -m pytest -m timed $(ARGS); one=$$?; \
 	 case "$$all $$one" in "0 0"|"0 5"|"5 0") ;; *) exit 1 ;; esac # 5: ARGS selected none of these
 
-versions: $(VENV)/.dev ## the wheel on other Pythons, on the lowest versions, and compiled (needs PyPI)
+versions: $(VENV)/.dev ## the wheel on other Pythons, and on the lowest versions (needs PyPI)
 	@$(BIN)/python -m pytest $(VERSIONS) --timeout 1200 --override-ini faulthandler_timeout=1300 \
 	     --numprocesses auto --dist load --maxschedchunk 1 $(ARGS)
 

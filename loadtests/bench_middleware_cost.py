@@ -6,8 +6,7 @@ nothing set, so it sends its default headers; in a second trial the handler also
 has its memory backend and sends no headers; slowapi is its ASGI middleware without headers, which is its cheapest.
 
 These ratios differ by a fifth from one machine to another. So version 0.3.0 is measured too, in alternate runs, and the
-bound is its median and 15 % for the spread between runs. That version is never compiled, so the compiled build gets two
-thirds of this bound.
+bound is its median and 15 % for the spread between runs.
 
     python -m loadtests.bench_middleware_cost [--quick] [--rounds 60]
 """
@@ -19,8 +18,8 @@ from statistics import median
 from typing import Any
 
 from ezthrottle_provider import ASGIFairQueue
-from loadtests.harness.builds import call_with_packages, is_compiled
 from loadtests.harness.calls import asgi_ratelimit_app, naming_app, slowapi_app, starlette_app, time_calls
+from loadtests.harness.other_versions import call_with_packages
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.releases import source_of
@@ -29,11 +28,10 @@ __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _GOALS = {
     "nothing set": {"asgi-ratelimit": 0.8, "slowapi": 0.12},
-    "set_customer": {"asgi-ratelimit": 0.6 if is_compiled() else 0.9, "slowapi": 0.12},
+    "set_customer": {"asgi-ratelimit": 0.9, "slowapi": 0.12},
 }
 _RELEASE = "bd17b68"  # version 0.3.0
 _SPREAD = 1.15
-_PART_OF_RELEASE = 2 / 3 if is_compiled() else 1.0
 
 _Run = dict[str, list[float]]  # for each app, the µs that it added in each round
 
@@ -65,7 +63,7 @@ def measure(plan: Plan) -> Report:
         report.row(name, _median_us(ours, name), _median_us(released, name))
     for name, goals in _GOALS.items():
         for peer, goal in goals.items():
-            bound = round(_ratio(released, name, peer) * _PART_OF_RELEASE * _SPREAD * plan.slack, 2)
+            bound = round(_ratio(released, name, peer) * _SPREAD * plan.slack, 2)
             report.at_most(f"{name}: added time ÷ that of {peer}", _ratio(ours, name, peer), bound, goal=goal)
     return report
 

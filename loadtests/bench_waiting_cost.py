@@ -7,8 +7,8 @@ second. The figures are given in calls of the bare app: what a waiting request c
 the number of slots is automatic. Then the number of clients that wait and that of customers vary; the customers come in
 random order, and each has called before. The first call of a customer is a figure of its own.
 
-The bounds are the measured figures and about a fifth for the spread between runs. The compiled build has goals and
-bounds of its own. The control is slowapi inside the semaphore: it must miss the bound for fixed slots.
+The bounds are the measured figures and about a fifth for the spread between runs. The control is slowapi inside the
+semaphore: it must miss the bound for fixed slots.
 
     python -m loadtests.bench_waiting_cost [--quick] [--rounds 40]
 """
@@ -27,7 +27,6 @@ from typing import Any
 
 import uvloop
 
-from loadtests.harness.builds import is_compiled
 from loadtests.harness.calls import App, call_at_once, slowapi_app, starlette_app
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
@@ -36,12 +35,8 @@ from starlette_ezthrottle import FairQueueMiddleware
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 # In calls of the bare app, except for the growth, which is a factor.
-if is_compiled():
-    _GOALS = {"fixed": 0.8, "automatic": 1.0, "first": 2.0, "growth": 1.5}
-    _BOUNDS = {"fixed": 1.3, "automatic": 1.6, "first": 3.5, "growth": 2.0}
-else:
-    _GOALS = {"fixed": 1.6, "automatic": 2.0, "first": 3.2, "growth": 1.5}
-    _BOUNDS = {"fixed": 2.8, "automatic": 3.7, "first": 5.4, "growth": 1.5}
+_GOALS = {"fixed": 1.6, "automatic": 2.0, "first": 3.2, "growth": 1.5}
+_BOUNDS = {"fixed": 2.8, "automatic": 3.7, "first": 5.4, "growth": 1.5}
 _LEAST_CALLS = 400
 _WARM_UP = 2
 

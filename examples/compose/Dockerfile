@@ -2,7 +2,7 @@
 # For an app of your own, change the files that are copied into /srv.
 FROM python:3.13-slim
 
-COPY pyproject.toml hatch_build.py README.md LICENSE /src/
+COPY pyproject.toml README.md LICENSE /src/
 COPY ezthrottle_provider /src/ezthrottle_provider
 COPY integrations /src/integrations
 RUN pip install --no-cache-dir "/src[flask,gunicorn,redis]"

@@ -7,7 +7,7 @@
 # With the host's network, Ollama and the gateway both stay on 127.0.0.1, and only nginx (nginx.conf) is public.
 FROM python:3.13-slim
 
-COPY pyproject.toml hatch_build.py README.md LICENSE /src/
+COPY pyproject.toml README.md LICENSE /src/
 COPY ezthrottle_provider /src/ezthrottle_provider
 COPY integrations /src/integrations
 RUN pip install --no-cache-dir "/src[gateway]"

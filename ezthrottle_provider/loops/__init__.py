@@ -1,8 +1,4 @@
-"""The operations that differ between asyncio and Trio. ``running_loop`` detects which of them is running.
-
-The helper ``then`` is here, not beside its caller in ``inbound/identity/directory.py``, because mypyc may compile that
-file but never this one. Compiled coroutines propagate exceptions in a way that makes Python 3.12 and later warn.
-"""
+"""The operations that differ between asyncio and Trio. ``running_loop`` detects which of them is running."""
 
 from __future__ import annotations
 
@@ -12,7 +8,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
     from contextlib import AbstractAsyncContextManager
 
     import trio
@@ -24,7 +20,6 @@ if TYPE_CHECKING:
     Future: TypeAlias = asyncio.Future[Any] | TrioFuture
 
 _T = TypeVar("_T")
-_R = TypeVar("_R")
 
 
 def running_loop() -> Loop:
@@ -94,8 +89,3 @@ async def run_in_thread(function: Callable[[], _T]) -> _T:
     if isinstance(loop, asyncio.AbstractEventLoop):
         return await asyncio.to_thread(function)
     return await loop.run_in_thread(function)
-
-
-async def then(awaitable: Awaitable[_T], function: Callable[[_T], _R]) -> _R:
-    """Return ``function(await awaitable)``."""
-    return function(await awaitable)

@@ -19,7 +19,7 @@ from starlette.routing import Route
 
 import ezthrottle_provider
 from ezthrottle_provider import ASGIFairQueue, EZThrottle, Provider, WSGIFairQueue, set_customer
-from testsupport.helpers import ROOT, until
+from testsupport.helpers import until
 from testsupport.inbound.asgi_calls import Exchange, MovingClock, hello
 from testsupport.outbound.fake_api import api
 
@@ -135,17 +135,6 @@ async def test_rejected_request_stays_within_its_call_budget():
     app.provider.gate.pause(paused=False)
     assert 200 == (await waiting).status
     assert calls <= 52
-
-
-async def test_compiled_build_covers_most_calls_of_a_queued_request(monkeypatch):
-    monkeypatch.chdir(ROOT)
-    hatch_build = pytest.importorskip("hatch_build")
-    compiled = {str(Path(PACKAGE).parent / path) for path in hatch_build.compiled_modules()}
-
-    calls = await count_calls_of_requests(asgi_app(awaits=True, trust_keys=True, max_concurrent="2-2"), clients=20)
-    interpreted = {code: count for code, count in calls.items() if code.co_filename not in compiled}
-    # These remain: the middleware's coroutines, and what reads the server's own objects.
-    assert calls_each(interpreted) <= 10
 
 
 def test_job_stays_within_its_call_budget(tmp_path):

@@ -17,8 +17,6 @@ from ezthrottle_provider.config.overrides import ReweightedEntry
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 
-from .customer_limits import CustomerLimits
-
 T = TypeVar("T")
 
 _BUILTIN_TIERS: Final = ("default", "unverified")
@@ -29,6 +27,17 @@ _DEFAULT_PRIORITY: Final = 5  # the middle of 0 to 9
 
 # Users' logging configs may name this logger.
 logger = logging.getLogger("ezthrottle_provider.inbound.identity.directory")
+
+
+class CustomerLimits(Limits):
+    """The effective limits of one customer. ``resolved_weight`` is from the user's key lookup (``resolve``), if any."""
+
+    __slots__ = ("__weakref__", "resolved_weight", "tier")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tier = ""
+        self.resolved_weight: float | None = None
 
 
 class CallerFactory:

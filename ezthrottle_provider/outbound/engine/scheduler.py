@@ -44,8 +44,6 @@ _HEAD_START_S: Final = 0.003
 # Users without a turn of their own share the flow with this name. No user id contains NUL.
 _SHARED_USER: Final = "\0shared"
 _KEEP_LEARNED_LIMITS_S: Final = 3600.0  # after a key's last job
-# This fills the unused fields of a flow. They cannot be deleted or None in the compiled build.
-_NO_FLOW: Final = Flow("", Weight(), True, key="", parent=RoundRobin(_QUANTUM))
 
 _Name = tuple[str, str]  # of a scheduler: (origin, key)
 
@@ -116,8 +114,8 @@ class KeyScheduler:
             # The context holds the user's queues that are ready now.
             flow.context = {}
             # These fields are unused here, and form reference cycles, which an idle process would never collect.
-            flow.customer = _NO_FLOW
-            flow.contender = _NO_FLOW
+            del flow.customer
+            del flow.contender
         return flow
 
     def set_ready_at(self, queue: JobQueue, now: float, at: float) -> None:
