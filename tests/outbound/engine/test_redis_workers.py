@@ -23,9 +23,10 @@ from ezthrottle_provider.outbound.engine.redis_dispatcher import RedisDispatcher
 from ezthrottle_provider.outbound.engine.redis_state import JobLease
 from ezthrottle_provider.outbound.http.models import TooLateError
 from ezthrottle_provider.outbound.jobs.job import Job
-from ezthrottle_provider.outbound.stores.redis.batcher import Command, OnDone
+from ezthrottle_provider.outbound.stores.interface import OnDone
 from ezthrottle_provider.outbound.stores.redis.encoding import KEYS, AssignedJob
 from ezthrottle_provider.outbound.stores.redis.scripts import BATCH
+from ezthrottle_provider.outbound.stores.redis.sender import Command
 from ezthrottle_provider.outbound.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.stores.redis.workflows import run_transaction
 from ezthrottle_provider.testing import OwnServer, RedisServer, find_server
@@ -46,7 +47,7 @@ def test_jobs_of_one_key_are_spread_evenly_over_workers(
 ) -> None:
     # An engine that is silent for half a second loses its turns, and on a busy machine that happens.
     tolerant_script = replace(BATCH, source=BATCH.source.replace("local SILENT_MS = 500", "local SILENT_MS = 60000"))
-    monkeypatch.setattr("ezthrottle_provider.outbound.stores.redis.batcher.BATCH", tolerant_script)
+    monkeypatch.setattr("ezthrottle_provider.outbound.stores.redis.sender.BATCH", tolerant_script)
     workers: list[EZThrottle] = []
     # Only the last worker of each job counts, because a job that misses its send time is assigned again.
     calls: dict[bytes, int] = {}
@@ -573,6 +574,7 @@ def test_job_can_be_retried_after_its_destination_was_evicted(clients: Clients, 
     until(lambda: server.zcard(keys["idle"]))
     for name in server.zrange(keys["idle"], 0, -1):
         server.zadd(keys["idle"], {name: 1})  # an hour passes
+    shard.batcher.check_at()
     until(lambda: not server.hlen(keys["lanes"]))
     assert client.retry(job_id)
     assert client.wait(job_id, timeout=5).status_code == 200

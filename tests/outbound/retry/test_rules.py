@@ -17,7 +17,7 @@ from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateLimi
 from ezthrottle_provider.outbound.retry.budget import RetryBudget
 from ezthrottle_provider.outbound.retry.classify import classify_response
 from ezthrottle_provider.outbound.retry.policy import RetryDecision, decide_retry
-from ezthrottle_provider.outbound.stores.redis.batcher import StoreClock
+from ezthrottle_provider.outbound.stores.redis.sender import StoreClock
 
 NOW_MS = 1_800_000_000_000
 GET = Job(url="https://api.example.com/")

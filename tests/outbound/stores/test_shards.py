@@ -20,8 +20,8 @@ from ezthrottle_provider.errors import AdmissionError, IdempotencyError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import DUE_BLOCKED, PendingJob, RetryLater
-from ezthrottle_provider.outbound.stores.redis.batcher import Command
 from ezthrottle_provider.outbound.stores.redis.encoding import KEYS, SHARDS
+from ezthrottle_provider.outbound.stores.redis.sender import Command
 from ezthrottle_provider.outbound.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.stores.redis.store import RedisStore
 from ezthrottle_provider.testing import Cluster, RedisServer, redis_cluster

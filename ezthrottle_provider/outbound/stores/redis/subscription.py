@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from ezthrottle_provider.errors import StoreError
@@ -17,22 +18,31 @@ from ezthrottle_provider.outbound.jobs.workflows import blocks_order_key, log_bl
 from ezthrottle_provider.outbound.stores.encryption import JobCodec
 
 from .batcher import CommandBatcher
-from .connections import Connections, Subscriber
+from .connections import Connections
 from .encoding import (
     BLOCKED_MESSAGE,
+    CHECK_MESSAGE,
     FIRST_RESPONSE_MESSAGE,
+    JOB_MESSAGE,
     OUTCOME_MESSAGE,
+    PING_MESSAGE,
     RESENT_MESSAGE,
+    WATCH_MESSAGE,
     Encoding,
     StoredOutcome,
     raw_id,
 )
 from .reader import RedisReader
+from .subscriber import Subscriber
 
 # This many jobs may be leased to one process.
 _WORKER_CAPACITY: Final = 1_000
 # Shards assign jobs independently, so on a cluster the capacity is divided by this number for each of them.
 _MAX_ACTIVE_SHARDS: Final = 4
+# Older versions ping a resting worker. They send no signs of life, so it must stay awake to notice if they die.
+_AWAKE_AFTER_PING_S: Final = 30.0
+# A worker without a subscription cannot be woken, so it stays awake until after the next attempt to subscribe.
+_AWAKE_AFTER_LOSS_S: Final = 5.0
 
 
 class Subscription:
@@ -125,8 +135,9 @@ class Subscription:
                 return False
             channel = self._encoding.channel + self._connections.process_id
             sharded = self._encoding.shard_count > 1
+            on_lost = partial(self._batcher.wake, _AWAKE_AFTER_LOSS_S)
             self._subscriber = Subscriber(
-                self._connections.open(), channel, self._on_message, self._catch_up, sharded=sharded
+                self._connections.open(), channel, self._on_message, self._catch_up, on_lost, sharded=sharded
             )
             return True
 
@@ -154,17 +165,24 @@ class Subscription:
                 self._on_job(RESENT_MESSAGE + message[1:])
 
     def _on_message(self, message: bytes) -> None:
-        """Handle a watched outcome or a blocked order key; pass other messages to the engine."""
+        """Handle the messages that concern this process, and pass the others to the engine."""
         kind = message[:1]
-        if kind == BLOCKED_MESSAGE:
+        if kind == OUTCOME_MESSAGE:
+            self._on_outcome(message[1:17], message[17:])
+        elif kind == BLOCKED_MESSAGE:
             self._on_order_key_blocked(message[1:])
-            return
-        if kind != OUTCOME_MESSAGE:
+        elif kind == WATCH_MESSAGE:
+            self._batcher.watch()
+        elif kind == PING_MESSAGE:
+            self._batcher.wake(_AWAKE_AFTER_PING_S)
+        else:
             self._on_job(message)
-            return
 
-        raw = message[1:17]
-        stored = message[17:]
+        # Other workers must learn that this one has a job or the timer, so that they take over if it dies.
+        if kind in (JOB_MESSAGE, CHECK_MESSAGE):
+            self._batcher.wake()
+
+    def _on_outcome(self, raw: bytes, stored: bytes) -> None:
         on_finished = self._watched.pop(raw, None)
         if on_finished is None:
             return
