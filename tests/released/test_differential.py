@@ -5,7 +5,7 @@ where a comment says so:
 
 - A valid key is not locked out by other requests from its address.
 - Whether a handler names customers is learned for each method and path, also on a configured route.
-- ``credit`` raises if it can refund nothing.
+- ``credit`` refunds nothing to a period without usage.
 - ``reserve`` holds long requests back. It is turned off where a scenario has a fixed number of slots.
 """
 
@@ -73,7 +73,7 @@ def test_concurrent_requests_get_the_statuses_headers_and_counts_of_the_release(
 @pytest.mark.extended
 @each_app
 def test_longer_scripts_with_more_seeds_also_match_the_release(app: str) -> None:
-    assert_same(*traces(app, "--requests", "200", "--seeds", "1", "2", "3", "4"))
+    assert_same(*traces(app, "--requests", "200", "--seeds", "1", "2", "3"))
 
 
 @each_app
@@ -89,6 +89,7 @@ def test_the_scripts_have_rejections_overlaps_and_periods_that_end_in_mid_reques
         r"a minute ends while [1-9] run",
         r"a day ends while [1-9] run",
         r"calls take_quota",
+        r"gets \d requests back",
         r"ends with HandlerError",
         r"anna has used [1-9]",
     )

@@ -14,7 +14,6 @@ import logging
 import random
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from tempfile import TemporaryDirectory
@@ -173,9 +172,10 @@ class Script:
     def _credit(self) -> None:
         name = self._random.choice(CUSTOMERS)
         amount = self._random.randrange(1, 4)
-        print(f"{name} gets {amount} requests back")
-        # Unlike 0.4.0, ``credit`` raises if it can refund nothing.
-        with suppress(ValueError):
+        # Unlike 0.4.0, ``credit`` refunds nothing to a period without usage, and raises if all are such periods.
+        used = [quota.used for quota in self._provider.usage(name) if quota.unit == "requests"]
+        if used and min(used) > 0:
+            print(f"{name} gets {amount} requests back")
             self._provider.credit(name, amount)
 
     def _pause(self) -> None:
