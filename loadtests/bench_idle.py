@@ -2,7 +2,8 @@
 
 The engine has learnt the limits of 10,000 API keys, has sent events to 10,000 receivers, and stores 1 GB of results, in
 SQLite or in Redis. The CPU time is that of this process and of Redis, and the reads are this process's, cached or not.
-The control is the same engine while it works. Needs Linux.
+Redis commands are counted as by INFO, with those inside scripts. The control is the same engine while it works.
+Needs Linux.
 
     python -m loadtests.bench_idle [--quick]
 """
@@ -40,10 +41,11 @@ class Plan:
     keys: int
     megabytes: int
     idle_s: float
+    commands_s: float  # for Redis commands; a resting worker sends its rarest ones every 90 seconds
 
 
-FULL = Plan(keys=10_000, megabytes=1_000, idle_s=20.0)
-QUICK = Plan(keys=1_000, megabytes=10, idle_s=5.0)
+FULL = Plan(keys=10_000, megabytes=1_000, idle_s=20.0, commands_s=90.0)
+QUICK = Plan(keys=1_000, megabytes=10, idle_s=5.0, commands_s=10.0)
 
 
 def measure(plan: Plan) -> Report:
@@ -76,17 +78,33 @@ def _measure(plan: Plan, report: Report, url: str, store: str, redis: RedisServe
 
         started = time.monotonic()
         cpu_s = _cpu_s(redis)
+        commands = _commands(redis)
         client.submit_many({"url": url, "headers": {"Authorization": f"Bearer {key}"}} for key in range(plan.keys))
         _wait(client)
         busy = (_cpu_s(redis) - cpu_s) / (time.monotonic() - started)
+        busy_commands = (_commands(redis) - commands) / (time.monotonic() - started)
         time.sleep(_SETTLE_S)
         cpu_s = _cpu_s(redis)
         read = _bytes_read()
         time.sleep(plan.idle_s)
         idle_percent = 100 * (_cpu_s(redis) - cpu_s) / plan.idle_s
-        bound = 2.0 if redis else 1.0  # on Redis a worker sends four heartbeats a second
+        bound = 2.0 if redis else 1.0  # the CPU time of Redis counts too
         report.below(f"{name}: idle, % of a core", idle_percent, bound, goal=1.0, control=100 * busy)
         report.below(f"{name}: idle, MB read", (_bytes_read() - read) / 1e6, 1.0)
+        if redis:
+            rate = _idle_commands_per_s(plan, redis)
+            report.at_most("Redis commands a second of an idle job worker", rate, 2.0, goal=2, control=busy_commands)
+
+
+def _idle_commands_per_s(plan: Plan, redis: RedisServer) -> float:
+    before = _commands(redis)
+    time.sleep(plan.commands_s)
+    return (_commands(redis) - before) / plan.commands_s
+
+
+def _commands(redis: RedisServer | None) -> int:
+    counts = redis.commands() if redis else {}
+    return sum(count for name, count in counts.items() if name != "info")
 
 
 def _event_cpu_s(client: EZThrottle, url: str, count: int) -> float:

@@ -60,7 +60,6 @@ class Heartbeat:
         self._awake_until = max(self._awake_until, now + for_s)
         if self.is_resting:
             self._sent_at = -inf
-            self._checked_at = -inf
             self.is_resting = False
 
     def interrupt_rest(self) -> None:
@@ -76,7 +75,8 @@ class Heartbeat:
         self._sent_at = now
         self._renewed_at = started_at
         if has_checked:
-            self._checked_at = started_at
+            # A batch that begins a rest sends no sign of life, so the one that ends it must.
+            self._checked_at = -inf if rests else started_at
         if has_checked and started_at >= self._watch_ends_at:
             self._watch_ends_at = inf
 
@@ -84,9 +84,11 @@ class Heartbeat:
         if rests and not self._rests_in_store:
             self.watch(now)
         self._rests_in_store = rests
+        self.is_resting = rests
 
         # A message may have woken the worker while the batch was under way.
-        self.is_resting = rests and self.may_rest(started_at)
+        if rests and not self.may_rest(started_at):
+            self.wake(now, 0.0)
 
     def record_renewal(self, started_at: float, *, needs_batch: bool) -> None:
         """Record a renewal, even a failed one."""
