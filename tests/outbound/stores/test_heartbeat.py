@@ -33,7 +33,7 @@ def test_a_resting_worker_only_renews_and_an_awake_one_sends_batches(resting: He
 def test_a_worker_checks_once_more_after_it_has_begun_to_rest() -> None:
     heartbeat = Heartbeat()
     send_batch(heartbeat, 0.0)
-    assert 1.0 == heartbeat.renewal_at
+    assert 0.6 == heartbeat.renewal_at
     heartbeat.record_renewal(1.0, needs_batch=False)
     assert heartbeat.batch_at <= 1.0
 
@@ -48,7 +48,7 @@ def test_a_watcher_sends_a_batch_only_when_the_signs_of_life_stop(resting: Heart
     resting.watch(3.5)
     resting.record_renewal(4.0, needs_batch=False)
     resting.watch(4.0)
-    assert (91.0, 5.0) == (resting.batch_at, resting.renewal_at)
+    assert (91.0, 4.6) == (resting.batch_at, resting.renewal_at)
     resting.record_renewal(5.0, needs_batch=False)
     assert resting.batch_at <= 5.0
 

@@ -20,8 +20,9 @@ RESTING_TTL_S: Final = 4.6
 RESTING_MARK_MS: Final = 0.5
 # Even a resting worker sends a batch this often, which keeps its estimate of the store's clock exact.
 MAX_REST_S: Final = 90.0
-# An awake worker sends signs of life at most two heartbeats apart, and counts as quiet 0.3 s after its last batch.
-_WATCH_S: Final = 1.0
+# An awake worker sends its last batch at most a heartbeat after a sign of life, and is quiet 0.3 s later. A watcher
+# must wait that long. But 0.75 s without any batch pass for an outage (lua/batch.lua), which would delay the takeover.
+_WATCH_S: Final = 0.6
 
 
 class Heartbeat:
