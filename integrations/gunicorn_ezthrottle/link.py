@@ -70,18 +70,20 @@ class Link:
     def has_hooks(self) -> bool:
         return self.provider is not None and self.provider.hooks.active
 
-    def open(self, channel: Channel, hello: Hello, listeners: Iterable[int], places: int) -> list[Channel]:
+    def open(
+        self, channel: Channel, hello: Hello, listeners: Iterable[int], places: Iterable[NewPlace]
+    ) -> list[Channel]:
         """Introduce this worker on a new control channel, and return the channels of its places."""
         channel.send(hello)
         for descriptor in listeners:
             channel.send(Listener(), descriptor)
 
         channels = []
-        for _ in range(places):
+        for place in places:
             own, other = socket.socketpair()
             own.setblocking(True)
             with other:
-                channel.send(NewPlace(), other.fileno())
+                channel.send(place, other.fileno())
             channels.append(Channel(own))
 
         with self._lock:

@@ -49,6 +49,8 @@ class Listener(NamedTuple):
 class NewPlace(NamedTuple):
     """Comes with the descriptor of the place's channel."""
 
+    is_spare: bool = False  # it serves only the metrics and the dashboard, and only while all other places are busy
+
 
 class Ready(NamedTuple):
     """The worker has sent all its sockets, or the dispatcher has got them. It adds the descriptor of the standby."""

@@ -32,6 +32,8 @@ __all__ = ["FairWorker"]
 
 _POLL_S: Final = 0.5
 _START_TIMEOUT_S: Final = 20.0
+# A worker that ends waits this long for the request in its spare thread.
+_MAX_SPARE_WAIT_S: Final = 2.0
 # If a dispatcher ends so often within this time, it is given up.
 _MAX_FAILURES: Final = 3
 _FAILURE_WINDOW_S: Final = 5.0
@@ -61,7 +63,11 @@ class FairWorker(SyncWorker):
     """A gunicorn worker whose requests wait in fair queues: ``gunicorn -k gunicorn_ezthrottle.FairWorker``.
 
     The app needs its middleware as on any server. It runs one request at a time, or one in each of ``--threads``.
+    While all are busy, a spare thread passes requests for ``/metrics`` and ``/-/queue`` to the app. If the app's
+    middleware must never run in two threads, set ``has_spare_thread`` to false in a subclass.
     """
+
+    has_spare_thread: ClassVar[bool] = True
 
     _launcher: ClassVar[Launcher | None] = None  # one for each master
     _link: Link
@@ -84,6 +90,7 @@ class FairWorker(SyncWorker):
             FairWorker._launcher = Launcher(self.cfg.worker_tmp_dir)
         self._server = FairWorker._launcher
         self._channels: list[Channel] = []
+        self._spare_thread: threading.Thread | None = None
         self._is_terminated = False
         self._is_interrupted = False  # by a signal after which it must not take another request
 
@@ -154,6 +161,8 @@ class FairWorker(SyncWorker):
         while True:
             try:
                 self._serve(self._connect())
+                if self._spare_thread is not None:
+                    self._spare_thread.join(_MAX_SPARE_WAIT_S)
                 return
             except (EOFError, ConnectionError):
                 self._close_channels()
@@ -167,15 +176,18 @@ class FairWorker(SyncWorker):
             self.log.warning("The dispatcher of FairWorker has ended, and is started again")
 
     def _connect(self) -> list[Channel]:
-        """Return the channels of this worker's places, once the dispatcher has them."""
-        from .messages import Hello, Stop
+        """Return the channels of this worker's places, once the dispatcher has them. Start the spare one."""
+        from .messages import Hello, NewPlace, Stop
 
         self._server.start_dispatcher()
         control = Channel(self._server.connect())
         self._channels = [control]
         control.socket.settimeout(_START_TIMEOUT_S)
         hello = Hello(os.getpid(), _plain_settings(self.cfg))
-        places = self._link.open(control, hello, [listener.fileno() for listener in self.sockets], self.cfg.threads)
+        wanted = [NewPlace()] * self.cfg.threads
+        if self.has_spare_thread:
+            wanted.append(NewPlace(is_spare=True))
+        places = self._link.open(control, hello, [listener.fileno() for listener in self.sockets], wanted)
         self._channels += places
 
         descriptor = self._await_ready(control)
@@ -186,6 +198,10 @@ class FairWorker(SyncWorker):
 
         listen = partial(self._link.listen, control, self.PIPE[0], self._on_wakeup)
         threading.Thread(target=listen, name="ezthrottle-link", daemon=True).start()
+        if self.has_spare_thread:
+            serve = partial(self._serve_spare, places.pop())
+            self._spare_thread = threading.Thread(target=serve, name="ezthrottle-spare", daemon=True)
+            self._spare_thread.start()
         if self._is_terminated:
             self._link.send(Stop(drains=True))
         return places
@@ -269,6 +285,18 @@ class FairWorker(SyncWorker):
             if is_last:
                 return
 
+    def _serve_spare(self, place: Channel) -> None:
+        """Serve the spare place. It takes no job from the standby, which has customers' requests."""
+        from .messages import Job
+
+        with suppress(EOFError, ConnectionError):
+            while True:
+                job, descriptor = place.receive()
+                if not isinstance(job, Job):
+                    return
+                turn = self._serve_job(job, descriptor, place)
+                place.send(turn.report(is_last=self._must_leave, wants_events=self._link.has_hooks, next_job=None))
+
     def _is_wanted(self) -> bool:
         """Tell the master that this worker is alive. Return whether the master is."""
         self.notify()
@@ -301,7 +329,7 @@ class FairWorker(SyncWorker):
         def call_app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
             turn = current.turn
             assert turn is not None
-            environ["wsgi.multithread"] = has_threads
+            environ["wsgi.multithread"] = has_threads or threading.current_thread() is self._spare_thread
             environ[TURN] = EnvironValue(turn)
             if turn.refusal is not None:
                 environ[REFUSAL] = EnvironValue(turn.refusal)

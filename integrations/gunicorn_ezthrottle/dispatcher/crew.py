@@ -62,9 +62,16 @@ class _Worker:
         self.listeners: dict[object, socket.socket] = {}  # by what all workers' copies of a socket have in common
         self.places: set[Place] = set()
         self.idle: list[Place] = []
+        self.spare: Place | None = None  # not among ``places``, because it adds no capacity
         self.has_provider = False
         self.stopped_at = inf
         self.questions: dict[int, asyncio.Future[Any]] = {}
+
+    def all_idle(self) -> list[Place]:
+        """Return the idle places, with the spare one if that is idle."""
+        if self.spare is None or self.spare.request is not None:
+            return [*self.idle]
+        return [*self.idle, self.spare]
 
 
 class Place:
@@ -108,7 +115,7 @@ class Crew:
         return len(sizes), sum(sizes)
 
     def descriptors(self) -> int:
-        return len(self._listeners) + sum(1 + len(worker.places) for worker in self._workers)
+        return len(self._listeners) + sum(2 + len(worker.places) for worker in self._workers)
 
     def update_listeners(self, listen_on: Callable[[list[socket.socket]], None]) -> None:
         """Pass the sockets of the active workers to ``listen_on``, and close the others."""
@@ -129,8 +136,13 @@ class Crew:
                 best = worker.idle
         return best[-1] if best else None
 
+    def free_spares(self) -> list[Place]:
+        spares = [worker.spare for worker in self._workers if worker.state in (_State.ACTIVE, _State.DRAINING)]
+        return [place for place in spares if place is not None and place.request is None]
+
     def hand_over(self, place: Place, request: Request, job: Job) -> None:
-        place.worker.idle.remove(place)
+        if place is not place.worker.spare:
+            place.worker.idle.remove(place)
         place.request = request
         try:
             self._send(place.channel, job, request.connection.descriptor)
@@ -160,7 +172,7 @@ class Crew:
 
     def _dismiss(self, worker: _Worker) -> None:
         worker.state = _State.LEAVING
-        for place in tuple(worker.idle):
+        for place in worker.all_idle():
             self._dismiss_place(place)
         self._server.on_crew_change()
 
@@ -192,10 +204,8 @@ class Crew:
                 worker.hello = message
             case Listener() if descriptor is not None:
                 self._add_listener(worker, socket.socket(fileno=descriptor))
-            case NewPlace() if descriptor is not None:
-                place = Place(worker, self._channel_of(socket.socket(fileno=descriptor)))
-                worker.places.add(place)
-                self._loop.add_reader(descriptor, self._read_place, place)
+            case NewPlace(is_spare) if descriptor is not None:
+                self._add_place(worker, socket.socket(fileno=descriptor), is_spare=is_spare)
             case Ready():
                 self._send(worker.control, Ready(), self._standby.exit.fileno())
                 worker.state = _State.ACTIVE
@@ -216,6 +226,14 @@ class Crew:
             case Answer(number, value) if number in worker.questions and not worker.questions[number].done():
                 worker.questions[number].set_result(value)
 
+    def _add_place(self, worker: _Worker, end: socket.socket, *, is_spare: bool) -> None:
+        place = Place(worker, self._channel_of(end))
+        if is_spare:
+            worker.spare = place
+        else:
+            worker.places.add(place)
+        self._loop.add_reader(end, self._read_place, place)
+
     def _add_listener(self, worker: _Worker, listener: socket.socket) -> None:
         # With --reuse-port each worker has a socket of its own, and not all systems give those an inode.
         owner = worker.hello.pid if worker.hello.gunicorn["reuse_port"] else 0
@@ -232,7 +250,7 @@ class Crew:
             if not question.done():
                 question.set_exception(ConnectionError("the worker has ended"))
         # A busy place ends when its own channel does.
-        for place in tuple(worker.idle):
+        for place in worker.all_idle():
             self._close_place(place)
         self._server.on_crew_change()
 
@@ -298,7 +316,8 @@ class Crew:
         request = place.request
         place.request = None if report.next_job is None else self._standby.claim(report.next_job)
         if report.next_job is None:
-            worker.idle.append(place)
+            if place is not worker.spare:
+                worker.idle.append(place)
             if report.is_last or worker.state is _State.LEAVING:
                 self._dismiss(worker)
         self._server.on_report(request, report, place.request)
@@ -311,6 +330,8 @@ class Crew:
         self._dismiss(place.worker)
 
     def _close_place(self, place: Place) -> None:
+        if place is place.worker.spare:
+            place.worker.spare = None
         place.worker.places.discard(place)
         if place in place.worker.idle:
             place.worker.idle.remove(place)

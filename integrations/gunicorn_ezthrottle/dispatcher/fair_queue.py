@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -32,6 +33,8 @@ __all__ = ["Capacity", "FairQueue", "Request", "slots_of_server"]
 
 # The workers give these warnings themselves, or they are about the threads and the CPU of an app's own process.
 _MUTED_HINTS: Final = frozenset({"W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W048"})
+# These are the paths of the manual. Other exempt paths lead to the app's own views, which may not be thread-safe.
+_MONITORING_PATH: Final = re.compile(r"/metrics/?\Z|/-/queue(/|\Z)")
 
 
 class Capacity(NamedTuple):
@@ -54,6 +57,7 @@ class Request:
         self.policy: RoutePolicy | None = None
         self.ticket: Ticket | None = None
         self.is_enforced = False
+        self.is_monitoring = False  # it asks for the metrics or the dashboard
         self.refusal: Refusal | None = None
         self.rejected_at = inf
 
@@ -138,6 +142,7 @@ class FairQueue:
         try:
             scope = request.scope = self._callers.scope_of(request.connection.environ)
             policy = request.policy = self._callers.policy_of(scope)
+            request.is_monitoring = policy.exempt and _MONITORING_PATH.match(scope["path"]) is not None
             if policy.exempt or (scope["method"] == "OPTIONS" and is_preflight(scope)):
                 self._on_decided(request)
             elif (caller := self._callers.known_caller(scope)) is not None:

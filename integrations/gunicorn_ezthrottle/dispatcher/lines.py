@@ -60,9 +60,17 @@ class Lines(Generic[T]):
 
         request, _ = turn.waiting.popitem(last=False)
         self._clock_s = max(self._clock_s, turn.used_s)
-        turn.used_s += turn.mean_s / turn.weight
-        self._running[request] = (turn, now, turn.mean_s)
+        self._start(now, turn, request)
         return request
+
+    def take_out_of_turn(self, now: float, line: Line[T], request: T) -> None:
+        """Like ``take``, for a request that gets a place which no other could."""
+        del line.waiting[request]
+        self._start(now, line, request)
+
+    def _start(self, now: float, line: Line[T], request: T) -> None:
+        line.used_s += line.mean_s / line.weight
+        self._running[request] = (line, now, line.mean_s)
 
     def restart(self, now: float, request: T) -> None:
         """Record that a request has got its place only now."""

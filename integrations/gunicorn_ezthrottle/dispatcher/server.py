@@ -3,6 +3,9 @@
 Until a worker has sent the middleware's config, requests are served in the order of their arrival, and none is
 rejected. The app renders a rejection, so that its own 429 and its CORS headers apply. Only if no worker is free for
 that in time does the dispatcher send the default response itself.
+
+A wave of long requests can take all places, which is when operators most need the metrics and the dashboard. So a
+request for those that gets no place goes to a worker's *spare* place.
 """
 
 from __future__ import annotations
@@ -37,6 +40,8 @@ _SWEEP_S: Final = 0.1
 _SHORT_S: Final = 0.025
 _MAX_STANDBY: Final = 4
 _MAX_RENDER_WAIT_S: Final = 0.5
+# A spare place runs the app beside another request, so it is used only after this wait for an ordinary one.
+_MIN_WAIT_FOR_SPARE_S: Final = 0.1
 # A client that closes sooner has not left because of a wait, and gunicorn's own workers would serve it too.
 _MIN_WAIT_TO_LEAVE_S: Final = 0.02
 _MAX_DESCRIPTORS: Final = 65_536
@@ -346,6 +351,7 @@ class _Server:
         self._is_sweep_scheduled = False
         now = time.monotonic()
         self._recall_stale(now)
+        self._fill_spares(now)
         for connection in self._connections.hung_up():
             request = self._parked.get(connection)
             if request is not None and self._has_left(now, request):
@@ -367,6 +373,15 @@ class _Server:
             for unreported in self._standby.take_unreported(now):
                 self.on_lost(unreported, is_unread=False)
             self._schedule_fill()
+
+    def _fill_spares(self, now: float) -> None:
+        line = self._lines.unqueued
+        monitoring = [request for request in line.waiting if request.is_monitoring]
+        overdue = [request for request in monitoring if now - request.arrived_at >= _MIN_WAIT_FOR_SPARE_S]
+        for request, place in zip(overdue, self._crew.free_spares(), strict=False):
+            self._lines.take_out_of_turn(now, line, request)
+            self._crew.hand_over(place, request, self._job_of(now, request))
+            self._unpark(request)
 
     def _end_overdue_waits(self, now: float) -> None:
         for request in tuple(self._lines.granted.waiting):
