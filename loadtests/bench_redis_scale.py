@@ -6,7 +6,8 @@ worker on their own connection and under their own name. Each worker has 4 slots
 operator has paused 100 other customers. No dashboard is open, and no ``rps`` or concurrency limit is shared.
 
 The figure is the CPU time of Redis's process, including the kernel's, for each second. In the control, the workers do
-not adapt their syncs to their number.
+not adapt their syncs to their number. The 100 calm workers with a quota are also compared with as many that run one
+script with ``INCRBY`` for each request, as the usual limiters do.
 
 One core can barely send for 1,000 workers. So above 100, the clocks of the workers and the scripts run at half speed,
 and the figures are for each second of these clocks. If Redis counts too few workers, raise ``--slowdown``.
@@ -47,6 +48,12 @@ from testsupport.helpers import raise_open_files
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _GOAL_CORES: Final = 0.5
+_COMPARED_WORKERS: Final = 100
+_INCR_SCRIPT: Final = """
+local count = redis.call('INCRBY', KEYS[1], 1)
+if count == 1 then redis.call('EXPIRE', KEYS[1], 60) end
+return count
+"""
 _MAX_CORES: Final = 1.5
 _REAL_WORKERS: Final = 10
 _MAX_IN_REAL_TIME: Final = 100
@@ -113,6 +120,9 @@ def measure(plan: Plan) -> Report:
             cores = max(cores, load.cores)
             counted = min(counted, load.counted_workers / workers)
             errors += load.errors
+            if scenario.has_quota and not scenario.is_flood and workers == _COMPARED_WORKERS:
+                ratio = load.cores / uvloop.run(_cores_for_a_script_per_request(plan))
+                report.at_most(f"{scenario.name}: Redis's CPU ÷ that for one script per request", ratio, 1.0, goal=1.0)
 
         name = f"{scenario.name}: cores of Redis with up to {max(plan.workers):,} workers"
         control = _control(plan, scenario) if scenario.name == "flood" else None
@@ -129,6 +139,32 @@ def _control(plan: Plan, scenario: _Scenario) -> float:
     slower = replace(plan, seconds=1.0, slowdown=max(plan.slowdown, _CONTROL_SLOWDOWN))
     with patch.object(redis_load, "MAX_CORE_SHARE", 1000.0):
         return uvloop.run(_trial(slower, scenario, max(FULL.workers))).cores
+
+
+async def _cores_for_a_script_per_request(plan: Plan) -> float:
+    random = Random(0)
+    encoder: Any = redis.Connection()  # never connects
+    loop = asyncio.get_running_loop()
+
+    async def send(transport: asyncio.Transport, sha: str) -> None:
+        due_at = time.monotonic()
+        while True:
+            due_at += random.expovariate(plan.rps)
+            await asyncio.sleep(due_at - time.monotonic())
+            transport.writelines(encoder.pack_command("EVALSHA", sha, 1, f"limit/{random.randrange(_CUSTOMERS)}"))
+
+    with redis_server(own=True) as server, redis.Redis.from_url(server.url) as observer, ExitStack() as stack:
+        sha = str(observer.script_load(_INCR_SCRIPT))
+        for _ in range(_COMPARED_WORKERS):
+            transport, _ = await loop.create_connection(asyncio.Protocol, *server.address)
+            stack.callback(transport.abort)
+            stack.callback(asyncio.create_task(send(transport, sha)).cancel)
+
+        await asyncio.sleep(_WARM_UP_S)
+        before = server.info("cpu")
+        await asyncio.sleep(plan.seconds)
+        after = server.info("cpu")
+    return sum(float(after[name]) - float(before[name]) for name in ("used_cpu_user", "used_cpu_sys")) / plan.seconds
 
 
 async def _trial(plan: Plan, scenario: _Scenario, workers: int) -> _Load:

@@ -3,16 +3,54 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
+from dataclasses import dataclass
 from http import HTTPStatus
 from http.client import HTTPConnection
+from itertools import accumulate, count, islice
 from random import Random
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from testsupport.helpers import until
 
 from .setups import Server, Setup, serving
+
+# So many requests are the first of a new customer. They also stand for keys that a worker has to learn again.
+_NEW_CUSTOMERS: Final = 0.03
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Traffic:
+    """Customers with a long tail: the one of rank n sends 1/n as much as the first, but none comes near its quota."""
+
+    customers: int
+    per_s: float
+    quota_per_minute: int
+
+    def senders(self) -> Iterator[str]:
+        """Yield the customer of each request, endlessly. No customer uses more than five sixths of its quota."""
+        random = Random(0)
+        bounds = list(accumulate(self._rates()))
+        requests_per_minute = round(60 * self.per_s)
+        sent: dict[int, list[int]] = {}  # by rank: the numbers of its requests in the last minute
+        for number in count():
+            [rank] = random.choices(range(self.customers), cum_weights=bounds)
+            recent = sent[rank] = [one for one in sent.get(rank, ()) if number - one < requests_per_minute]
+            if random.random() < _NEW_CUSTOMERS or 6 * len(recent) >= 5 * self.quota_per_minute:
+                yield f"newcomer-{number}"
+            else:
+                recent.append(number)
+                yield f"customer-{rank}"
+
+    def _rates(self) -> list[float]:
+        """Return each customer's requests a second. The largest are cut to two thirds of the quota."""
+        highest = 2 / 3 * self.quota_per_minute / 60
+        rates: list[float] = []
+        for rank in range(1, self.customers + 1):
+            weights_left = sum(1 / later for later in range(rank, self.customers + 1))
+            rates.append(min(highest, (self.per_s - sum(rates)) / rank / weights_left))
+        return rates
 
 
 class Usage(NamedTuple):
@@ -24,9 +62,14 @@ class Usage(NamedTuple):
 
 
 class Cost(NamedTuple):
-    per_request: Usage
-    per_s: float  # the rate that was reached
+    """What the requests of one setup have cost."""
+
+    periods: list[Usage]  # for one request, in each period
+    per_s: float  # the lowest rate that a period has reached
     enforces_quota: bool
+
+
+Trial = tuple[Setup, Traffic]
 
 
 class Client:
@@ -66,52 +109,62 @@ class Client:
         return True
 
 
-def measure_costs(
-    setups: Sequence[Setup], *, requests: int, per_s: float, customers: int, quota_per_minute: int
-) -> dict[Setup, Cost]:
-    """Send the same requests to all setups during the same period, so that the machine's speed cancels out."""
-    names = [f"customer-{number}" for number in range(customers)]
+def measure_costs(trials: Sequence[Trial], *, settle_s: float, periods: int, period_s: float) -> dict[Trial, Cost]:
+    """Send all trials their requests at the same time and rate, so that the machine's speed cancels out."""
+    [(customers, per_s)] = {(traffic.customers, traffic.per_s) for _, traffic in trials}
+    requests = round(period_s * per_s)
     with ExitStack() as stack:
-        servers = {setup: stack.enter_context(serving(setup, quota=f"{quota_per_minute}/minute")) for setup in setups}
-        clients = {setup: stack.enter_context(closing(Client(server))) for setup, server in servers.items()}
+        servers = {}
+        for setup, traffic in trials:
+            servers[setup, traffic] = stack.enter_context(serving(setup, quota=f"{traffic.quota_per_minute}/minute"))
+        clients = {trial: stack.enter_context(closing(Client(server))) for trial, server in servers.items()}
 
-        # The first request waits until the app is loaded. The others warm it up.
-        _send(clients, names[:1], per_s)
-        _send(clients, 2 * names, per_s)
+        # The first request waits until the app is loaded. Then every customer calls once.
+        names = [f"customer-{rank}" for rank in range(customers)]
+        _send(dict.fromkeys(clients.values(), names[:1]), per_s)
+        _send(dict.fromkeys(clients.values(), names), per_s)
 
-        before = {setup: _usage(server) for setup, server in servers.items()}
-        elapsed_s = _send(clients, Random(0).choices(names, k=requests), per_s)
-        after = {setup: _usage(server) for setup, server in servers.items()}
+        senders = {client: traffic.senders() for (_, traffic), client in clients.items()}
+        _send({client: list(islice(each, round(settle_s * per_s))) for client, each in senders.items()}, per_s)
 
-        costs = {}
-        for setup, client in clients.items():
-            used = [last - first for first, last in zip(before[setup], after[setup], strict=True)]
-            costs[setup] = Cost(
-                per_request=Usage(*(amount / requests for amount in used)),
-                per_s=requests / elapsed_s,
-                enforces_quota=client.enforces_quota(quota_per_minute),
+        usages: dict[Trial, list[Usage]] = {trial: [] for trial in trials}
+        longest_s = 0.0
+        for _ in range(periods):
+            batches = {client: list(islice(each, requests)) for client, each in senders.items()}
+            before = {trial: _usage(server) for trial, server in servers.items()}
+            longest_s = max(longest_s, _send(batches, per_s))
+            for trial, server in servers.items():
+                pairs = zip(before[trial], _usage(server), strict=True)
+                usages[trial].append(Usage(*((last - first) / requests for first, last in pairs)))
+
+        return {
+            (setup, traffic): Cost(
+                periods=usages[setup, traffic],
+                per_s=requests / longest_s,
+                enforces_quota=client.enforces_quota(traffic.quota_per_minute),
             )
-        return costs
+            for (setup, traffic), client in clients.items()
+        }
 
 
-def _send(clients: dict[Setup, Client], customers: Iterable[str], per_s: float) -> float:
-    """Send each customer's request to every setup, and return the seconds that it took."""
+def _send(customers: Mapping[Client, Sequence[str]], per_s: float) -> float:
+    """Send a request for each customer of each client, and return the seconds that it took."""
     random = Random(0)
-    order = list(clients)
+    order = list(customers)
     began_at = time.monotonic()
-    for number, customer in enumerate(customers):
+    for number in range(len(customers[order[0]])):
         due_at = began_at + number / per_s
         time.sleep(max(0.0, due_at - time.monotonic()))
 
         # The first server after a pause finds the coldest caches.
         random.shuffle(order)
-        for setup in order:
-            clients[setup].send(customer)
+        for client in order:
+            client.send(customers[client][number])
 
-        for setup in order:
-            status = clients[setup].read_status()
+        for client in order:
+            status = client.read_status()
             if status != HTTPStatus.OK:
-                raise RuntimeError(f"{setup.framework.name}, {setup}: status {status}, but all must be served")
+                raise RuntimeError(f"{customers[client][number]} got status {status}, but all must be served")
     return time.monotonic() - began_at
 
 

@@ -13,7 +13,6 @@ from typing import Any, Final
 from matplotlib.figure import Figure
 
 _PANELS: Final = {
-    "added_us": "Added CPU time\nper request, µs\n(lower is better)",
     "median_ms": "Quiet customer in a flood:\nmedian, ms\n(lower is better)",
     "p95_ms": "Quiet customer in a flood:\np95, ms\n(lower is better)",
     "lone_percent": "Lone customer's use of\nan idle service, %\n(higher is better)",
@@ -48,11 +47,11 @@ def draw(results: dict[str, Any], path: Path) -> None:
         panel.tick_params(left=False, bottom=False, labelbottom=False)
         panel.spines[["top", "right", "bottom"]].set_visible(False)
 
-    first, medians, p95s, _ = panels
+    medians, p95s, _ = panels
     medians.set_xlim(p95s.get_xlim())
-    first.set_yticks(range(len(peers)), [f"{row['framework']}\n({row['peer']})" for row in peers])
-    first.invert_yaxis()
-    figure.legend(*first.get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
+    medians.set_yticks(range(len(peers)), [f"{row['framework']}\n({row['peer']})" for row in peers])
+    medians.invert_yaxis()
+    figure.legend(*medians.get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
     figure.savefig(path, dpi=130)
 
 

@@ -17,6 +17,8 @@ from testsupport.helpers import ROOT, unused_port
 
 from . import packages
 
+Store = Literal["memory", "Redis"]
+
 _APPS: Final = "loadtests.harness.limiters.apps"
 _UVICORN: Final = "uvicorn --port {port} --no-access-log --timeout-keep-alive 600 --factory"
 _GUNICORN: Final = "gunicorn --bind 127.0.0.1:{port} --no-control-socket --keep-alive 600 --threads 32"
@@ -45,7 +47,7 @@ class Setup:
 
     framework: Framework
     limiter: Literal["none", "peer", "ours"]
-    store: Literal["memory", "Redis"] = "memory"
+    store: Store = "memory"
 
     def __str__(self) -> str:
         if self.limiter == "none":

@@ -13,17 +13,12 @@ from typing import Any, Final
 from testsupport.helpers import ROOT
 
 from . import packages
-from .cost import Cost
 from .flood import Service
 from .setups import Setup
 
 COLUMNS: Final = (
     "App",
     "Limiter",
-    "CPU per request",
-    "Added",
-    "Redis commands",
-    "Redis's CPU",
     "Quiet median in a flood",
     "Quiet p95",
     "Lone customer's use",
@@ -32,31 +27,17 @@ COLUMNS: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """A setup's measurements. The last two are relative to the app without a limiter."""
+    """A setup's measurements. The last is relative to the app without a limiter."""
 
     setup: Setup
-    cost: Cost
     service: Service
-    added_us: float
     lone_percent: float
-
-    @property
-    def counts_in_its_store(self) -> bool:
-        """Whether the limiter did its work. One that is off, or has fallen back to memory, would look cheap."""
-        ignores_redis = self.setup.store == "Redis" and not self.cost.per_request.redis_commands
-        return self.cost.enforces_quota and not ignores_redis
 
     def cells(self) -> list[str]:
         """Return the text for each of ``COLUMNS``."""
-        usage = self.cost.per_request
-        has_redis = self.setup.store == "Redis"
         return [
             self.setup.framework.name,
             str(self.setup),
-            f"{usage.server_us:,.0f} µs",
-            "" if self.setup.limiter == "none" else f"{self.added_us:,.0f} µs",
-            f"{usage.redis_commands:.1f}" if has_redis else "",
-            f"{usage.redis_us:,.0f} µs" if has_redis else "",
             f"{self.service.median_ms:,.0f} ms",
             f"{self.service.p95_ms:,.0f} ms",
             f"{self.lone_percent:.0f} %",
@@ -83,7 +64,6 @@ def _for_plot(row: Row) -> dict[str, Any]:
         "peer": row.setup.framework.peer,
         "limiter": row.setup.limiter,
         "store": row.setup.store,
-        "added_us": row.added_us,
         "median_ms": row.service.median_ms,
         "p95_ms": row.service.p95_ms,
         "lone_percent": row.lone_percent,
