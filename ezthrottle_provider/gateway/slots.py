@@ -139,7 +139,7 @@ class UpstreamSlots:
         caller = provider.identify(scope)
         if caller is None or not provider.enforce:
             return False
-        if provider.rollout is not None and not provider.rollout.is_enforced(caller, policy):
+        if not provider.is_enforced(caller, policy):
             return False
         limit = caller.limits.max_concurrent
         return limit is not None and limit < self.total()

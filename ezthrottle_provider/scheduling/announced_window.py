@@ -59,7 +59,8 @@ class AnnouncedWindow:
         decay = exp(-elapsed_s / MEMORY_S)
         if not any(route.is_slower(_MIN_SLOWDOWN) for route in routes):
             # The threshold rises slowly, since the capacity may have grown.
-            self._threshold /= decay
+            # After hours without a request, the decay is 0.
+            self._threshold = self._threshold / decay if decay else inf
             slow_start = min(self._used * _SLOW_START_GROWTH, self._threshold)
             grown = max(slow_start, self._used * _AVOIDANCE_GROWTH, self._wanted)
             self.size = max(self.size * decay, grown)

@@ -22,6 +22,7 @@ MIN_LONG_S: Final = 0.25
 _REQUESTS: Final = 192
 _LASTING_S: Final = 60.0
 # The quickest requests end first. So learning takes this long, this many requests, and this many of their latencies.
+_MEASURE_EVERY_S: Final = 2.0
 _WARM_UP_S: Final = 5.0
 _WARM_UP_REQUESTS: Final = 8
 _WARM_UP_LATENCIES: Final = 8.0
@@ -80,6 +81,7 @@ class UsualTraffic:
         self.is_known = False  # the warm-up is over
         self._spans: deque[Span] = deque(maxlen=_REQUESTS)
         self._first_at = inf
+        self._measure_at = -inf  # when ``lengths`` is next derived from the sample
         self._slow_since = -inf
         self._slow_at = -inf
         self._learns_from = -inf  # requests that began earlier have met a slowdown
@@ -108,7 +110,10 @@ class UsualTraffic:
             return
 
         self._spans.extend(calm)
-        self.lengths = Lengths(self._spans)
+        has_new_route = any(span.route not in self.lengths for span in calm)
+        if has_new_route or not self.is_known or now >= self._measure_at:
+            self._measure_at = now + _MEASURE_EVERY_S
+            self.lengths = Lengths(self._spans)
         for span in filter(self.lengths.has_needed_place, calm):
             self.latencies.learn(span)
 

@@ -70,7 +70,7 @@ def _reset(providers: list[Provider]) -> None:
             _log.warning("%s: its counts are not reset", error)
 
     for thread in threads:
-        thread.ensure_started()
+        thread.ensure_awake()
 
 
 def _reset_shared_rates(provider: Provider) -> None:

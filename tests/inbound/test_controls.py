@@ -168,9 +168,9 @@ def test_plan_change_and_forget_do_not_scan_all_callers():
     assert (None, False) == (provider.identify(scope_with("9")), provider.directory.is_known("id:9"))
 
 
-def test_forget_searches_without_the_locks_that_requests_need():
-    provider = Provider(resolve=Customer, tiers={"default": {"quota": "9/day"}})
-    provider.quotas.charge(caller_with(provider, "acme"))
+def test_forget_searches_without_the_locks_that_requests_need(tmp_path):
+    provider = Provider(resolve=Customer, usage_db=tmp_path / "usage.db", tiers={"default": {"quota": "9/day"}})
+    provider.quotas.charge(provider.quotas.find(caller_with(provider, "acme")))
     store, held = provider.quotas.store, []
 
     def matches(account):
@@ -222,7 +222,7 @@ def test_a_paused_customer_is_rejected_when_the_app_names_it(options):
 def test_changes_from_a_script_that_serves_no_request_reach_the_workers(store_server):
     options = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace(), "secret": "s" * 32}
     with closing(Provider(**options)) as worker:
-        worker.sync_thread.ensure_started()
+        worker.sync_thread.ensure_awake()
         with closing(Provider(**options)) as script:
             script.pause("anna")
             script.limit("ben", rps=5)

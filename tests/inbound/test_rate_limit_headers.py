@@ -96,8 +96,8 @@ async def test_retry_before_retry_after_is_rejected():
     assert 429 == (await service.get(key=b"k")).status
 
 
-async def test_the_usage_report_follows_the_providers_clock():
-    service = service_with_quota(tier={"quota": "1000/day"})
+async def test_the_usage_report_follows_the_providers_clock(tmp_path):
+    service = service_with_quota(tier={"quota": "1000/day"}, usage_db=tmp_path / "usage.db")
     await service.get(key=b"k")
     (before,) = usage_of(service.provider.quotas)
     service.clock.advance(32 * 86_400)

@@ -33,15 +33,15 @@ request = new_request()
 with patch.object(auth, "get_user", return_value=user):
     assert loaded_user(request) is None, "_setup"
     assert 7 == request.user.pk
-assert loaded_user(request) is user, "_cached_user"
-assert loaded_user(Request(request)) is user, "_request"
+assert "7" == loaded_user(request).name, "_cached_user"
+assert "7" == loaded_user(Request(request)).name, "_request"
 assert "_auth_user_id" == auth.SESSION_KEY
 
 if django.VERSION >= (5, 0):
     request = new_request()
     with patch.object(auth, "aget_user", return_value=user):
         asyncio.run(request.auser())
-    assert loaded_user(request) is user, "_acached_user"
+    assert "7" == loaded_user(request).name, "_acached_user"
 """
 
 

@@ -9,7 +9,8 @@ import asyncio
 import sys
 import threading
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,8 @@ from starlette.routing import Route
 
 import ezthrottle_provider
 from ezthrottle_provider import ASGIFairQueue, EZThrottle, Provider, WSGIFairQueue, set_customer
+from ezthrottle_provider.testing import FakeClock
+from loadtests.harness.limiters.cost import Traffic
 from testsupport.helpers import until
 from testsupport.inbound.asgi_calls import Exchange, MovingClock, hello
 from testsupport.outbound.fake_api import api
@@ -84,7 +87,7 @@ async def calls_of_request(app, clients=1, status=200):
 
 
 @pytest.mark.parametrize(
-    ("options", "ceiling"), [({}, 13), ({"names_customer": True}, 18), ({"names_customer": True, **QUOTA}, 160)]
+    ("options", "ceiling"), [({}, 28), ({"names_customer": True}, 33), ({"names_customer": True, **QUOTA}, 65)]
 )
 async def test_unqueued_asgi_request_stays_within_its_call_budget(options, ceiling):
     assert await calls_of_request(asgi_app(**options)) <= ceiling
@@ -97,7 +100,7 @@ async def test_known_path_of_a_framework_costs_no_more_calls_than_that_of_a_bare
     assert await calls_of_request(routed) <= await calls_of_request(bare)
 
 
-@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 44), (True, 51)])
+@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 45), (True, 51)])
 def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, ceiling):
     def app(environ, start_response):
         if names_customer:
@@ -119,7 +122,7 @@ def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, ceil
     assert calls_each(calls) <= ceiling
 
 
-@pytest.mark.parametrize(("slots", "ceiling"), [(2, 76), ("2-2", 104)])
+@pytest.mark.parametrize(("slots", "ceiling"), [(2, 86), ("2-2", 114)])
 async def test_queued_request_stays_within_its_call_budget(slots, ceiling):
     without_wait = await calls_of_request(asgi_app(trust_keys=True, max_concurrent=2))
     app = asgi_app(awaits=True, trust_keys=True, max_concurrent=slots)
@@ -134,7 +137,39 @@ async def test_rejected_request_stays_within_its_call_budget():
 
     app.provider.gate.pause(paused=False)
     assert 200 == (await waiting).status
-    assert calls <= 52
+    assert calls <= 56
+
+
+def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(own_server):
+    """A thousand customers, a quota, ``set_customer`` and Redis. Ticks and samples count too, but syncs do not."""
+
+    async def app(scope, receive, send):
+        set_customer(scope, dict(scope["headers"])[b"x-api-key"].decode())
+        await hello(scope, receive, send)
+
+    async def serve(customers):
+        for customer in customers:
+            clock.advance(0.01)
+            assert 200 == (await Exchange(key=customer.encode()).through(queue)).status
+            if round(100 * clock()) % 25 == 0:
+                provider.gate.tick()
+
+    async def count():
+        asyncio.get_running_loop().time = lambda: 0.0
+        await serve(f"customer-{rank}" for rank in range(traffic.customers))
+        await serve(islice(senders, 500))
+        measured = list(islice(senders, 500))
+        with counting_calls() as calls:
+            await serve(measured)
+        return sum(count for code, count in calls.items() if "/testing/" not in code.co_filename) / len(measured)
+
+    traffic = Traffic(customers=1_000, per_s=100.0, quota_per_minute=1_200)
+    senders = traffic.senders()
+    clock = FakeClock()
+    options = {"redis_url": own_server.url, "secret": "a secret that is long enough to pass"}
+    with closing(Provider(clock=clock, tiers={"default": {"quota": "1200/minute"}}, **options)) as provider:
+        queue = ASGIFairQueue(app, provider=provider)
+        assert 50 < asyncio.run(count()) <= 140
 
 
 def test_job_stays_within_its_call_budget(tmp_path):

@@ -39,6 +39,9 @@ def caller(customer="id:acme", *, key="k", verified=True):
     return Caller(customer, key, verified, LIMITS, 5, "pro" if verified else "unverified")
 
 
+PROCESSES = 8  # as many as are assumed to be alive, whatever their number in a test
+
+
 def anonymous(address):
     return caller(f"ip:{address}", verified=False)
 
@@ -61,12 +64,12 @@ class Process:
         return self.gate.scheduler.shared.sync_urgent
 
     def serve(self, requests=1, who=None):
-        return [self.quotas.charge(who or caller()).wait_s for _ in range(requests)].count(0)
+        return [self.quotas.charge(self.quotas.find(who or caller())).wait_s for _ in range(requests)].count(0)
 
     def sync(self, *, request_lost=False, reply_lost=False):
         """Send the next message to the store, and return it."""
         self.gate.scheduler.shared.sync_urgent = False
-        message = self.counters.build_request(self.name)
+        message = self.counters.build_request(self.name, PROCESSES)
         if message is not None and not request_lost:
             reply = self._store.count(round(self._clock() * 1e6), message)
             if not reply_lost:
@@ -98,6 +101,11 @@ class Cluster:
             for process in self.processes:
                 process.sync()
 
+    def look(self):
+        """Have each process read the counter in its next sync, as a request does that has to wait."""
+        for process in self.processes:
+            process.quotas.check(process.quotas.find(caller()))
+
     def total(self, who="id:acme", label=TODAY):
         """What the store counts."""
         return self.store.count(
@@ -115,7 +123,7 @@ def test_usage_is_summed_over_processes():
     assert 10 == a.serve(20)
     cluster.sync(rounds=2)
     assert [0, 0] == [b.serve(5), c.serve(5)]
-    assert DAY_S / 2 == b.quotas.check(caller()).wait_s
+    assert DAY_S / 2 == b.quotas.check(b.quotas.find(caller())).wait_s
     assert 100 == cluster.total()
 
 
@@ -127,9 +135,9 @@ def test_control_each_process_admits_the_whole_quota_without_syncs():
 
 def test_unshared_quotas_keep_no_sync_state():
     subject = Quotas({"pro": Tier(quota="100/day")}, clock=FakeClock(NOON))
-    subject.charge(caller())
+    subject.charge(subject.find(caller()))
 
-    assert not isinstance(subject.store.customers.find(f"id:acme/{TODAY}"), SharedCounter)
+    assert not isinstance(subject.store.customers.find(NOON, f"id:acme/{TODAY}"), SharedCounter)
     assert subject.store.sync is None
 
 
@@ -137,7 +145,7 @@ def test_usage_during_a_sync_is_sent_in_the_next_one():
     cluster = Cluster("100/day", processes=1)
     [a] = cluster.processes
     a.serve(5)
-    message = a.counters.build_request("p0")
+    message = a.counters.build_request("p0", PROCESSES)
     a.serve(3)
     a.counters.apply_reply(message, cluster.store.count(round(NOON * 1e6), message))
 
@@ -203,9 +211,9 @@ def test_usage_is_counted_locally_during_an_outage_and_reported_later():
     assert [0, 0, 0] == [process.serve(5) for process in cluster.processes]
 
 
-def test_overage_that_is_allowed_is_counted_over_all_processes():
-    cluster = Cluster("10/month", overage="allow", overage_price=1.0, processes=2)
-    a, b = cluster.processes
+def test_overage_that_is_allowed_is_counted_over_all_processes(tmp_path):
+    cluster = Cluster("10/month", overage="allow", overage_price=1.0, processes=0)
+    a, b = (cluster.start(tmp_path / name) for name in ("a.db", "b.db"))
     assert (8, 8) == (a.serve(8), b.serve(8))
     cluster.sync(rounds=2)
     assert (5, 5) == (a.serve(5), b.serve(5))
@@ -226,7 +234,7 @@ def test_process_adopts_the_end_of_the_shared_window():
     # The process starts its own window until its first sync.
     b.serve(1)
     b.sync()
-    assert 40.0 == b.quotas.check(caller()).wait_s
+    assert 40.0 == b.quotas.check(b.quotas.find(caller())).wait_s
 
     cluster.clock.advance(39.0)
     assert 0 == b.serve(1)
@@ -240,10 +248,10 @@ def test_reply_cannot_extend_a_window():
     cluster = Cluster("1/minute", processes=1)
     [a] = cluster.processes
     a.serve(1)
-    message = a.counters.build_request("p0")
+    message = a.counters.build_request("p0", PROCESSES)
     a.counters.apply_reply(message, UsageReply(((5, 10**12),)))
 
-    assert 60.0 == a.quotas.check(caller()).wait_s
+    assert 60.0 == a.quotas.check(a.quotas.find(caller())).wait_s
     cluster.clock.advance(60.0)
     assert 1 == a.serve(1)
 
@@ -275,7 +283,7 @@ def test_credit_applies_in_all_processes():
     credit(a.quotas, caller(), {"requests": 20})
     assert a.is_urgent
     # A rejection makes the process read the counter in its next sync.
-    assert DAY_S / 2 == b.quotas.check(caller()).wait_s
+    assert DAY_S / 2 == b.quotas.check(b.quotas.find(caller())).wait_s
     cluster.sync(rounds=2)
     assert [20, 20] == [a.left(), b.left()]
     assert 20 == b.serve(50)
@@ -305,12 +313,12 @@ def test_credit_is_restored_once_after_a_flush():
     credit(cluster.processes[0].quotas, caller(), {"requests": 20})
     for _ in range(2):
         for process in cluster.processes:
-            process.quotas.check(caller())
+            process.quotas.check(process.quotas.find(caller()))
         cluster.sync()
     cluster.store.flush()
     for _ in range(5):
         for process in cluster.processes:
-            process.quotas.check(caller())
+            process.quotas.check(process.quotas.find(caller()))
         cluster.sync()
 
     assert [20, 20, 20] == [process.left() for process in cluster.processes]
@@ -336,7 +344,11 @@ def filled(**options):
     cluster = Cluster("1000/day", **options)
     for process in cluster.processes:
         process.serve(90 // len(cluster.processes))
-    cluster.sync(rounds=2)
+    cluster.sync()
+    cluster.look()
+    cluster.sync()
+    # The customer goes on sending.
+    cluster.look()
     return cluster
 
 
@@ -515,7 +527,7 @@ def play(cluster, steps):
 def settle(cluster):
     for _ in range(10):
         for process in cluster.processes:
-            process.quotas.check(caller())
+            process.quotas.check(process.quotas.find(caller()))
             process.sync()
         cluster.clock.advance(0.6)
 
@@ -577,6 +589,8 @@ def test_count_is_restored_from_usage_db(tmp_path):
     a.serve(1)
     b.serve(1)
     cluster.sync(rounds=4)
+    cluster.look()
+    cluster.sync()
 
     assert 42 == cluster.total(label=THIS_MONTH)
     assert [58, 58] == [a.left(), b.left()]
@@ -649,6 +663,19 @@ def test_sync_is_urgent_when_a_quota_is_nearly_used_up():
     assert reported.count(True) < 80
 
 
+@pytest.mark.parametrize(("processes", "requests"), [(1, 20), (2, 11), (8, 3), (100, 3)])
+def test_fewer_processes_may_each_use_more_of_a_quota_before_they_sync(processes, requests, monkeypatch):
+    monkeypatch.setitem(globals(), "PROCESSES", processes)
+    [a] = Cluster("100/day", processes=1).processes
+    a.serve(1)
+    a.sync()
+
+    a.serve(requests - 1)
+    assert not a.is_urgent
+    a.serve(1)
+    assert a.is_urgent
+
+
 def test_stale_counter_is_urgent_after_two_requests():
     cluster = Cluster("10000/day", processes=1)
     [a] = cluster.processes
@@ -704,19 +731,44 @@ def test_urgent_syncs_continue_after_the_clock_is_set_back():
 # What a message holds
 
 
-def test_idle_counters_send_no_message():
-    cluster = Cluster(processes=1)
+@pytest.mark.parametrize(("quota", "is_read_again"), [("33/day", True), ("34/day", False)])
+def test_only_a_scarce_counter_is_read_again_and_only_for_two_seconds(quota, is_read_again):
+    cluster = Cluster(quota, processes=1)
     [a] = cluster.processes
     assert a.sync() is None
 
     a.serve(1)
     assert 1 == len(a.sync().used)
     cluster.clock.advance(2.0)
-    assert [0] == [used.amount for used in a.sync().used]  # accessed in the last two seconds
+    assert is_read_again == (a.sync() is not None)
     cluster.clock.advance(0.1)
     assert a.sync() is None
-    a.quotas.check(caller())
+    cluster.look()
     assert [0] == [used.amount for used in a.sync().used]
+
+
+def test_counter_that_others_use_up_quickly_is_read_again():
+    cluster = Cluster("1000/day", processes=2)
+    a, b = cluster.processes
+    a.serve(1)
+    for _ in range(4):
+        b.serve(200)
+        b.sync()
+        a.sync()
+
+    assert 199 == a.left()
+
+
+def test_first_usage_after_an_empty_sync_wakes_the_sync_thread():
+    cluster = Cluster("1000/day", processes=1)
+    [a] = cluster.processes
+    a.sync()
+    a.serve(1)
+    assert a.is_urgent
+
+    a.sync()
+    a.serve(1)
+    assert not a.is_urgent
 
 
 def test_message_carries_at_most_two_hundred_counters():
@@ -732,7 +784,7 @@ def test_message_carries_at_most_two_hundred_counters():
         reported.update({used.account: used.amount for used in message.used})
         urgent = a.is_urgent
 
-    assert [200, 200, 200] == sizes
+    assert [200, 200, 100] == sizes
     assert {1} == set(reported.values())
     assert 500 == len(reported)
     assert not urgent
@@ -787,12 +839,14 @@ def test_usage_of_a_rejected_message_is_restored_later():
 def test_queues_of_unsent_counters_are_bounded():
     sync = QuotaSync(max_customers=100, max_addresses=10)
     for number in range(1000):
-        sync.enqueue(NOON, f"id:{number}/x", SharedCounter(NOON, NOON + 60), verified=True, left=5, spent=1)
-        sync.enqueue(NOON, f"ip:{number}/x", SharedCounter(NOON, NOON + 60), verified=False, left=5, spent=1)
+        sync.enqueue(NOON, SharedCounter(f"id:{number}/x", NOON, NOON + 60), verified=True, left=5, spent=1)
+        sync.enqueue(NOON, SharedCounter(f"ip:{number}/x", NOON, NOON + 60), verified=False, left=5, spent=1)
 
     assert 110 == len(sync._customers) + len(sync._addresses)
     reported = 0
-    while (message := sync.build_request(NOON, "p")) is not None and any(used.amount for used in message.used):
+    while (message := sync.build_request(NOON, "p", PROCESSES)) is not None and any(
+        used.amount for used in message.used
+    ):
         reported += len(message.used)
         sync.apply_reply(NOON, message, UsageReply(tuple((used.amount, 60_000) for used in message.used)))
     assert 110 == reported
@@ -806,9 +860,9 @@ def test_sync_does_not_block_on_the_counter_lock():
     [a] = cluster.processes
     a.serve(3)
     with a.counters.lock:  # as of a thread that the garbage collector makes wait for the gate
-        assert a.counters.build_request("p0") is None
+        assert a.counters.build_request("p0", PROCESSES) is None
         assert a.is_urgent
-    message = a.counters.build_request("p0")
+    message = a.counters.build_request("p0", PROCESSES)
     with a.counters.lock:
         a.counters.apply_reply(message, UsageReply(((50, 1000),)))
 
@@ -845,7 +899,7 @@ def test_concurrent_requests_and_syncs_count_exactly():
         sync_thread.join()
     finally:
         sys.setswitchinterval(interval)
-    while any(used.amount for used in a.sync().used):
+    while (message := a.sync()) is not None and any(used.amount for used in message.used):
         pass
 
     assert (8000, 92_000) == (cluster.total(), a.left())
@@ -863,7 +917,7 @@ def test_forked_worker_reports_only_its_own_usage():
     child = os.fork()
     if child == 0:
         a.serve(1)
-        message = a.counters.build_request("child")
+        message = a.counters.build_request("child", PROCESSES)
         os.write(writer, repr([(message.process, used.amount) for used in message.used]).encode())
         os._exit(0)
     a.counters.lock.release()

@@ -72,7 +72,7 @@ WORKER = """
         for line in sys.stdin:
             task = json.loads(line)
             if "credit" in task:
-                [(_, customer, _)] = provider.quotas.store.writer._usage
+                [customer] = {account.rpartition("/")[0] for account in provider.quotas.store.customers._counters}
                 provider.credit(customer, {"tokens": task["credit"]})
                 await asyncio.sleep(0.5)
                 print(flush=True)

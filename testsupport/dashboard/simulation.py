@@ -96,7 +96,7 @@ class MonitorSimulation:
 
         def settled() -> bool:
             if ticket.state is State.GRANTED:
-                provider.quotas.charge(caller, ticket, policy.quota)
+                provider.quotas.charge(provider.quotas.find(caller, policy.quota), ticket)
                 self._serve(ticket, route, lambda: self._later(again_s, again))
             else:
                 limit_checks.reject_queued(provider, ticket)

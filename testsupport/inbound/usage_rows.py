@@ -20,11 +20,9 @@ def unwritten_rows(writer: UsageWriter, prices: Mapping[str, float] | None = Non
 
 
 def usage_of(quotas: Quotas) -> list[UsageRow]:
-    """Return all rows of ``usage_db``; without that file, this month's counts of this process."""
+    """Return all rows of ``usage_db``."""
     store = quotas.store
     prices = {name: tier.overage_price for name, tier in quotas.configured._tiers.items()}
-    if not store.usage_db:
-        return unwritten_rows(store.writer, prices)
     store.writer.flush()
     return read_usage(store.usage_db, prices=prices)
 

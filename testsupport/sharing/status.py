@@ -52,9 +52,9 @@ class Process:
         scope = {"type": "http", "headers": [(b"x-api-key", key.encode())], "client": ("10.1.1.1", 1)}
         caller = asyncio.run(provider.resolve(scope))
         policy = provider.policies["GET", "/"]
-        assert provider.quotas.check(caller) is None
+        assert provider.quotas.check(provider.quotas.find(caller)) is None
         ticket = gate.acquire(gate.clock(), caller, policy)
-        provider.quotas.charge(caller, ticket)
+        provider.quotas.charge(provider.quotas.find(caller), ticket)
         if not stay:
             gate.release(ticket)
 

@@ -42,10 +42,10 @@ _REPORT_EVERY_S: Final = 60.0
 class BackgroundWork:
     """The background tasks of a process. Call ``submit`` and then always ``finish``. It uses the gate's lock."""
 
-    def __init__(self, scheduler: Scheduler, lock: RLock) -> None:
+    def __init__(self, scheduler: Scheduler, lock: RLock, report: Callable[[Event], None]) -> None:
         self._scheduler = scheduler
         self._lock = lock
-        self.report: Callable[[Event], None] = lambda event: None
+        self._report = report
         self.is_watching = False  # the app's framework has background tasks
         self.thread_limiter: Any = None  # anyio's ``CapacityLimiter``, known from the first task on
 
@@ -220,7 +220,7 @@ class BackgroundWork:
 
         sender = members.pop() if len(members) == 1 else worst.key.owner
         who = display_name(sender, name_of(sender))
-        self.report(Hinted(at=now, id="W046", text=_describe(who, worst.key)))
+        self._report(Hinted(at=now, id="W046", text=_describe(who, worst.key)))
 
     def _thread_hogs_locked(self, queues: list[TaskQueue]) -> dict[TaskQueue, int]:
         """Return the queues that are to blame for a lack of threads, with the number of threads that each holds."""

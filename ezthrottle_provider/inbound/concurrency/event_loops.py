@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Final, Protocol
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Scheduler
 
 from .loop_turns import LoopTurns
-from .shadow_mode import ShadowQueue
 
 if TYPE_CHECKING:
     from ezthrottle_provider.loops import Future, Loop, Timer
+
+    from .shadow_mode import ShadowQueue
 
 TICK_S: Final = 0.25  # how often waiting requests and slow transfers are checked
 # With a lower ``max_wait``, the wait for a turn would cause rejections.

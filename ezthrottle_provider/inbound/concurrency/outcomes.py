@@ -12,6 +12,7 @@ from threading import RLock
 
 from ezthrottle_provider.instrumentation import Event, Finished, Hooks, Refused
 from ezthrottle_provider.scheduling import State, Ticket
+from ezthrottle_provider.scheduling.fast_path import charge_ended
 
 
 @dataclass(slots=True)
@@ -24,10 +25,10 @@ class _Outcome:
 class Outcomes:
     """The running requests that were rejected, or may be after their slot is released. Each must be ``close``d."""
 
-    def __init__(self, hooks: Hooks, lock: RLock) -> None:
+    def __init__(self, hooks: Hooks, lock: RLock, report: Callable[[Event], None]) -> None:
         self._hooks = hooks
         self._lock = lock  # the gate's
-        self.report: Callable[[Event], None] = lambda event: None
+        self._report = report
         # Only its own request uses an entry, so this needs no lock.
         self.pending: dict[Ticket, _Outcome] = {}
 
@@ -77,11 +78,12 @@ class Outcomes:
     def _report_once(self, outcome: _Outcome) -> None:
         if outcome.rejection is not None and not outcome.is_reported:
             outcome.is_reported = True
-            self.report(outcome.rejection)
+            self._report(outcome.rejection)
 
     def uncount(self, ticket: Ticket) -> None:
         """Take a request out of the dashboard's counts of served requests. Its time stays charged."""
         with self._lock:
+            charge_ended(ticket.pool)
             ticket.pool.ended -= 1
             profile = ticket.flow.customer.profile
             if profile is not None:

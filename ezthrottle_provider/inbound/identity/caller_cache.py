@@ -13,11 +13,14 @@ from .key_owners import put_bounded
 
 MAX_UNVERIFIED: Final = 10_000  # entries in each cache of callers that are known by their address
 MAX_CUSTOMERS: Final = 100_000  # entries per cache, about 600 bytes each; enough for an API with so many customers
-CACHE_TTL_S: Final = 60.0
+CACHE_TTL_S: Final = 60.0  # also for how long a raw credential is kept
+# Many customers call less than once a minute, and learning a key again costs as much as several requests.
+KNOWN_KEY_TTL_S: Final = 300.0
 _MAX_EVICTIONS: Final = 4  # expired entries evicted per cache and insert; bounded to keep requests fast
 
-_Table: TypeAlias = OrderedDict[object, tuple[float, Caller, int]]
-"""Entries are (expiry time, caller, version of its account), oldest first."""
+_Entry: TypeAlias = tuple[float, Caller, int]
+"""The expiry time, the caller, and the version of its account."""
+_Table: TypeAlias = OrderedDict[object, _Entry]  # oldest first
 
 
 class CallerCache:
@@ -38,18 +41,31 @@ class CallerCache:
 
         self.versions: OrderedDict[str, int] = OrderedDict()  # by account; 0 if missing
 
-    def put(self, index: object, address: str, caller: Caller, now: float, expires_at: float) -> None:
+    def put(self, index: object, address: str, caller: Caller, now: float, expires_at: float | None = None) -> None:
         for table in (self.by_key, self.by_address, self.by_raw_header, self.by_raw_header_and_peer):
             _evict_expired(table, now)
         self.by_key.pop(index, None)
         self.by_address.pop((index, address), None)
 
-        entry = (expires_at, caller, self.versions.get(caller.account, 0))
         is_known_by_key = index is not None and caller.verified and not caller.is_anonymous
+        if expires_at is None:
+            expires_at = now + (KNOWN_KEY_TTL_S if is_known_by_key else CACHE_TTL_S)
+        entry = (expires_at, caller, self.versions.get(caller.account, 0))
         if is_known_by_key:
             put_bounded(self.by_key, index, entry, MAX_CUSTOMERS)
         else:
             put_bounded(self.by_address, (index, address), entry, MAX_UNVERIFIED)
+
+    def put_raw(self, raw: object, peer: str | None, entry: _Entry, now: float, *, is_of_address: bool) -> None:
+        """Let a request's unparsed credential lead to an entry, for a minute at most."""
+        expires_at, caller, version = entry
+        entry = (min(expires_at, now + CACHE_TTL_S), caller, version)
+        _evict_expired(self.by_raw_header, now)
+        _evict_expired(self.by_raw_header_and_peer, now)
+        if is_of_address:
+            put_bounded(self.by_raw_header_and_peer, (raw, peer), entry, MAX_UNVERIFIED)
+        else:
+            put_bounded(self.by_raw_header, raw, entry, MAX_CUSTOMERS)
 
     def invalidate(self, account: str) -> None:
         """Make all entries of an account invalid, without searching for them."""

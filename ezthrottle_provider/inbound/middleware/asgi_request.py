@@ -1,7 +1,4 @@
-"""The ``Admission`` of an HTTP request to an ASGI app, which also forwards the app's response.
-
-This is the hot path of the ASGI middleware, so it repeats a few lines of ``Admission`` where that saves a call.
-"""
+"""The ``Admission`` of an HTTP request to an ASGI app, which also forwards the app's response."""
 
 from __future__ import annotations
 
@@ -10,25 +7,27 @@ from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
 from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.route_names import UNMATCHED
 from ezthrottle_provider.inbound.routes import EXEMPT_POLICY
 from ezthrottle_provider.inbound.scope import (
     ASGI_TICKET,
     COST,
-    CUSTOMER,
     HOLD,
     POLICY,
     Message,
+    Receive,
     Scope,
     Send,
     copy_to_outer_scope,
-    merge_app_values,
 )
 from ezthrottle_provider.loops import running_loop
-from ezthrottle_provider.scheduling import State, Ticket, admit_fast, finish_fast
+from ezthrottle_provider.scheduling import State, Ticket
 
-from .admission import MIN_ERROR_STATUS, Admission
+from .admission import Admission
 from .app_routes import AppRoutes
+from .asgi_refusals import reject
+from .steps import run_async
 
 _GRANTED: Final = State.GRANTED
 # ASGI extensions: a file in place of the body or of a chunk, and the trailers that may follow the body.
@@ -36,63 +35,50 @@ _EXTENSION_TYPES: Final = frozenset({"http.response.pathsend", "http.response.ze
 
 
 class AsgiRequest(Admission):
-    """An HTTP request to an ASGI app. Pass ``send`` to the app, and always call ``close`` afterwards.
+    """An HTTP request to an ASGI app. Pass ``send`` to the app, and always call ``close`` afterwards."""
 
-    The constructor tries the scheduler's fast path: if ``ticket`` is set, the request already has its slot.
-    """
+    __slots__ = ("_is_rejecting", "app", "has_trailers", "hold", "is_replaced", "outer", "routes", "server_send")
 
-    __slots__ = ("has_trailers", "hold", "on_fast_path", "outer", "routes", "server_send")
-
+    receive: Receive
     hold: str  # the policy's, unless the handler overrides it; set by ``_start_streaming``, as is ``has_trailers``
     has_trailers: bool
 
-    def __init__(self, provider: Provider, outer: Scope, send: Send, routes: AppRoutes) -> None:
-        gate = provider.gate
-        caller = ticket = None
+    def __init__(
+        self, provider: Provider, app: Any, routes: AppRoutes, outer: Scope, receive: Receive, send: Send
+    ) -> None:
         try:
             if POLICY in outer:
                 policy = outer[POLICY]
             else:
                 key = (outer["method"], outer["path"], outer.get("root_path", ""), routes)
                 policy = provider.policies.get(key) or routes.policy_of(outer)
-            if policy.fast_path and not gate.ticker_stopped:
-                now = gate.clock()
-                directory = provider.directory
-                caller = directory.cached(outer, now) or directory.identify(outer)
-                # ``caller.flow`` is set only while the caller may skip the lock. The fast path emits no hook events.
-                if caller is not None and caller.flow is not None and not provider.hooks.active:
-                    is_held = gate.background.backlogged and gate.background.holds_back(caller, policy.route)
-                    ticket = None if is_held else admit_fast(now, caller, policy)
         except Exception as error:  # a bug in the limiter must never take the API down: skip the queue
             provider.reporter.report_failure("enter", error)
-            caller = None
             policy = EXEMPT_POLICY
-
-        # Not calling ``super().__init__`` saves a call on every request.
-        self.provider = provider
-        self.policy = policy
-        self.caller = caller
-        self.ticket = ticket
-        self.meter = None
-        self.download = None
-        self.on_fast_path = ticket is not None
-        self.routes = routes
-        self.server_send = send
-        self.outer = outer  # the server's scope
 
         # The app gets a copy: an outer middleware may retry with the original scope, and a ticket left in it would let
         # the retry skip the queue. A scope is a dict, and ``copy`` takes a quarter of the time of ``dict(scope)``.
-        self.scope = outer.copy()  # type: ignore[attr-defined]
-        self.scope[ASGI_TICKET] = ticket
+        super().__init__(provider, outer.copy(), policy)  # type: ignore[attr-defined]
+        self.scope[ASGI_TICKET] = None
+        self.outer = outer  # the server's scope
+        self.app = app
+        self.routes = routes
+        self.receive = receive
+        self.server_send = send
+        self.is_replaced = False  # a refusal has been sent in place of the app's response
+        self._is_rejecting = False
 
     def send(self, message: Message) -> Awaitable[None]:
         """Forward a message of the app. For speed, this returns the server's coroutine instead of being one."""
+        if self.is_replaced:
+            return _discard(message)
+
         # The app only runs with a ticket.
         ticket: Ticket = self.ticket  # type: ignore[assignment]
         kind = message["type"]
         if kind == "http.response.start":
-            if self.policy.route == UNMATCHED:
-                self.routes.record_unmatched(message["status"])
+            if self.meter is not None and not self._is_rejecting and self.meter.begin_response():
+                return self._settle(ticket, message)
             return self.server_send(self._start_response(ticket, message))
 
         if kind == "http.response.body":
@@ -102,11 +88,28 @@ class AsgiRequest(Admission):
             provider = self.provider
             if provider.has_custom_costs:
                 provider.finish(ticket, self.scope)
-            elif not (self.on_fast_path and finish_fast(ticket)):
+            else:
                 provider.gate.release(ticket)
         elif kind in _EXTENSION_TYPES:
             return self._send_chunk(ticket, message)
         return self.server_send(message)
+
+    async def reject(self, refusal: Refusal) -> None:
+        """Send a refusal in place of the response, with the rate-limit headers."""
+        self._is_rejecting = True
+        await reject(self.provider, self.app, self.scope, self.receive, self.send, refusal)
+
+    async def _settle(self, ticket: Ticket, message: Message) -> None:
+        """Make the charges to the quotas final, and start either the app's response or a refusal."""
+        refusal = await run_async(self.settle(message["status"]))
+        if refusal is None:
+            await self.server_send(self._start_response(ticket, message))
+            return
+
+        try:
+            await self.reject(refusal.instead_of(message.get("headers", ())))
+        finally:
+            self.is_replaced = True
 
     def close(self, upload: Transfer | None) -> bool:
         """Release everything. Return whether ``upload`` was closed as too slow and the app has sent no response."""
@@ -114,17 +117,7 @@ class AsgiRequest(Admission):
         ticket = self.ticket
         is_running = ticket is not None and ticket.state is _GRANTED
         self.scope[ASGI_TICKET] = None
-
-        holds_more = provider.quotas.has_plans or provider.streams.declared or provider.gate.outcomes.pending
-        if not self.on_fast_path or holds_more:
-            self.release()
-        else:
-            # Only these parts of ``release`` can apply on the fast path.
-            if ticket is not None and is_running:
-                provider.finish(ticket, self.scope)
-            if self.download is not None:
-                provider.transfers.remove(self.download)
-
+        self.release()
         if ticket is not None:
             # Break a reference cycle: ``app_values`` may be a scope that holds the ticket.
             ticket.app_values = None
@@ -138,22 +131,10 @@ class AsgiRequest(Admission):
         """Record the response, and return its start message with the rate-limit headers added."""
         provider = self.provider
         scope = self.scope
+        if self.policy.route == UNMATCHED:
+            self.routes.record_unmatched(message["status"])
         try:
-            values = ticket.app_values
-            expected = ticket.caller.reported_customer
-            if values is None:
-                has_news = provider.learns_customers and (expected is not None or CUSTOMER in scope or "user" in scope)
-            elif self.meter is None and expected is not None and values.get(CUSTOMER) == expected:
-                # The app has named the same customer as last time, which matters only if it ends a run of misses.
-                merge_app_values(ticket, scope)
-                has_news = ticket.caller.customer in provider.auto_identify.misses
-            else:
-                has_news = True
-
-            # In all other cases ``on_response`` would do nothing.
-            may_be_rejected = message["status"] >= MIN_ERROR_STATUS or provider.gate.outcomes.pending
-            if has_news or may_be_rejected:
-                self.on_response(ticket, message["status"])
+            self.on_response(ticket, message["status"])
             if provider.has_custom_costs:
                 provider.record_response(ticket, scope, message)
 
@@ -203,3 +184,7 @@ class AsgiRequest(Admission):
             # It is too early for ``finish``, because a ``cost`` function needs the finished response.
             self.provider.gate.release(ticket)
         return self.download
+
+
+async def _discard(message: Message) -> None:
+    """Drop a message of a response that was replaced."""

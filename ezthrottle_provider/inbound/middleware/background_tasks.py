@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.event_loops import TICK_S
 from ezthrottle_provider.inbound.concurrency.task_queues import Task
-from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.provider import Provider, provider_of
 from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED, Refusal
 from ezthrottle_provider.inbound.scope import ASGI_TICKET
 from ezthrottle_provider.inbound.servers.connections import asgi_disconnect_check
@@ -57,10 +57,8 @@ async def wait_for_tasks(admission: Admission, caller: Caller) -> Refusal | None
     if not gate.background.holds_back(caller, route):
         return None
 
-    is_selected = provider.rollout is None or provider.rollout.is_enforced(caller, admission.policy)
     # A task that calls its own API would wait for itself.
-    is_nested_call = provider.nested_signer.verify(admission.scope["headers"]) is not None
-    if is_nested_call or not is_selected:
+    if provider.is_nested_call(admission.scope) or not provider.is_enforced(caller, admission.policy):
         return None
 
     max_wait = provider.config.max_wait
@@ -103,7 +101,7 @@ def _wrap_once(task_class: Any) -> None:
     @wraps(run)
     async def call(self: Any) -> None:
         ticket = _ticket_of_response()
-        provider = None if ticket is None else ticket.pool.nested_signer.owner()
+        provider = None if ticket is None else provider_of(ticket)
         is_understood = hasattr(self, "func") and hasattr(self, "is_async")
         # A task that calls its app within the process awaits that request's tasks, so these must not wait for it.
         outer = _current_task.get()

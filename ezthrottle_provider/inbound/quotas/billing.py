@@ -18,9 +18,9 @@ from ezthrottle_provider.scheduling import Caller, Limits
 from ezthrottle_provider.sharing.connection.key_names import CREDIT
 from ezthrottle_provider.sharing.exchange.plans import Plan, plan_fields
 
+from .account import Account
 from .counters import Counter, Quota, SharedCounter, Window
 from .enforcement import QuotaLeft, Quotas, quota_left
-from .store import Transaction
 from .usage_db import QuotaUse
 
 _NO_ROLLING_WINDOWS: Final = "Redis cannot be used for the quotas that have a strategy"
@@ -138,7 +138,7 @@ class Billing:
 
     def _stored_plan(self, account: str) -> Customer | None:
         plans = [self._store.unsent_plans.get(account)]
-        if self._store.is_file_current:
+        if self._store.is_file_current and self._store.writer is not None:
             plans.append(self._store.writer.read_plan(account))
         if self._shared is not None:
             plans.append(self._shared.read_plan(account))
@@ -162,7 +162,7 @@ class Billing:
     # -- counts --------------------------------------------------------------------------------------------------
 
     def _balances(self, caller: Caller, quotas: Iterable[Quota]) -> list[_Balance]:
-        with Transaction(self._store, self._configured, caller) as account:
+        with Account(self._store, self._configured, caller) as account:
             windows = {quota: quota.window(account.calendar) for quota in quotas}
 
         # The stores are read without the lock, which requests need.
@@ -170,15 +170,15 @@ class Billing:
         fixed = {quota: window for quota, window in windows.items() if not quota.is_rolling}
         totals = self._read_totals(account.name, fixed.values()) if fixed else {}
 
-        with Transaction(self._store, self._configured, caller) as account:
+        with Account(self._store, self._configured, caller) as account:
             for quota, window in fixed.items():
-                counter = account.table.find(window.key(account.name))
+                counter = account.table.find(account.now, window.key(account.name))
                 total, ends = totals.get(window.label, (None, None))
                 is_local = counter is not None and bool(counter.used or counter.estimated)
                 if ends is None and counter is not None and is_local:
                     ends = counter.ends
 
-                reset_s = account.table.reset_s(window, counter)
+                reset_s = window.reset_s(account.now, counter)
                 if window.ends is None and ends is not None:
                     reset_s = max(0.0, ends - self._store.now)
                 found[quota] = _Balance(quota, window, _used(counter, total), reset_s, ends, is_local)
@@ -196,7 +196,8 @@ class Billing:
     def _read_totals(self, account: str, windows: Iterable[Window]) -> Mapping[str, tuple[int, float | None]]:
         """Return the stored usage less credits, and the end of its counter if there is one, by label."""
         if self._shared is None:
-            return self._store.writer.read_totals(account) if self._uses_file else {}
+            writer = self._store.writer
+            return writer.read_totals(account) if writer is not None and self._uses_file else {}
 
         labels = {window.key(account): window.label for window in windows}
         counts = self._shared.read_counts(list(labels))
@@ -219,7 +220,7 @@ class Billing:
 
         refunds = {}
         for unit, amount in costs.items():
-            with Transaction(self._store, self._configured, caller) as transaction:
+            with Account(self._store, self._configured, caller) as transaction:
                 quotas = self._configured.in_unit(unit, account, route, transaction.calendar, plan)
                 own = [quota.window(transaction.calendar) for quota in (quotas if route else plan)]
             awaited = {window.label for window in own if credits_ahead and window.ends is not None}
@@ -244,10 +245,10 @@ class Billing:
         # This comes first, because only this can fail.
         self._store_credits(caller.account, {one: amount for one, amount in refunds.items() if one not in deferred})
 
-        with Transaction(self._store, self._configured, caller) as account:
+        with Account(self._store, self._configured, caller) as account:
             account.is_urgent = bool(deferred) and self._store.sync is not None
             for balance in deferred:
-                self._store.refund_locked(account.name, balance.window, refunds[balance])
+                account.refund(balance.window, refunds[balance])
 
     def _store_credits(self, account: str, refunds: Mapping[_Balance, int]) -> None:
         now = self._store.clock()
@@ -260,12 +261,16 @@ class Billing:
         if not rows:
             return
 
-        if self._shared is None:
-            self._store.writer.write_credits(rows)
+        writer = self._store.writer
+        if self._shared is not None:
+            self._shared.add_credits(account, [(row.period, row.ends - now, row.used) for row in rows])
+        if writer is None:
             return
-        self._shared.add_credits(account, [(row.period, row.ends - now, row.used) for row in rows])
-        for row in rows:
-            self._store.writer.add_quota_use(*row)
+        if self._shared is None:
+            writer.write_credits(rows)
+        else:
+            for row in rows:
+                writer.add_quota_use(*row)
 
 
 def _used(counter: Counter | None, total: int | None) -> int:

@@ -36,12 +36,14 @@ class ConfiguredQuotas:
         self.units: set[str] = set()  # of all quotas so far
         self.reported = ReportedUnits()
         self.calendar = DEFAULT_CALENDAR
+        self.version = 0  # grows when the quotas are replaced
         self._longest_window_s = 0
 
     def replace(
         self, tiers: Mapping[str, Tier], customers: Mapping[str, CustomerEntry], routes: Iterable[RouteQuota]
     ) -> None:
         """Replace all quotas. Quotas from a view's decorator are parsed again on its next request."""
+        self.version += 1
         self._tiers = tiers
         self._by_tier = {name: self._parse(tier.quota, name, is_own=False) for name, tier in tiers.items()}
         self._by_plan = lru_cache(_MAX_PLANS)(self._parse)

@@ -51,7 +51,7 @@ class UnsavedPlans:
         self._lock = threading.Lock()
 
     def add(self, account: str, plan: Plan) -> None:
-        """Add a plan, unless there are too many. The app states it again within a minute of the customer's traffic."""
+        """Add a plan, unless there are too many. The app states it again after five minutes of its traffic."""
         with self._lock:
             if len(self._plans) < _MAX_UNSAVED or account in self._plans:
                 self._plans[account] = plan

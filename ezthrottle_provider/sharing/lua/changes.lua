@@ -7,6 +7,7 @@ ARGV    ttl_ms known, then for each change its name and its value; an empty valu
 Returns the names and values of all changes. A new one is skipped if there are 1000 of its kind (pauses, limits or
         control messages), unless it is the switch or a deletion of a customer's data, which must always get through.
         0 if the hash is still as known: in all releases a write raises the revision, and a deletion leaves fewer fields.
+Wakes   the sleeping processes (sharing/sleep.py), unless a control message has only expired, or reports a flood
 
 Each revision is higher than the previous one, and at least the time in ms, so that a process can tell which changes were
 made after it started. Older releases of this library add 1 to the latest revision.
@@ -50,6 +51,7 @@ local function store_sum(customer, sum)
   if store('limits/' .. customer, sum) then store('lasting/' .. customer, sum == '{}' and '' or sum) end
 end
 
+local is_news = false
 for i = 3, #ARGV, 2 do
   local kind, customer = ARGV[i]:match('^([^/]*)/(.*)')
   local value = ARGV[i + 1]
@@ -60,7 +62,10 @@ for i = 3, #ARGV, 2 do
   else
     store(ARGV[i], value)
   end
+  is_news = is_news or kind ~= 'notice' or (value ~= '' and not customer:find('^flood/'))
 end
+-- The user may lack the permission. Sleeping processes then find the change in their next poll.
+if is_news then redis.pcall('PUBLISH', (key:gsub('changes$', 'wake:all')), 'look') end
 
 if redis.call('PTTL', key) < ttl / 2 then redis.call('PEXPIRE', key, ttl) end
 

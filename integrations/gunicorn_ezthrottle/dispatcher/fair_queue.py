@@ -185,9 +185,11 @@ class FairQueue:
         provider.controls.poll(now)
         if gate.ticker_stopped:
             gate.ticker(self._loop)
+        if provider.sync_thread is not None:
+            provider.sync_thread.ensure_awake()
 
         caller = provider.directory.caller_on_route(caller, policy.route)
-        if provider.rollout is not None and not provider.rollout.is_enforced(caller, policy):
+        if not provider.is_enforced(caller, policy):
             policy = unenforced(policy)
         ticket = request.ticket = provider.submit(now, caller, policy, request.scope)
         request.is_enforced = provider.enforce and policy.pool != UNENFORCED_POOL

@@ -125,11 +125,11 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.scheduler.finish(self.now, data.draw(st.sampled_from(self.of(State.GRANTED))), cost)
         self.dispatch()
 
-    @precondition(lambda self: any(ticket.on_fast_path and ticket.flow.skips_left for ticket in self.of(State.GRANTED)))
+    @precondition(lambda self: any(ticket.on_fast_path for ticket in self.of(State.GRANTED)))
     @rule(data=st.data())
-    def finish_unsampled(self, data):
-        unsampled = [ticket for ticket in self.of(State.GRANTED) if ticket.on_fast_path and ticket.flow.skips_left]
-        assert finish_fast(data.draw(st.sampled_from(unsampled)))
+    def finish_without_the_lock(self, data):
+        fast = [ticket for ticket in self.of(State.GRANTED) if ticket.on_fast_path]
+        assert finish_fast(self.now, data.draw(st.sampled_from(fast)))
 
     @precondition(lambda self: self.of(State.WAITING))
     @rule(data=st.data())

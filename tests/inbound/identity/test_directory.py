@@ -301,13 +301,14 @@ def test_customer_entry_may_name_an_ip_account():
 # The cache
 
 
-def test_caller_is_cached_for_a_minute():
+@pytest.mark.parametrize(("trust_keys", "seconds"), [(True, 300.0), (False, 60.0)])
+def test_caller_is_cached_for_a_minute_and_that_of_a_known_key_for_five(trust_keys, seconds):
     clock = FakeClock()
-    directory = make_directory(trust_keys=True, clock=clock)
+    directory = make_directory(trust_keys=trust_keys, clock=clock)
     caller = directory.lookup(KEY, ADDRESS)
-    clock.advance(59.9)
+    clock.advance(seconds - 0.5)
     assert caller is directory.lookup(KEY, ADDRESS)
-    clock.advance(0.1)
+    clock.advance(0.5)
     assert caller is not directory.lookup(KEY, ADDRESS)
 
 
@@ -344,15 +345,24 @@ def test_cache_of_forged_keys_is_bounded_and_evicts_no_customer():
 
     assert caller is directory.lookup(KEY, ADDRESS)
     assert len(directory._cache.by_address) <= MAX_UNVERIFIED
-    assert (b"forged %d" % (MAX_UNVERIFIED + 9), ADDRESS) in directory._cache.by_address, "the oldest go first"
+    newest = directory.keys.index_of(b"forged %d" % (MAX_UNVERIFIED + 9))
+    assert (newest, ADDRESS) in directory._cache.by_address, "the oldest go first"
+
+
+def with_key(key):
+    return {"headers": [(b"x-api-key", key)], "client": (ADDRESS, 1)}
+
+
+def keeps_raw(directory, key):
+    return repr(key) in repr(vars(directory._cache))
 
 
 def test_long_key_is_cached_only_by_its_hash():
     directory, long = make_directory(trust_keys=True), b"k" * 257
-    caller = directory.lookup(long, ADDRESS)
+    caller = directory.identify(with_key(long))
 
-    assert caller is directory.lookup(long, ADDRESS)
-    assert [(caller.key,)] == list(directory._cache.by_key)
+    assert caller is directory.identify(with_key(long))
+    assert not keeps_raw(directory, long)
 
 
 def test_hash_of_a_long_key_does_not_impersonate_its_owner():
@@ -365,12 +375,14 @@ def test_hash_of_a_long_key_does_not_impersonate_its_owner():
 def test_raw_keys_are_evicted_after_a_minute():
     clock = FakeClock()
     directory = make_directory(clock=clock, customers={"acme": CustomerEntry(key_hashes=(public_hash(KEY),))})
-    directory.lookup(KEY, ADDRESS)
-    directory.lookup(b"another", ADDRESS)
+    caller = directory.identify(with_key(KEY))
+    directory.identify(with_key(b"another"))
+    assert [True, True] == [keeps_raw(directory, key) for key in (KEY, b"another")]
+
     clock.advance(60)
     directory.lookup(None, ADDRESS)
-
-    assert ({}, [(None, ADDRESS)]) == (directory._cache.by_key, list(directory._cache.by_address))
+    assert [False, False] == [keeps_raw(directory, key) for key in (KEY, b"another")]
+    assert caller is directory.identify(with_key(KEY))
 
 
 def test_reprs_contain_no_raw_key_or_secret(caplog):

@@ -11,7 +11,6 @@ from ezthrottle_provider import Customer, WSGIFairQueue
 from ezthrottle_provider.instrumentation import LimiterFailed
 from tests.inbound.attack.services import Service
 from testsupport.inbound.asgi_calls import Exchange, Latch, hello, turns
-from testsupport.inbound.usage_rows import usage_of
 
 pytestmark = pytest.mark.unit
 
@@ -277,7 +276,7 @@ async def test_routes_without_a_quota_stay_on_the_fast_path():
 async def test_credit_refunds_a_customer_or_an_address():
     api = Service(model, trust_keys=True, routes=[LOGIN], tiers={"default": {"quota": "100 tokens/day"}})
     await request(api, 100)
-    (row,) = usage_of(api.provider.quotas)
+    (row,) = api.provider.snapshot().pools[0].customers
     api.provider.credit(row.customer, {"tokens": 30})
     assert (30, 0) == reported_quotas(await request(api, 0))["quota"][::2]
 

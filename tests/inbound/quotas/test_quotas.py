@@ -55,7 +55,7 @@ def make_quotas(quota, *, clock=None, usage_db="", tier="pro", **options):
 
 def charge_requests(quotas, sender, requests=1):
     """Charge requests. Return the wait of each, or None if it was admitted."""
-    return [quotas.charge(sender).wait_s or None for _ in range(requests)]
+    return [quotas.charge(quotas.find(sender)).wait_s or None for _ in range(requests)]
 
 
 def admitted(quotas, sender, requests):
@@ -69,10 +69,9 @@ def test_quotas_are_inactive_if_none_is_configured():
     quotas = make_quotas(None)
 
     assert not quotas.active
-    assert quotas.check(caller()) is None
+    assert quotas.check(quotas.find(caller())) is None
     assert [None] * 5 == charge_requests(quotas, caller(), 5)
     assert () == quotas.policies(caller())
-    assert [] == usage_of(quotas)
     quotas.close()
 
 
@@ -93,35 +92,35 @@ def test_requests_above_the_quota_are_rejected_until_the_period_ends():
     quotas = make_quotas("3/day", clock=clock)
 
     assert [None, None, None, DAY_S / 2, DAY_S / 2] == charge_requests(quotas, caller(), 5)
-    assert DAY_S / 2 == quotas.check(caller()).wait_s
+    assert DAY_S / 2 == quotas.check(quotas.find(caller())).wait_s
 
     clock.advance(DAY_S / 2 - 1.0)
-    assert 1.0 == quotas.check(caller()).wait_s
+    assert 1.0 == quotas.check(quotas.find(caller())).wait_s
 
     clock.advance(1.0)
-    assert quotas.check(caller()) is None
+    assert quotas.check(quotas.find(caller())) is None
     assert 3 == admitted(quotas, caller(), 5)
 
 
 def test_check_does_not_use_the_quota():
     quotas = make_quotas("1/day")
 
-    assert [None] * 5 == [quotas.check(caller()) for _ in range(5)]
+    assert [None] * 5 == [quotas.check(quotas.find(caller())) for _ in range(5)]
     assert [None] == charge_requests(quotas, caller())
 
 
-def test_allowed_overage_is_counted_and_never_rejected():
-    quotas = make_quotas("3/month", overage="allow", overage_price=0.5)
+def test_allowed_overage_is_counted_and_never_rejected(tmp_path):
+    quotas = make_quotas("3/month", overage="allow", overage_price=0.5, usage_db=tmp_path / "usage.db")
 
     assert [None] * 5 == charge_requests(quotas, caller(), 5)
-    assert quotas.check(caller()) is None
+    assert quotas.check(quotas.find(caller())) is None
     assert [
         UsageRow(month="2025-03", customer="id:acme", tier="pro", requests=5, over_quota=2, amount=1.0)
     ] == usage_of(quotas)
 
 
-def test_rejected_request_is_neither_counted_nor_billed():
-    quotas = make_quotas("3/month", overage_price=0.5)
+def test_rejected_request_is_neither_counted_nor_billed(tmp_path):
+    quotas = make_quotas("3/month", overage_price=0.5, usage_db=tmp_path / "usage.db")
     charge_requests(quotas, caller(), 10)
 
     assert [(3, 0, 0.0)] == [(row.requests, row.over_quota, row.amount) for row in usage_of(quotas)]
@@ -137,16 +136,16 @@ def test_customers_have_a_quota_each_and_keys_of_one_customer_share_it():
     assert 3 == admitted(quotas, caller("id:other"), 5)
 
 
-def test_on_a_shared_queue_each_customer_still_has_a_quota_of_its_own():
-    quotas = make_quotas("3/day", shared_queue=True)
+def test_on_a_shared_queue_each_customer_still_has_a_quota_of_its_own(tmp_path):
+    quotas = make_quotas("3/day", shared_queue=True, usage_db=tmp_path / "usage.db")
 
     assert 3 == admitted(quotas, on_a_shared_queue("id:a"), 5)
     assert 3 == admitted(quotas, on_a_shared_queue("id:b"), 5)
     assert {"id:a", "id:b"} == {row.customer for row in usage_of(quotas)}
 
 
-def test_unverified_callers_are_counted_by_address_and_reported_in_one_row():
-    quotas = make_quotas("3/day", tier="unverified")
+def test_unverified_callers_are_counted_by_address_and_reported_in_one_row(tmp_path):
+    quotas = make_quotas("3/day", tier="unverified", usage_db=tmp_path / "usage.db")
 
     assert 3 == admitted(quotas, visitor("192.0.2.1"), 5)
     assert 3 == admitted(quotas, visitor("192.0.2.2"), 5)
@@ -154,8 +153,8 @@ def test_unverified_callers_are_counted_by_address_and_reported_in_one_row():
 
 
 @pytest.mark.parametrize("overage", ["reject", "allow"])
-def test_threads_together_get_exactly_the_quota(overage):
-    quotas = make_quotas("1000/month", overage=overage)
+def test_threads_together_get_exactly_the_quota(overage, tmp_path):
+    quotas = make_quotas("1000/month", overage=overage, usage_db=tmp_path / "usage.db")
     together = threading.Barrier(8)
     got = []
 
@@ -339,9 +338,11 @@ def test_a_reset_is_always_ahead_and_at_most_a_period_away(now, steps, amount, m
     quotas = make_quotas(f"{amount} per {multiples} {unit}", clock=lambda: max(0.0, now))
     for step in [0.0, *steps]:
         now += step
-        before = quotas.check(caller())
+        before = quotas.check(quotas.find(caller()))
         results = charge_requests(quotas, caller(), 2)
-        results += [shortage.wait_s for shortage in (before, quotas.check(caller())) if shortage is not None]
+        results += [
+            shortage.wait_s for shortage in (before, quotas.check(quotas.find(caller()))) if shortage is not None
+        ]
         [policy] = quotas.policies(caller())
 
         assert all(0.0 < left_s <= policy.window_s for left_s in results if left_s is not None)
@@ -371,15 +372,15 @@ def test_each_period_admits_all_requests_up_to_the_quota(requests, amount, unit)
 # Bounds
 
 
-def count(table, quota, account, requests=1):
+def count(table, quota, account, requests=1, now=NOON):
     """Count requests of an account; return how many it has made."""
-    found = table.find_or_create(quota.window().key(account), quota.window())
+    found = table.find_or_create(now, quota.window().key(account), quota.window())
     found.used += requests
     return found.used
 
 
 def test_full_counter_table_evicts_the_least_used():
-    table, quota = CounterTable(lambda: NOON, max_size=1000), Quota("1000/month", lambda: NOON)
+    table, quota = CounterTable(max_size=1000), Quota("1000/month", lambda: NOON)
     count(table, quota, "id:heavy", 500)
     for number in range(4_000):
         count(table, quota, f"id:{number}")
@@ -388,17 +389,16 @@ def test_full_counter_table_evicts_the_least_used():
     assert 501 == count(table, quota, "id:heavy")
 
 
-def test_each_request_removes_one_expired_counter():
+def test_new_counters_displace_the_expired_ones():
     clock = FakeClock(NOON)
-    table, quota = CounterTable(clock, max_size=1000), Quota("1000/month", clock)
+    table, quota = CounterTable(max_size=1000), Quota("1000/month", clock)
     for number in range(1000):
         count(table, quota, f"id:{number}")
     clock.advance(31 * DAY_S)
-    for _ in range(1000):
-        count(table, quota, "id:0")
-        table.expire_one()
+    for number in range(400):
+        count(table, quota, f"id:{number}", now=clock())
 
-    assert 1 == len(table._counters)
+    assert 400 == len(table._counters)
 
 
 @pytest.mark.extended
@@ -411,12 +411,12 @@ def test_many_one_time_addresses_use_bounded_memory_and_evict_no_customer():
     gc.collect()
     before = len(gc.get_objects())
     for number in range(100_000):
-        quotas.charge(visitor(number))
+        quotas.charge(quotas.find(visitor(number)))
 
     gc.collect()
     assert len(gc.get_objects()) - before < 11_000
-    assert quotas.check(caller()) is not None
-    assert quotas.check(visitor("192.0.2.1")) is not None
+    assert quotas.check(quotas.find(caller())) is not None
+    assert quotas.check(quotas.find(visitor("192.0.2.1"))) is not None
 
 
 # The file: restarts, processes, forks
@@ -494,7 +494,7 @@ SERVE = """
     quotas = Quotas({"pro": Tier(quota="100/year")}, usage_db=path)
 
     def serve(requests):
-        return sum(not quotas.charge(acme).wait_s for _ in range(requests))
+        return sum(not quotas.charge(quotas.find(acme)).wait_s for _ in range(requests))
 """
 
 

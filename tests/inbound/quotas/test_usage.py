@@ -48,37 +48,32 @@ def run(script, *args):
 # In memory
 
 
-def test_writer_without_a_file_keeps_the_current_month():
-    clock = FakeClock(APRIL_1 - 1.0)
-    writer = count_requests(UsageWriter(clock=clock), requests=3)
-    count_requests(writer, "id:b", over_quota=True)
-
-    assert [row(requests=3), row("id:b", over_quota=1, amount=0.5)] == unwritten_rows(writer, {"pro": 0.5})
-
-    clock.advance(1.0)
-    count_requests(writer)
-
-    assert [row(month="2025-04")] == unwritten_rows(writer)
+@pytest.fixture
+def buffering(tmp_path):
+    """A writer that does not flush by itself during a test."""
+    writer = UsageWriter(str(tmp_path / "usage.db"), clock=FakeClock(MARCH_9), interval_s=3600.0)
+    yield writer
+    writer.close()
 
 
-def test_a_customer_that_changes_its_tier_has_a_row_for_each_price():
-    writer = count_requests(UsageWriter(clock=FakeClock(MARCH_9)))
+def test_a_customer_that_changes_its_tier_has_a_row_for_each_price(buffering):
+    writer = count_requests(buffering)
     writer.count_request("id:a", "free", over_quota=True)
 
     assert [row(tier="free", over_quota=1), row()] == unwritten_rows(writer)
 
 
-def test_customers_beyond_the_row_limit_share_an_overflow_row(monkeypatch):
+def test_customers_beyond_the_row_limit_share_an_overflow_row(monkeypatch, buffering):
     monkeypatch.setattr(usage_db, "_MAX_ROWS", 3)
-    writer = UsageWriter(clock=FakeClock(MARCH_9))
+    writer = buffering
     for number in range(10):
         count_requests(writer, f"id:{number}", requests=2, over_quota=True)
 
     assert [row("*", 14, over_quota=14), *(row(f"id:{n}", 2, over_quota=2) for n in range(3))] == unwritten_rows(writer)
 
 
-def test_amount_uses_decimal_arithmetic():
-    writer = count_requests(UsageWriter(clock=FakeClock(MARCH_9)), requests=3, over_quota=True)
+def test_amount_uses_decimal_arithmetic(buffering):
+    writer = count_requests(buffering, requests=3, over_quota=True)
 
     assert [0.3] == [counted.amount for counted in unwritten_rows(writer, {"pro": 0.1})]
     assert 0.3 != 3 * 0.1  # what binary fractions would make of it

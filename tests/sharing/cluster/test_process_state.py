@@ -17,7 +17,7 @@ PLAIN = Limits()
 class Cluster:
     """A store and processes on a manual clock. A sync takes no time."""
 
-    def __init__(self, processes=2, *, slots=4, totals=None, **options):
+    def __init__(self, processes=2, *, slots=4, totals=None, is_contended=True, **options):
         self.now = 1_000.0
         self.store = Store()
         self.schedulers = [Scheduler(slots=slots, **options) for _ in range(processes)]
@@ -25,6 +25,10 @@ class Cluster:
             ProcessState(scheduler, process=f"p{number}", totals=totals)
             for number, scheduler in enumerate(self.schedulers)
         ]
+        if is_contended:
+            # Most tests are about what processes share after requests have waited, without making any wait.
+            for state in self.states:
+                state._contention.is_calm = lambda now: False
 
     def send(self, sync):
         at = round(self.now * 1e6)
@@ -88,6 +92,53 @@ def test_uncharged_customers_are_sent_once_a_second_unless_requests_wait():
 
     cluster.submit(0, "waiting")
     assert {"c/acme", "c/waiting"} == accounts_sent(cluster, after_s=0.1)
+
+
+def serve(cluster, costs_s):
+    for customer, cost_s in costs_s.items():
+        ticket = cluster.submit(0, customer)
+        cluster.now += cost_s
+        cluster.finish(0, ticket)
+
+
+@pytest.mark.parametrize(("is_contended", "expected"), [(False, 10), (True, 31)])
+def test_calm_process_reports_only_its_heaviest_customers(is_contended, expected):
+    cluster = Cluster(1, is_contended=is_contended)
+    serve(cluster, {**{f"light-{number}": 0.01 for number in range(30)}, "heavy": 0.1})
+
+    sent = accounts_sent(cluster, after_s=0.1)
+    assert expected == len(sent)
+    assert "c/heavy" in sent
+
+
+def test_charges_that_a_calm_process_has_not_reported_are_no_debt_later():
+    cluster = Cluster(1, is_contended=False)
+    serve(cluster, {**{f"heavy-{number}": 0.05 for number in range(10)}, "light": 0.01})
+    assert "c/light" not in accounts_sent(cluster, after_s=0.1)
+
+    flow = cluster.schedulers[0].pools["default"].root.children["light"]
+    assert flow.synced_service == flow.virtual_service
+
+
+@pytest.mark.parametrize(("waiting", "waited_s", "is_shared"), [(1, 0.01, False), (1, 0.2, True), (5, 0.01, True)])
+def test_only_a_lasting_queue_is_shared_between_heartbeats(waiting, waited_s, is_shared):
+    cluster = Cluster(1, slots=1, is_contended=False)
+    cluster.submit(0)
+    cluster.sync()
+    for _ in range(waiting):
+        cluster.submit(0, "waiting")
+
+    assert is_shared == (accounts_sent(cluster, after_s=waited_s) is not None)
+
+
+def test_calm_process_reports_each_charge_of_a_customer_that_waits_elsewhere():
+    cluster = Cluster(2, slots=1, is_contended=False)
+    for _ in range(6):
+        cluster.submit(1)
+    cluster.sync(1, 0)
+
+    serve(cluster, {"acme": 0.1})
+    assert {"c/acme"} == accounts_sent(cluster, after_s=0.1)
 
 
 def test_slow_replies_do_not_delay_the_heartbeat_of_an_idle_process():

@@ -1,6 +1,6 @@
-"""The subscription to a process's wake-up channel, on which ``lua/lease.lua`` announces changed leases.
+"""The subscription that wakes a sync thread: for changed leases, and while it sleeps for operators and dashboards.
 
-Sharing works without it: the process then learns of a change in its next periodic sync.
+Sharing works without it. The process then never sleeps, and learns of a change in its next periodic sync.
 """
 
 from __future__ import annotations
@@ -12,12 +12,14 @@ from typing import Final
 from .connection.errors import RedisUnavailableError
 from .connection.server_connection import Listener
 
+LEASE_CHANGED: Final = b"lease"  # the message of ``lua/lease.lua``
+
 _RETRY_AFTER_DENIAL_S: Final = 60.0
 
 _log = logging.getLogger("ezthrottle_provider")
 
 
-class LeaseSubscription:
+class WakeSubscription:
     """Keeps a listener in the sync thread's selector, and decides when to subscribe again. Not thread-safe."""
 
     def __init__(self) -> None:
@@ -30,6 +32,10 @@ class LeaseSubscription:
         """Start without a listener in a new thread. One that was inherited in a fork stays open in the parent."""
         self._selector = selector
         self._listener = None
+
+    @property
+    def is_listening(self) -> bool:
+        return self._listener is not None
 
     def is_due(self, now: float) -> bool:
         """Return whether to try to subscribe."""
@@ -48,15 +54,23 @@ class LeaseSubscription:
             self.hint = f"connected to Redis, but slots move between processes more slowly: {advice}"
             _log.warning("%s", self.hint)
 
-    def drain(self) -> bool:
-        """Read all messages; return whether to sync now, because there was one or the connection was lost."""
+    def drain(self) -> list[bytes]:
+        """Return all messages. A lost connection counts as a changed lease, because one may have been missed."""
         if self._listener is None:
-            return False
+            return []
         try:
-            return bool(self._listener.messages())
+            return self._listener.messages()
         except RedisUnavailableError:
             self.close()
-            return True
+            return [LEASE_CHANGED]
+
+    def keep_alive(self) -> None:
+        """Send something, so that the connection stays open, or turns out to be lost."""
+        try:
+            if self._listener is not None:
+                self._listener.request_reply()
+        except RedisUnavailableError:
+            self.close()
 
     def close(self) -> None:
         """Close the listener, if there is one."""

@@ -1,0 +1,47 @@
+"""Sends a ``Refusal`` to the client of an ASGI app."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.refusals import RENDER_REFUSAL, Refusal
+from ezthrottle_provider.inbound.scope import Message, Receive, Scope, Send
+
+from .starlette_support import call_exception_handler, find_app
+
+
+async def reject(provider: Provider, inner: Any, scope: Scope, receive: Receive, send: Send, refusal: Refusal) -> None:
+    """Send a refusal, rendered by the app's exception handler if it has one. ``inner`` is what the queue wraps."""
+    app = find_app(inner) or find_app(scope.get("app"))
+    response = None
+    try:
+        # The reason is empty if the client has disconnected.
+        if app is not None and refusal.reason:
+            response = await call_exception_handler(app, scope, refusal)
+    except Exception as error:  # raised by the user's handler; fall back to the default response
+        provider.reporter.report_failure("refusal", error)
+
+    if response is None:
+        await send_refusal(scope, send, refusal)
+    else:
+        await response(scope, receive, send)
+
+
+async def send_refusal(scope: Scope, send: Send, refusal: Refusal) -> None:
+    if RENDER_REFUSAL in scope:
+        refusal = scope[RENDER_REFUSAL](scope, refusal)
+    await send({"type": "http.response.start", "status": refusal.status, "headers": refusal.headers})
+    await send({"type": "http.response.body", "body": refusal.content(scope.get("method", "GET"))})
+
+
+def denial_sender(scope: Scope, send: Send) -> Send:
+    """Return a ``send`` that denies a WebSocket handshake with an HTTP response, or else by closing the socket."""
+
+    async def deny(message: Message) -> None:
+        if "websocket.http.response" in scope.get("extensions", {}):
+            await send({**message, "type": "websocket." + message["type"]})
+        elif message["type"] == "http.response.start":
+            await send({"type": "websocket.close", "code": 1013, "reason": "try again later"})
+
+    return deny
