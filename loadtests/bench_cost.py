@@ -8,7 +8,7 @@ All use hiredis, and Django's peers use django-redis. The first run installs the
 quota of 1,200 a minute, the largest customer sends an eighth of all requests. With 60 a minute, the largest ones are
 cut to two thirds of their quota. No request is rejected.
 
-A framework's nine servers get their requests together, so that the machine's speed cancels out. The measurement begins
+A framework's five servers get their requests together, so that the machine's speed cancels out. The measurement begins
 after a minute, when the first windows have ended. CPU time is that of the whole server, with our background threads,
 minus that of the app without a limiter. A figure is the median of five periods. Redis's commands include those inside
 scripts. The peers ask Redis before each request; we count afterwards, so several workers can exceed a quota briefly.
@@ -21,12 +21,13 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import product
 from statistics import median
 from typing import Final
 
 from loadtests.harness.cores import awake
 from loadtests.harness.limiters import packages
-from loadtests.harness.limiters.cost import Cost, Traffic, Trial, measure_costs
+from loadtests.harness.limiters.cost import Cost, Traffic, measure_costs
 from loadtests.harness.limiters.setups import FRAMEWORKS, Framework, Setup, Store, setups_of
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
@@ -64,38 +65,34 @@ def measure(plan: Plan) -> Report:
 
     columns = ("App", "Quota a minute", "Limiter", "Added µs", "Redis commands", "Redis's µs")
     report = Report("One request", *columns)
-    for framework in FRAMEWORKS:
-        if not plan.only or framework.name in plan.only:
-            print(f"==> {framework.name}", flush=True)
-            _compare(report, framework, plan)
+    frameworks = [framework for framework in FRAMEWORKS if not plan.only or framework.name in plan.only]
+    for framework, quota in product(frameworks, plan.quotas):
+        print(f"==> {framework.name}, {quota}/minute", flush=True)
+        _compare(report, framework, Traffic(customers=plan.customers, per_s=plan.per_s, quota_per_minute=quota), plan)
     return report
 
 
-def _compare(report: Report, framework: Framework, plan: Plan) -> None:
-    traffics = [Traffic(customers=plan.customers, per_s=plan.per_s, quota_per_minute=quota) for quota in plan.quotas]
-    unlimited, *limited = setups_of(framework)
-    trials = [(setup, traffic) for traffic in traffics for setup in limited]
+def _compare(report: Report, framework: Framework, traffic: Traffic, plan: Plan) -> None:
+    setups = setups_of(framework)
     with awake():
-        costs = measure_costs(
-            [(unlimited, traffics[0]), *trials], settle_s=plan.settle_s, periods=plan.periods, period_s=plan.period_s
-        )
+        costs = measure_costs(setups, traffic, settle_s=plan.settle_s, periods=plan.periods, period_s=plan.period_s)
 
-    bare = costs.pop((unlimited, traffics[0]))
+    unlimited = setups[0]
+    bare = costs.pop(unlimited)
     if bare.per_s < _MIN_OF_RATE * plan.per_s:
         report.invalid = f"{framework.name} got {bare.per_s:.0f} requests a second instead of {plan.per_s:.0f}"
 
-    added_us = {trial: _added_us(cost, bare) for trial, cost in costs.items()}
-    for (setup, traffic), cost in costs.items():
+    added_us = {setup: _added_us(cost, bare) for setup, cost in costs.items()}
+    for setup, cost in costs.items():
         commands = round(median(usage.redis_commands for usage in cost.periods), 1)
         redis_us = round(median(usage.redis_us for usage in cost.periods))
-        added = round(median(added_us[setup, traffic]))
+        added = round(median(added_us[setup]))
         report.row(framework.name, traffic.quota_per_minute, str(setup), added, commands, redis_us)
 
-    for traffic in traffics:
-        _check_ratios(report, framework, traffic, added_us)
+    _check_ratios(report, framework, traffic, added_us)
     report.exactly(
-        f"{framework.name}: limiters that do not count, or not in their store",
-        sum(not _counts_in_its_store(setup, cost) for (setup, _), cost in costs.items()),
+        f"{framework.name}, {traffic.quota_per_minute}/minute: limiters that do not count, or not in their store",
+        sum(not _counts_in_its_store(setup, cost) for setup, cost in costs.items()),
         0,
         control=int(not _counts_in_its_store(unlimited, bare)),
     )
@@ -106,14 +103,14 @@ def _added_us(cost: Cost, bare: Cost) -> list[float]:
 
 
 def _check_ratios(
-    report: Report, framework: Framework, traffic: Traffic, added_us: Mapping[Trial, list[float]]
+    report: Report, framework: Framework, traffic: Traffic, added_us: Mapping[Setup, list[float]]
 ) -> None:
     for store, goal in _GOALS.items():
         if store == "memory" and framework.name not in _COMPARED_IN_MEMORY:
             continue
 
-        ours_us = added_us[Setup(framework, "ours", store), traffic]
-        peer_us = added_us[Setup(framework, "peer", store), traffic]
+        ours_us = added_us[Setup(framework, "ours", store)]
+        peer_us = added_us[Setup(framework, "peer", store)]
         pairs = zip(ours_us, peer_us, strict=True)
         ratio = median(ours / peer if peer > 0 else math.inf for ours, peer in pairs)
         name = f"{framework.name}, {traffic.quota_per_minute}/minute, {store}: added CPU ÷ that of {framework.peer}"

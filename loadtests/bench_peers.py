@@ -1,6 +1,6 @@
 """A flood beside quiet customers, behind ours and behind each framework's usual limiter.
 
-The apps and their servers are those of ``bench_cost``. The first run installs matplotlib in ``build/``.
+The apps and their servers are those of ``bench_cost``.
 
 The handler takes 50 ms and four can work at once, which makes 80 requests a second. The peers allow each
 customer 20 a second, a quarter of that. A higher rate gives a lone customer more, and protects the others less. Ours
@@ -8,8 +8,7 @@ has the automatic limit, and a daily quota that is not reached. Four quiet custo
 period, another floods over 48 connections, and retries 0.1 s after a 429. At the end it is alone, on 8 connections; its
 use of the service is its rate ÷ that without a limiter.
 
-The controls are the app without a limiter and, for the lone customer, the peer. The table is also written to
-``build/peers.md``, and the plot to ``build/peers.png``.
+The controls are the app without a limiter and, for the lone customer, the peer.
 
     python -m loadtests.bench_peers [--quick] [--only Flask] [--peer-per-s 40]
 """
@@ -24,7 +23,6 @@ from loadtests.harness.flood_clients import FloodPlan
 from loadtests.harness.limiters import packages
 from loadtests.harness.limiters.flood import Service, measure_floods
 from loadtests.harness.limiters.setups import FRAMEWORKS, Framework, Setup, setups_of
-from loadtests.harness.limiters.table import COLUMNS, Row, write_table_and_plot
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 
@@ -32,6 +30,25 @@ __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _MAX_QUIET_MS: Final = 250  # five times the handler's time
 _MIN_LONE_PERCENT: Final = 85
+_COLUMNS: Final = ("App", "Limiter", "Quiet median in a flood", "Quiet p95", "Lone customer's use")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """A setup's measurements. The last is relative to the app without a limiter."""
+
+    setup: Setup
+    service: Service
+    lone_percent: float
+
+    def cells(self) -> list[str]:
+        return [
+            self.setup.framework.name,
+            str(self.setup),
+            f"{self.service.median_ms:,.0f} ms",
+            f"{self.service.p95_ms:,.0f} ms",
+            f"{self.lone_percent:.0f} %",
+        ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,21 +68,16 @@ def measure(plan: Plan) -> Report:
     """Compare the setups of each framework."""
     # An installation that fails must do so before the measurements.
     packages.for_servers()
-    packages.for_plot()
 
-    report = Report("Beside each framework's usual limiter", *COLUMNS)
-    table: list[Row] = []
+    report = Report("Beside each framework's usual limiter", *_COLUMNS)
     for framework in FRAMEWORKS:
         if plan.only and framework.name not in plan.only:
             continue
         print(f"==> {framework.name}", flush=True)
         rows = _compare(framework, plan)
         _check_flood(report, framework, rows)
-        table.extend(rows.values())
-
-    for row in table:
-        report.row(*row.cells())
-    write_table_and_plot(table, peer_per_s=plan.peer_per_s)
+        for row in rows.values():
+            report.row(*row.cells())
     return report
 
 

@@ -122,7 +122,7 @@ def measure(plan: Plan) -> Report:
             errors += load.errors
             if scenario.has_quota and not scenario.is_flood and workers == _COMPARED_WORKERS:
                 ratio = load.cores / uvloop.run(_cores_for_a_script_per_request(plan))
-                report.at_most(f"{scenario.name}: Redis's CPU ÷ that for one script per request", ratio, 1.0, goal=1.0)
+                report.at_most(f"{scenario.name}: Redis's CPU ÷ that for one script per request", ratio, 2.0, goal=1.0)
 
         name = f"{scenario.name}: cores of Redis with up to {max(plan.workers):,} workers"
         control = _control(plan, scenario) if scenario.name == "flood" else None

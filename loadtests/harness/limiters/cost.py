@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -69,9 +69,6 @@ class Cost(NamedTuple):
     enforces_quota: bool
 
 
-Trial = tuple[Setup, Traffic]
-
-
 class Client:
     """Sends one request at a time, over one connection."""
 
@@ -109,62 +106,63 @@ class Client:
         return True
 
 
-def measure_costs(trials: Sequence[Trial], *, settle_s: float, periods: int, period_s: float) -> dict[Trial, Cost]:
-    """Send all trials their requests at the same time and rate, so that the machine's speed cancels out."""
-    [(customers, per_s)] = {(traffic.customers, traffic.per_s) for _, traffic in trials}
+def measure_costs(
+    setups: Sequence[Setup], traffic: Traffic, *, settle_s: float, periods: int, period_s: float
+) -> dict[Setup, Cost]:
+    """Send all setups the same requests at the same time, so that the machine's speed cancels out."""
+    per_s = traffic.per_s
     requests = round(period_s * per_s)
+    quota = f"{traffic.quota_per_minute}/minute"
     with ExitStack() as stack:
-        servers = {}
-        for setup, traffic in trials:
-            servers[setup, traffic] = stack.enter_context(serving(setup, quota=f"{traffic.quota_per_minute}/minute"))
-        clients = {trial: stack.enter_context(closing(Client(server))) for trial, server in servers.items()}
+        servers = {setup: stack.enter_context(serving(setup, quota=quota)) for setup in setups}
+        clients = {setup: stack.enter_context(closing(Client(server))) for setup, server in servers.items()}
 
         # The first request waits until the app is loaded. Then every customer calls once.
-        names = [f"customer-{rank}" for rank in range(customers)]
-        _send(dict.fromkeys(clients.values(), names[:1]), per_s)
-        _send(dict.fromkeys(clients.values(), names), per_s)
+        names = [f"customer-{rank}" for rank in range(traffic.customers)]
+        _send(clients.values(), names[:1], per_s)
+        _send(clients.values(), names, per_s)
 
-        senders = {client: traffic.senders() for (_, traffic), client in clients.items()}
-        _send({client: list(islice(each, round(settle_s * per_s))) for client, each in senders.items()}, per_s)
+        senders = traffic.senders()
+        _send(clients.values(), list(islice(senders, round(settle_s * per_s))), per_s)
 
-        usages: dict[Trial, list[Usage]] = {trial: [] for trial in trials}
+        usages: dict[Setup, list[Usage]] = {setup: [] for setup in setups}
         longest_s = 0.0
         for _ in range(periods):
-            batches = {client: list(islice(each, requests)) for client, each in senders.items()}
-            before = {trial: _usage(server) for trial, server in servers.items()}
-            longest_s = max(longest_s, _send(batches, per_s))
-            for trial, server in servers.items():
-                pairs = zip(before[trial], _usage(server), strict=True)
-                usages[trial].append(Usage(*((last - first) / requests for first, last in pairs)))
+            customers = list(islice(senders, requests))
+            before = {setup: _usage(server) for setup, server in servers.items()}
+            longest_s = max(longest_s, _send(clients.values(), customers, per_s))
+            for setup, server in servers.items():
+                pairs = zip(before[setup], _usage(server), strict=True)
+                usages[setup].append(Usage(*((last - first) / requests for first, last in pairs)))
 
         return {
-            (setup, traffic): Cost(
-                periods=usages[setup, traffic],
+            setup: Cost(
+                periods=usages[setup],
                 per_s=requests / longest_s,
                 enforces_quota=client.enforces_quota(traffic.quota_per_minute),
             )
-            for (setup, traffic), client in clients.items()
+            for setup, client in clients.items()
         }
 
 
-def _send(customers: Mapping[Client, Sequence[str]], per_s: float) -> float:
-    """Send a request for each customer of each client, and return the seconds that it took."""
+def _send(clients: Iterable[Client], customers: Sequence[str], per_s: float) -> float:
+    """Send each customer's request through every client, and return the seconds that it took."""
     random = Random(0)
-    order = list(customers)
+    order = list(clients)
     began_at = time.monotonic()
-    for number in range(len(customers[order[0]])):
+    for number, customer in enumerate(customers):
         due_at = began_at + number / per_s
         time.sleep(max(0.0, due_at - time.monotonic()))
 
         # The first server after a pause finds the coldest caches.
         random.shuffle(order)
         for client in order:
-            client.send(customers[client][number])
+            client.send(customer)
 
         for client in order:
             status = client.read_status()
             if status != HTTPStatus.OK:
-                raise RuntimeError(f"{customers[client][number]} got status {status}, but all must be served")
+                raise RuntimeError(f"{customer} got status {status}, but all must be served")
     return time.monotonic() - began_at
 
 

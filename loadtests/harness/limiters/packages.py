@@ -17,11 +17,6 @@ def for_servers() -> Path:
     return _install("limiter-packages", "--no-deps", "django-redis", "hiredis")
 
 
-def for_plot() -> Path:
-    """Return the folder with matplotlib."""
-    return _install("plot-packages", "matplotlib")
-
-
 def _install(name: str, *arguments: str) -> Path:
     folder = ROOT / "build" / name
     stamp = folder / "installed.json"
