@@ -4,7 +4,5 @@ Read ``app`` first, and then:
     The proxy: ``forwarding`` and ``paths`` check a request, ``proxy`` and ``websocket`` relay it, ``response_headers``
     and ``error_format`` shape the response, and ``server`` adapts uvicorn.
     The upstreams: ``upstreams``, ``detection`` (what they are), ``health`` and ``slots``.
-    Model servers: ``models`` (the open paths), ``model_call`` (what a request asks for), and ``token_meter``, which
-    charges it with the help of ``token_count``, ``stream_usage`` and ``choice_usage``. ``request_body`` replaces
-    a body. ``prompt_lists`` sends a long list of prompts in parts, and ``merging`` joins their answers.
+    Model servers: ``inference/``.
 """

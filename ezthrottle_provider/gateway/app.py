@@ -24,15 +24,16 @@ from ezthrottle_provider.keys.storage import KeyStorageError
 from ezthrottle_provider.metrics import MetricsApp
 from ezthrottle_provider.page.auth import PageRequest
 
-from . import forwarding, models, paths
+from . import forwarding, paths
 from .detection import Kind
 from .error_format import render_refusal
 from .forwarding import GatewayError, HeaderList
-from .model_call import BodyMemory, ModelCall
-from .prompt_lists import ListSplitter
+from .inference import models
+from .inference.model_call import BodyMemory, ModelCall
+from .inference.prompt_lists import ListSplitter
+from .inference.token_meter import TokenMeter
 from .proxy import ReverseProxy
 from .slots import UpstreamSlots
-from .token_meter import TokenMeter
 from .upstreams import Upstream
 
 _log = logging.getLogger(__name__)

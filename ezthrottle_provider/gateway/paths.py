@@ -15,9 +15,9 @@ from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.routes import PolicyTable, RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope
 
-from . import models
 from .detection import Kind
 from .forwarding import GatewayError, check_path
+from .inference import models
 
 _AMBIGUOUS: Final = re.compile(r"//|[\\;]|%(2[ef]|5c)", re.IGNORECASE)
 # These two bound the work for a request. A path with a whole URL in one segment has four readings.

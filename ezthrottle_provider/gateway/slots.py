@@ -17,11 +17,11 @@ from ezthrottle_provider.config.inbound import COMMON_POOL
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope
-from ezthrottle_provider.scheduling.servers import Server, Servers
+from ezthrottle_provider.scheduling.upstream_slots import Server, Servers
 
 from .detection import model_name
-from .model_call import ModelCall
-from .prompt_lists import can_split
+from .inference.model_call import ModelCall
+from .inference.prompt_lists import can_split
 from .upstreams import Upstream
 
 # A pool is never removed. Further models share the default pool.

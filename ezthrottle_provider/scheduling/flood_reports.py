@@ -18,11 +18,11 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Final
 
+from .adaptive.latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
+from .adaptive.window import Slowdown
 from .callers import Caller
 from .flows import Ticket
-from .latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
 from .pools import Pool
-from .window import Slowdown
 
 MAX_FLOODERS: Final = 8
 MAX_ROUTES: Final = 16

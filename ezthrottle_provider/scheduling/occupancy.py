@@ -14,16 +14,16 @@ from math import ceil, exp, inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from .bulkheads import Bulkhead
 from .callers import Caller
 from .flows import Ticket
-from .hidden_places import HiddenPlaces
-from .occupant_cap import OccupantCap
-from .occupants import Occupant, Span, account_of_owner, is_among, owners_of
+from .long_requests.bulkheads import Bulkhead
+from .long_requests.hidden_places import HiddenPlaces
+from .long_requests.occupant_cap import OccupantCap
+from .long_requests.occupants import Occupant, Span, account_of_owner, is_among, owners_of
+from .long_requests.reserve import PRESENCE_S, RECENT_S, find_reserve, would_block
+from .long_requests.stalled_routes import StalledRoutes
+from .long_requests.usual_traffic import MIN_LONG_S, UsualTraffic
 from .pools import Pool
-from .reserve import PRESENCE_S, RECENT_S, find_reserve, would_block
-from .stalled_routes import StalledRoutes
-from .usual_traffic import MIN_LONG_S, UsualTraffic
 
 _MIN_INTERVAL_S: Final = 0.1
 _HISTORY: Final = 256  # ended requests

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider.gateway.forwarding import GatewayError
-from ezthrottle_provider.gateway.model_call import BodyMemory, ModelCall
+from ezthrottle_provider.gateway.inference.model_call import BodyMemory, ModelCall
 
 PART = b"{" * 2**16
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ezthrottle_provider.gateway.forwarding import GatewayError
-from ezthrottle_provider.gateway.models import needs_slot, reject_admin_path
+from ezthrottle_provider.gateway.inference.models import needs_slot, reject_admin_path
 
 pytestmark = pytest.mark.unit
 

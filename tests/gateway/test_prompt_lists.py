@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider.gateway.forwarding import GatewayError
-from ezthrottle_provider.gateway.merging import DocumentMerger, StreamMerger
+from ezthrottle_provider.gateway.inference.merging import DocumentMerger, StreamMerger
 from testsupport.helpers import soon
 from testsupport.inbound.usage_rows import usage_of
 

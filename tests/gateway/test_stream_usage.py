@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.gateway.stream_usage import UsageRemover
+from ezthrottle_provider.gateway.inference.stream_usage import UsageRemover
 from ezthrottle_provider.token_usage import UsageReader
 
 pytestmark = pytest.mark.unit

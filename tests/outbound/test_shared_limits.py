@@ -213,7 +213,9 @@ def test_jobs_and_a_transport_with_one_key_are_warned_of(
     redis_url = store_config["store"] if "namespace" in store_config else None
     if redis_url:
         # The transport stands for one in another process.
-        monkeypatch.setattr("ezthrottle_provider.outbound.engine.transport_watch.has_transport", lambda name: False)
+        monkeypatch.setattr(
+            "ezthrottle_provider.outbound.engine.sending.transport_watch.has_transport", lambda name: False
+        )
     monkeypatch.setattr("ezthrottle_provider.outbound.pacer.round_trip.LEASE_S", 60.0)
     client = clients()
     with httpx.Client(transport=EZThrottleTransport(redis_url=redis_url)) as transport:

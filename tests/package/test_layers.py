@@ -57,7 +57,7 @@ LAYERS = """
     sharing.exchange
     sharing.connection
     monitor config logs
-    api_keys
+    request_keys
     customers
     instrumentation quota_notation private_files token_usage worker_totals app_identity
     loops scheduling headers process_hooks

@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from standardwebhooks import Webhook
 
-from ezthrottle_provider.api_keys import public_hash, strip_padding
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.config import examine
 from ezthrottle_provider.config.outbound import examine_outbound
@@ -26,6 +25,7 @@ from ezthrottle_provider.outbound.webhooks.signatures import (
     try_verify_with_secrets,
     verify_webhook_signature,
 )
+from ezthrottle_provider.request_keys import public_hash, strip_padding
 
 pytestmark = pytest.mark.unit
 

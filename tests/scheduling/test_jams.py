@@ -2,9 +2,9 @@
 
 import pytest
 
-from ezthrottle_provider.scheduling.jams import Jams
-from ezthrottle_provider.scheduling.occupants import Span
-from ezthrottle_provider.scheduling.usual_traffic import Lengths
+from ezthrottle_provider.scheduling.long_requests.jams import Jams
+from ezthrottle_provider.scheduling.long_requests.occupants import Span
+from ezthrottle_provider.scheduling.long_requests.usual_traffic import Lengths
 
 pytestmark = pytest.mark.unit
 

@@ -5,8 +5,8 @@ import pytest
 from ezthrottle_provider import Customer
 from ezthrottle_provider.config import load
 from ezthrottle_provider.monitor.sampler import wait_cause
-from ezthrottle_provider.scheduling.occupants import Span
-from ezthrottle_provider.scheduling.reserve import is_in_burst
+from ezthrottle_provider.scheduling.long_requests.occupants import Span
+from ezthrottle_provider.scheduling.long_requests.reserve import is_in_burst
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, constant, uniform
 
 SERVERS = {

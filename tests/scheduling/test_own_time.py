@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.scheduling.occupants import Span
-from ezthrottle_provider.scheduling.own_time import OwnTimes
+from ezthrottle_provider.scheduling.long_requests.occupants import Span
+from ezthrottle_provider.scheduling.long_requests.own_time import OwnTimes
 from testsupport.simulation.traffic import SentRequest, Service, Simulation
 
 pytestmark = pytest.mark.unit

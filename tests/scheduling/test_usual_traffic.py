@@ -2,8 +2,8 @@
 
 import pytest
 
-from ezthrottle_provider.scheduling.occupants import Span
-from ezthrottle_provider.scheduling.usual_traffic import UsualTraffic
+from ezthrottle_provider.scheduling.long_requests.occupants import Span
+from ezthrottle_provider.scheduling.long_requests.usual_traffic import UsualTraffic
 
 pytestmark = pytest.mark.unit
 

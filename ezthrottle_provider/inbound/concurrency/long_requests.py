@@ -17,8 +17,8 @@ from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_path
 from ezthrottle_provider.monitor.formatting import describe_occupations
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
+from ezthrottle_provider.scheduling.long_requests.reserve import PRESENCE_S, is_in_burst
 from ezthrottle_provider.scheduling.occupancy import Occupancy, Occupation
-from ezthrottle_provider.scheduling.reserve import PRESENCE_S, is_in_burst
 
 from .gate import Gate
 from .worker_reserve import WorkerReserve

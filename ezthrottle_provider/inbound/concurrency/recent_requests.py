@@ -11,9 +11,9 @@ from itertools import islice
 from typing import Final
 
 from ezthrottle_provider.scheduling import Pool
-from ezthrottle_provider.scheduling.occupants import Span, as_seen_at
-from ezthrottle_provider.scheduling.reserve import PRESENCE_S
-from ezthrottle_provider.scheduling.witnesses import UsualLatencies, Witnesses
+from ezthrottle_provider.scheduling.long_requests.occupants import Span, as_seen_at
+from ezthrottle_provider.scheduling.long_requests.reserve import PRESENCE_S
+from ezthrottle_provider.scheduling.long_requests.witnesses import UsualLatencies, Witnesses
 
 _MAX_RUNNING: Final = 256  # requests that are inspected per pool
 _HISTORY: Final = 256  # ended requests

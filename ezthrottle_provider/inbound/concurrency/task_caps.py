@@ -9,11 +9,11 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Final
 
-from ezthrottle_provider.scheduling.harmless_level import HarmlessLevel
-from ezthrottle_provider.scheduling.occupant_cap import OccupantCap
-from ezthrottle_provider.scheduling.occupants import Span
-from ezthrottle_provider.scheduling.reserve import PRESENCE_S, RECENT_S
-from ezthrottle_provider.scheduling.witnesses import Witnesses
+from ezthrottle_provider.scheduling.long_requests.harmless_level import HarmlessLevel
+from ezthrottle_provider.scheduling.long_requests.occupant_cap import OccupantCap
+from ezthrottle_provider.scheduling.long_requests.occupants import Span
+from ezthrottle_provider.scheduling.long_requests.reserve import PRESENCE_S, RECENT_S
+from ezthrottle_provider.scheduling.long_requests.witnesses import Witnesses
 
 MIN_SUSPECT_TASKS: Final = 2
 """No cap could reduce fewer running tasks."""
@@ -60,7 +60,7 @@ class MeasuredCap:
 
 
 class HiddenCap:
-    """A cap on tasks that may hold a database's connections, by the rule of ``scheduling/hidden_places.py``.
+    """A cap on tasks that may hold a database's connections, by the rule of ``long_requests/hidden_places.py``.
 
     Tasks are not suspect if their number is harmless, or if the witnesses were already slow when they came.
     """

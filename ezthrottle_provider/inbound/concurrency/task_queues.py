@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from ezthrottle_provider.loops import Signal
 from ezthrottle_provider.scheduling import Caller
-from ezthrottle_provider.scheduling.occupants import Span, owners_of
+from ezthrottle_provider.scheduling.long_requests.occupants import Span, owners_of
 
 from .task_caps import HiddenCap, MeasuredCap
 

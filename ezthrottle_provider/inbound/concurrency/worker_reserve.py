@@ -1,4 +1,4 @@
-"""Applies the reserve (``scheduling/reserve.py``) to the sync workers of one server, through their shared table.
+"""Applies the reserve (``long_requests/reserve.py``) to the sync workers of one server, through their shared table.
 
 A request cannot wait in such a worker. So an occupant's is rejected if it would take a worker that others need.
 """
@@ -12,9 +12,16 @@ from typing import Final
 
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, pack_names, unpack_names
 from ezthrottle_provider.scheduling import Caller
+from ezthrottle_provider.scheduling.long_requests.occupants import Span, owners_of
+from ezthrottle_provider.scheduling.long_requests.reserve import (
+    LONG_WAIT_S,
+    PRESENCE_S,
+    RECENT_S,
+    Reserve,
+    find_reserve,
+    would_block,
+)
 from ezthrottle_provider.scheduling.occupancy import Occupation, occupations_of
-from ezthrottle_provider.scheduling.occupants import Span, owners_of
-from ezthrottle_provider.scheduling.reserve import LONG_WAIT_S, PRESENCE_S, RECENT_S, Reserve, find_reserve, would_block
 
 _UPDATE_EVERY_S: Final = 0.25
 

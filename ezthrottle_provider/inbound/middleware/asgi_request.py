@@ -27,7 +27,7 @@ from ezthrottle_provider.scheduling import State, Ticket
 from .admission import Admission
 from .app_routes import AppRoutes
 from .asgi_refusals import reject
-from .steps import run_async
+from .sync_or_async import run_async
 
 _GRANTED: Final = State.GRANTED
 # ASGI extensions: a file in place of the body or of a chunk, and the trailers that may follow the body.

@@ -24,7 +24,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from ezthrottle_provider.private_files import own_state_file
-from ezthrottle_provider.scheduling.occupants import Span
+from ezthrottle_provider.scheduling.long_requests.occupants import Span
 
 _ROWS: Final = 256
 _RING: Final = 24

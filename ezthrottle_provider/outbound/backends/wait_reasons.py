@@ -11,8 +11,8 @@ from typing import Final
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.engine.engine import Engine
-from ezthrottle_provider.outbound.engine.saved_limits import read_pauses
-from ezthrottle_provider.outbound.engine.wait_notes import read_notes, tenant_note_name
+from ezthrottle_provider.outbound.engine.limits.saved_limits import read_pauses
+from ezthrottle_provider.outbound.engine.limits.wait_notes import read_notes, tenant_note_name
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus
 from ezthrottle_provider.outbound.jobs.states import JobRecord, JobState
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes, Wait, own_wait
@@ -104,7 +104,7 @@ class WaitReasons:
         return record.state is JobState.RUNNING
 
     def _apply_notes(self, records: Sequence[JobRecord], waits: dict[str, Wait]) -> None:
-        """Correct ``waits`` by what the workers have noted (``engine/wait_notes.py``)."""
+        """Correct ``waits`` by what the workers have noted (``engine/limits/wait_notes.py``)."""
         notes: Mapping[str, Wait] = {}
         with suppress(StoreError):
             notes = read_notes(self._reader)

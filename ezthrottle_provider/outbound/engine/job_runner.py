@@ -28,19 +28,19 @@ from ezthrottle_provider.outbound.stores.interface import Store
 from ezthrottle_provider.outbound.webhooks.endpoints import Receivers
 from ezthrottle_provider.outbound.webhooks.secrets import WebhookSecrets
 
-from .attempt import Attempt, AttemptRunner, Result, unsent_attempt
-from .budgets import BudgetExhaustedError, BudgetKeeper
-from .cooldowns import CooldownKeeper
 from .dispatcher import Dispatcher, EngineHooks, JobHandle
 from .events import Events
+from .key_scheduler import KeyScheduler
+from .limits.budgets import BudgetExhaustedError, BudgetKeeper
+from .limits.cooldowns import CooldownKeeper
+from .limits.redirects import RedirectKeeper
+from .limits.saved_limits import SavedLimits
+from .limits.totals import JobTurn, TotalExhaustedError, TotalKeeper
+from .limits.wait_notes import WaitNotes
 from .outages import OutageLog, UnsavedResults
-from .redirects import RedirectKeeper
-from .result_handler import ResultHandler
-from .saved_limits import SavedLimits
-from .scheduler import KeyScheduler
-from .sender import JobSender
-from .totals import JobTurn, TotalExhaustedError, TotalKeeper
-from .wait_notes import WaitNotes
+from .sending.attempt import Attempt, AttemptRunner, Result, unsent_attempt
+from .sending.result_handler import ResultHandler
+from .sending.sender import JobSender
 
 _log = logging.getLogger(__name__)
 

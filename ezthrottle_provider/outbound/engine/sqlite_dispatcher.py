@@ -28,10 +28,10 @@ from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.outbound.stores.rows import StoredQueue
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 
-from .attempt import backlog_headers
 from .dispatcher import Dispatcher, EngineHooks
+from .key_scheduler import Destination, JobQueue, KeyScheduler, QueueRegistry
 from .outages import STORE_RETRY_S, UndecryptableJobs
-from .scheduler import Destination, JobQueue, KeyScheduler, QueueRegistry
+from .sending.attempt import backlog_headers
 
 # No more jobs start while this many results are not durable, which bounds how many jobs a crash would repeat.
 _MAX_UNSAVED: Final = 100

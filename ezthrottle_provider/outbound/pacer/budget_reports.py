@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from ezthrottle_provider.outbound.pacer.messages import RemainingReport, RequestCost, SharedBudget
 from ezthrottle_provider.outbound.ratelimit.budgets import (
     NOT_SERVED,
     BudgetReservation,
@@ -14,7 +15,6 @@ from ezthrottle_provider.outbound.ratelimit.budgets import (
     Usage,
     unused_units,
 )
-from ezthrottle_provider.sharing.pacer_messages import RemainingReport, RequestCost, SharedBudget
 
 _MAX_BUCKET_REPORTS: Final = 50  # of remainders, and of refunds
 _MAX_WINDOW_REFUNDS: Final = 1_000

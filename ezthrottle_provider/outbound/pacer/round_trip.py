@@ -7,11 +7,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import RESERVE, Script, read_lua
-from ezthrottle_provider.sharing.exchange.messages import RateReservation, ReserveReply, ReserveRequest
-from ezthrottle_provider.sharing.pacer_messages import (
+from ezthrottle_provider.outbound.pacer.messages import (
     CooldownReply,
     CooldownUpdate,
     SlotReply,
@@ -23,6 +19,10 @@ from ezthrottle_provider.sharing.pacer_messages import (
     parse_verdicts,
     slots_call,
 )
+from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.connection.scripts import RESERVE, Script, read_lua
+from ezthrottle_provider.sharing.exchange.messages import RateReservation, ReserveReply, ReserveRequest
 
 from .key_state import KeyState
 from .resuming import ResumeCheck

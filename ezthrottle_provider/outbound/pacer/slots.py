@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from ezthrottle_provider.outbound.pacer.messages import SlotClaim, SlotReply
 from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateLimitInfo
-from ezthrottle_provider.sharing.pacer_messages import SlotClaim, SlotReply
 
 LEASE_S: Final = 5.0
 _RENEW_S: Final = 1.0

@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.api_keys import hash_key, public_hash
 from ezthrottle_provider.config import CustomerEntry, InboundConfig, Tier
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.inbound.identity.caller_cache import MAX_UNVERIFIED
 from ezthrottle_provider.inbound.identity.directory import Directory
+from ezthrottle_provider.request_keys import hash_key, public_hash
 from ezthrottle_provider.scheduling.callers import Limits
 from ezthrottle_provider.testing import FakeClock
 

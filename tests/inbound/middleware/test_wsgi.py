@@ -28,7 +28,7 @@ from ezthrottle_provider import Customer, nested_headers
 from ezthrottle_provider.inbound.scope import scope_of
 from ezthrottle_provider.inbound.servers.detection import HostServer, find_server
 from ezthrottle_provider.instrumentation import Finished
-from ezthrottle_provider.scheduling.adaptive_limit import LimitState
+from ezthrottle_provider.scheduling.adaptive.adaptive_limit import LimitState
 from tests.inbound.middleware.wsgi_harness import AppHarness, Response, environ, hello
 
 pytestmark = pytest.mark.unit

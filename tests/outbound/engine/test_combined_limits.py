@@ -16,8 +16,8 @@ from click.testing import CliRunner
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.httpx import EZThrottleTransport
-from ezthrottle_provider.outbound.engine import wait_notes
-from ezthrottle_provider.outbound.engine.redirects import POSTPONED, RedirectKeeper
+from ezthrottle_provider.outbound.engine.limits import wait_notes
+from ezthrottle_provider.outbound.engine.limits.redirects import POSTPONED, RedirectKeeper
 from ezthrottle_provider.outbound.ratelimit.pauses import total_marker
 from ezthrottle_provider.testing import RedisServer
 from tests.outbound.backends.deployments import deployed

@@ -19,7 +19,7 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound import adapters
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.outbound.engine.pause_log import PauseLog
+from ezthrottle_provider.outbound.engine.limits.pause_log import PauseLog
 from ezthrottle_provider.outbound.http.models import Request, Transport
 from tests.outbound.engine.pausing import (
     KEY,

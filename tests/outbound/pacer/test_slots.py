@@ -10,11 +10,11 @@ from contextlib import closing
 
 import pytest
 
+from ezthrottle_provider.outbound.pacer.messages import parse_slots, slots_call
 from ezthrottle_provider.outbound.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.pacer.round_trip import NAMES
 from ezthrottle_provider.outbound.pacer.slots import Slots
 from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
-from ezthrottle_provider.sharing.pacer_messages import parse_slots, slots_call
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 

@@ -18,19 +18,19 @@ from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.config.outbound import DestinationEntry, OutboundConfig
 from ezthrottle_provider.errors import ConfigError, OverBudgetError
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
-from ezthrottle_provider.outbound.ratelimit.budgets import BudgetAmount, BudgetReservation, Budgets, Remaining
-from ezthrottle_provider.outbound.ratelimit.headers import parse_rate_limit_headers
-from ezthrottle_provider.outbound.ratelimit.llm_tokens import Estimator, cost_of_usage
-from ezthrottle_provider.outbound.settings import Settings
-from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.pacer_messages import (
+from ezthrottle_provider.outbound.pacer.messages import (
     RemainingReport,
     RequestCost,
     SharedBudget,
     budget_call,
     parse_verdicts,
 )
+from ezthrottle_provider.outbound.ratelimit.budgets import BudgetAmount, BudgetReservation, Budgets, Remaining
+from ezthrottle_provider.outbound.ratelimit.headers import parse_rate_limit_headers
+from ezthrottle_provider.outbound.ratelimit.llm_tokens import Estimator, cost_of_usage
+from ezthrottle_provider.outbound.settings import Settings
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.testing import RedisServer
 from ezthrottle_provider.token_usage import UsageReader
 from testsupport.helpers import until

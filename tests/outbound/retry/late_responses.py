@@ -15,7 +15,7 @@ from unittest.mock import patch
 from aiohttp import web
 
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.outbound.engine.attempt import Attempt, AttemptRunner
+from ezthrottle_provider.outbound.engine.sending.attempt import Attempt, AttemptRunner
 
 _RPS: Final = 200  # well within what both sides can do: a call that waits for its process is not late
 _USUAL_S: Final = 0.01

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from ezthrottle_provider.config.outbound import OutboundConfig, load_outbound
 from ezthrottle_provider.errors import ConfigError
-from ezthrottle_provider.outbound.engine.result_handler import ResultHandler
+from ezthrottle_provider.outbound.engine.sending.result_handler import ResultHandler
 from ezthrottle_provider.outbound.http.models import Failure
 from ezthrottle_provider.outbound.jobs.deliveries import build_delivery
 from ezthrottle_provider.outbound.jobs.job import UNLIMITED_RETRIES, Job, RetryPolicy
@@ -94,7 +94,7 @@ def test_each_event_to_a_failing_receiver_gets_nine_calls_in_a_simulated_day(
         ages_ms[job.url, job.delivers] = decision.due
         return replace(decision, due=now_ms)
 
-    monkeypatch.setattr("ezthrottle_provider.outbound.engine.result_handler.decide_retry", without_waiting)
+    monkeypatch.setattr("ezthrottle_provider.outbound.engine.sending.result_handler.decide_retry", without_waiting)
     statuses = {"removed": 404, "locked": 401, "login": 302, "down": 500}
     destination.always = respond_by_path(**statuses)
     client = clients(webhook_secret=SECRET, webhook_schedule=SCHEDULE_S, webhook_rps=10_000)

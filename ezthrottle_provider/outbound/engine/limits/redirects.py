@@ -19,6 +19,8 @@ from typing import Final
 from msgspec import structs
 
 from ezthrottle_provider.errors import OverBudgetError, StoreError
+from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher, JobHandle
+from ezthrottle_provider.outbound.engine.key_scheduler import KeyScheduler
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
 from ezthrottle_provider.outbound.http.urls import origin_of
 from ezthrottle_provider.outbound.jobs.job import Job
@@ -30,8 +32,6 @@ from ezthrottle_provider.outbound.settings import Settings
 
 from .budgets import BudgetKeeper
 from .cooldowns import CooldownKeeper
-from .dispatcher import Dispatcher, JobHandle
-from .scheduler import KeyScheduler
 from .totals import JobTurn, TotalKeeper
 
 POSTPONED: Final = Failure("redirect_postponed", maybe_sent=False)

@@ -23,8 +23,8 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from .callers import Caller
-from .flood_evidence import UNVERIFIED
+from ezthrottle_provider.scheduling.callers import Caller
+from ezthrottle_provider.scheduling.shedding.flood_evidence import UNVERIFIED
 
 LONG_FACTOR: Final = 4.0
 """A long request takes this many times as long as a typical one."""

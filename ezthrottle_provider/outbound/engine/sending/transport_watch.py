@@ -14,15 +14,15 @@ from typing import Final
 
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.pacer.key_state import key_name
+from ezthrottle_provider.outbound.pacer.messages import slot_keys
 from ezthrottle_provider.outbound.pacer.pacer import has_transport
 from ezthrottle_provider.outbound.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.pacer.round_trip import NAMES
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.scripts import Script
-from ezthrottle_provider.sharing.pacer_messages import slot_keys
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("ezthrottle_provider.outbound.engine.transport_watch")
 
 _EXISTS: Final = Script("exists", "return redis.call('EXISTS', KEYS[1])")
 # The interval between two looks doubles.

@@ -15,9 +15,8 @@ from typing import Final, Self
 import msgspec
 from msgspec import Raw
 
+from ezthrottle_provider.gateway.forwarding import GatewayError
 from ezthrottle_provider.inbound.scope import Message, Receive, Scope
-
-from .forwarding import GatewayError
 
 MODEL_CALL: Final = "ezthrottle.model_call"  # the key of a request's ``ModelCall`` in its scope
 BYTES_PER_TOKEN: Final = 4  # in English text

@@ -11,6 +11,11 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
+from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher, EngineHooks, JobHandle
+from ezthrottle_provider.outbound.engine.events import JobEvent
+from ezthrottle_provider.outbound.engine.limits.cooldowns import CooldownKeeper
+from ezthrottle_provider.outbound.engine.limits.redirects import POSTPONED
+from ezthrottle_provider.outbound.engine.loop import PreciseTimer
 from ezthrottle_provider.outbound.http.models import BeforeSend, Failure, RawResponse
 from ezthrottle_provider.outbound.jobs.job import Pairs
 from ezthrottle_provider.outbound.jobs.states import CANCELLED, PendingJob
@@ -22,14 +27,9 @@ from ezthrottle_provider.outbound.stores.interface import Store, settle
 from ezthrottle_provider.outbound.webhooks.endpoints import Receivers
 
 from .attempt import Attempt, AttemptRunner, unsent_attempt
-from .cooldowns import CooldownKeeper
-from .dispatcher import Dispatcher, EngineHooks, JobHandle
-from .events import JobEvent
 from .fallback_timer import FallbackTimer
 from .hooks import Credentials, WebhookHooks
-from .loop import PreciseTimer
 from .recoveries import Recoveries
-from .redirects import POSTPONED
 from .reroutes import count_reroutes
 from .transport_watch import TransportWatch
 

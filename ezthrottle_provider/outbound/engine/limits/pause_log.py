@@ -9,7 +9,7 @@ from typing import Final
 from ezthrottle_provider.outbound.jobs.waits import describe_wait
 from ezthrottle_provider.outbound.ratelimit.pauses import Deadlines, Resumption, longest_pause, origin_of_label
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("ezthrottle_provider.outbound.engine.pause_log")
 
 # Limits by the minute cause shorter pauses all day long.
 _LONG_PAUSE_S: Final = 65.0

@@ -14,9 +14,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher
 from ezthrottle_provider.outbound.jobs.job import Job
-
-from .dispatcher import Dispatcher
 
 _FIRST_INTERVAL_S: Final = 5.0
 _MAX_INTERVAL_S: Final = 3_600.0

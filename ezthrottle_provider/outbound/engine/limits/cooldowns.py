@@ -15,6 +15,8 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher, JobHandle
+from ezthrottle_provider.outbound.engine.key_scheduler import KeyScheduler
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.ratelimit.cooldowns import ACCOUNT, WHOLE_KEY
@@ -22,10 +24,8 @@ from ezthrottle_provider.outbound.ratelimit.former_limits import carry_cooldowns
 from ezthrottle_provider.outbound.ratelimit.pauses import Resumption, longest_pause
 from ezthrottle_provider.outbound.ratelimit.scopes import FORMER_RULE, accounts_of, scopes_of
 
-from .dispatcher import Dispatcher, JobHandle
 from .pause_log import PauseLog
 from .saved_limits import SavedLimits
-from .scheduler import KeyScheduler
 
 # A job that would probably stall is checked again after this long.
 _STALLED_SCOPE_DELAY_S: Final = 1.0

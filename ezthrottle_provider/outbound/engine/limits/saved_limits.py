@@ -29,7 +29,7 @@ from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.outbound.stores.interface import Reader, Store
 from ezthrottle_provider.outbound.stores.rows import DELIVERIES
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("ezthrottle_provider.outbound.engine.saved_limits")
 
 LIMITS_VALUE: Final = "limits"
 # Beyond this number, the entries that expire last are kept.

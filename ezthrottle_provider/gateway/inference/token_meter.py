@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Final
 
+from ezthrottle_provider.gateway.forwarding import GatewayError
 from ezthrottle_provider.inbound.middleware.asgi import App
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.scope import COST, Message, Receive, Scope, Send, ticket_of
 
-from .forwarding import GatewayError
 from .model_call import MODEL_CALL, BodyMemory, ModelCall
 from .models import INFERENCE
 from .request_body import replace_body

@@ -12,13 +12,13 @@ from collections.abc import Awaitable
 from functools import partial
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.engine.dispatcher import EngineHooks
+from ezthrottle_provider.outbound.engine.outages import STORE_RETRY_S
 from ezthrottle_provider.outbound.http.models import TOO_LATE, Failure
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.stores.interface import Store, settle
 
 from .attempt import Attempt
-from .dispatcher import EngineHooks
-from .outages import STORE_RETRY_S
 
 
 class FallbackTimer:

@@ -23,7 +23,8 @@ from dataclasses import dataclass
 from math import inf, sqrt
 from typing import Final
 
-from .callers import Caller, Limits
+from ezthrottle_provider.scheduling.callers import Caller, Limits
+
 from .flood_evidence import CONFIRMING_INTERVALS, UNVERIFIED, Capacity, FloodEvidence, Interval, RequestSums
 from .shared_addresses import SharedAddresses
 

@@ -11,7 +11,8 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from .forwarding import GatewayError
+from ezthrottle_provider.gateway.forwarding import GatewayError
+
 from .model_call import INVALID_JSON
 from .stream_usage import EventSplitter
 

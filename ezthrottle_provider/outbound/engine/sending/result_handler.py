@@ -10,6 +10,12 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
+from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher, JobHandle
+from ezthrottle_provider.outbound.engine.events import Events, JobEvent
+from ezthrottle_provider.outbound.engine.key_scheduler import Destination, KeyScheduler
+from ezthrottle_provider.outbound.engine.limits.budgets import BudgetKeeper
+from ezthrottle_provider.outbound.engine.limits.cooldowns import CooldownKeeper
+from ezthrottle_provider.outbound.engine.limits.redirects import POSTPONED
 from ezthrottle_provider.outbound.http.models import TOO_LATE, Failure, RawResponse
 from ezthrottle_provider.outbound.jobs.causes import delivery_note
 from ezthrottle_provider.outbound.jobs.deliveries import WEBHOOK_DELAY_MS
@@ -39,14 +45,8 @@ from ezthrottle_provider.outbound.retry.policy import (
 from ezthrottle_provider.outbound.settings import Settings
 
 from .attempt import Attempt, Result
-from .budgets import BudgetKeeper
-from .cooldowns import CooldownKeeper
-from .dispatcher import Dispatcher, JobHandle
-from .events import Events, JobEvent
 from .hooks import REVOKED
-from .redirects import POSTPONED
 from .reroutes import NOT_COUNTED
-from .scheduler import Destination, KeyScheduler
 
 # This caps the cooldown after a 429 that states no wait, as a webhook's own retry may be hours away.
 _MAX_GUESSED_COOLDOWN_S: Final = 60.0

@@ -17,6 +17,7 @@ from math import inf
 from typing import Final
 from weakref import WeakValueDictionary
 
+from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher, JobHandle
 from ezthrottle_provider.outbound.http.models import TOO_LATE, TooLateError
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.pacer.ledgers import Ledgers, LocalLedgers, SpendingStore, total_of
@@ -27,7 +28,6 @@ from ezthrottle_provider.outbound.ratelimit.budgets import BudgetReservation, Co
 from ezthrottle_provider.outbound.settings import Settings
 
 from .budgets import BudgetKeeper
-from .dispatcher import Dispatcher, JobHandle
 from .saved_limits import SavedLimits
 
 # A job waits in memory for this long, or for its key's interval, which going back to the queue would cost it.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from .callers import Caller
+from ezthrottle_provider.scheduling.callers import Caller
 
 _MAX_ADDRESSES: Final = 1_000  # the one that was seen longest ago is forgotten first
 _SEVERAL: Final = object()

@@ -17,6 +17,8 @@ from math import inf
 from typing import Any, Final, NamedTuple
 from urllib.parse import urljoin, urlsplit, urlunsplit
 
+from ezthrottle_provider.outbound.engine.key_scheduler import KeyScheduler
+from ezthrottle_provider.outbound.engine.limits.redirects import POSTPONED, RedirectKeeper, Redirects
 from ezthrottle_provider.outbound.http.models import BeforeSend, Failure, RawResponse, Request, Transport
 from ezthrottle_provider.outbound.jobs.job import Pairs, regions_of
 from ezthrottle_provider.outbound.jobs.states import PendingJob
@@ -25,9 +27,6 @@ from ezthrottle_provider.outbound.retry.failover import RouteChoice, RouteHealth
 from ezthrottle_provider.outbound.settings import DestinationSettings
 from ezthrottle_provider.outbound.webhooks.secrets import WebhookSecrets
 from ezthrottle_provider.outbound.webhooks.signatures import sign
-
-from .redirects import POSTPONED, RedirectKeeper, Redirects
-from .scheduler import KeyScheduler
 
 Result = RawResponse | Failure
 

@@ -31,7 +31,7 @@ from ezthrottle_provider.outbound.stores.interface import Store
 from ezthrottle_provider.outbound.threads import DaemonPool
 from ezthrottle_provider.outbound.webhooks.endpoints import Receivers
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("ezthrottle_provider.outbound.engine.hooks")
 
 # Each function has its own threads, so that one that hangs takes none from the others.
 _THREADS_PER_FUNCTION: Final = 16

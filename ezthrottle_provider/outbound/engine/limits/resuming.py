@@ -10,6 +10,7 @@ import asyncio
 import time
 from typing import Final
 
+from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher
 from ezthrottle_provider.outbound.ratelimit.pauses import (
     Resumption,
     blamed_budget,
@@ -22,7 +23,6 @@ from ezthrottle_provider.outbound.stores.interface import Reader
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 
 from .cooldowns import CooldownKeeper
-from .dispatcher import Dispatcher
 from .saved_limits import delete_pauses, read_pauses
 
 # A job whose retry is just being saved is tried again this often, at this interval.

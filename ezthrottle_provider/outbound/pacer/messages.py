@@ -13,11 +13,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from .connection.client import ScriptCall
-from .connection.errors import BadReplyError
-from .connection.key_names import KeyNames
-from .connection.scripts import BUDGET, PAUSE, SLOTS
-from .exchange.messages import MAX_INT, integers
+from ezthrottle_provider.sharing.connection.client import ScriptCall
+from ezthrottle_provider.sharing.connection.errors import BadReplyError
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.connection.scripts import BUDGET, PAUSE, SLOTS
+from ezthrottle_provider.sharing.exchange.messages import MAX_INT, integers
 
 
 class RemainingReport(NamedTuple):

@@ -11,6 +11,8 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
+from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher, JobHandle
+from ezthrottle_provider.outbound.engine.key_scheduler import KeyScheduler
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.pacer.key_state import KeyState, key_name
@@ -29,9 +31,7 @@ from ezthrottle_provider.outbound.ratelimit.llm_tokens import TOKENS, cost_of_us
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.token_usage import UsageReader
 
-from .dispatcher import Dispatcher, JobHandle
 from .saved_limits import Renamed, SavedLimits
-from .scheduler import KeyScheduler
 
 # ``min_cost`` may rise by this factor with each request, so that it follows recent requests.
 _MIN_COST_DRIFT: Final = 1.001

@@ -12,10 +12,10 @@ from typing import Final
 import msgspec
 from msgspec import Raw
 
+from ezthrottle_provider.gateway.forwarding import GatewayError
 from ezthrottle_provider.inbound.middleware.asgi import App
 from ezthrottle_provider.inbound.scope import Message, Receive, Scope, Send
 
-from .forwarding import GatewayError
 from .merging import DocumentMerger, StreamMerger, error_event
 from .model_call import INVALID_JSON, MAX_ITEMS, MODEL_CALL, BodyMemory, ModelCall
 from .request_body import may_change_body, replace_body
