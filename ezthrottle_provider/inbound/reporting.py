@@ -20,9 +20,11 @@ _MAX_WARNINGS: Final = 100
 class Reporter:
     """Builds and delivers events. Rejections also go to ``rejection_log``, which sums them up, and ``on_rejection``."""
 
-    def __init__(self, hooks: Hooks, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, hooks: Hooks, clock: Callable[[], float], on_rejection: Callable[[events.Refused], None]
+    ) -> None:
         self.rejection_log = RejectionLog()
-        self.on_rejection: Callable[[events.Refused], None] = lambda event: None
+        self._on_rejection = on_rejection
         self.shedding_advice = ""  # logged when the first request is shed
         self.muted_hints: frozenset[str] = frozenset()  # their ids
         self._hooks = hooks
@@ -37,7 +39,7 @@ class Reporter:
         self._log(event)
         if type(event) is events.Refused:
             self.rejection_log.count(event)
-            self.on_rejection(event)
+            self._on_rejection(event)
             if event.reason == "fair_share" and self.shedding_advice:
                 advice, self.shedding_advice = self.shedding_advice, ""
                 self.warn_once("W054", advice)

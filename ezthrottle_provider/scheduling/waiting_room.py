@@ -48,6 +48,17 @@ class WaitingRoom(FlowTable):
         # The next ``dispatch`` returns these tickets, which were granted or rejected as a side effect.
         self.decided: list[Ticket] = []
 
+    def set_limits(self, *, max_queue: int, max_wait: float, max_wait_in_outage: float) -> None:
+        """Set the limits of each queue. They apply to the waiting requests too."""
+        self.max_queue = max_queue
+        self.max_wait = max_wait
+        self.max_wait_in_outage = max_wait_in_outage
+
+    def set_places(self, total: int, reserved: int) -> None:
+        """Set how many requests may wait in all pools, and how many of these places are reserved."""
+        self.max_queue_total = total
+        self.reserved_places = reserved
+
     def _enqueue_or_reject(self, now: float, ticket: Ticket, pool: Pool, blocked_by: int) -> None:
         leaf = ticket.flow
         customer = leaf.customer

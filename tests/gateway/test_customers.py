@@ -171,5 +171,5 @@ def test_a_proxy_is_not_advised_to_add_slots_because_it_is_idle(is_proxy: bool, 
     for ticket in tickets[:650]:
         clock.advance(0.1)
         gate.release(ticket)
-        gate.on_tick(clock())
+        gate._on_tick(clock())
     assert expected == [event.id for event in events if isinstance(event, Hinted)]

@@ -289,7 +289,7 @@ def test_async_only_middleware_works_under_wsgi(monkeypatch):
         response = site.request()
         assert (200, 0) == (response.status_code, site.in_flight)
         assert set(response.headers) >= RATE_HEADERS
-        assert site.provider.gate.ticker_stopped  # threads keep the time, no event loop that is gone
+        assert not site.provider.gate.loops.is_ticking  # threads keep the time, no event loop that is gone
 
 
 async def test_sync_view_under_asgi_is_served_like_any_other():

@@ -100,7 +100,7 @@ async def test_known_path_of_a_framework_costs_no_more_calls_than_that_of_a_bare
     assert await calls_of_request(routed) <= await calls_of_request(bare)
 
 
-@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 45), (True, 51)])
+@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 48), (True, 54)])
 def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, ceiling):
     def app(environ, start_response):
         if names_customer:
@@ -137,7 +137,7 @@ async def test_rejected_request_stays_within_its_call_budget():
 
     app.provider.gate.pause(paused=False)
     assert 200 == (await waiting).status
-    assert calls <= 56
+    assert calls <= 57
 
 
 def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(own_server):

@@ -28,9 +28,6 @@ class TickedGate(Protocol):
     lock: RLock
     scheduler: Scheduler
     shadow: ShadowQueue | None
-    ticker_stopped: bool
-    tick_lag_s: float
-    loop_lag_s: float
 
     def poll(self) -> float | None: ...
 
@@ -69,8 +66,31 @@ class EventLoops:
         self._gate = gate
         self.tickers: dict[Loop, Ticker] = {}
         self.turns: LoopTurns | None = None  # set while a loop lets requests start in turns
+        # While no loop ticks, threads do, and the next async request must call ``start``.
+        self.is_ticking = False
+        self.lag_s = 0.0  # the delay of the latest tick
+        self.max_lag_s = 0.0  # the longest delay since ``take_max_lag_s``
 
-    def add(self, loop: Loop) -> Ticker:
+    def start(self, loop: Loop) -> Ticker:
+        """Return the running ticker of a loop; start it if need be."""
+        ticker = self.tickers.get(loop) or self._add(loop)
+        ticker.start()
+        self.is_ticking = True
+        return ticker
+
+    def note_stopped(self) -> None:
+        """Record that a loop has stopped ticking, because the gate is idle or the loop's app has ended."""
+        self.is_ticking = False
+
+    def note_lag(self, lag_s: float) -> None:
+        self.lag_s = lag_s
+        self.max_lag_s = max(self.max_lag_s, lag_s)
+
+    def take_max_lag_s(self) -> float:
+        max_lag_s, self.max_lag_s = self.max_lag_s, 0.0
+        return max_lag_s
+
+    def _add(self, loop: Loop) -> Ticker:
         """Return a ticker for a new loop, and forget the loops that are closed."""
         self.stop_turns()
         for closed in [other for other in self.tickers if other.is_closed()]:
@@ -144,7 +164,6 @@ class Ticker:
 
     def start(self) -> None:
         if self._handle is None:
-            self._gate.ticker_stopped = False
             self._schedule(self._gate.clock() + TICK_S)
 
     def tick_by(self, due: float | None) -> None:
@@ -167,8 +186,7 @@ class Ticker:
     def _tick(self) -> None:
         self._handle = None
         lag_s = self._gate.clock() - self._at
-        self._gate.tick_lag_s = lag_s
-        self._gate.loop_lag_s = max(self._gate.loop_lag_s, lag_s)
+        self._loops.note_lag(lag_s)
 
         # The tick itself may schedule the next one.
         self._at = inf
@@ -178,4 +196,4 @@ class Ticker:
             self._loops.update_turns(self._turns, lag_s)
         else:
             self._turns.stop()
-            self._gate.ticker_stopped = True
+            self._loops.note_stopped()

@@ -178,7 +178,7 @@ class AsgiRequest(Admission):
         self.has_trailers = False
 
         # Start the timer that reclaims slots from idle transfers.
-        self.provider.gate.ticker(running_loop())
+        self.provider.gate.loops.start(running_loop())
         self.download = Transfer(self.provider.transfers, ticket)
         if self.hold == "none":
             # It is too early for ``finish``, because a ``cost`` function needs the finished response.

@@ -183,8 +183,8 @@ class FairQueue:
         gate = provider.gate
         now = gate.clock()
         provider.controls.poll(now)
-        if gate.ticker_stopped:
-            gate.ticker(self._loop)
+        if not gate.loops.is_ticking:
+            gate.loops.start(self._loop)
         if provider.sync_thread is not None:
             provider.sync_thread.ensure_awake()
 

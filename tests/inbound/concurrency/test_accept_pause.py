@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from ezthrottle_provider.inbound.concurrency.accept_pause import AcceptPause
 from ezthrottle_provider.inbound.concurrency.gate import Gate
-from ezthrottle_provider.inbound.concurrency.pool_limits import AcceptPause
 from ezthrottle_provider.instrumentation import Hooks
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
 

@@ -423,7 +423,7 @@ def test_rate_limit_brings_the_next_tick_forward():
     harness = GateHarness()
     loop = FakeLoop()
     harness.gate.release(harness.acquire("gone"))
-    harness.gate.ticker(loop)
+    harness.gate.loops.start(loop)
     loop.fire()
     assert 1.0 == loop.delay, "nobody waits: there is only the switch to look at"
     rate_limited = Caller("paced", "key of paced", True, Limits(rps=2.0))

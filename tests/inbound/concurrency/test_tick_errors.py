@@ -32,7 +32,7 @@ def test_a_queued_request_times_out_although_every_tick_fails(place, caplog):
     if place == "one task":
         provider.cpu_s = fail
     else:
-        provider.gate.on_tick = fail
+        provider.gate._on_tick = fail
 
     simulation.run(7.0)
 
