@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from .backlog import Backlog, choose_victim, is_lifo, note_arrival, predict_wait, service_time_s
+from .backlog import Backlog, choose_victim, is_lifo, note_arrival
 from .flow_table import FlowTable, Unit
 from .flows import Flow, Parked, PoolState, State, Ticket, demand_weights
 from .pools import Pool
 from .shared_queues import is_capped, note_waiting
+from .wait_prediction import predict_wait, service_time_s
 
 # These are looked up once, because each access to an enum member costs 40 ns.
 _WAITING: Final = State.WAITING
