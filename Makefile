@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
 VERSIONS := tests/packaging/test_versions.py
-MANUAL := *.md docs examples loadtests/*.md loadtests/noisy_neighbour.py ezthrottle_provider/outbound/ratelimit/apis.toml
+MANUAL := *.md docs examples loadtests/*.md loadtests/bench_*.py loadtests/chaos_*.py loadtests/noisy_neighbour.py ezthrottle_provider/outbound/ratelimit/apis.toml
 
 # The tests start hundreds of processes, and each would compile all that it imports anew.
 unexport PYTHONDONTWRITEBYTECODE

@@ -1,4 +1,4 @@
-"""gunicorn's ``FairWorker`` divides the turns by weight, costs no throughput, and contains the incidents.
+"""gunicorn's ``FairWorker`` divides the turns by weight, and costs no throughput.
 
 *Shares.* Two customers with weights 4 and 1 each keep 24 requests of 20 ms open, on four workers. With Redis there are
 two such servers. The light customer uses both and the heavy one only the first, so each server must know the other's
@@ -9,8 +9,6 @@ sync worker.
 worker, with the same app and middleware. The two alternate, and the medians are compared.
 
 *Idle.* The CPU time of all processes of a server that has had no request for five seconds.
-
-*Incidents.* Those of ``bench_incidents`` on gunicorn, with its criteria.
 
     python -m loadtests.bench_fair_worker [--quick]
 """
@@ -24,10 +22,8 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -36,8 +32,6 @@ import psutil
 
 from ezthrottle_provider.testing import redis_server
 from loadtests.harness.flood_clients import running
-from loadtests.harness.incidents.traffic import INCIDENTS
-from loadtests.harness.incidents.trials import SERVERS, Setup, run_trial
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.helpers import unused_port
@@ -49,8 +43,6 @@ FAIR: Final = "gunicorn_ezthrottle.FairWorker"
 _WEIGHTS: Final = {"heavy": 4, "light": 1}
 _SETTLE_S: Final = 2.0
 _IDLE_AFTER_S: Final = 5.0
-# A rejection in these would break an ordinary client.
-_ONLY_QUEUED: Final = ("script", "fleet", "cron")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,11 +53,10 @@ class Plan:
     throughput_s: float = 3.0
     runs: int = 5
     idle_s: float = 10.0
-    incidents: bool = True
 
 
 FULL = Plan()
-QUICK = Plan(incidents=False)
+QUICK = Plan(shares_s=5.0, runs=2, idle_s=5.0)
 
 
 def app() -> Any:
@@ -93,7 +84,7 @@ def app() -> Any:
 
 
 def measure(plan: Plan) -> Report:
-    """Measure the shares, the throughput and the idle server, and then run the incidents."""
+    """Measure the shares, the throughput and the idle server."""
     report = Report("Requests per second with a handler of 5 ms", "Handler", "Sync worker", "FairWorker")
     for how in ("sleeps", "computes"):
         rates = [{worker: _throughput(plan, worker, how) for worker in ("sync", FAIR)} for _ in range(plan.runs)]
@@ -106,8 +97,6 @@ def measure(plan: Plan) -> Report:
     _check_shares(plan, report)
     report.at_most("CPU time of an idle server, per cent of a core", 100 * _idle_load(plan, FAIR), 0.1)
     report.figure("the same with sync workers", round(100 * _idle_load(plan, "sync"), 3))
-    if plan.incidents:
-        _check_incidents(report)
     return report
 
 
@@ -193,23 +182,6 @@ def _cpu_s(group: int) -> float:
             if os.getpgid(process.pid) == group:
                 total += Listening("", process).cpu_s()
     return total
-
-
-def _check_incidents(report: Report) -> None:
-    servers = [name for name, command in SERVERS.items() if command.startswith("gunicorn")]
-    setups = [Setup(incident, server, "ours") for server in servers for incident in INCIDENTS]
-    with ProcessPoolExecutor(3) as processes:
-        outcomes = list(processes.map(partial(run_trial, rate="1/second", worker_class=FAIR), setups))
-
-    report.table("Incidents, times in ms", "Incident", "Server", "Contained", "Quiet p95", "Work", "Noisy 429")
-    for setup, one in zip(setups, outcomes, strict=True):
-        verdict = "yes" if one.is_contained else "no"
-        report.row(setup.incident, setup.server, verdict, round(1000 * one.quiet_p95_s), one.work, one.noisy_rejected)
-    report.at_least("incidents contained", sum(one.is_contained for one in outcomes), len(setups) - 1, goal=len(setups))
-    rejected = [
-        one.noisy_rejected for setup, one in zip(setups, outcomes, strict=True) if setup.incident in _ONLY_QUEUED
-    ]
-    report.at_most(f"429s in {', '.join(_ONLY_QUEUED)}", sum(rejected), 0)
 
 
 if __name__ == "__main__":

@@ -20,9 +20,10 @@ the same goal, and no bound.
 
 Each also runs behind the framework's usual limiter, slowapi or Flask-Limiter, with its default strategy and counters
 in Redis. It allows each customer 120 requests a second. That is three quarters of the capacity: enough for the required
-work, with room for the quiet customers. Ours has no Redis.
+work, with room for the quiet customers. Ours has no Redis. On gunicorn it runs a second time, with
+``FairWorker``. That must contain all incidents but one, and reject nothing in ``script``, ``fleet`` and ``cron``.
 
-    python -m loadtests.bench_incidents [--incidents exports stuck] [--servers sync-workers] [--worker-class gthread]
+    python -m loadtests.bench_incidents [--incidents exports stuck] [--servers sync-workers]
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ from loadtests.harness.runner import run
 __all__ = ["FULL", "QUICK", "Plan", "measure", "report_of"]
 
 _MAX_LAG_S: Final = 0.05  # a fifth of the latency that is allowed
+# A rejection in these would break an ordinary client.
+_ONLY_QUEUED: Final = ("script", "fleet", "cron")
 _COLUMNS: Final = ("Contained", "Quiet median", "Quiet p95", "Quiet rejected", "Work", "Noisy served", "Noisy 429")
 
 
@@ -52,7 +55,6 @@ class Plan:
 
     incidents: tuple[str, ...] = field(default=tuple(INCIDENTS), metadata={"choices": list(INCIDENTS)})
     servers: tuple[str, ...] = field(default=tuple(SERVERS), metadata={"choices": list(SERVERS)})
-    worker_class: str = field(default="", metadata={"help": "gunicorn's worker class, instead of its default"})
     rate: str = "120/second"  # for each customer, in the usual limiters
     slow_at_once: int = 10  # slow requests need little CPU
     floods_at_once: int = 3
@@ -65,6 +67,7 @@ QUICK = Plan(incidents=("exports", "stuck"))
 def measure(plan: Plan) -> Report:
     """Run each incident on each server with each limiter."""
     setups = list(starmap(Setup, product(plan.incidents, plan.servers, LIMITERS)))
+    setups = [setup for setup in setups if setup.limiter != "worker" or setup.program == "gunicorn"]
     slow = [setup for setup in setups if INCIDENTS[setup.incident].is_slow]
     floods = [setup for setup in setups if setup not in slow]
     # Different floods run side by side, because several of the heaviest kind would need more than two cores.
@@ -75,7 +78,6 @@ def measure(plan: Plan) -> Report:
 
     report = report_of({setup: outcomes[setup] for setup in setups})
     report.figure("rate of the usual limiters, for each customer", plan.rate)
-    report.figure("gunicorn's worker class", plan.worker_class or "its default")
     return report
 
 
@@ -97,6 +99,8 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
             report.at_least(name, sum(ours), 0, goal=len(ours))
         report.figure(f"{name} by the usual limiter", f"{sum(by_limiter['peer'])} of {len(ours)}")
 
+    _check_worker(report, outcomes)
+
     lag_s = max(outcome.lag_s for outcome in outcomes.values())
     report.figure("lag of the load generator, highest p95 in ms", round(1000 * lag_s))
     if lag_s > _MAX_LAG_S:
@@ -104,8 +108,19 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
     return report
 
 
+def _check_worker(report: Report, outcomes: Mapping[Setup, Outcome]) -> None:
+    own = {setup: outcome for setup, outcome in outcomes.items() if setup.limiter == "worker"}
+    if not own:
+        return
+
+    contained = sum(outcome.is_contained for outcome in own.values())
+    report.at_least("FairWorker: trials contained", contained, len(own) - 1, goal=len(own))
+    rejected = sum(outcome.noisy_rejected for setup, outcome in own.items() if setup.incident in _ONLY_QUEUED)
+    report.at_most(f"FairWorker: 429s in {', '.join(_ONLY_QUEUED)}", rejected, 0)
+
+
 def _run_trials(plan: Plan, setups: Sequence[Setup], at_once: int) -> dict[Setup, Outcome]:
-    trial = partial(run_trial, rate=plan.rate, worker_class=plan.worker_class)
+    trial = partial(run_trial, rate=plan.rate)
     outcomes = {}
     with ProcessPoolExecutor(at_once) as processes:
         for setup, outcome in zip(setups, processes.map(trial, setups), strict=True):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import ast
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -115,7 +114,7 @@ def main(argv: Sequence[str] | None = None, *, folder: Path = HERE) -> int:
             seconds=round(time.monotonic() - started),
             commit=commit,
             machine=machine,
-            body=f"{_method(script)}\n\n{report}".strip(),
+            body=f"{_claim(script)}\n\n{report.removeprefix(REPORT_HEADING).strip()}",
         )
         write_results(path, results.values())
     selected = [results[script.stem] for script in scripts]
@@ -131,10 +130,11 @@ def _is_final(result: Result, commit: str, machine: str) -> bool:
     return is_current and result.status in ("passed", "failed")
 
 
-def _method(script: Path) -> str:
-    """Return a script's docstring without its usage lines."""
+def _claim(script: Path) -> str:
+    """Return the first line of a script's docstring, and a link to the rest, which is the method."""
     docstring = ast.get_docstring(ast.parse(script.read_text(encoding="utf-8"))) or ""
-    return re.sub(r"^ *python -m .*$", "", docstring, flags=re.MULTILINE).strip().replace("``", "`")
+    claim, _, _ = docstring.replace("``", "`").partition("\n")
+    return f"{claim} [Method]({script.name})".strip()
 
 
 def _parser() -> argparse.ArgumentParser:

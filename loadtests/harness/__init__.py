@@ -1,7 +1,6 @@
 """What the benchmarks and fault runs share.
 
 * Running: ``runner`` is a script's command line, ``reports`` its verdict, and ``results`` the file of all verdicts.
-  ``other_versions`` runs a measurement with a released version.
 * Servers: ``servers`` starts uvicorn with ``apps``, and ``deployments`` other servers with ``sites`` or ``pools``;
   ``fleets`` waits until they respond. ``redis_limiter`` is a control, ``dashboard_app`` has a dashboard, ``stores``
   leads to Redis. ``limiters`` has the apps in which other limiters are compared, and ``incidents`` the apps and

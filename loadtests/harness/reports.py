@@ -176,8 +176,8 @@ class Report:
         parts = [REPORT_HEADING]
         parts += [f"{title}:\n\n{_markdown_table(rows)}" for title, rows in self._tables if len(rows) > 1]
         parts.append(_markdown_table([_CHECK_COLUMNS, *checks]))
-        if figures := [f"* {name}: {value}" for name, value in self._figures.items() if name not in self.checks]:
-            parts.append("\n".join(figures))
+        if figures := [[name, str(value)] for name, value in self._figures.items() if name not in self.checks]:
+            parts.append(_markdown_table([["Without a bound", "Result"], *figures], is_aligned=False))
         if self.invalid:
             parts.append(f"The run is invalid because the machine was busy: {self.invalid}.")
         print("", *parts, sep="\n\n", flush=True)
@@ -198,10 +198,10 @@ def _format(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
-def _markdown_table(rows: Sequence[Sequence[str]]) -> str:
-    """Return a table whose columns are aligned, so that it also reads well in a terminal."""
+def _markdown_table(rows: Sequence[Sequence[str]], *, is_aligned: bool = True) -> str:
+    """Return a table. With aligned columns it also reads well in a terminal, unless a cell is very long."""
     cells = [[cell.replace("|", "\\|").replace("\n", " ") for cell in row] for row in rows]
-    widths = [max(3, *map(len, column)) for column in zip_longest(*cells, fillvalue="")]
+    widths = [max(3, *map(len, column)) if is_aligned else 3 for column in zip_longest(*cells, fillvalue="")]
     cells.insert(1, ["-" * width for width in widths])
     padded = (starmap(str.ljust, zip_longest(row, widths, fillvalue="")) for row in cells)
     return "\n".join(f"| {' | '.join(row)} |" for row in padded)

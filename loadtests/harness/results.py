@@ -50,7 +50,7 @@ A script passes if its figures keep their regression bounds, even where they mis
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """One run of a script. ``body`` is Markdown: the method, and the script's report."""
+    """One run of a script. ``body`` is Markdown: the claim, and the script's report."""
 
     name: str
     status: Status

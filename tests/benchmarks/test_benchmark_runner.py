@@ -76,14 +76,14 @@ def test_a_server_that_a_script_forgot_does_not_keep_the_run_waiting(folder: Pat
     assert "passed" == run_script(forgetful)[0]
 
 
-def test_one_failure_fails_the_run_and_the_file_has_commit_method_and_report(folder: Path) -> None:
-    script(folder, "bench_good", f'"""The ``method``.\n\n    python -m usage\n"""\n{REPORTS}')
+def test_one_failure_fails_the_run_and_the_file_has_commit_claim_and_report(folder: Path) -> None:
+    script(folder, "bench_good", f'"""The ``claim``.\n\nThe method.\n"""\n{REPORTS}')
     script(folder, "bench_bad", "raise SystemExit(1)")
     head = commit(folder)
     assert 1 == main(["bench"], folder=folder)
     results = read_results(folder / FILE_NAME)
     assert {"bench_bad": "failed", "bench_good": "passed"} == {name: one.status for name, one in results.items()}
-    assert f"The `method`.\n\n{REPORT_HEADING}\n\n| ratio | 1.125 |" == results["bench_good"].body
+    assert "The `claim`. [Method](bench_good.py)\n\n| ratio | 1.125 |" == results["bench_good"].body
     assert re.search(rf"\* Commit: `{head}`\n\* Hardware: \d+ cores", (folder / FILE_NAME).read_text())
 
 
@@ -181,7 +181,7 @@ def test_the_exit_code_and_the_tables_tell_the_verdict(
     goal_met, passed = ("yes", "yes") if ratio == 1.5 else ("MISSED", "NO")
     assert f"| trial: ratio | {ratio} | ≤ 1.5 | {goal_met} | ≤ 1.5 | | {passed} |" in printed
     assert "| a \\| b |\n" in printed
-    assert "* trial: calls: 7\n* plan: warm_up_s 0.1, redis False" in printed
+    assert "| trial: calls | 7 |\n| plan | warm_up_s 0.1, redis False |" in printed
 
 
 @pytest.mark.parametrize(("control", "holds"), [(2.0, True), (math.inf, True), (1.5, False), (math.nan, False)])

@@ -8,7 +8,7 @@ import pytest
 
 from loadtests.bench_incidents import report_of
 from loadtests.harness.incidents.traffic import INCIDENTS, NOISY, Response
-from loadtests.harness.incidents.trials import LIMITERS, Outcome, Setup, judge
+from loadtests.harness.incidents.trials import Outcome, Setup, judge
 from loadtests.harness.reports import missed_goals
 
 
@@ -39,7 +39,17 @@ def test_slow_requests_have_a_bound_and_a_control_and_quick_floods_a_goal(
 ) -> None:
     outcomes = {
         Setup(incident, "sync-workers", limiter): outcome(latency_s=0.05 if limiter in contained_by else 2.0)
-        for limiter in LIMITERS
+        for limiter in ("none", "peer", "ours")
     }
     assert exit_code == report_of(outcomes).show()
     assert misses == len(missed_goals(capsys.readouterr().out))
+
+
+@pytest.mark.parametrize(("missed", "rejected", "is_ok"), [(0, 0, True), (1, 0, True), (2, 0, False), (0, 1, False)])
+def test_the_worker_class_may_miss_one_incident_and_rejects_no_script(missed: int, rejected: int, is_ok: bool) -> None:
+    outcomes = {Setup("script", "sync-workers", "ours"): outcome()}
+    for number, server in enumerate(("sync-workers", "few-threads", "many-threads")):
+        outcomes[Setup("script", server, "worker")] = replace(
+            outcome(), is_contained=number >= missed, noisy_rejected=rejected
+        )
+    assert is_ok == report_of(outcomes).ok

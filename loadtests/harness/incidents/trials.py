@@ -30,7 +30,8 @@ SERVERS: Final = {
     "fastapi-awaits": f"{_UVICORN} {_APPS}:fastapi_awaits",
     "fastapi-def": f"{_UVICORN} {_APPS}:fastapi_def",
 }
-LIMITERS: Final = ("none", "peer", "ours")
+# "worker" is ours with its worker class, which only gunicorn has.
+LIMITERS: Final = ("none", "peer", "ours", "worker")
 
 
 class Setup(NamedTuple):
@@ -48,7 +49,7 @@ class Setup(NamedTuple):
     @property
     def limiter_name(self) -> str:
         peer = "Flask-Limiter" if self.program == "gunicorn" else "slowapi"
-        return {"none": "no limiter", "peer": peer, "ours": "ezthrottle"}[self.limiter]
+        return {"none": "no limiter", "peer": peer, "ours": "ezthrottle", "worker": "FairWorker"}[self.limiter]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +66,7 @@ class Outcome:
     lag_s: float = 0.0  # the p95 of the load generator's own lateness
 
 
-def run_trial(setup: Setup, *, rate: str, worker_class: str) -> Outcome:
+def run_trial(setup: Setup, *, rate: str) -> Outcome:
     """Start a server, and send it the incident. Call it in a process of its own, whose environment it changes."""
     raise_open_files()
     for name in tuple(os.environ):
@@ -74,8 +75,10 @@ def run_trial(setup: Setup, *, rate: str, worker_class: str) -> Outcome:
 
     port = unused_port()
     command = [sys.executable, "-m", *SERVERS[setup.server].format(port=port).split()]
-    if worker_class and setup.program == "gunicorn":
-        command += ["--worker-class", worker_class]
+    limiter = setup.limiter
+    if limiter == "worker":
+        limiter = "ours"
+        command += ["--worker-class", "gunicorn_ezthrottle.FairWorker"]
 
     incident = INCIDENTS[setup.incident]
     traffic = Traffic(port, incident)
@@ -83,7 +86,7 @@ def run_trial(setup: Setup, *, rate: str, worker_class: str) -> Outcome:
         redis_url = ""
         if setup.limiter == "peer":
             redis_url = stack.enter_context(redis_server(own=True)).url
-        with running(command, folder, APP_LIMITER=setup.limiter, APP_RATE=rate, APP_REDIS_URL=redis_url) as server:
+        with running(command, folder, APP_LIMITER=limiter, APP_RATE=rate, APP_REDIS_URL=redis_url) as server:
             responses = asyncio.run(traffic.run())
             # Refused connections are quick, so they would pass for a low latency.
             if server.poll() is not None:
