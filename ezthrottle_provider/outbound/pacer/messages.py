@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 from ezthrottle_provider.sharing.connection.client import ScriptCall
 from ezthrottle_provider.sharing.connection.errors import BadReplyError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import BUDGET, PAUSE, SLOTS
 from ezthrottle_provider.sharing.exchange.messages import MAX_INT, integers
+
+from .scripts import BUDGET, PAUSE, SLOTS
 
 
 class RemainingReport(NamedTuple):

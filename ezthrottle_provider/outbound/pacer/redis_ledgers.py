@@ -18,34 +18,18 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ezthrottle_provider.outbound.ratelimit import totals
-from ezthrottle_provider.outbound.ratelimit.budgets import MAX_ARRIVAL_DELAY_S, WINDOW_SLICES, Cost
+from ezthrottle_provider.outbound.ratelimit.budgets import Cost
 from ezthrottle_provider.outbound.ratelimit.totals import Answer, Ask, Ledger, Total
 from ezthrottle_provider.sharing.circuit_breaker import CircuitBreaker
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
 
 from .ledgers import MAX_TOTALS
+from .scripts import TOTAL
 
 _log = logging.getLogger(__name__)
 
-_CONSTANTS: Final = {
-    "HORIZON_S": totals.HORIZON_S,
-    "MAX_BOOKED": totals.MAX_BOOKED,
-    "OVERLAP_S": totals.OVERLAP_S,
-    "GRACE_S": totals.GRACE_S,
-    "RECHECK_S": totals.RECHECK_S,
-    "RECHECK_PER_PLACE_S": totals.RECHECK_PER_PLACE_S,
-    "COSTS_SAMPLED": totals.COSTS_SAMPLED,
-    "STAGGER_S": totals.STAGGER_S,
-    "EPSILON_S": totals.EPSILON_S,
-    "WINDOW_SLICES": WINDOW_SLICES,
-    "MAX_ARRIVAL_DELAY_S": MAX_ARRIVAL_DELAY_S,
-}
-_HEADER: Final = "".join(f"local {name} = {value!r}\n" for name, value in _CONSTANTS.items())
-_SCRIPT: Final = Script("total", _HEADER + read_lua("total"))
 _NAMES: Final = KeyNames("outbound")
 _KEYS: Final = ("state", "key_due", "line", "until", "costs", "processes")
 
@@ -198,7 +182,7 @@ class RedisLedgers:
         cost = {quota.unit: float(call.ask.cost.get(quota.unit, 0.0)) for quota in total.budgets}
         message = (call.operation, self._process, total.interval_s, total.budgets, call.ask._replace(cost=cost))
         keys = [_NAMES.key(f"total:{total.name}:{key}") for key in _KEYS]
-        return _SCRIPT, keys, [msgspec.json.encode(message).decode()]
+        return TOTAL, keys, [msgspec.json.encode(message).decode()]
 
     def _update_offset(self, sent_at: float, now: float, redis_now: float) -> float:
         """Return the clocks' offset by the fastest recent reply. A slow reply would shift its send time unnoticed."""

@@ -15,12 +15,10 @@ from ezthrottle_provider.outbound.ratelimit.pauses import NOTICEABLE_PAUSE_S, na
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
 
 from .key_state import KeyState
+from .scripts import RESUME, RESUMED
 
-_RESUME: Final = Script("resume", read_lua("resume"))
-_RESUMED: Final = Script("resumed", read_lua("resumed"))
 _NAMES: Final = KeyNames("outbound")
 # A key with waiting requests asks this often.
 _POLL_S: Final = 1.0
@@ -33,7 +31,7 @@ def resume_transports(connect: Callable[[], RedisClient], destination: str) -> N
     with closing(connect()) as client:
         for _ in range(_ATTEMPTS):
             try:
-                client.call([(_RESUME, [_NAMES.key("resumed")], [destination])])
+                client.call([(RESUME, [_NAMES.key("resumed")], [destination])])
             except (RedisUnavailableError, BadReplyError) as error:
                 problem = str(error)
             else:
@@ -59,7 +57,7 @@ class ResumeCheck:
 
     def call(self) -> ScriptCall:
         names = [_NAMES.key("resumed"), *(_NAMES.key("pause:" + name) for _, name in self._limits)]
-        return _RESUMED, names, [name for origin, _ in self._limits for name in names_of(origin)]
+        return RESUMED, names, [name for origin, _ in self._limits for name in names_of(origin)]
 
     def parse(self, reply: Any) -> None:
         self._resumed_at = [int(at_us) for at_us in reply]

@@ -21,16 +21,16 @@ from ezthrottle_provider.outbound.pacer.messages import (
 )
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import RESERVE, Script, read_lua
+from ezthrottle_provider.sharing.connection.scripts import RESERVE
 from ezthrottle_provider.sharing.exchange.messages import RateReservation, ReserveReply, ReserveRequest
 
 from .key_state import KeyState
 from .resuming import ResumeCheck
+from .scripts import RAISE_RATE
 from .send_times import HORIZON_S
 from .slots import LEASE_S, Slots
 
 NAMES: Final = KeyNames("outbound")
-_RAISE_RATE: Final = Script("raise_rate", read_lua("raise_rate"))
 _HORIZON_US: Final = round(HORIZON_S * 1e6)
 _MAX_EARLY_S: Final = 7 * 86_400.0  # within the bounds of reserve.lua
 
@@ -70,7 +70,7 @@ class RoundTrip:
         if self.costs:
             calls["budgets"] = budget_call(NAMES, self._budgets)
         if raised := {name: at_us for rates in self._rates for name, at_us in rates.raised.items()}:
-            calls["raise"] = (_RAISE_RATE, [NAMES.key("pace:" + name) for name in raised], [*map(str, raised.values())])
+            calls["raise"] = (RAISE_RATE, [NAMES.key("pace:" + name) for name in raised], [*map(str, raised.values())])
         if self._claims:
             calls["slots"] = slots_call(NAMES, process, LEASE_S, self._claims)
         if self._resumed.keys:

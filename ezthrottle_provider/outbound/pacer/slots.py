@@ -1,6 +1,6 @@
 """One process's part of a concurrency limit: that of an API key, or ``max_concurrent_total``. No I/O.
 
-With Redis, a request needs a slot that its process has leased (``sharing/lua/slots.lua``). A process reuses its slots
+With Redis, a request needs a slot that its process has leased (``lua/slots.lua``). A process reuses its slots
 without asking, up to an even share. It gives the others back after one request, and any that no request is about to
 use.
 

@@ -2,7 +2,7 @@
 
 Older versions named a user's limit after the token too, and took requests with a key in an unknown header for requests
 without a key. The name that they give to a request's limit is its *former* name (``scopes.FORMER_RULE``).
-Budgets are carried over by ``engine/limits/saved_limits.py`` for SQLite, and by ``sharing/lua/former_budgets.lua`` for
+Budgets are carried over by ``engine/limits/saved_limits.py`` for SQLite, and by ``pacer/lua/former_budgets.lua`` for
 Redis.
 """
 
