@@ -24,7 +24,7 @@ class BudgetReports:
     """A report that is lost only leaves units unused. So only what was spent without Redis is sent until it arrives."""
 
     def __init__(self, budgets: Budgets) -> None:
-        self.sync_at: float | None = None  # set while a sync is pending
+        self.is_sync_pending = False  # from ``begin_sync`` to ``end_sync``
         self.spent_alone: dict[str, float] = {}  # from the windows, while Redis was away
         self._budgets = budgets
         self._remaining: deque[tuple[Remaining, BudgetReservation]] = deque(maxlen=_MAX_BUCKET_REPORTS)
@@ -34,6 +34,14 @@ class BudgetReports:
     @property
     def has_window_refunds(self) -> bool:
         return bool(self._window_refunds)
+
+    def begin_sync(self) -> None:
+        """Have the next round trip to Redis include the budgets."""
+        self.is_sync_pending = True
+
+    def end_sync(self, *, has_reply: bool) -> None:
+        """Record that a round trip is over. Units that were refunded during it need another one."""
+        self.is_sync_pending = has_reply and self.has_window_refunds
 
     def add_remaining(self, remaining: Iterable[Remaining], reservation: BudgetReservation) -> None:
         """Record the remainders that the response to a request has reported."""

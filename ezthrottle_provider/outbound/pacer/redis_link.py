@@ -28,7 +28,6 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 
 from .key_state import KeyState
-from .resuming import needs_check
 from .round_trip import NAMES, RoundTrip
 from .slots import Slots
 from .waiting_line import PacerWaiter
@@ -43,8 +42,6 @@ _PREFETCH_S: Final = 0.02
 _REDIS_TIMEOUT_S: Final = 0.25
 # After an outage, a process also keeps to its share for this long, until the others have noticed that Redis is back.
 _REJOIN_S: Final = 1.5
-# Redis is asked for news this often while the scope of a cooldown is unknown.
-_COOLDOWN_POLL_S: Final = 0.05
 # At high rates, a reserved time may be used this late.
 _SEND_TOLERANCE_S: Final = 0.005
 _MAX_KEYS_PER_SYNC: Final = 500
@@ -67,9 +64,9 @@ class RedisLink:
     def __init__(self, connect: Callable[[], RedisClient] | None, lock: threading.RLock, only_budgets: bool) -> None:
         self.enabled = connect is not None
         self.is_sharing = self.enabled  # requests wait for what Redis grants; if not, they keep to the process's share
-        self.closed = False  # if set, the sync and granter threads exit as soon as they are idle
+        self.closed = False
         self.changed = threading.Condition(lock)  # wakes the pacer's granter thread, which lets requests start
-        self.sync_wanted = threading.Condition(lock)  # wakes the sync thread
+        self._sync_wanted = threading.Condition(lock)  # wakes the sync thread
         self._synced = threading.Condition(lock)
         self._connect = connect
         self._only_budgets = only_budgets
@@ -77,9 +74,24 @@ class RedisLink:
         self._breaker = CircuitBreaker()
         self._rejoined_at = -inf  # until then, a request needs both a grant from Redis and room in the share
         self._keys_to_sync: dict[KeyState, None] = {}
-        self._claims: list[tuple[float, int, Slots]] = []  # a heap by ``Slots.sync_at``; other entries are stale
+        self._claim_at: dict[Slots, float] = {}  # when the next claim to some slots is due
+        self._claims: list[tuple[float, int, Slots]] = []  # a heap of ``_claim_at``, with stale entries too
         self._thread_running = False
         self._trip_began_at = inf  # of the round trip that is under way
+
+    def close_locked(self) -> None:
+        """Let the sync and granter threads exit as soon as they are idle."""
+        self.closed = True
+        self.changed.notify()
+        self._sync_wanted.notify()
+
+    def reopen_locked(self) -> None:
+        """Undo ``close_locked``, as there is a new request."""
+        self.closed = False
+
+    def wake_granter(self) -> None:
+        with self.changed:
+            self.changed.notify()
 
     def request_sync_locked(self, key: KeyState) -> None:
         """Include a key, and its accounts, in the next round trip to Redis."""
@@ -90,8 +102,8 @@ class RedisLink:
 
     def schedule_claim_locked(self, slots: Slots, at: float) -> None:
         """Send Redis the process's claim to some slots by this time; infinity changes nothing."""
-        if self.enabled and not self._only_budgets and at < slots.sync_at:
-            slots.sync_at = at
+        if self.enabled and not self._only_budgets and at < self._claim_at.get(slots, inf):
+            self._claim_at[slots] = at
             heappush(self._claims, (at, id(slots), slots))
             self._wake_thread_locked()
 
@@ -121,19 +133,19 @@ class RedisLink:
 
     def _has_sent(self, all_slots: list[Slots]) -> bool:
         now = time.monotonic()
-        return self._trip_began_at == inf and all(slots.sync_at > now for slots in all_slots)
+        return self._trip_began_at == inf and all(self._claim_at.get(slots, inf) > now for slots in all_slots)
 
     def _wake_thread_locked(self) -> None:
         if not self._thread_running:
             threading.Thread(target=self._run, name="ezthrottle-pace", daemon=True).start()
             self._thread_running = True
-        self.sync_wanted.notify()
+        self._sync_wanted.notify()
 
     def next_send_at_locked(self, key: KeyState, now: float) -> float:
         """Return the key's next reserved send time, or when to check again. Without Redis, keep to the share."""
         limiter = key.limiter
-        if self.is_sharing and now < min(self._rejoined_at, key.due_at):
-            return key.due_at
+        if self.is_sharing and now < min(self._rejoined_at, key.send_times.share_due_at):
+            return key.send_times.share_due_at
         # Only a response opens a burst.
         if limiter.burst > 1 and not limiter.responses and limiter.next_start_at > now:
             return limiter.next_start_at
@@ -150,10 +162,7 @@ class RedisLink:
             times.popleft()
 
         needs_more = len(key.waiting) > len(times) and (not times or times[-1] < now + _PREFETCH_S)
-        if needs_more and send_times.requested_at is None and now >= send_times.next_request_at:
-            send_times.requested_at = now
-            if send_times.short_since is None:
-                send_times.short_since = now
+        if needs_more and send_times.request_batch(now):
             self.request_sync_locked(key)
 
         if self.is_sharing:
@@ -169,14 +178,14 @@ class RedisLink:
 
     def cooldowns_known_at_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
         """Fetch the cooldowns of other processes for a request that reserves no send time. Return when it may start."""
-        if not self.is_sharing or key.synced_at >= waiter.arrived_at:
+        if not self.is_sharing or key.cooldown_sync.synced_at >= waiter.arrived_at:
             return now
         self.request_sync_locked(key)
         return waiter.arrived_at + _REDIS_TIMEOUT_S
 
     def carry_cooldowns_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> None:
         """Start and share the cooldowns that older versions have for a request under another name."""
-        for deadlines in filter(None, key.formers.values()):
+        for deadlines in filter(None, key.cooldown_sync.formers.values()):
             carry_cooldowns(key.cooldowns, now, deadlines, waiter.former_scopes(), waiter.scopes())
             if key.cooldowns.unpublished and self.is_sharing:
                 self.request_sync_locked(key)
@@ -185,24 +194,20 @@ class RedisLink:
         """Ask Redis to reserve the costs of the key's waiters. Return when to check again: usually ``check_at``."""
         if not self.is_sharing:
             return check_at
-        if key.reports.sync_at is None and key.needing_reservation(now):
-            key.reports.sync_at = now
+        if not key.spending.reports.is_sync_pending and key.needing_reservation(now):
+            key.spending.reports.begin_sync()
             self.request_sync_locked(key)
         return check_at if check_at > now else now + _REDIS_TIMEOUT_S
 
     def claim_probe_locked(self, key: KeyState, now: float) -> float:
         """Compete with other processes for the one probe of a cooldown. Return when to check again."""
-        candidate = key.choose_probe(now) if key.probe_candidate is None else None
-        # Redis is polled even without a candidate, because another process may have probed.
-        if candidate is not None or now >= key.polled_at + _COOLDOWN_POLL_S:
-            key.probe_candidate = candidate or key.probe_candidate
-            key.polled_at = now
+        if key.probe.compete(now):
             self.request_sync_locked(key)
-        return min(key.limiter.not_before, key.polled_at + _COOLDOWN_POLL_S)
+        return min(key.limiter.not_before, key.probe.poll_at)
 
     def check_resumed_locked(self, key: KeyState, now: float, waiting_since: float) -> bool:
         """Ask Redis whether a key's cooldown was lifted, if that is due. Return whether a reply is expected."""
-        if not self.enabled or not needs_check(key, now, waiting_since):
+        if not self.enabled or not key.cooldown_sync.needs_resume_check(now, waiting_since):
             return False
         self.request_sync_locked(key)
         return self.is_sharing
@@ -237,7 +242,7 @@ class RedisLink:
                 if is_idle or (self.closed and not self._breaker.is_closed):
                     self._thread_running = False
                     return None
-                self.sync_wanted.wait((idle_until if at == inf else at) - now)
+                self._sync_wanted.wait((idle_until if at == inf else at) - now)
 
             keys = list(islice(self._keys_to_sync, _MAX_KEYS_PER_SYNC))
             for key in keys:
@@ -251,7 +256,7 @@ class RedisLink:
 
     def _next_trip_at_locked(self) -> float:
         claims = self._claims
-        while claims and claims[0][0] != claims[0][2].sync_at:
+        while claims and claims[0][0] != self._claim_at.get(claims[0][2]):
             heappop(claims)
         claim_at = claims[0][0] if claims else inf
         at = -inf if self._keys_to_sync else claim_at
@@ -264,10 +269,10 @@ class RedisLink:
             due = {key.slots: None for key in keys if key.slots.is_used and not key.slots.limit}
         while self._claims and self._claims[0][0] <= now and len(due) < _MAX_KEYS_PER_SYNC:
             at, _, slots = heappop(self._claims)
-            if at == slots.sync_at:
+            if at == self._claim_at.get(slots):
                 due[slots] = None
         for slots in due:
-            slots.sync_at = inf
+            self._claim_at.pop(slots, None)
         return list(due)
 
     def _apply_locked(self, trip: RoundTrip, failure: str | None) -> None:
@@ -281,7 +286,7 @@ class RedisLink:
         for slots, at in trip.apply(now, is_rejoining=now < self._rejoined_at):
             self.schedule_claim_locked(slots, at)
         for key, _ in trip.costs:
-            if key.reports.sync_at is not None:
+            if key.spending.reports.is_sync_pending:
                 self.request_sync_locked(key)
         self.changed.notify()
         self._synced.notify_all()

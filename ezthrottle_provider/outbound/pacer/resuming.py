@@ -11,7 +11,7 @@ from contextlib import closing
 from typing import Any, Final
 
 from ezthrottle_provider.errors import StoreError
-from ezthrottle_provider.outbound.ratelimit.pauses import NOTICEABLE_PAUSE_S, names_of
+from ezthrottle_provider.outbound.ratelimit.pauses import names_of
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
@@ -20,8 +20,6 @@ from .key_state import KeyState
 from .scripts import RESUME, RESUMED
 
 _NAMES: Final = KeyNames("outbound")
-# A key with waiting requests asks this often.
-_POLL_S: Final = 1.0
 # A pacer's client has a short timeout, which one slow reply may exceed.
 _ATTEMPTS: Final = 3
 
@@ -39,20 +37,14 @@ def resume_transports(connect: Callable[[], RedisClient], destination: str) -> N
     raise StoreError(f"the jobs were resumed, but not the transports that share their Redis: {problem}")
 
 
-def needs_check(key: KeyState, now: float, waiting_since: float) -> bool:
-    """Return whether Redis must be asked if a key's long cooldown still holds for its oldest waiting request."""
-    is_long = max(key.cooldowns.deadlines.values(), default=now) > now + NOTICEABLE_PAUSE_S
-    return is_long and key.resume_checked_at < max(waiting_since, now - _POLL_S)
-
-
 class ResumeCheck:
     """The part of a sync that asks about resumed destinations. It goes before the part that shares cooldowns."""
 
     def __init__(self, keys: Iterable[KeyState]) -> None:
-        self.keys = [key for key in keys if key.cooldowns.deadlines or key.formers]
+        self.keys = [key for key in keys if key.cooldowns.deadlines or key.cooldown_sync.formers]
         # A cooldown that an older version has stored under another name would otherwise be adopted again.
         self._limits = [(key.origin, key.name) for key in self.keys]
-        self._limits += [(key.origin, name) for key in self.keys for name in key.formers]
+        self._limits += [(key.origin, name) for key in self.keys for name in key.cooldown_sync.formers]
         self._resumed_at: list[int] = []  # for each key; empty if the sync has failed
 
     def call(self) -> ScriptCall:
@@ -65,13 +57,5 @@ class ResumeCheck:
     def apply_locked(self, now: float) -> None:
         """Drop the cooldowns from before a resumption. The same sync brings those that Redis has got since."""
         for key, resumed_at in zip(self.keys, self._resumed_at, strict=False):
-            key.resume_checked_at = now
-            if resumed_at <= max(key.cooldowns_version, key.resumed_at):
-                continue
-
-            key.resumed_at = resumed_at
-            may_have_older_cooldowns = key.cooldowns_version or key.accounts or any(key.formers.values())
-            key.formers = {name: {} for name in key.formers}
-            if may_have_older_cooldowns:
-                key.cooldowns.lift(now, keep=key.cooldowns.unpublished)
-                key.delayed = dict.fromkeys(key.delayed, now)
+            if key.cooldown_sync.apply_resumption(now, resumed_at, has_accounts=bool(key.accounts)):
+                key.end_delays(now)

@@ -36,7 +36,10 @@ _MAX_EARLY_S: Final = 7 * 86_400.0  # within the bounds of reserve.lua
 
 
 class RoundTrip:
-    """Construct and ``apply`` it under the pacer's lock; ``send`` it outside. A probe asks for no budget."""
+    """Construct and ``apply`` it under the pacer's lock; ``send`` it outside.
+
+    ``is_probe``: it tests whether Redis is back, and asks for no budget.
+    """
 
     def __init__(self, keys: list[KeyState], slots: list[Slots], *, with_cooldowns: bool, is_probe: bool) -> None:
         now = time.monotonic()
@@ -48,13 +51,13 @@ class RoundTrip:
         self._rates = _rates_of(keys)
 
         # For each key whose budgets need a sync: the waiters whose costs are to be reserved.
-        budgeted = [key for key in keys if key.reports.sync_at is not None or key.reports.spent_alone]
+        budgeted = [key for key in keys if key.spending.reports.is_sync_pending or key.spending.reports.spent_alone]
         self.costs = [(key, [] if is_probe else key.needing_reservation(now)) for key in budgeted]
-        self._spent_alone = [dict(key.reports.spent_alone) for key in budgeted]
+        self._spent_alone = [dict(key.spending.reports.spent_alone) for key in budgeted]
         self._budgets = [key.build_budget_request(now, waiters) for key, waiters in self.costs]
 
-        self._cooldowns = [key.build_cooldown_report(now) for key in keys] if with_cooldowns else []
-        self._formers = [(key, name) for key in keys for name in key.formers] if with_cooldowns else []
+        self._cooldowns = [key.cooldown_sync.build_update(now) for key in keys] if with_cooldowns else []
+        self._formers = [(key, name) for key in keys for name in key.cooldown_sync.formers] if with_cooldowns else []
         self._cooldowns += [CooldownUpdate(name, 0, {}) for _, name in self._formers]
         self._resumed = ResumeCheck(keys if with_cooldowns else ())
 
@@ -98,22 +101,19 @@ class RoundTrip:
             rates.apply(now, reply)
         next_claims = self._apply_slots(now, is_rejoining=is_rejoining)
 
-        # Units that were refunded during the round trip need another round trip.
         for key, _ in self.costs:
-            key.reports.sync_at = now if key.reports.has_window_refunds and self._verdicts else None
+            key.spending.reports.end_sync(has_reply=bool(self._verdicts))
         for (key, waiters), spent, verdicts in zip(self.costs, self._spent_alone, self._verdicts, strict=False):
-            key.reports.record_sent(spent)
-            key.apply_budget_reply(now, waiters, verdicts)
+            key.spending.reports.record_sent(spent)
+            key.spending.apply_verdicts(now, waiters, verdicts, key.slots.processes)
         return next_claims
 
     def _apply_cooldowns(self, now: float) -> None:
         self._resumed.apply_locked(now)
         for key, update, reply in zip(self._keys, self._cooldowns, self._cooldown_replies, strict=False):
-            key.apply_cooldown_reply(now, update, reply)
-            key.synced_at = self._began_at
+            key.cooldown_sync.apply_reply(now, self._began_at, update, reply)
         for (key, name), reply in zip(self._formers, self._cooldown_replies[len(self._keys) :], strict=True):
-            if reply is not None and name in key.formers:
-                key.formers[name] = {scope: now + left_s for scope, left_s in reply.deadlines.items()}
+            key.cooldown_sync.apply_former_reply(now, name, reply)
 
     def _apply_slots(self, now: float, *, is_rejoining: bool) -> list[tuple[Slots, float]]:
         claims = zip(self._slots, self._claims, strict=True)
@@ -122,9 +122,7 @@ class RoundTrip:
 
         next_claims = []
         for (slots, claim), reply in zip(claims, self._slot_replies, strict=True):
-            # After an outage, Redis has not seen all processes yet.
-            slots.processes = max(reply.processes, slots.processes if is_rejoining else 1)
-            next_claims.append((slots, slots.apply_reply(now, claim, reply)))
+            next_claims.append((slots, slots.apply_reply(now, claim, reply, is_rejoining=is_rejoining)))
         return next_claims
 
 
@@ -154,17 +152,13 @@ class _Rates:
         for index, (key, rate) in enumerate(zip(self._keys, self.request.reservations, strict=True)):
             if not rate.count:
                 continue
-            key.send_times.requested_at = None
             if reply is None:
+                key.send_times.record_failure()
                 continue
 
-            times = reply.times[index]
-            if times or key.name in self.raised:
-                key.send_times.booked_interval_us = rate.interval_us
-            if times:
-                key.send_times.add_batch([now + max(0, at_us - reply.at_us - self._early_us) / 1e6 for at_us in times])
-            else:
-                key.send_times.back_off(now, key.limiter.rps)
+            times = [now + max(0, at_us - reply.at_us - self._early_us) / 1e6 for at_us in reply.times[index]]
+            was_raised = key.name in self.raised
+            key.send_times.apply_reply(now, times, key.limiter.rps, rate.interval_us, was_raised=was_raised)
 
 
 def _rates_of(keys: list[KeyState]) -> list[_Rates]:

@@ -38,7 +38,6 @@ class Slots:
     in_flight: int = 0
     held: int = 0  # leased, whether in use or not
     processes: int = 1  # that Redis has last seen using the limit
-    sync_at: float = inf  # when the next claim is due; set by ``RedisLink``
     _announced_limit: int = 0  # this and the interval are from responses since the last claim
     _announced_interval_us: int = 0
     _keep: int = 0
@@ -85,6 +84,9 @@ class Slots:
         is_first_rate = info.rps is not None and self.limiter.responses == 1
         return now if is_first_rate or self.limit != limit_before else inf
 
+    def start(self) -> None:
+        self.in_flight += 1
+
     def finish(self, now: float) -> float:
         """Record that a request has ended. Return when Redis must know."""
         self.in_flight = max(0, self.in_flight - 1)
@@ -108,8 +110,11 @@ class Slots:
         self.held = max(self.in_flight, min(self.held, needed, self.limit))
         return SlotClaim(self.name, self.limit, self.held, max(0, min(needed, self.limit) - self.held), *announced)
 
-    def apply_reply(self, now: float, claim: SlotClaim, reply: SlotReply) -> float:
+    def apply_reply(self, now: float, claim: SlotClaim, reply: SlotReply, *, is_rejoining: bool = False) -> float:
         """Adopt the granted slots and the announced limits. Return when the next claim is due."""
+        # After an outage, Redis has not seen all processes yet.
+        self.processes = max(reply.processes, self.processes if is_rejoining else 1)
+
         if reply.announced_limit and not self._announced_limit:
             self.limiter.fixed_concurrency = reply.announced_limit
         # A new process would otherwise book its first request at the default rate, and hold all others up.

@@ -13,6 +13,7 @@ from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter
 from ezthrottle_provider.outbound.ratelimit.totals import Answer, Ask, Total
 
 from .ledgers import Ledgers
+from .waiting_line import PacerWaiter
 
 # A request is prepared this long before its send time. Only then is its key's own budget charged: a charge from before
 # the wait would leave that budget's window too early.
@@ -35,11 +36,19 @@ class Turn:
     """Gets a turn without blocking. Its owner polls it, again at the time returned or once ``wake`` is called."""
 
     def __init__(
-        self, ledgers: Ledgers, total: Total, key: str, limiter: RateLimiter, cost: Cost, wake: Callable[[], object]
+        self,
+        ledgers: Ledgers,
+        total: Total,
+        key: str,
+        limiter: RateLimiter,
+        cost: Cost,
+        wake: Callable[[], object],
+        *,
+        skips_key_rate: bool = False,
     ) -> None:
         self.answer = _UNASKED  # the latest
         self.not_before = -inf
-        self.skips_key_rate = False  # only the total limits the request
+        self.skips_key_rate = skips_key_rate  # only the total limits the request
         self._ledgers = ledgers
         self._total = total
         self._key = key
@@ -110,3 +119,67 @@ class Turn:
     def _refund(self, answer: Answer, cost: Cost) -> None:
         if answer.stamp and self._total.budgets and any(cost.values()):
             self._ledgers.charge(self._total, answer.stamp, {unit: -units for unit, units in cost.items()})
+
+
+class KeyTurn:
+    """The turn under a total that one API key of a pacer has or asks for. It is for one waiter at a time.
+
+    ``total`` is None without a total, and in the job engine, which gets its turns itself.
+    """
+
+    def __init__(
+        self, ledgers: Ledgers, total: Total | None, key: str, limiter: RateLimiter, wake: Callable[[], object]
+    ) -> None:
+        self.is_needed = total is not None
+        self.waiter: PacerWaiter | None = None  # whose turn it is
+        self.expected_at = -inf  # when the total was last expected to give this key a turn
+        self._turn: Turn | None = None
+        self._ledgers = ledgers
+        self._total = total
+        self._key = key
+        self._limiter = limiter
+        self._wake = wake
+
+    @property
+    def is_granted(self) -> bool:
+        return self._turn is not None and self._turn.is_granted
+
+    @property
+    def answer(self) -> Answer:
+        """The ledger's latest answer to ``waiter``."""
+        return _UNASKED if self._turn is None else self._turn.answer
+
+    def begin(self, waiter: PacerWaiter, *, skips_key_rate: bool) -> None:
+        """Ask for a turn for this waiter, from the next ``poll`` on."""
+        assert self._total is not None
+        cost = waiter.cost or {}
+        self._turn = Turn(
+            self._ledgers, self._total, self._key, self._limiter, cost, self._wake, skips_key_rate=skips_key_rate
+        )
+        self.waiter = waiter
+        # No cheaper request can overtake it, so it need not borrow.
+        waiter.may_borrow = False
+
+    def poll(self, now: float) -> float:
+        """Return what ``Turn.poll`` does."""
+        assert self._turn is not None
+        at = self._turn.poll(now)
+        self.expected_at = self._turn.answer.expected_at
+        return at
+
+    def use(self) -> None:
+        """Hand the turn to its waiter, which starts now."""
+        assert self._turn is not None and self.waiter is not None
+        self.waiter.reservation = self._turn.attach(self.waiter.reservation)
+        self._turn = self.waiter = None
+
+    def cancel(self) -> None:
+        """Give back the turn, if a waiter has one or is asking for one."""
+        if self._turn is not None:
+            self._turn.cancel()
+        self._turn = self.waiter = None
+
+    def leave_line(self) -> None:
+        """Give up the key's place in the total's line."""
+        if self._total is not None:
+            self._ledgers.leave(self._total, self._key)

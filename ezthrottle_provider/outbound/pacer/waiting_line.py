@@ -17,6 +17,10 @@ from ezthrottle_provider.outbound.ratelimit.cooldowns import Scopes
 from ezthrottle_provider.scheduling.callers import Limits
 from ezthrottle_provider.scheduling.round_robin import FlowNode, RoundRobin
 
+# This bounds every scan of the waiters, and the lists sent to Redis.
+MAX_SCANNED: Final = 1_000
+# The longest that a nested request waits for a slot, and the delay of a request whose scope is stalled.
+SILENCE_S: Final = 1.0
 # A round is far less than any request costs, so that a turn is one request.
 _QUANTUM: Final = 1 / 8192
 _EQUAL_WEIGHT: Final = Limits()
@@ -47,6 +51,33 @@ class PacerWaiter:
     starts_at: float = -inf  # when the reservation is usable; without one, when to ask again
     decided: bool = False  # granted or given up; set once, under the pacer's lock
     gave_up: bool = False
+
+    def arrive(
+        self, now: float, deadline: float, caller: Hashable, wake: Callable[[], object], *, is_nested: bool
+    ) -> None:
+        """Begin to wait, in the thread or task ``caller``."""
+        self.arrived_at = now
+        self.deadline = deadline
+        self.caller = caller
+        self.wake = wake
+        if is_nested:
+            self.bypass_limit_at = now + SILENCE_S
+
+    def grant(self) -> bool:
+        """Let the request start. Return False if its event loop is closed, so that it will never be sent."""
+        self.decided = True
+        try:
+            self.wake()
+        except RuntimeError:
+            return False
+        return True
+
+    def give_up(self) -> bool:
+        """End the wait without a start. Return False if it has ended before."""
+        if self.decided:
+            return False
+        self.decided = self.gave_up = True
+        return True
 
     def waited_s(self, now: float) -> float | None:
         """Return how long the request has waited, or None if it may not borrow."""

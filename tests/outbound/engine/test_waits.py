@@ -150,7 +150,7 @@ def test_resume_reaches_a_transport_that_shares_the_redis(
             return http.get(destination.url, headers=KEY).status_code
 
     def is_shared() -> bool:
-        return any(key.cooldowns_version for pacer in adapters._pacers.values() for key in pacer._keys.values())
+        return any(key.cooldown_sync.version for pacer in adapters._pacers.values() for key in pacer._keys.values())
 
     destination.responses.append(rejection())
     assert 429 == get()

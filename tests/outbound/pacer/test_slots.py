@@ -52,7 +52,7 @@ def test_any_order_of_events_keeps_the_limit_and_serves_every_process(sync: Call
         if slots.in_flight and draw.random() < 0.3:
             slots.finish(0.0)
         while slots.free:
-            slots.in_flight += 1
+            slots.start()
             started[slots] += 1
         peaks.add(sum(one.in_flight for one in all_slots))
 

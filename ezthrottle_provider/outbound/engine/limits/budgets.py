@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from math import inf
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher, JobHandle
 from ezthrottle_provider.outbound.engine.key_scheduler import KeyScheduler
@@ -33,7 +34,7 @@ from ezthrottle_provider.token_usage import UsageReader
 
 from .saved_limits import Renamed, SavedLimits
 
-# ``min_cost`` may rise by this factor with each request, so that it follows recent requests.
+# ``_JobCosts.cheapest`` may rise by this factor with each request, so that it follows recent requests.
 _MIN_COST_DRIFT: Final = 1.001
 # After a shorter wait for a budget, a job keeps its send time under the rate limit.
 _NEGLIGIBLE_WAIT_S: Final = 0.002
@@ -53,6 +54,32 @@ class BudgetExhaustedError(Exception):
         self.wait_s = wait_s
 
 
+class _JobCosts:
+    """What the recent jobs of one key have cost, and since when none has fitted its budgets."""
+
+    def __init__(self) -> None:
+        self.cheapest = 0.0
+        self._exhausted_at = inf  # since when no request has fitted, with none in flight
+
+    def extra_turns(self, units: float) -> float:
+        """Record a job's cost, and return its extra turns in the round robin of the key's users.
+
+        The cheapest recent request is one turn. If a turn were the average cost, cheap requests would earn credit,
+        which cannot be recorded.
+        """
+        self.cheapest = min(units, self.cheapest * _MIN_COST_DRIFT) if self.cheapest else units
+        return units / max(self.cheapest, 1e-9) - 1.0
+
+    def record_fit(self) -> None:
+        self._exhausted_at = inf
+
+    def pause_s(self, now: float, wait_s: float, in_flight: int) -> float:
+        """Record that the cheapest job does not fit for ``wait_s``. Return how long the key is to pause."""
+        self._exhausted_at = now if in_flight else min(now, self._exhausted_at)
+        is_final = now - self._exhausted_at >= _REFUND_WINDOW_S
+        return wait_s if is_final else min(wait_s, _REFUND_WINDOW_S)
+
+
 class BudgetKeeper:
     """The budgets of one engine. With a Redis store, all workers share them there."""
 
@@ -61,6 +88,7 @@ class BudgetKeeper:
         self._pacer = Pacer(settings, redis_connector(config.store) if config.in_redis else None, only_budgets=True)
         self._saved_limits = None if config.in_redis else saved_limits
         self._renamed = saved_limits.renamed
+        self._costs: WeakKeyDictionary[KeyState, _JobCosts] = WeakKeyDictionary()
 
     def has_budgets(self, scheduler: KeyScheduler) -> bool:
         return scheduler.budget_state is not None or bool(scheduler.destination.settings.budgets)
@@ -70,7 +98,7 @@ class BudgetKeeper:
         settings = scheduler.destination.settings
         if not (self.has_budgets(scheduler) or settings.budgets_total):
             return None
-        return self._key_state(scheduler).cost_of(job.method, job.url, job.body, settings.cost, job.cost)
+        return self._key_state(scheduler).spending.cost_of(job.method, job.url, job.body, settings.cost, job.cost)
 
     async def reserve(
         self,
@@ -91,34 +119,37 @@ class BudgetKeeper:
         """
         renamed = self._renamed(job)
         key = self._key_state(handle.scheduler) if renamed is None else self._carry_over(handle.scheduler, renamed)
-        cost = cost or key.cost_of(job.method, job.url, job.body, handle.scheduler.destination.settings.cost, job.cost)
+        cost_function = handle.scheduler.destination.settings.cost
+        cost = cost or key.spending.cost_of(job.method, job.url, job.body, cost_function, job.cost)
         # Webhooks use no budget.
         if not cost or job.delivers:
             return None
 
+        costs = self._costs.get(key) or self._costs.setdefault(key, _JobCosts())
         units = max(cost.values())
         may_requeue = False
         if not is_redirect:
-            _charge_turns(dispatcher, handle, key, units)
+            if turns := costs.extra_turns(units):
+                dispatcher.charge(handle, turns)
             # Requeue only the cheapest jobs: if they do not fit, none does. ``windows`` are the config's budgets.
-            may_requeue = bool(key.budgets.windows) and units <= key.min_cost and TOKENS not in cost
+            may_requeue = bool(key.budgets.windows) and units <= costs.cheapest and TOKENS not in cost
 
         started_at = time.monotonic()
         if may_requeue:
-            reservation = await self._reserve_soon(key, cost)
+            reservation = await self._reserve_soon(key, cost, costs)
         else:
             # Only a job that cannot be requeued may overdraw a budget.
             reservation = await self._pacer.acquire_async(key, PacerWaiter(cost=cost), None)
 
         if reservation and renamed and key is not handle.scheduler.budget_state:
             reservation = reservation._replace(limit_name=renamed.name)
-        key.exhausted_at = inf
+        costs.record_fit()
         self._save(key)
         if time.monotonic() - started_at > _NEGLIGIBLE_WAIT_S:
             dispatcher.reset_send_time(handle)
         return reservation
 
-    async def _reserve_soon(self, key: KeyState, cost: Cost) -> BudgetReservation | None:
+    async def _reserve_soon(self, key: KeyState, cost: Cost, costs: _JobCosts) -> BudgetReservation | None:
         """Wait as long as units are about to be free. Pausing the key for that would cost all workers send times."""
         while True:
             waiter = PacerWaiter(cost=cost, may_borrow=False)
@@ -127,9 +158,7 @@ class BudgetKeeper:
 
             now = time.monotonic()
             if waiter.starts_at - now > _MIN_PAUSE_S:
-                key.exhausted_at = now if key.in_flight else min(now, key.exhausted_at)
-                is_final = now - key.exhausted_at >= _REFUND_WINDOW_S
-                raise BudgetExhaustedError(min(waiter.starts_at - now, inf if is_final else _REFUND_WINDOW_S))
+                raise BudgetExhaustedError(costs.pause_s(now, waiter.starts_at - now, key.in_flight))
 
     def record_usage(
         self,
@@ -194,15 +223,3 @@ class BudgetKeeper:
     def _save(self, key: KeyState) -> None:
         if self._saved_limits is not None and key.budgets.windows:
             self._saved_limits.save_budgets(key.name, key.budgets.windows)
-
-
-def _charge_turns(dispatcher: Dispatcher, handle: JobHandle, key: KeyState, units: float) -> None:
-    """Charge a costly request extra turns in the round robin of its key's users, and update ``key.min_cost``.
-
-    The cheapest recent request is one turn. If a turn were the average cost, cheap requests would earn credit, which
-    cannot be recorded.
-    """
-    key.min_cost = min(units, key.min_cost * _MIN_COST_DRIFT) if key.min_cost else units
-    turns = units / max(key.min_cost, 1e-9) - 1.0
-    if turns:
-        dispatcher.charge(handle, turns)

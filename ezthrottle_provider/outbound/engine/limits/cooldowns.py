@@ -79,7 +79,7 @@ class CooldownKeeper:
     def publish(self, handle: JobHandle) -> None:
         """Save a key's new cooldown deadlines, and send them to the other workers."""
         scheduler = handle.scheduler
-        unpublished, scheduler.cooldowns.unpublished = scheduler.cooldowns.unpublished, {}
+        unpublished = scheduler.cooldowns.take_unpublished()
         if unpublished:
             to_save = self._dispatcher.publish_cooldowns(handle, unpublished, partial(self._start_probe_search, handle))
             self._saved_limits.save_cooldowns(scheduler.label, to_save)
