@@ -21,7 +21,7 @@ from ezthrottle_provider.outbound.jobs.states import CANCELLED, JobOutcome, Pend
 from ezthrottle_provider.outbound.jobs.waits import Wait
 from ezthrottle_provider.outbound.pacer.turns import PREPARE_S
 from ezthrottle_provider.outbound.ratelimit.budgets import BudgetReservation
-from ezthrottle_provider.outbound.ratelimit.pauses import budget_marker, total_marker
+from ezthrottle_provider.outbound.ratelimit.pauses import Resumption, budget_marker, total_marker
 from ezthrottle_provider.outbound.retry.policy import OVER_BUDGET
 from ezthrottle_provider.outbound.settings import Settings
 from ezthrottle_provider.outbound.stores.interface import Store
@@ -60,6 +60,7 @@ class JobRunner:
         post: Callable[..., None],
         events: Events,
         make_dispatcher: Callable[..., Dispatcher],
+        on_resumed: Callable[[Resumption], None],
     ) -> None:
         self._store = store
         self._settings = settings
@@ -85,6 +86,7 @@ class JobRunner:
             start_job=self._start_job,
             abort_job=self.abort_job,
             on_cooldowns=self._on_cooldowns,
+            on_resumed=on_resumed,
         )
         self.dispatcher = make_dispatcher(store, settings, self.hooks)
         self._cooldowns = CooldownKeeper(loop, self.dispatcher, self._saved_limits)

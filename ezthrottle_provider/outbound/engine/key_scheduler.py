@@ -10,26 +10,21 @@ strict destination tolerates no early request. A send time is the moment that th
 
 from __future__ import annotations
 
-import itertools
-import time
+import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from ezthrottle_provider.errors import StoreError
-from ezthrottle_provider.outbound.jobs.job import TENANT_SEPARATOR
-from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.pacer.key_state import KeyState
 from ezthrottle_provider.outbound.ratelimit.cooldowns import Cooldowns, StallDetector
 from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter
 from ezthrottle_provider.outbound.retry.budget import RetryBudget
-from ezthrottle_provider.outbound.retry.failover import HedgePolicy, Routes
-from ezthrottle_provider.outbound.settings import DestinationSettings, Settings
-from ezthrottle_provider.outbound.stores.rows import DELIVERIES, QueueName, StoredQueue
+from ezthrottle_provider.outbound.retry.failover import HedgePolicy, RouteHealth, Routes
+from ezthrottle_provider.outbound.settings import DestinationSettings
 from ezthrottle_provider.scheduling import Flow
 from ezthrottle_provider.scheduling.callers import Limits as Weight
 from ezthrottle_provider.scheduling.round_robin import EVICTION_STEPS, RoundRobin
@@ -41,11 +36,8 @@ _QUANTUM: Final = 1 / 8192
 # A request to a strict destination is prepared this much before its send time, and then waits for that time. Otherwise
 # the time to prepare it would lower the rate.
 _HEAD_START_S: Final = 0.003
-# Users without a turn of their own share the flow with this name. No user id contains NUL.
-_SHARED_USER: Final = "\0shared"
-_KEEP_LEARNED_LIMITS_S: Final = 3600.0  # after a key's last job
 
-_Name = tuple[str, str]  # of a scheduler: (origin, key)
+KeyName = tuple[str, str]  # of a scheduler: (origin, key)
 
 
 class JobQueue(BufferedQueue):
@@ -58,21 +50,30 @@ class JobQueue(BufferedQueue):
         self.flow = flow  # the shared one, if a response header has asked for that
         self.wake_at = inf  # the time of its valid entry in ``KeyScheduler._sleeping``; other entries are stale
 
+    def move_to(self, flow: Flow, now: float) -> bool:
+        """Take turns as part of this flow. Return whether that is a change; if so, the queue needs a ``refresh``."""
+        if flow is self.flow:
+            return False
+        self.scheduler.set_ready_at(self, now, inf)
+        self.flow = flow
+        return True
+
 
 class Destination:
     """The state that all keys at one origin share: routes, retry budget and total concurrency."""
 
-    def __init__(self, settings: DestinationSettings, *, paused: bool = False) -> None:
+    def __init__(
+        self, settings: DestinationSettings, on_route_change: Callable[[RouteHealth], object], *, paused: bool
+    ) -> None:
         self.settings = settings
         self.paused = paused  # by an operator
         self.retry_budget = RetryBudget()
-        self.routes = Routes(settings.routes) if settings.routes else None
+        self.routes = Routes(settings.routes, on_route_change) if settings.routes else None
         self.hedges = HedgePolicy() if settings.hedge else None
         self.in_flight = 0
         self.responses: Counter[int] = Counter()  # by status class (2 for 2xx); 0: no response
         self.blocked: dict[KeyScheduler, None] = {}  # keys that wait only because of ``full``, in order
         self.awaiting_retry_budget: dict[JobQueue, None] = {}  # in order of arrival
-        self.scheduler_count = 0
 
     @property
     def full(self) -> bool:
@@ -81,10 +82,41 @@ class Destination:
         return self.paused or (limit is not None and self.in_flight >= limit)
 
 
+class KeyTimer:
+    """Wakes a dispatcher at the earliest of the times that it has asked for."""
+
+    __slots__ = ("_at", "_handle")
+
+    def __init__(self) -> None:
+        self._at = inf
+        self._handle: asyncio.TimerHandle | None = None
+
+    def call_by(
+        self, loop: asyncio.AbstractEventLoop, at: float, wake: Callable[[KeyScheduler], None], key: KeyScheduler
+    ) -> None:
+        """Call ``wake(key)`` at this time, unless it is called sooner anyway."""
+        if at < self._at:
+            if self._handle is not None:
+                self._handle.cancel()
+            self._at = at
+            self._handle = loop.call_at(at, self._fire, wake, key)
+
+    def cancel(self) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+        self._at = inf
+        self._handle = None
+
+    def _fire(self, wake: Callable[[KeyScheduler], None], key: KeyScheduler) -> None:
+        self._at = inf
+        self._handle = None
+        wake(key)
+
+
 class KeyScheduler:
     """Chooses the next job of one API key at one destination. Times are monotonic seconds."""
 
-    def __init__(self, name: _Name, destination: Destination, limiter: RateLimiter, changed: set[_Name]) -> None:
+    def __init__(self, name: KeyName, destination: Destination, limiter: RateLimiter, changed: set[KeyName]) -> None:
         self.name = name
         self.destination = destination
         self.label = " ".join(name)  # identifies the key in saved cooldowns, and in messages between workers
@@ -94,8 +126,7 @@ class KeyScheduler:
         self.in_flight = 0
         self.queue_count = 0
         self.round_robin: RoundRobin[Flow] = RoundRobin(_QUANTUM)
-        self.timer_at = inf  # when ``timer`` fires
-        self.timer: Any = None  # owned by the dispatcher
+        self.timer = KeyTimer()
         self.last_send_at = -inf  # of the last request that had to fetch credentials (``hooks.Credentials``)
         self.budget_state: KeyState | None = None  # None without budgets
         # Hedges go before any queue. Each entry sends one; its argument is the function that releases the hedge's slot.
@@ -117,6 +148,20 @@ class KeyScheduler:
             del flow.customer
             del flow.contender
         return flow
+
+    def open_queue(self, number: int, flow: Flow, budget: PrefetchBudget, read: ReadRows) -> JobQueue:
+        """Return a new queue, which keeps this key from being evicted until it is closed."""
+        self.queue_count += 1
+        return JobQueue(number, self, flow, budget, read)
+
+    def close_queue(self, queue: JobQueue, now: float) -> None:
+        """Forget an empty queue. Its user's debt remains for a while."""
+        self.set_ready_at(queue, now, inf)
+        self.queue_count -= 1
+        self.destination.awaiting_retry_budget.pop(queue, None)
+        # This also lets a user be evicted whose job never became ready.
+        self.round_robin.note_end(queue.own_flow, now)
+        self._changed.add(self.name)
 
     def set_ready_at(self, queue: JobQueue, now: float, at: float) -> None:
         """Record when a queue has a job ready; infinity if it knows of none."""
@@ -237,152 +282,3 @@ class KeyScheduler:
         if not self.queue_count:
             # Any remaining entries are the queues of cancelled jobs.
             self._sleeping.clear()
-
-
-class QueueRegistry:
-    """An engine's queues, keys and destinations, created on demand and evicted when idle."""
-
-    def __init__(self, settings: Settings, read: ReadRows) -> None:
-        self.queues: dict[int, JobQueue] = {}
-        self.paused: frozenset[str] = frozenset()  # origins, also of destinations without jobs
-        self._settings = settings
-        self._read = read
-        self._visit_numbers = itertools.count(-1, -1)  # no stored queue has a negative number
-        self._budget = PrefetchBudget()
-        self.destinations: dict[str, Destination] = {}  # those in use, by origin
-        self.schedulers: dict[_Name, KeyScheduler] = {}
-        self._changed: set[_Name] = set()  # keys that may have become idle since the last ``evict_idle``
-        self._expiries: list[tuple[float, _Name]] = []  # a heap of when idle keys may be evicted
-        self._expiring: set[_Name] = set()  # the keys in that heap
-
-    def open(self, stored: StoredQueue) -> JobQueue:
-        origin, key, user = stored.name
-        scheduler = self.scheduler(origin, key, user)
-        # In ``ezthrottle serve``, a user's name starts with its tenant, and all users of a tenant share one flow.
-        flow = scheduler.flow(user.partition(TENANT_SEPARATOR)[0], stored.tier, self._settings.weights)
-        scheduler.queue_count += 1
-        queue = JobQueue(stored.number, scheduler, flow, self._budget, self._read)
-        self.queues[stored.number] = queue
-        return queue
-
-    @contextmanager
-    def visit(self, name: QueueName, tier: str) -> Iterator[JobQueue]:
-        """Lend an empty queue, which keeps its key from being evicted."""
-        queue = self.open(StoredQueue(next(self._visit_numbers), name, tier))
-        try:
-            yield queue
-        finally:
-            self.close_if_empty(queue, time.monotonic())
-
-    def set_separate_queue(self, queue: JobQueue, separate: bool, now: float) -> bool:
-        """Move a queue to its user's own flow or the shared one. Return whether it moved; if so, ``refresh`` it."""
-        scheduler = queue.scheduler
-        flow = queue.own_flow if separate else scheduler.flow(_SHARED_USER, "default", self._settings.weights)
-        if flow is queue.flow:
-            return False
-        scheduler.set_ready_at(queue, now, inf)
-        queue.flow = flow
-        return True
-
-    def close_if_empty(self, queue: JobQueue, now: float) -> None:
-        """Drop a queue without jobs. Its user's debt and its key's learned limits remain for a while."""
-        if not queue.empty or queue.number not in self.queues:
-            return
-
-        queue.scheduler.set_ready_at(queue, now, inf)
-        queue.scheduler.queue_count -= 1
-        queue.scheduler.destination.awaiting_retry_budget.pop(queue, None)
-        # This also lets a user be evicted whose job never became ready.
-        queue.scheduler.round_robin.note_end(queue.own_flow, now)
-        self._changed.add(queue.scheduler.name)
-        del self.queues[queue.number]
-
-    def statuses(self, waiting: Mapping[str, int]) -> list[DestinationStatus]:
-        """Return the status of each destination, given the number of waiting jobs by origin. Thread-safe."""
-        rates: dict[str, float] = {}
-        budgets: dict[str, dict[str, tuple[float, float]]] = {}
-        now = time.monotonic()
-        for (origin, _), scheduler in list(self.schedulers.items()):
-            rates[origin] = rates.get(origin, 0.0) + scheduler.limiter.rps
-            if scheduler.budget_state is not None:
-                # For each unit, keep the remainder and the amount of the most depleted budget.
-                lowest = budgets.setdefault(origin, {})
-                for (unit, amount, _), left in scheduler.budget_state.budgets.left(now):
-                    lowest[unit] = min(lowest.get(unit, (inf, 1.0)), (left, amount), key=lambda one: one[0] / one[1])
-
-        return [
-            DestinationStatus(
-                destination=origin,
-                waiting=waiting.get(origin, 0),
-                in_flight=found.in_flight,
-                rps=rates.get(origin, 0.0),
-                calls={f"{digit}xx" if digit else "none": count for digit, count in found.responses.copy().items()},
-                routes={route.name: not route.is_down for route in (found.routes.all if found.routes else ())},
-                budgets=budgets.get(origin, {}),
-            )
-            for origin, found in list(self.destinations.items())
-            # A job that only enforces another job's time limit has no origin.
-            if origin
-        ]
-
-    def evict_idle(self, now: float) -> None:
-        """Evict idle users, keys and destinations. Only keys that were used or have expired cost any work."""
-        while self._expiries and self._expiries[0][0] <= now:
-            _, name = heappop(self._expiries)
-            self._expiring.remove(name)
-            self._changed.add(name)
-
-        changed = [self.schedulers[name] for name in self._changed if name in self.schedulers]
-        self._changed.clear()
-        for scheduler in changed:
-            scheduler.evict_idle_users(now)
-            name = scheduler.name
-            limiter = scheduler.limiter
-            at = max(scheduler.cooldowns.expires_at(now), limiter.expires_at(_KEEP_LEARNED_LIMITS_S))
-            is_in_use = scheduler.queue_count or scheduler.in_flight
-            if is_in_use or name in self._changed or name in self._expiring:
-                # The key will be checked again.
-                continue
-            if at > now:
-                self._expiring.add(name)
-                heappush(self._expiries, (at, name))
-                continue
-
-            del self.schedulers[name]
-            # The timer of a cancelled job would keep the key in memory until it is due.
-            if scheduler.timer is not None:
-                scheduler.timer.cancel()
-            scheduler.destination.scheduler_count -= 1
-            if not scheduler.destination.scheduler_count:
-                del self.destinations[name[0]]
-
-    def health(self) -> float:
-        """Return the fraction of all routes that are up; 1 without routes."""
-        routes = [route for one in self.destinations.values() if one.routes for route in one.routes.all]
-        if not routes:
-            return 1.0
-        routes_up = [route for route in routes if not route.is_down]
-        return len(routes_up) / len(routes)
-
-    def find(self, label: str) -> KeyScheduler | None:
-        """Return the scheduler with this label, if there is one."""
-        origin, _, key = label.partition(" ")
-        return self.schedulers.get((origin, key))
-
-    def scheduler(self, origin: str, key: str, user: str) -> KeyScheduler:
-        """Return the scheduler of an API key, or of one user of the key if the destination limits per user."""
-        is_webhook = key == DELIVERIES
-        settings = self._settings.for_origin(origin, is_webhook)
-        name = (origin, settings.limit_name(key, user))
-
-        scheduler = self.schedulers.get(name)
-        if scheduler is None:
-            destination = self.destinations.get(origin)
-            if destination is None:
-                destination = Destination(self._settings.for_origin(origin), paused=origin in self.paused)
-                self.destinations[origin] = destination
-            destination.scheduler_count += 1
-            scheduler = KeyScheduler(name, destination, RateLimiter(settings.rate), self._changed)
-            self.schedulers[name] = scheduler
-            self._changed.add(name)
-        return scheduler

@@ -17,7 +17,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import islice
-from math import inf
 from typing import Final
 
 from ezthrottle_provider.errors import StoreError
@@ -29,8 +28,9 @@ from ezthrottle_provider.outbound.stores.rows import StoredQueue
 from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
 
 from .dispatcher import Dispatcher, EngineHooks
-from .key_scheduler import Destination, JobQueue, KeyScheduler, QueueRegistry
+from .key_scheduler import Destination, JobQueue, KeyScheduler
 from .outages import STORE_RETRY_S, UndecryptableJobs
+from .queue_registry import QueueRegistry
 from .sending.attempt import backlog_headers
 
 # No more jobs start while this many results are not durable, which bounds how many jobs a crash would repeat.
@@ -62,10 +62,7 @@ class SQLiteDispatcher(Dispatcher):
         self._save_at = 0.0
 
     def start(self) -> None:
-        waiting = self._store.queues()
-        self._store.on_queued = partial(self._post, self._on_stored)
-        self._store.on_released = partial(self._post, self._read_from_store)
-        self._post(self._read_from_store, waiting)
+        self._store.start_worker(partial(self._post, self._on_stored), partial(self._post, self._read_from_store))
 
     def backlog_headers(self, queue: JobQueue) -> tuple[tuple[str, str], ...]:
         total, depth = self._store.pending_counts(queue.number)
@@ -145,21 +142,9 @@ class SQLiteDispatcher(Dispatcher):
         now = time.monotonic()
         at = scheduler.next_at(now)
         if at > now:
-            self._schedule_at(scheduler, at)
+            scheduler.timer.call_by(self._loop, at, self.schedule, scheduler)
         else:
             self._dispatch(scheduler)
-
-    def _schedule_at(self, scheduler: KeyScheduler, at: float) -> None:
-        if at < scheduler.timer_at:
-            if scheduler.timer is not None:
-                scheduler.timer.cancel()
-            scheduler.timer_at = at
-            scheduler.timer = self._loop.call_at(at, self._on_timer, scheduler)
-
-    def _on_timer(self, scheduler: KeyScheduler) -> None:
-        scheduler.timer_at = inf
-        scheduler.timer = None
-        self.schedule(scheduler)
 
     def resume(self, queue: JobQueue) -> None:
         """Serve keys blocked by the destination's limit, then retries that its retry budget allows, then this key."""
@@ -173,13 +158,8 @@ class SQLiteDispatcher(Dispatcher):
 
     def pause(self, origins: frozenset[str]) -> None:
         """Pause exactly these destinations, and resume all others."""
-        changed = self.registry.paused ^ origins
-        self.registry.paused = origins
-        for origin in changed:
-            destination = self.registry.destinations.get(origin)
-            if destination is not None:
-                destination.paused = origin in origins
-                self._dispatch_blocked(destination)
+        for destination in self.registry.pause(origins):
+            self._dispatch_blocked(destination)
 
     def _dispatch_blocked(self, destination: Destination) -> None:
         while destination.blocked and not destination.full:
@@ -210,7 +190,7 @@ class SQLiteDispatcher(Dispatcher):
                 found = scheduler.pull(now, now_ms)
             except StoreError as error:
                 self._engine.outage.record_failure(error)
-                self._schedule_at(scheduler, now + STORE_RETRY_S)
+                scheduler.timer.call_by(self._loop, now + STORE_RETRY_S, self.schedule, scheduler)
                 return
             if found is None:
                 self.schedule(scheduler)
@@ -316,9 +296,7 @@ class SQLiteDispatcher(Dispatcher):
         self._engine.outage.record_success()
         queue.release(pending)
         if exists:
-            pending.due = retry.due
-            pending.attempts = retry.attempts
-            pending.mark = retry.mark
+            pending.apply_retry(retry)
             queue.offer(pending)
         self._refresh(queue)
         self._count_saved(1)

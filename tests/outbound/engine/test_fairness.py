@@ -10,7 +10,8 @@ from math import inf
 import pytest
 
 from ezthrottle_provider.config.outbound import load_outbound
-from ezthrottle_provider.outbound.engine.key_scheduler import JobQueue, QueueRegistry
+from ezthrottle_provider.outbound.engine.key_scheduler import JobQueue
+from ezthrottle_provider.outbound.engine.queue_registry import QueueRegistry
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import RATE_LIMITED, PendingJob
 from ezthrottle_provider.outbound.settings import Settings

@@ -12,7 +12,8 @@ from functools import partial
 import pytest
 
 from ezthrottle_provider.config.outbound import load_outbound
-from ezthrottle_provider.outbound.engine.key_scheduler import JobQueue, QueueRegistry
+from ezthrottle_provider.outbound.engine.key_scheduler import JobQueue
+from ezthrottle_provider.outbound.engine.queue_registry import QueueRegistry
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.ratelimit.limiter import RateLimitInfo

@@ -176,7 +176,7 @@ def test_pipelined_jobs_of_a_dead_worker_are_not_lost(
     until(lambda: len(pipelined) > 5)
     shard_of(first).batcher.post = lambda *_, **__: None  # type: ignore[method-assign]
     # Without heartbeats, the worker seems dead.
-    shard_of(first).batcher.set_worker(False)
+    shard_of(first).batcher.stop_worker()
     second = clients(**LIMITED)
     for job in receipts:
         assert second.wait(job["job_id"], timeout=10).status_code == 200

@@ -205,7 +205,7 @@ def test_job_of_a_dead_worker_is_reassigned_and_its_late_outcome_ignored(clients
     until(lambda: destination.calls)
     shard_of(first).batcher.post = lambda *_, **__: None  # type: ignore[method-assign]
     # Without heartbeats, the worker seems dead.
-    shard_of(first).batcher.set_worker(False)
+    shard_of(first).batcher.stop_worker()
     destination.always = None
     second = clients()
     assert second.wait(job["job_id"], timeout=60).status_code == 200

@@ -68,7 +68,7 @@ def sever(client: EZThrottle) -> None:
     shard = shard_of(client)
     shard.batcher.post = lambda *_, **__: None  # type: ignore[method-assign]
     shard.batcher.check_at = lambda *_: None  # type: ignore[method-assign]
-    shard.batcher.set_worker(False)
+    shard.batcher.stop_worker()
     shard.batcher._check_at = float("inf")
     shard.subscription.close()
 

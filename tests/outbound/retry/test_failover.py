@@ -17,7 +17,7 @@ from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.http.client import HTTPTransport
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
 from ezthrottle_provider.outbound.retry import failover
-from ezthrottle_provider.outbound.retry.failover import HedgePolicy, RouteChoice, Routes
+from ezthrottle_provider.outbound.retry.failover import HedgePolicy, RouteChoice, RouteHealth, Routes
 from tests.outbound.retry.late_responses import measure_tail_latency
 from tests.outbound.retry.route_failures import fail_route
 from testsupport.helpers import until
@@ -28,7 +28,9 @@ from testsupport.outbound.fixtures import Clients
 
 
 def routes(*prefer: int) -> Routes:
-    return Routes([RouteEntry(name="abc"[index], prefer=value) for index, value in enumerate(prefer)])
+    return Routes(
+        [RouteEntry(name="abc"[index], prefer=value) for index, value in enumerate(prefer)], lambda route: None
+    )
 
 
 def chosen_name(table: Routes, now: float, **more: Any) -> str:
@@ -42,12 +44,12 @@ def test_route_is_chosen_by_preference_health_and_latency() -> None:
     a, b, c = table.all
     assert chosen_name(table, 0.0) == "c"
     assert chosen_name(table, 0.0, regions=["b"]) == "b"
-    assert not table.record_failure(c, 1.0)
-    assert table.record_failure(c, 1.0)  # the second without a success in between
-    table.record_success(a, 1.0, 0.1)
-    table.record_success(b, 1.0, 0.09)
+    assert not c.record_failure(1.0)
+    assert c.record_failure(1.0)  # the second without a success in between
+    a.record_success(1.0, 0.1)
+    b.record_success(1.0, 0.09)
     assert chosen_name(table, 1.0) == "a"
-    table.record_success(b, 1.0, 0.0)
+    b.record_success(1.0, 0.0)
     b.latency = 0.05
     assert chosen_name(table, 1.0) == "b"  # clearly faster
     assert table.choose(1.0, regions=["x"], strict=True, safe=True) is None
@@ -56,16 +58,16 @@ def test_route_is_chosen_by_preference_health_and_latency() -> None:
 def test_success_resets_the_failure_count() -> None:
     table = routes(200, 100)
     for _ in range(10):
-        table.record_failure(table.all[0], 1.0)
-        table.record_success(table.all[0], 1.0, 0.01)
+        table.all[0].record_failure(1.0)
+        table.all[0].record_success(1.0, 0.01)
     assert chosen_name(table, 1.0) == "a"
 
 
 def test_late_response_to_an_older_request_does_not_restore_a_route() -> None:
     table = routes(200, 100)
     for _ in range(2):
-        table.record_failure(table.all[0], 1.0)
-    table.record_success(table.all[0], 1.0, 0.01)
+        table.all[0].record_failure(1.0)
+    table.all[0].record_success(1.0, 0.01)
     assert chosen_name(table, 1.0) == "b"
 
 
@@ -80,9 +82,9 @@ def test_probe_restores_a_route_and_flapping_doubles_its_down_time() -> None:
         choice = table.choose(now, safe=True)
         assert choice is not None
         if choice.route is a and choice.why.startswith("tried"):
-            table.record_success(a, now, 0.01)
+            a.record_success(now, 0.01)
             switches += 1
-        elif choice.route is a and table.record_failure(a, now):
+        elif choice.route is a and a.record_failure(now):
             held.append(a.down_s)
         now += 0.01
     assert held[:6] == [1, 2, 4, 8, 16, 32]
@@ -92,11 +94,11 @@ def test_probe_restores_a_route_and_flapping_doubles_its_down_time() -> None:
 def test_cancelled_probe_allows_another() -> None:
     table = routes(200, 100)
     for _ in range(2):
-        table.record_failure(table.all[0], 0.0)
+        table.all[0].record_failure(0.0)
     first = table.choose(2.0, safe=True)
     assert first is not None
     assert (first.route.name, chosen_name(table, 2.0, safe=True)) == ("a", "b")
-    table.release_probe(first)
+    first.release()
     assert chosen_name(table, 2.0, safe=True) == "a"
 
 
@@ -104,13 +106,13 @@ def test_down_route_gets_a_separate_probe_when_requests_are_unsafe() -> None:
     table = routes(200, 100)
     a = table.all[0]
     for _ in range(2):
-        table.record_failure(a, 0.0)
+        a.record_failure(0.0)
     assert table.claim_probe(0.5, table.all) is None
     assert chosen_name(table, 2.0) == "b"
     probe = table.claim_probe(2.0, table.all)
     assert probe is not None
     assert (probe.route, table.claim_probe(2.0, table.all)) == (a, None)  # by one at a time
-    table.record_success(a, 2.1, 0.1)
+    a.record_success(2.1, 0.1)
     assert chosen_name(table, 2.2) == "a"
 
 
@@ -119,10 +121,10 @@ def test_overdue_threshold_of_unmeasured_route_grows_with_failed_probes() -> Non
     a, times = table.all[0], list[float]()
     for now in (0.0, 0.0, 10.0, 30.0, 70.0, 150.0):
         table.claim_probe(now, table.all)
-        table.record_failure(a, now)
+        a.record_failure(now)
         times.append(a.overdue_s)
     assert times == [1.0, 1.0, 1.0, 1.0, 2.0, 4.0]
-    table.record_success(a, 200.0, 0.01)
+    a.record_success(200.0, 0.01)
     assert a.overdue_s == 0.1
 
 
@@ -131,11 +133,11 @@ def test_route_is_still_chosen_when_all_are_down() -> None:
     for now in range(100):
         choice = table.choose(float(now), safe=False)
         assert choice is not None
-        table.record_failure(choice.route, float(now))
+        choice.route.record_failure(float(now))
     only = routes(100)
     for now in range(10):
         assert chosen_name(only, float(now)) == "a"
-        only.record_failure(only.all[0], float(now))
+        only.all[0].record_failure(float(now))
 
 
 def test_only_safe_requests_keep_a_spare_route_warm() -> None:
@@ -269,15 +271,14 @@ def test_proxy_route_obeys_the_address_guard(clients: Clients, destination: API,
 
 
 def test_route_reported_down_by_another_process_is_avoided_until_update_or_timeout() -> None:
-    routes = Routes([RouteEntry(name="a", prefer=200), RouteEntry(name="b")])
-    reported: list[tuple[str, bool]] = []
-    routes.on_change = lambda route: reported.append((route.name, route.is_down))
+    reported: list[RouteHealth] = []
+    routes = Routes([RouteEntry(name="a", prefer=200), RouteEntry(name="b")], reported.append)
     routes.apply_remote_update("a", 10.0, 1.0)
 
     def chosen(now: float) -> str:
         choice = routes.choose(now, safe=True)
         assert choice is not None
-        routes.release_probe(choice)
+        choice.release()
         return choice.route.name
 
     # This process probes after 2.5 times the reported down period.

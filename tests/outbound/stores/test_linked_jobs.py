@@ -79,7 +79,7 @@ class WorkflowHarness:
     def __init__(self, store: SQLiteStore) -> None:
         self.store = store
         self.jobs: dict[str, PendingJob] = {}
-        store.on_queued = lambda queue, pending: self.jobs.__setitem__(name_of(pending), pending)
+        store.start_worker(lambda queue, pending: self.jobs.__setitem__(name_of(pending), pending), lambda unread: None)
 
     def begin(self, *, on_timeout: bool) -> None:
         trigger = Trigger(type="on_timeout", timeout_ms=2**40) if on_timeout else None

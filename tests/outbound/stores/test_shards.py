@@ -157,7 +157,7 @@ def test_worker_death_between_saving_a_job_and_its_ticket_loses_nothing(
     assert dead.wait(5)
     for shard in store_of(first).shards:
         # Without heartbeats, the worker seems dead.
-        shard.batcher.set_worker(False)
+        shard.batcher.stop_worker()
     second = clients()
     until(lambda: not (second.waiting or count_rows(second, "tickets")))
     assert (len(destination.calls), len(other_api.calls)) == (1, calls)

@@ -187,7 +187,7 @@ def test_batch_over_the_queue_limit_is_rejected_and_stores_nothing(tmp_path: Pat
 
 def test_job_is_either_finished_or_cancelled_but_never_both(store: SQLiteStore) -> None:
     reported: list[PendingJob] = []
-    store.on_queued = lambda queue, pending: reported.append(pending)
+    store.start_worker(lambda queue, pending: reported.append(pending), lambda unread: None)
     ids = [accepted.id for accepted in store.submit([job(number) for number in range(200)])]
     ended: list[str] = []
     settled = threading.Semaphore(0)
@@ -213,7 +213,7 @@ def test_expired_job_is_purged_and_its_id_is_not_reused(tmp_path: Path) -> None:
     now = [1_000_000.0]
     store = SQLiteStore(tmp_path / "jobs.db", retention_s=60, clock=lambda: now[0])
     queues: list[StoredQueue] = []
-    store.on_queued = lambda queue, pending: queues.append(queue)
+    store.start_worker(lambda queue, pending: queues.append(queue), lambda unread: None)
     first = store.submit([job(idempotent_key="a")])[0].id
     store.cancel(first)
     store.purge()
@@ -231,7 +231,7 @@ def test_results_are_not_read_until_they_expire(tmp_path: Path) -> None:
     now = [1_000_000.0]
     with closing(SQLiteStore(tmp_path / "jobs.db", retention_s=86_400, clock=lambda: now[0])) as store:
         waiting: list[PendingJob] = []
-        store.on_queued = lambda queue, pending: waiting.append(pending)
+        store.start_worker(lambda queue, pending: waiting.append(pending), lambda unread: None)
         store.submit([job()] * 1_200)
         ended = threading.Event()
         store.finish(
@@ -253,7 +253,7 @@ def test_missed_events_are_checked_rarely_and_hide_no_expired_job(tmp_path: Path
     now = [2_000_000.0]
     with closing(SQLiteStore(tmp_path / "jobs.db", retention_s=86_400, clock=lambda: now[0])) as store:
         waiting: list[PendingJob] = []
-        store.on_queued = lambda queue, pending: waiting.append(pending)
+        store.start_worker(lambda queue, pending: waiting.append(pending), lambda unread: None)
         event = {"type": "tick", "data": 1, "receivers": [f"https://example.com/{number}" for number in range(600)]}
         *_, missed, plain = store.submit([*parse_event(event, "", now[0]), job()])
         ended = threading.Event()
@@ -368,7 +368,7 @@ def test_job_of_a_failed_commit_is_neither_queued_nor_stored(tmp_path: Path) -> 
     """A full disk fails the commit, so no write of that transaction may have been reported as done."""
     store = SQLiteStore(tmp_path / "jobs.db")
     reported: list[PendingJob] = []
-    store.on_queued = lambda queue, pending: reported.append(pending)
+    store.start_worker(lambda queue, pending: reported.append(pending), lambda unread: None)
     resource = pytest.importorskip("resource")  # not on Windows
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
@@ -391,7 +391,7 @@ def test_job_of_a_failed_commit_is_neither_queued_nor_stored(tmp_path: Path) -> 
 
 def test_idle_queue_keeps_its_usage_and_its_jobs_can_be_retried(store: SQLiteStore) -> None:
     reported: list[PendingJob] = []
-    store.on_queued = lambda queue, pending: reported.append(pending)
+    store.start_worker(lambda queue, pending: reported.append(pending), lambda unread: None)
     store.submit([job(user_id="u")])
     ended = threading.Event()
     store.finish([FinishedJob(reported[0], JobOutcome(400), 1)], lambda found, error: ended.set())

@@ -66,13 +66,32 @@ class _InFlightRequest:
     redirects: Redirects
     started_at: float
     overdue_at: float  # from then on, the missing response may call for a check of the route
-    seen_overdue: bool = False  # found overdue once; see ``_on_overdue``
+    seen_overdue: bool = False  # found overdue once; see ``confirm_overdue``
 
     def on_sent(self) -> None:
         """Restart the overdue timer: a delay before sending may be this process's fault, not the route's."""
         if self.choice is not None:
             self.overdue_at = time.monotonic() + self.choice.route.overdue_s
             self.seen_overdue = False
+
+    def confirm_overdue(self, now: float, route: RouteHealth) -> bool:
+        """At ``overdue_at``, return whether the response counts as late, and set the time of the next look.
+
+        It does only at the second look. After this process has stalled (a garbage collection can take 0.1 s), all
+        responses seem late although they are waiting to be read.
+        """
+        # A redirect's wait for its limits is not the route's fault.
+        if now < self.redirects.resumed_at + route.overdue_s:
+            self.on_sent()
+            return False
+
+        was_seen, self.seen_overdue = self.seen_overdue, True
+        self.overdue_at = now + route.overdue_s * (1.0 if was_seen else _RECHECK_FRACTION)
+        return was_seen
+
+    def await_check(self, now: float, route: RouteHealth, check_at: float) -> None:
+        """Look again soon, but not before the route's next check is due."""
+        self.overdue_at = max(check_at, now + route.overdue_s * _RECHECK_FRACTION)
 
 
 @dataclass(eq=False, repr=False)
@@ -184,7 +203,7 @@ class _HedgedAttempt:
             if self._send_hedge in self._scheduler.waiting_hedges:
                 self._scheduler.waiting_hedges.remove(self._send_hedge)
                 assert self._hedges is not None
-                self._hedges.tokens += 1.0
+                self._hedges.refund()
 
     def _wait(self, hedge_at: float) -> Awaitable[object]:
         """Wait until a request finishes or is overdue, a hedge starts, or it is time to hedge."""
@@ -238,31 +257,24 @@ class _HedgedAttempt:
         def on_done(task: asyncio.Task[Result]) -> None:
             now = time.monotonic()
             if task.cancelled():
-                routes.release_probe(choice)
+                choice.release()
             elif isinstance(result := task.result(), RawResponse) and result.status < 500:
-                choice.route.responded_at = now
-                routes.record_success(choice.route, now, now - started_at)
+                choice.route.record_success(now, now - started_at)
             else:
-                routes.record_failure(choice.route, now)
+                choice.route.record_failure(now)
 
         self._send_head(choice.route, self._request.url).add_done_callback(on_done)
 
     def _check_route(self, route: RouteHealth) -> None:
         """Find out whether a silent route hangs. The job's own URL would not tell, as its HEAD may be as slow."""
-        assert self._routes is not None
-        routes = self._routes
+        started_at = time.monotonic()
 
         def on_done(task: asyncio.Task[Result]) -> None:
-            route.checking = False
             if task.cancelled():
-                return
-            if isinstance(task.result(), RawResponse):
-                route.responded_at = time.monotonic()
-            elif route.responded_at < started_at:
-                routes.record_hang(route, time.monotonic())
+                route.cancel_check()
+            else:
+                route.finish_check(time.monotonic(), started_at, has_response=isinstance(task.result(), RawResponse))
 
-        started_at = time.monotonic()
-        route.checking = True
         self._send_head(route, urljoin(self._request.url, "/")).add_done_callback(on_done)
 
     def _send_head(self, route: RouteHealth, url: str) -> asyncio.Task[Result]:
@@ -277,8 +289,8 @@ class _HedgedAttempt:
     def _discard(self, sent: _InFlightRequest) -> None:
         """Cancel a request, and release its slot if it is a hedge."""
         self._in_flight.remove(sent)
-        if sent.choice is not None and self._routes is not None:
-            self._routes.release_probe(sent.choice)
+        if sent.choice is not None:
+            sent.choice.release()
         sent.task.cancel()
         if sent.release_slot is not None:
             sent.release_slot()
@@ -288,13 +300,13 @@ class _HedgedAttempt:
         result = sent.task.result()
         took_s = now - sent.started_at - sent.redirects.waited_s
         is_healthy = isinstance(result, RawResponse) and result.status < 500
-        if sent.choice is not None and self._routes is not None:
-            if isinstance(result, RawResponse):
-                sent.choice.route.responded_at = now
+        if sent.choice is not None:
             if is_healthy:
-                self._routes.record_success(sent.choice.route, now, took_s)
-            elif not isinstance(result, Failure) or not (result.final or result is POSTPONED):
-                self._routes.record_failure(sent.choice.route, now)
+                sent.choice.route.record_success(now, took_s)
+            elif isinstance(result, RawResponse):
+                sent.choice.route.record_failure(now, has_response=True)
+            elif not (result.final or result is POSTPONED):
+                sent.choice.route.record_failure(now)
 
         if is_healthy and self._hedges is not None:
             # Measure from the first request. A hedge's own shorter time would lower the delay, and cause more hedges.
@@ -306,27 +318,20 @@ class _HedgedAttempt:
         return self._to_attempt(sent, result, took_s)
 
     def _on_overdue(self, sent: _InFlightRequest, now: float) -> Attempt | None:
-        """Have a late request's route checked. Abandon the request if the route hangs and another is up.
-
-        A response counts as late only at the second look. After this process has stalled (a garbage collection can
-        take 0.1 s), all responses seem late although they are waiting to be read.
-        """
+        """Have a late request's route checked. Abandon the request if the route hangs and another is up."""
         assert sent.choice is not None and self._routes is not None
         route = sent.choice.route
-        # A redirect's wait for its limits is not the route's fault.
-        if now < sent.redirects.resumed_at + route.overdue_s:
-            sent.on_sent()
-            return None
-        if not sent.seen_overdue:
-            sent.seen_overdue = True
-            sent.overdue_at = now + route.overdue_s * _RECHECK_FRACTION
+        if not sent.confirm_overdue(now, route):
             return None
 
         if not route.hangs_since(sent.started_at):
-            self._await_check(sent, route, now)
+            # With a single route, nothing would follow from a check.
+            check_at = route.check_at(sent.started_at) if len(self._routes.all) > 1 else inf
+            if check_at <= now and route.start_check():
+                self._check_route(route)
+            sent.await_check(now, route, check_at)
             return None
 
-        sent.overdue_at = now + route.overdue_s
         if not self._routes.has_alternative(route, self._avoid, self._regions, self._strict_regions):
             # Without new requests, nothing else would notice that another route is back.
             self._probe_route(route)
@@ -338,18 +343,6 @@ class _HedgedAttempt:
         if self._in_flight:
             return None
         return self._to_attempt(sent, Failure("route_withdrawn"), now - sent.started_at)
-
-    def _await_check(self, sent: _InFlightRequest, route: RouteHealth, now: float) -> None:
-        assert self._routes is not None
-        # With a single route, nothing would follow from a check.
-        if len(self._routes.all) == 1:
-            sent.overdue_at = inf
-            return
-
-        check_at = route.check_at(sent.started_at)
-        if check_at <= now and not route.checking:
-            self._check_route(route)
-        sent.overdue_at = max(check_at, now + route.overdue_s * _RECHECK_FRACTION)
 
     def _first_hedge_at(self, first: _InFlightRequest) -> float:
         if self._hedges is None:

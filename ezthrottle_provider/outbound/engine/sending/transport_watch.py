@@ -46,15 +46,14 @@ class TransportWatch:
         now = time.monotonic()
         if now < self._look_at or job.origin in self._warned or len(self._warned) >= _MAX_WARNINGS:
             return
-        # Webhooks have no API key, and a total holds for both.
-        if job.delivers or self._settings.for_origin(job.origin).has_total:
+        destination = self._settings.for_origin(job.origin)
+        # Webhooks have no API key, and a total applies to both.
+        if job.delivers or destination.has_total:
             return
         self._look_at = now + self._interval_s
         self._interval_s = min(2 * self._interval_s, _MAX_INTERVAL_S)
 
-        limit_key = self._settings.limit_key_of(job)
-        if self._settings.for_origin(job.origin).per_user:
-            limit_key = f"{limit_key}/{job.user_id}"
+        limit_key = destination.transport_limit_key(self._settings.limit_key_of(job), job.user_id)
         name = key_name(job.origin, limit_key)
         if has_transport(name):
             self._warn(job.origin)

@@ -40,19 +40,18 @@ class Check(IntEnum):
 class BatchSender:
     """Makes the round trip of each batch, and keeps what the replies reveal: the clock, the leases and the backlog.
 
-    It calls ``check_at`` with the monotonic time at which Redis wants the next batch, and ``on_unregistered`` if Redis
-    does not list this worker. Only the batcher's thread sends; any thread may read the attributes.
+    It calls ``check_at`` with the monotonic time at which Redis wants the next batch.
+    Only the batcher's thread sends; any thread may read the attributes.
     """
 
     def __init__(
         self, caller: ScriptCaller, encoding: Encoding, process_id: str, check_at: Callable[[float], None]
     ) -> None:
         self.process_id = process_id
-        self.is_worker = False
         self.clock = StoreClock()
         self.pending_count = 0  # unfinished jobs, as of the last batch
         self.rests = False  # the reply to the last batch has let this worker rest
-        self.on_unregistered: Callable[[], None] = lambda: None
+        self._on_unregistered: Callable[[], None] | None = None  # set while this process is a worker
         self._caller = caller
         self._encoding = encoding
         self._check_at = check_at
@@ -62,6 +61,17 @@ class BatchSender:
         self._lease_since = inf
         self._lease_until = -inf
         self._resting_lease_until = -inf
+
+    @property
+    def is_worker(self) -> bool:
+        return self._on_unregistered is not None
+
+    def start_worker(self, on_unregistered: Callable[[], None]) -> None:
+        """Send batches as a worker, and call ``on_unregistered`` whenever Redis does not list it."""
+        self._on_unregistered = on_unregistered
+
+    def stop_worker(self) -> None:
+        self._on_unregistered = None
 
     def has_lease(self, assigned_at: float) -> bool:
         """Return whether a job that was assigned at a monotonic time certainly still belongs to this process."""
@@ -96,8 +106,8 @@ class BatchSender:
 
         if check_us:
             self._check_at(self.clock.to_monotonic(check_us))
-        if self.is_worker and not gets_jobs:
-            self.on_unregistered()
+        if not gets_jobs and (on_unregistered := self._on_unregistered) is not None:
+            on_unregistered()
         return list(results)
 
     def _extend_leases(self, sent_at: float) -> None:

@@ -105,8 +105,7 @@ class Subscription:
         self._connections.check_channel(self._encoding.channel, sharded=self._encoding.shard_count > 1)
         self._on_job = on_job
         self.is_worker = True
-        self._batcher.sender.on_unregistered = self.register_worker
-        self._batcher.set_worker(True)
+        self._batcher.start_worker(self._on_unregistered)
 
         # A new subscription calls ``_catch_up`` itself.
         is_new = self._subscribe()
@@ -116,9 +115,12 @@ class Subscription:
     def stop_receiving(self) -> None:
         """Stop receiving jobs. This process keeps the jobs that are leased to it."""
         self.capacity = 0
-        # Redis does not list a process without capacity as a worker, so that is expected from now on.
-        self._batcher.sender.on_unregistered = lambda: None
         self.register_worker()
+
+    def _on_unregistered(self) -> None:
+        # Redis does not list a process without capacity as a worker.
+        if self.capacity:
+            self.register_worker()
 
     def register_worker(self, health: float | None = None) -> None:
         """Register this process as a worker. ``health`` is the fraction of its routes that are up; None keeps it."""
