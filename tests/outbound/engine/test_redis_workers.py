@@ -20,7 +20,7 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.errors import ConfigError, StoreError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.engine.redis_dispatcher import RedisDispatcher
-from ezthrottle_provider.outbound.engine.redis_state import JobLease
+from ezthrottle_provider.outbound.engine.redis_leases import JobLease
 from ezthrottle_provider.outbound.http.models import TooLateError
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.stores.interface import OnDone
@@ -649,7 +649,7 @@ def test_hedges_respect_the_concurrency_limit_of_their_destination(
     client = clients(grace=0, destinations={"127.0.0.1": {"max_concurrent": 4, "max_concurrent_total": total}})
     client.submit_job(url=destination.url, headers=AUTH_HEADERS)
     until(lambda: destination.calls)
-    [scheduler] = client._backend.engine._dispatcher._remotes  # type: ignore[union-attr,attr-defined]
+    [scheduler] = client._backend.engine._dispatcher._remotes.by_name  # type: ignore[union-attr,attr-defined]
     assert bool(shard_of(client).execute("hedge", scheduler + b"extra")) is granted
 
 
