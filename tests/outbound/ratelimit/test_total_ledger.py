@@ -17,6 +17,8 @@ from ezthrottle_provider.outbound.pacer.redis_ledgers import RedisLedgers
 from ezthrottle_provider.outbound.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.ratelimit.budgets import BudgetAmount
 from ezthrottle_provider.outbound.ratelimit.totals import GRACE_S, Answer, Ask, Ledger, Total
+from ezthrottle_provider.testing import OwnServer, Proxy
+from testsupport.helpers import until
 from testsupport.outbound.fake_api import closed_port
 
 pytestmark = pytest.mark.usefixtures("patient_redis")
@@ -126,3 +128,20 @@ def test_without_redis_only_transports_go_on(falls_back: bool, expected: int) ->
         connect = redis_connector(url.replace("http", "redis"))
         with closing(RedisLedgers(connect, falls_back=falls_back)) as ledgers:
             assert expected == sum(bool(ask(ledgers, total, key).stamp) for key in "abcde")
+
+
+def test_spending_during_an_outage_is_reported_once_when_redis_is_back(store_server: OwnServer) -> None:
+    total = hourly(5)
+    with Proxy(*store_server.address) as proxy:
+        connect = redis_connector("redis://{}:{}".format(*proxy.address))
+        with closing(RedisLedgers(connect, falls_back=True)) as cut_off:
+            proxy.refuse()
+            assert [True, True] == [bool(ask(cut_off, total, key).stamp) for key in "ab"]
+
+            proxy.pass_through()
+            # Only a turn from Redis has a positive stamp.
+            for _ in range(2):
+                until(lambda: cut_off.ask(total, Ask("free", 0.0, {})).result(30).stamp > 0)
+
+    with closing(RedisLedgers(redis_connector(store_server.url), falls_back=False)) as other:
+        assert 3 == sum(bool(ask(other, total, key).stamp) for key in "cdefg")
