@@ -17,7 +17,10 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from ezthrottle_provider.demo import (
+from ezthrottle_provider.demo import run
+from ezthrottle_provider.demo.display import live_view, play_all, summary
+from ezthrottle_provider.demo.processes import play
+from ezthrottle_provider.demo.scenario import (
     ACTS,
     BASELINE,
     FAIR,
@@ -30,13 +33,8 @@ from ezthrottle_provider.demo import (
     SHARED,
     Act,
     ActResult,
-    failure_reason,
-    live_view,
-    play,
-    play_all,
-    run,
-    summary,
 )
+from ezthrottle_provider.demo.verdict import failure_reason
 from testsupport.helpers import until
 
 ESCAPE = "\x1b"

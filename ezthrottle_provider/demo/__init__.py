@@ -1,0 +1,77 @@
+"""``ezthrottle demo``: one customer floods a real server, and fair queues keep the others fast.
+
+There are four acts: no flood, no limiter, one shared queue, fair queues. The display, the API and the load generator
+are separate processes on 127.0.0.1, so that none slows another. Needs the extra ``demo`` (Starlette, uvicorn).
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import sys
+from typing import Final
+
+from rich.console import Console
+
+from ezthrottle_provider.extras import install_hint
+
+from .display import play_all, results_table, summary
+from .load import HOST
+from .processes import DemoError
+from .scenario import IMPORTER, QUIET_RPS, SCRAPER, SLOTS, TIERS
+from .serving import serve_until_stopped
+from .verdict import failure_reason
+
+__all__ = ["run"]
+
+
+_INTRODUCTION: Final = f"""\
+One customer floods an API. How fast is it for the others?
+
+A real uvicorn server on {HOST} serves an API with a simulated database: a query takes 10-30 ms while {SLOTS} or \
+fewer run at once, and longer when there are more.
+
+  anna (free), ben (free), carla (pro): quiet customers, {QUIET_RPS} requests/s each
+  scraper (free): a script out of control, {SCRAPER.connections} connections without a pause
+  importer (pro): a large job of a paying customer, {IMPORTER.connections} connections
+
+Free customers have weight 1, pro customers weight 4; only fair queues use the weights.
+"""
+
+_WHAT_NEXT: Final = f"""
+The only difference between act 1 and act 3 is this line (customer_of returns the customer of a key):
+
+  app.add_middleware(FairQueueMiddleware, identify="header:x-api-key",
+    resolve=customer_of, tiers={json.dumps(TIERS)})
+
+To try this API yourself: ezthrottle demo --serve
+"""
+
+
+def run(*, serve: bool = False, port: int = 8000, seconds: float = 30.0, plain: bool = False) -> int:
+    """Run the demo; return 0 if fair queues kept the others fast, 1 if not, 2 if it could not run, 130 after Ctrl-C.
+
+    ``plain`` prints lines instead of a live table. With ``serve`` only the API runs, until Ctrl-C or for an hour.
+    """
+    is_plain = plain or not sys.stdout.isatty()
+    console = Console(highlight=False, markup=False, force_terminal=False if is_plain else None)
+    try:
+        if missing := [name for name in ("starlette", "uvicorn") if importlib.util.find_spec(name) is None]:
+            raise DemoError(f"The demo needs {' and '.join(missing)}. {install_hint('demo')}")
+        if serve:
+            return serve_until_stopped(port)
+        console.print(_INTRODUCTION)
+        results = play_all(console, seconds)
+    except DemoError as error:
+        print(error, file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        print("Interrupted. All processes of the demo have ended.", file=sys.stderr)
+        return 130
+
+    console.print("", results_table(results), "", summary(results), sep="\n")
+    if reason := failure_reason(results):
+        print(f"The fair queues did not pass this run. {reason}", file=sys.stderr)
+        return 1
+    print(_WHAT_NEXT)
+    return 0
