@@ -1,7 +1,8 @@
-"""``ezthrottle demo``: one customer floods a real server, and fair queues keep the others fast.
+"""``ezthrottle demo``: noisy neighbours take a real server, and fair queues keep the other customers fast.
 
-There are four acts: no flood, no limiter, one shared queue, fair queues. The display, the API and the load generator
-are separate processes on 127.0.0.1, so that none slows another. Needs the extra ``demo`` (Starlette, uvicorn).
+``scenario`` lists the acts: the quiet customers alone, then a flood and slow requests, each without fair queues and
+with them. The ``display``, the ``api`` and the ``load`` generator are separate ``processes`` on 127.0.0.1, so that none
+slows another. ``verdict`` judges the run. Needs the extra ``demo`` (Starlette, uvicorn).
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from rich.console import Console
 
 from ezthrottle_provider.extras import install_hint
 
-from .display import play_all, results_table, summary
+from .display import flood_summary, play_all, results_table, slow_summary
 from .load import HOST
 from .processes import DemoError
-from .scenario import IMPORTER, QUIET_RPS, SCRAPER, SLOTS, TIERS
+from .scenario import EXPORT_S, EXPORTER, FLOOD, IMPORTER, QUIET_RPS, SCRAPER, SLOTS, SLOW_REQUESTS, TIERS
 from .serving import serve_until_stopped
-from .verdict import failure_reason
+from .verdict import busy_note, failure_reason
 
 __all__ = ["run"]
 
 
 _INTRODUCTION: Final = f"""\
-One customer floods an API. How fast is it for the others?
+One customer floods an API, or sends slow requests. How do the others fare?
 
 A real uvicorn server on {HOST} serves an API with a simulated database: a query takes 10-30 ms while {SLOTS} or \
 fewer run at once, and longer when there are more.
@@ -34,12 +35,14 @@ fewer run at once, and longer when there are more.
   anna (free), ben (free), carla (pro): quiet customers, {QUIET_RPS} requests/s each
   scraper (free): a script out of control, {SCRAPER.connections} connections without a pause
   importer (pro): a large job of a paying customer, {IMPORTER.connections} connections
+  exporter (free): {EXPORTER.connections} connections for exports, which take {EXPORT_S:.0f} s each
 
 Free customers have weight 1, pro customers weight 4; only fair queues use the weights.
 """
 
 _WHAT_NEXT: Final = f"""
-The only difference between act 1 and act 3 is this line (customer_of returns the customer of a key):
+Acts 3 and 5 differ from acts 1 and 4 by this line, and by some seconds of
+normal traffic for it to learn from (customer_of finds the customer of a key):
 
   app.add_middleware(FairQueueMiddleware, identify="header:x-api-key",
     resolve=customer_of, tiers={json.dumps(TIERS)})
@@ -51,7 +54,8 @@ To try this API yourself: ezthrottle demo --serve
 def run(*, serve: bool = False, port: int = 8000, seconds: float = 30.0, plain: bool = False) -> int:
     """Run the demo; return 0 if fair queues kept the others fast, 1 if not, 2 if it could not run, 130 after Ctrl-C.
 
-    ``plain`` prints lines instead of a live table. With ``serve`` only the API runs, until Ctrl-C or for an hour.
+    ``seconds`` is divided among the acts, whose starts and calm periods add to it. ``plain`` prints lines instead of a
+    live table. With ``serve`` only the API runs, until Ctrl-C or for an hour.
     """
     is_plain = plain or not sys.stdout.isatty()
     console = Console(highlight=False, markup=False, force_terminal=False if is_plain else None)
@@ -69,9 +73,12 @@ def run(*, serve: bool = False, port: int = 8000, seconds: float = 30.0, plain: 
         print("Interrupted. All processes of the demo have ended.", file=sys.stderr)
         return 130
 
-    console.print("", results_table(results), "", summary(results), sep="\n")
+    for scene, summary in ((FLOOD, flood_summary), (SLOW_REQUESTS, slow_summary)):
+        console.print("", results_table(scene, results), "", summary(results), sep="\n")
     if reason := failure_reason(results):
         print(f"The fair queues did not pass this run. {reason}", file=sys.stderr)
         return 1
+    if busy := busy_note(results):
+        console.print(f"\n{busy} An idle one would be faster.")
     print(_WHAT_NEXT)
     return 0

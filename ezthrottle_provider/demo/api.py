@@ -8,17 +8,19 @@ import random
 import socket
 import sys
 import time
+from collections.abc import Mapping
 from typing import Any
 
 from ezthrottle_provider.customers import Customer
 
-from .scenario import MAX_QUEUE, ROLES, SLOTS, TIERS
+from .scenario import EXPORT_S, ROLES, SLOTS, TIERS, Act
 
 
-def run_api(limiter: str, listener: socket.socket) -> None:
-    """Serve one route backed by a simulated database with 8 cores, where a query takes 10 to 30 ms.
+def run_api(act: Act, limits: Mapping[str, Any], listener: socket.socket) -> None:
+    """Serve two routes backed by a simulated database with 8 cores. ``limits`` are config keys for the middleware.
 
-    Beyond 8 concurrent queries the cores are shared, and every 8 additional queries add 3 % of overhead to each query.
+    The query of a report takes 10 to 30 ms, and that of an export ``EXPORT_S``. Beyond 8 concurrent queries the cores
+    are shared, and every 8 additional queries add 3 % of overhead to each query.
     """
     import uvicorn
     from starlette.applications import Starlette
@@ -30,14 +32,14 @@ def run_api(limiter: str, listener: socket.socket) -> None:
     # Logged rejections would garble the live table.
     logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)
     running = 0
-    slots = asyncio.Semaphore(SLOTS if limiter == "shared" else sys.maxsize)
+    slots = asyncio.Semaphore(SLOTS if act.has_pool else sys.maxsize)
     customers = {f"demo-{role.name}": Customer(role.name, tier=role.tier) for role in ROLES}
 
-    async def report(request: object) -> JSONResponse:
+    async def query(work_s: float) -> float:
+        """Run a query, and return the milliseconds that it took in the database."""
         nonlocal running
         async with slots:
             running += 1
-            work_s = random.uniform(0.010, 0.030)  # noqa: S311 - no secret
             started_at = time.perf_counter()
             while work_s > 0.0:
                 load = max(1.0, running / SLOTS)
@@ -47,15 +49,20 @@ def run_api(limiter: str, listener: socket.socket) -> None:
                 await asyncio.sleep(min(work_s, 0.005) * slowdown)
                 work_s -= (time.perf_counter() - before) / slowdown
             running -= 1
-        return JSONResponse({"report": "42 rows", "database_ms": round((time.perf_counter() - started_at) * 1e3, 1)})
+        return round((time.perf_counter() - started_at) * 1e3, 1)
+
+    async def report(request: object) -> JSONResponse:
+        work_s = random.uniform(0.010, 0.030)  # noqa: S311 - no secret
+        return JSONResponse({"report": "42 rows", "database_ms": await query(work_s)})
+
+    async def export(request: object) -> JSONResponse:
+        return JSONResponse({"export": "42,000 rows", "database_ms": await query(EXPORT_S)})
 
     async def customer_of(key: str) -> Customer | None:
         return customers.get(key)
 
-    app = Starlette(routes=[Route("/report", report), Route("/health", JSONResponse("ok"))])
-    if limiter in ("fair", "fixed"):
-        # --serve has fixed limits, because requests typed by hand are too few to learn from.
-        limits: dict[str, Any] = {"max_concurrent": SLOTS, "max_queue": MAX_QUEUE} if limiter == "fixed" else {}
+    app = Starlette(routes=[Route("/report", report), Route("/export", export), Route("/health", JSONResponse("ok"))])
+    if act.has_middleware:
         app.add_middleware(FairQueueMiddleware, identify="header:x-api-key", resolve=customer_of, tiers=TIERS, **limits)
 
     # Keep-alive outlasts every Retry-After of the demo, so that no client finds its connection closed.

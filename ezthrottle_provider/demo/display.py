@@ -15,23 +15,29 @@ from .processes import play
 from .scenario import (
     ACTS,
     BASELINE,
+    EXPORTER,
     FAIR,
+    FLOOD,
     IMPORTER,
     MAX_SLOWDOWN,
     QUIET,
     QUIET_RPS,
-    ROLES,
+    SCENES,
     SCRAPER,
     SHARED,
+    SLOW_FAIR,
+    SLOW_NO_LIMITER,
+    SLOW_REQUESTS,
     Act,
     ActResult,
     Role,
+    Scene,
 )
 
 
-def summary(results: Mapping[Act, ActResult]) -> str:
-    """Return the figures of a run in two sentences."""
-    baseline, no_limiter, shared, fair = (f"{results[act].percentile(0.99):.0f} ms" for act in ACTS)
+def flood_summary(results: Mapping[Act, ActResult]) -> str:
+    """Return the figures of the flood in two sentences."""
+    baseline, no_limiter, shared, fair = (f"{results[act].percentile(0.99):.0f} ms" for act in FLOOD.acts)
     before, after = (results[act].served[IMPORTER] / max(1, results[act].served[SCRAPER]) for act in (SHARED, FAIR))
     return (
         f"99 of 100 requests of the quiet customers completed within {baseline} alone, {no_limiter} without a limiter, "
@@ -40,40 +46,62 @@ def summary(results: Mapping[Act, ActResult]) -> str:
     )
 
 
-def results_table(results: Mapping[Act, ActResult]) -> Table:
+def slow_summary(results: Mapping[Act, ActResult]) -> str:
+    """Return the figures of the slow requests, with what fair queues cannot prevent and what they cost."""
+    baseline, no_limiter, fair = (f"{results[act].percentile(0.5):.0f} ms" for act in SLOW_REQUESTS.acts)
+    before, after = (results[act].served_per_s(EXPORTER) for act in (SLOW_NO_LIMITER, SLOW_FAIR))
+    return (
+        f"Half of the requests of the quiet customers completed within {baseline} alone, {no_limiter} without a "
+        f"limiter and {fair} with fair queues. That leaves out the first {SLOW_FAIR.first_wave_s:.0f} s of exports: "
+        f"one that has begun cannot be taken back, so even with fair queues a quiet request then took up to "
+        f"{results[SLOW_FAIR].first_wave_ms:.0f} ms. The exporter got {before:.1f} exports a second without a limiter, "
+        f"and {after:.1f} with fair queues."
+    )
+
+
+def results_table(scene: Scene, results: Mapping[Act, ActResult]) -> Table:
     """Return a table with a row per customer and a column per act. It fits a terminal of 80 by 24."""
-    title = "Response times in ms: p50 / p99 (half / 99 of 100 were faster)"
+    title = f"{scene.title}: response times in ms, p50 / p99"
     table = Table("Customer", title=title, title_style="bold", box=box.SIMPLE, show_edge=False)
-    for act in ACTS:
+    for act in scene.acts:
         table.add_column(act.title, justify="right", min_width=12)
 
-    for role in ROLES:
+    for role in (*QUIET, *scene.acts[-1].noisy):
         sends = f"{role.connections} connections" if role.connections else f"{QUIET_RPS} requests/s"
         name = Text.assemble((role.name, "bold"), f" ({role.tier})\n", (sends, "dim"))
-        table.add_row(name, *(_cell(results, act, role) for act in ACTS), end_section=role is QUIET[-1])
+        table.add_row(name, *(_cell(scene, results, act, role) for act in scene.acts), end_section=role is QUIET[-1])
     return table
 
 
-def _cell(results: Mapping[Act, ActResult], act: Act, role: Role) -> Text:
+def _cell(scene: Scene, results: Mapping[Act, ActResult], act: Act, role: Role) -> Text:
     result = results.get(act)
     if result is None or not result.latencies_ms[role]:
         return Text("-", style="dim")
 
-    p99 = result.percentile(0.99, role)
     style = ""
     if act is not BASELINE and role in QUIET:
-        style = "bold green" if p99 <= MAX_SLOWDOWN * results[BASELINE].percentile(0.99, role) else "bold red"
+        allowed_ms = MAX_SLOWDOWN * results[BASELINE].percentile(scene.quantile, role)
+        style = "bold green" if result.percentile(scene.quantile, role) <= allowed_ms else "bold red"
     return Text.assemble(
-        (f"{result.percentile(0.5, role):.0f} / {p99:.0f}", style),
-        (f"\n{result.served[role] / max(result.measured_s, 1e-9):.0f}/s served", "dim"),
+        (f"{result.percentile(0.5, role):.0f} / {result.percentile(0.99, role):.0f}", style),
+        (f"\n{result.served_per_s(role):.0f}/s served", "dim"),
         (f"\n{result.rejected[role]} rejected" if result.rejected[role] else "", "yellow"),
     )
 
 
 def live_view(act: Act, results: Mapping[Act, ActResult]) -> Group:
-    remaining_s = math.ceil(results[act].seconds - results[act].measured_s)
-    state = f"{remaining_s} s left ..." if remaining_s else "waiting for the last responses ..."
-    return Group(Text.assemble((act.text, "bold"), f"\n{state}"), results_table(results))
+    """Return the state of a running act, above the table of its scene."""
+    result = results[act]
+    remaining_s = math.ceil(result.seconds - result.measured_s)
+    if not result.measured_s:
+        state = "normal traffic first, then a warm-up ..." if act.calm_s else "warming up ..."
+    elif remaining_s:
+        state = f"{remaining_s} s left ..."
+    else:
+        state = "waiting for the last responses ..."
+
+    scene = next(scene for scene in SCENES if act in scene.acts)
+    return Group(Text.assemble((act.text, "bold"), f"\n{state}"), results_table(scene, results))
 
 
 def play_all(console: Console, seconds: float) -> dict[Act, ActResult]:

@@ -8,17 +8,21 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Final
 
-from .scenario import QUIET, QUIET_RPS, ActResult, Role
+from .scenario import QUIET, QUIET_RPS, Act, ActResult, Role
 
 HOST: Final = "127.0.0.1"
 
 
-def run_load(port: int, roles: tuple[Role, ...], calm_s: float, seconds: float, pipe: Connection) -> None:
-    """Simulate the customers, and send an ``ActResult`` every 250 ms. Up to 1 s after ``calm_s`` is warm-up."""
+def run_load(port: int, act: Act, seconds: float, pipe: Connection) -> None:
+    """Simulate the customers, and send an ``ActResult`` every 250 ms.
+
+    The act's calm and its first wave come before ``seconds``. Without a first wave, up to 1 s of them is warm-up.
+    """
     clock = time.perf_counter
     begin = clock()
-    warm_up_end = begin + calm_s + min(1.0, seconds / 5)
-    end = begin + calm_s + seconds
+    calm_end = begin + act.calm_s
+    warm_up_end = calm_end + (act.first_wave_s or min(1.0, seconds / 5))
+    end = calm_end + act.first_wave_s + seconds
     result = ActResult(end - warm_up_end)
     idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []  # keep-alive connections
 
@@ -30,7 +34,8 @@ def run_load(port: int, roles: tuple[Role, ...], calm_s: float, seconds: float, 
         try:
             with suppress(OSError, EOFError, ValueError):
                 reader, writer = idle.pop() if idle else await asyncio.open_connection(HOST, port)
-                writer.write(f"GET /report HTTP/1.1\r\nhost: demo\r\nx-api-key: demo-{role.name}\r\n\r\n".encode())
+                head = f"GET {role.path} HTTP/1.1\r\nhost: demo\r\nx-api-key: demo-{role.name}\r\n\r\n"
+                writer.write(head.encode())
 
                 status_line, *lines = (await reader.readuntil(b"\r\n\r\n")).lower().split(b"\r\n")[:-2]
                 headers = dict(line.split(b": ", 1) for line in lines)
@@ -41,8 +46,11 @@ def run_load(port: int, roles: tuple[Role, ...], calm_s: float, seconds: float, 
         finally:
             # Scheduled requests count if they were due in the measured period, closed-loop ones if they ended in it.
             counted_at = clock() if role.connections else due
+            latency_ms = (clock() - due) * 1e3
             if warm_up_end <= counted_at < end:
-                result.record(role, status, (clock() - due) * 1e3)
+                result.record(role, status, latency_ms)
+            elif role in QUIET and calm_end <= due < warm_up_end:
+                result.record_first_wave(role, status, latency_ms)
         return wait_s
 
     async def flood(role: Role, wait_s: float) -> None:
@@ -57,7 +65,7 @@ def run_load(port: int, roles: tuple[Role, ...], calm_s: float, seconds: float, 
             pipe.send(result)
 
     async def run_customers() -> None:
-        tasks = [asyncio.create_task(flood(role, calm_s)) for role in roles for _ in range(role.connections)]
+        tasks = [asyncio.create_task(flood(role, act.calm_s)) for role in act.noisy for _ in range(role.connections)]
         tasks.append(asyncio.create_task(report_progress()))
 
         # The quiet customers keep to their schedule, however slow the API is.

@@ -7,14 +7,15 @@ import multiprocessing
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from multiprocessing.process import BaseProcess
 from typing import Any, Final
 
 from .api import run_api
+from .cpu_wait import CpuWait
 from .load import HOST, run_load
-from .scenario import BASELINE, FAIR, QUIET, ROLES, Act, ActResult
+from .scenario import Act, ActResult
 
 _TIMEOUT_S: Final = 30.0
 
@@ -26,16 +27,21 @@ class DemoError(Exception):
 def play(act: Act, seconds: float) -> Iterator[ActResult]:
     """Run an act. Yields the measurements so far, and finally the complete ones. Raises ``DemoError``."""
     receiver, sender = multiprocessing.Pipe(duplex=False)
-    roles = QUIET if act is BASELINE else ROLES
-    # The flood starts late, so that the middleware sees the normal latency first.
-    calm_s = 2.0 if act is FAIR else 0.0
-
-    api = api_process(act.limiter)
-    with receiver, sender, api as (_, port), _child_process(run_load, port, roles, calm_s, seconds, sender) as load:
+    with (
+        receiver,
+        sender,
+        api_process(act, {}) as (api, port),
+        _child_process(run_load, port, act, seconds, sender) as load,
+    ):
         sender.close()
+        cpu_wait = CpuWait(api.pid)
         with suppress(EOFError):
             while receiver.poll(_TIMEOUT_S):
-                yield receiver.recv()
+                result: ActResult = receiver.recv()
+                # Before the measurement, the demo's own processes are still starting.
+                if result.measured_s:
+                    result.cpu_wait_share = cpu_wait.worst_share()
+                yield result
 
         load.join(_TIMEOUT_S)
         if load.exitcode != 0:
@@ -43,7 +49,7 @@ def play(act: Act, seconds: float) -> Iterator[ActResult]:
 
 
 @contextmanager
-def api_process(limiter: str, port: int = 0) -> Iterator[tuple[BaseProcess, int]]:
+def api_process(act: Act, limits: Mapping[str, Any], port: int = 0) -> Iterator[tuple[BaseProcess, int]]:
     """Start the API, and yield its process and port once it responds."""
     try:
         listener = socket.create_server((HOST, port), backlog=512)
@@ -54,7 +60,7 @@ def api_process(limiter: str, port: int = 0) -> Iterator[tuple[BaseProcess, int]
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     port = listener.getsockname()[1]
 
-    with listener, _child_process(run_api, limiter, listener) as process:
+    with listener, _child_process(run_api, act, limits, listener) as process:
         # With the parent's copy closed, connecting fails at once if the child has died.
         listener.close()
         try:

@@ -7,7 +7,7 @@ from typing import Final
 
 from .load import HOST
 from .processes import DemoError, api_process
-from .scenario import MAX_QUEUE, SLOTS
+from .scenario import FAIR, MAX_QUEUE, SLOTS
 
 _HOUR_S: Final = 3600.0
 
@@ -45,7 +45,10 @@ Tiers: free (weight 1), pro (weight 4). Ctrl-C stops it. From another terminal:
 
 
 def serve_until_stopped(port: int) -> int:
-    with api_process("fixed", port) as (api, port):
+    """Serve the API until Ctrl-C or for an hour, and return the exit code. Raises ``DemoError``."""
+    # The limits are fixed, because requests typed by hand are too few to learn from.
+    limits = {"max_concurrent": SLOTS, "max_queue": MAX_QUEUE}
+    with api_process(FAIR, limits, port) as (api, port):
         print(_GUIDE.replace("URL", f"http://{HOST}:{port}"), flush=True)
         with suppress(KeyboardInterrupt):
             api.join(_HOUR_S)

@@ -1,4 +1,4 @@
-"""The demo: a real run of five seconds, its verdict, its display and its shutdown."""
+"""The demo: a short real run, its verdict, its display and its shutdown."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,23 +19,27 @@ import pytest
 from rich.console import Console
 
 from ezthrottle_provider.demo import run
-from ezthrottle_provider.demo.display import live_view, play_all, summary
+from ezthrottle_provider.demo.cpu_wait import CpuWait
+from ezthrottle_provider.demo.display import flood_summary, live_view, play_all, slow_summary
 from ezthrottle_provider.demo.processes import play
 from ezthrottle_provider.demo.scenario import (
     ACTS,
     BASELINE,
+    EXPORTER,
     FAIR,
+    FLOOD,
     IMPORTER,
     MAX_SLOWDOWN,
     NO_LIMITER,
     QUIET,
-    ROLES,
     SCRAPER,
     SHARED,
+    SLOW_FAIR,
+    SLOW_NO_LIMITER,
     Act,
     ActResult,
 )
-from ezthrottle_provider.demo.verdict import failure_reason
+from ezthrottle_provider.demo.verdict import busy_note, failure_reason
 from testsupport.helpers import until
 
 ESCAPE = "\x1b"
@@ -101,19 +106,29 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="fi
 def played() -> tuple[dict[Act, ActResult], str]:
     """All acts, and what was printed."""
     output = io.StringIO()
-    return play_all(Console(file=output, width=120), 5), output.getvalue()
+    return play_all(Console(file=output, width=120), 8), output.getvalue()
 
 
 @pytest.mark.timed
 def test_the_flood_hurts_in_one_shared_queue_and_not_in_fair_queues(played: tuple[dict[Act, ActResult], str]) -> None:
     results, _ = played
-    baseline, no_limiter, shared, fair = (results[act].percentile(0.99) for act in ACTS)
+    baseline, no_limiter, shared, fair = (results[act].percentile(0.99) for act in FLOOD.acts)
     # The controls: if these were not bad, the last act would show nothing.
     assert no_limiter > MAX_SLOWDOWN * baseline
     assert shared > MAX_SLOWDOWN * baseline
     assert fair < shared / 3
     assert 0 == sum(results[FAIR].rejected[role] for role in QUIET)
     assert all(sum(result.served[role] for role in QUIET) >= 20 for result in results.values())
+
+
+@pytest.mark.timed
+def test_slow_requests_hurt_without_a_limiter_and_not_in_fair_queues(played: tuple[dict[Act, ActResult], str]) -> None:
+    results, _ = played
+    baseline, no_limiter, fair = (results[act].percentile(0.5) for act in (BASELINE, SLOW_NO_LIMITER, SLOW_FAIR))
+    assert fair < MAX_SLOWDOWN * baseline < no_limiter
+    assert 0 == sum(results[SLOW_FAIR].rejected[role] for role in QUIET)
+    assert results[SLOW_FAIR].served[EXPORTER] > 0
+    assert results[SLOW_FAIR].first_wave_ms > MAX_SLOWDOWN * baseline
 
 
 @pytest.mark.timed
@@ -138,40 +153,55 @@ def test_without_a_terminal_there_are_lines_and_no_control_codes(played: tuple[d
     _, output = played
     assert ESCAPE not in output
     assert output.isascii()
-    assert [1, 1, 1] == [output.count(f"Act {number} of 3") for number in (1, 2, 3)]
+    assert [1] * 5 == [output.count(f"Act {number} of 5") for number in range(1, 6)]
 
 
 # The verdict, on synthetic measurements
 
 
-def result_of(p99_ms: float, importer: int = 0, scraper: int = 0) -> ActResult:
+def result_of(p99_ms: float, importer: int = 0, scraper: int = 0, exporter: int = 0) -> ActResult:
     """An act in which each quiet customer had 100 requests, all of one latency."""
     made = ActResult(seconds=5.0, measured_s=5.0)
     for role in QUIET * 100:
         made.record(role, 200, p99_ms)
-    made.served.update({IMPORTER: importer, SCRAPER: scraper})
+    made.served.update({IMPORTER: importer, SCRAPER: scraper, EXPORTER: exporter})
     return made
 
 
 def acts(
-    *, baseline: float = 30, no_limiter: float = 900, shared: float = 500, fair: float = 40
+    *, shared: float = 500, fair: float = 40, slow_no_limiter: float = 1100, slow_fair: float = 35
 ) -> dict[Act, ActResult]:
     return {
-        BASELINE: result_of(baseline),
-        NO_LIMITER: result_of(no_limiter, importer=150, scraper=600),
+        BASELINE: result_of(30),
+        NO_LIMITER: result_of(900, importer=150, scraper=600),
         SHARED: result_of(shared, importer=350, scraper=1300),
         FAIR: result_of(fair, importer=1250, scraper=312),
+        SLOW_NO_LIMITER: result_of(slow_no_limiter, exporter=40),
+        SLOW_FAIR: result_of(slow_fair, exporter=25),
     }
 
 
 def test_a_passing_run_is_summarized_with_its_measurements() -> None:
     assert "" == failure_reason(acts())
     for number in ("30 ms", "900 ms", "500 ms", "40 ms", "0.3 times", "4.0 times"):
-        assert number in summary(acts())
+        assert number in flood_summary(acts())
+
+
+def test_the_summary_of_slow_requests_includes_the_first_wave_and_the_cost() -> None:
+    results = acts()
+    results[SLOW_FAIR].record_first_wave(QUIET[0], 200, 987.0)
+    for number in ("30 ms", "1100 ms", "35 ms", "987 ms", "8.0 exports", "5.0 with"):
+        assert number in slow_summary(results)
 
 
 @pytest.mark.parametrize(
-    ("figures", "reason"), [({"fair": 500.0}, "waited more than"), ({"shared": 31.0}, "slowed no customer")]
+    ("figures", "reason"),
+    [
+        ({"fair": 500.0}, "A flood: with fair queues the quiet customers waited more than"),
+        ({"shared": 31.0}, "A flood: an act without fair queues slowed no customer"),
+        ({"slow_fair": 500.0}, "Slow requests: with fair queues the quiet customers waited more than"),
+        ({"slow_no_limiter": 31.0}, "Slow requests: an act without fair queues slowed no customer"),
+    ],
 )
 def test_a_failing_or_inconclusive_run_reports_the_reason(figures: dict[str, float], reason: str) -> None:
     assert reason in failure_reason(acts(**figures))
@@ -184,33 +214,70 @@ def test_one_rejected_or_lost_quiet_request_fails_the_run(status: int) -> None:
     assert "1 requests of quiet customers were rejected or got no response" in failure_reason(results)
 
 
+def test_a_quiet_request_that_is_rejected_in_the_first_wave_fails_the_run() -> None:
+    results = acts()
+    results[SLOW_FAIR].record_first_wave(QUIET[0], 429, 1.0)
+    assert "Slow requests: 1 requests of quiet customers were rejected" in failure_reason(results)
+
+
 def test_a_run_without_measurements_fails() -> None:
     assert "measured no request" in failure_reason({**acts(), FAIR: ActResult(seconds=5.0)})
 
 
-def test_a_busy_machine_is_named_as_the_likely_reason() -> None:
+@pytest.mark.parametrize(
+    ("measure", "value", "evidence"), [("lag_ms", 400.0, "up to 400 ms late"), ("cpu_wait_share", 0.4, "up to 40 %")]
+)
+def test_a_busy_machine_is_named_instead_of_a_bug(measure: str, value: float, evidence: str) -> None:
     results = acts(fair=500)
-    results[FAIR].lag_ms = 400.0
-    assert "up to 400 ms late" in failure_reason(results)
+    assert "" == busy_note(results)
+    assert "report a bug" in failure_reason(results)
+
+    setattr(results[FAIR], measure, value)
+    assert re.search(f"This machine is busy: .*{evidence}", failure_reason(results))
+    assert "bug" not in failure_reason(results)
+
+
+@pytest.mark.timed
+@pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="only Linux reports the wait for a core")
+def test_a_process_that_shares_its_core_waits_for_it_and_a_sleeping_one_does_not() -> None:
+    with contextlib.ExitStack() as stack:
+        waits = []
+        for code in ("while True: pass", "while True: pass", "import time; time.sleep(60)"):
+            process = stack.enter_context(subprocess.Popen([sys.executable, "-IS", "-c", code]))
+            stack.callback(process.kill)
+            os.sched_setaffinity(process.pid, {min(os.sched_getaffinity(0))})
+            waits.append(CpuWait(process.pid))
+
+        busy, _, sleeping = waits
+        until(lambda: busy.worst_share() > 0.3)
+        sleeping.worst_share()
+        time.sleep(1.1)
+        assert sleeping.worst_share() < 0.05
+
+
+def test_a_wait_that_cannot_be_read_is_no_evidence() -> None:
+    assert 0.0 == CpuWait(None).worst_share()
 
 
 # How it looks
 
 
-def test_the_live_view_fits_a_terminal_of_80_columns_and_24_rows() -> None:
+@pytest.mark.parametrize("shown", [FAIR, SLOW_FAIR], ids=["flood", "slow requests"])
+def test_the_live_view_fits_a_terminal_of_80_columns_and_24_rows(shown: Act) -> None:
     results = acts()
-    results[FAIR].rejected[SCRAPER] = 1234
+    noisy = shown.noisy[-1]
+    results[shown].rejected[noisy] = 1234
     for act in ACTS:
         results[act].measured_s = 4.0
-        results[act].latencies_ms[SCRAPER] = [1999.0, 10234.0]
+        results[act].latencies_ms[noisy] = [1999.0, 10234.0]
     output = io.StringIO()
-    Console(file=output, width=80).print(live_view(FAIR, results))
+    Console(file=output, width=80).print(live_view(shown, results))
     lines = output.getvalue().splitlines()
     assert len(lines) < 24  # one is the cursor's
     assert max(map(len, lines)) <= 80
     assert "1 s left" in output.getvalue()
     assert "1234 rejected" in output.getvalue()
-    for role in ROLES:
+    for role in (*QUIET, *shown.noisy):
         assert any(line.lstrip().startswith(f"{role.name} ({role.tier})") for line in lines)
 
 
