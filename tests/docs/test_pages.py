@@ -29,7 +29,8 @@ def test_each_special_block_occurs_once_on_its_page() -> None:
     [
         ("python", "import ezthrottle_provider\nezthrottle_provider.FairQueue", '"page.md", line 4'),
         ("toml", "[inbound]\nmax_wait_s = 1", "max_wait_s"),
-        ("bash", "pip install '.[speed]'", "no such extra"),
+        ("bash", "pip install '../ezthrottle-provider[speed]'", "no such extra"),
+        ("bash", "pip install '../ezthrottle[redis]'", "the clone is not in"),
         ("bash", "pip install 'ezthrottle-provider[redis]'", "not on PyPI"),
         ("bash", "ezthrottle check --quickly", "--quickly"),
         ("bash", "curl http://localhost:8000/", "page.md:3"),

@@ -51,7 +51,10 @@ async def test_a_startup_error_says_what_to_do(harness: GatewayHarness, options:
 def test_a_missing_extra_is_named_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "ezthrottle_provider.gateway.server")
     monkeypatch.setitem(sys.modules, "uvicorn.loops.auto", None)
-    hint = 'In your clone of ezthrottle-provider, run: pip install ".[gateway]"'
+    hint = (
+        "Install the extra from your clone or its git URL: "
+        'pip install "/path/to/clone[gateway]", or "ezthrottle-provider[gateway] @ git+URL"'
+    )
     expected = f"Error: the package uvicorn.loops.auto is missing. {hint}\n"
     assert expected == ezthrottle("gateway http://127.0.0.1:1").output
 

@@ -79,13 +79,15 @@ def test_the_error_names_the_extra_that_is_missing(
 ) -> None:
     (tmp_path / "ezthrottle.toml").write_text(f'[outbound]\nstore = "redis://127.0.0.1:{free_port}"\nplaintext = true')
     program, *arguments = command
-    with pytest.raises(AssertionError, match=re.escape(f'pip install ".[{missing}]"')):
+    with pytest.raises(AssertionError, match=re.escape(f'pip install "/path/to/clone[{missing}]"')):
         run([installed(present) / program, *arguments], cwd=tmp_path)
 
 
 def test_nothing_tells_users_to_install_by_a_name_or_address_that_does_not_exist() -> None:
-    by_name = re.compile(r"pip install [^`\n]*(ezthrottle[-_]provider|git\+)")
+    # A name after a slash is a folder, one before " @ " has its source, and "git+URL" is a placeholder.
+    by_name = re.compile(r"""(pip install|uv add) [^`\n]*((?<!/)ezthrottle[-_]provider(?!\S* @ )|git\+(?!URL))""")
     assert by_name.search('pip install "ezthrottle-provider[redis]"')
+    assert by_name.search('uv add "ezthrottle-provider[redis] @ git+https://example.com/ezthrottle-provider"')
 
     files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/Dockerfile")]
     for folder in ("ezthrottle_provider", "integrations", "examples"):

@@ -481,7 +481,7 @@ def test_invalid_url_raises_a_config_error(url: str) -> None:
 
 def test_missing_redis_py_raises_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redis", None)
-    with pytest.raises(ConfigError, match=r'E024 redis_url \(keyword\): needs redis-py.*pip install "\.\[redis\]"$'):
+    with pytest.raises(ConfigError, match=r'E024 redis_url \(keyword\): needs redis-py.*pip install ".*\[redis\]"'):
         RedisClient("redis://h/0", None, names=KeyNames("n"))
 
 

@@ -35,9 +35,11 @@ def install(arguments: list[str]) -> None:
     wanted = [argument for argument in arguments[1:] if not argument.startswith("-")]
     assert wanted, "nothing to install"
     for argument in wanted:
-        assert "://" not in argument, "a reader installs from the clone, not from an address"
+        assert "://" not in argument, "the manual knows no address of the package"
         if argument.startswith("."):
-            extras = Requirement(PROJECT + argument.removeprefix(".")).extras
+            folder, bracket, names = argument.partition("[")
+            assert folder in (".", f"../{PROJECT}"), f"the clone is not in {folder}"
+            extras = Requirement(PROJECT + bracket + names).extras
             assert extras <= known, f"no such extra: {extras - known}"
         else:
             assert Requirement(argument).name != PROJECT, "the package is not on PyPI"
