@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
 from ezthrottle_provider.instrumentation import CapacityFound, Event, LimitEnded
 from ezthrottle_provider.page.auth import PageRequest
+from ezthrottle_provider.page.local_source import AdaptiveLimitRow
+from ezthrottle_provider.sharing.cluster_status import ProcessRow
 from testsupport.dashboard.serving import LOGGED_IN
 from testsupport.dashboard.simulation import MonitorSimulation, Service
 
@@ -74,11 +77,21 @@ def overview_text(simulation: MonitorSimulation) -> str:
 
 def test_the_dashboard_shows_the_adaptive_limit_and_its_evidence() -> None:
     text = overview_text(flooded(8.0, seconds=20.0)[0])
-    limit = (
-        r"Concurrency is limited to about (8|9|10), because a request took \d+ ms with \d+ at once at \d\d:\d\d:\d\d"
-    )
-    assert re.search(limit + r" .*, and 50 ms with 1\. Queued: scraper-7\.", text)
+    limit = r"Concurrency is limited to about (8|9|10)\. "
+    reason = r"The limit was set because a request took \d+ ms with \d+ running at once, but only 50 ms with 1 "
+    assert re.search(limit + reason + r"\(measured at \d\d:\d\d:\d\d UTC\)\. Queued: scraper-7\.", text), text
     assert "slots" not in text
+
+
+@pytest.mark.parametrize(("limiting", "total"), [(3, "all 3 processes"), (2, "2 of 3 processes")])
+def test_the_limit_of_several_processes_has_a_sentence_for_each_fact(limiting: int, total: str) -> None:
+    simulation = MonitorSimulation(slots=None)
+    processes = [ProcessRow(f"host:{number}", "sharing", 0.0, 0.0, 4, 4, 0, 0, 0) for number in range(3)]
+    limit = AdaptiveLimitRow("default", 8, "a request took long", limiting)
+    view = replace(simulation.provider.page_source().view(), processes=processes, adaptive_limits=[limit])
+
+    html = simulation.provider.page()._render_overview(view, "/", "", "")
+    assert f"limited to about 8. That is the total for {total}. One process found that a request took long." in html
 
 
 def test_no_limit_is_reported_while_the_service_has_spare_capacity() -> None:
