@@ -27,6 +27,7 @@ nav:
       - docs/provider-guide.md
       - docs/frameworks.md
       - docs/customers.md
+      - docs/plans.md
       - docs/production.md
       - docs/limits.md
       - docs/monitoring.md

@@ -135,7 +135,7 @@ class PrometheusHook:
         self._slow_readers = counter("slow_readers", "Transfers of slow clients, closed to make room", "closed")
         self._service = _ServiceCounters(self.registry, collector)
         self._waits = histogram("wait_seconds", "How long admitted requests waited for their turn")
-        self._would_wait = histogram("would_wait_seconds", "How long requests would have waited, in shadow mode")
+        self._would_wait = histogram("would_wait_seconds", "How long requests would have waited, in a dry run")
         self.registry.register(collector)
 
         # Create the series at zero: Prometheus detects an increase only in a series that already exists.

@@ -19,6 +19,7 @@ PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "REA
 SERVER_PAGES: Final = (
     "README.md",
     "docs/provider-guide.md",
+    "docs/plans.md",
     "docs/load-testing.md",
     "docs/production.md",
     "docs/outbound/operations.md",
@@ -73,7 +74,7 @@ rejected = ask(app, "/export", x_api_key="key-of-anna")
 assert {"limit": "paused", "retry_in": int(rejected.headers["retry-after"])} == rejected.json()
 """
 DJANGO_VIEWS: Final = """
-assert {"export": True, "login": True, "ping": False} == site_of(export=export, login=login, ping=ping)
+assert {"export": True, "ping": False} == site_of(export=export, ping=ping)
 """
 PLAN_APPLIES: Final = """
 app = FastAPI()
@@ -140,6 +141,18 @@ now = int(time.time())
 signed = {"X-EZThrottle-Signature": f"t={now},v1={hmac.digest(secret.encode(), b'%d.{}' % now, 'sha256').hex()}"}
 assert [True, False] == [is_genuine(body, signed) for body in (b"{}", b"[]")]
 """
+ANNA_IS_SERVED_AND_BEN_IS_NOT: Final = """
+grep '"tea"' responses
+grep '"limit": *"quota"' responses
+until curl -H "x-api-key: key-of-anna" http://localhost:8000/usage | grep '"used":1,"left":999'; do sleep 0.2; done
+"""
+# The deadline is far below the minute after which the workers would read the new plan anyway.
+BEN_IS_SERVED: Final = """
+import httpx, time
+deadline = time.monotonic() + 20
+while httpx.get("http://localhost:8000/items", headers={"x-api-key": "key-of-ben"}).status_code != 200:
+    assert time.monotonic() < deadline
+"""
 
 # One file for both servers of the page.
 PRODUCTION_APP: Final = """
@@ -205,6 +218,10 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/outbound/jobs.md", "on_commit"): Run(given=f"{DJANGO}\nserve(globals())", then=ONLY_A_COMMIT_SUBMITS),
     ("docs/outbound/webhooks.md", "def is_genuine"): Run(then=SIGNATURE_IS_CHECKED),
     ("docs/outbound/workflows.md", "fallback_job="): Run(then="assert client.wait(job['job_id'], 30).ok"),
+    ("docs/plans.md", "def customer_of"): Run(file="accounts.py"),
+    ("docs/plans.md", "FairQueueMiddleware"): Run(file="app.py"),
+    ("docs/plans.md", "sleep 1"): Run(given=RECORDED_CURL, then=ANNA_IS_SERVED_AND_BEN_IS_NOT),
+    ("docs/plans.md", "UPDATE accounts"): Run(then=BEN_IS_SERVED, alone=True),
     ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
     ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
     ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
