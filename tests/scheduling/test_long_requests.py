@@ -46,10 +46,10 @@ def customer_of(key):
     return Customer(key, name=key.upper(), tier="free" if key.startswith("free") else "")
 
 
-def run(traffic, server="hidden pool", *, until_s=ENDS_S + 20, changes=None, **options):
+def run(traffic, server="hidden pool", *, until_s=ENDS_S + 20, changes=None, seed=0, **options):
     process, limit = SERVERS[server]
     queue = {"resolve": customer_of, "tiers": {"free": {"shared_queue": True}}, **limit, **options}
-    simulation = Simulation(SERVICE, traffic, queue=queue, changes=changes, **process)
+    simulation = Simulation(SERVICE, traffic, queue=queue, changes=changes, seed=seed, **process)
     simulation.run(until_s)
     return simulation
 
@@ -171,6 +171,12 @@ def test_the_culprit_is_named_while_it_lasts(server, caplog):
 def test_requests_that_need_no_place_do_not_hide_the_harm(path, hit_s, incident):
     cached = Arrivals(customers=["reader"], per_s=20, away_s=about(hit_s), path=path, until_s=ENDS_S)
     assert of_quiet(run([quiet(), cached, *incident()]), JUDGED_S).p95_s < 0.25
+
+
+@pytest.mark.parametrize("seed", [2, 4, 6, 9, 20, 21])
+def test_a_cached_route_does_not_vouch_for_exports_before_the_other_routes_have_answered(seed):
+    cached = Arrivals(customers=["reader"], per_s=20, away_s=about(0.02), path="/cached", until_s=ENDS_S)
+    assert of_quiet(run([quiet(), cached, *exports()], seed=seed), JUDGED_S).p95_s < 0.25
 
 
 def test_a_cap_that_helps_is_kept_although_one_request_still_delays_the_others():

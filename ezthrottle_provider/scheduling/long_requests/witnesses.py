@@ -120,14 +120,24 @@ class UsualLatencies:
 class Witnesses:
     """Some requests, and what they show. ``offset`` is a delay that counts as none. If they are few, nothing holds."""
 
-    def __init__(self, now: float, spans: Sequence[Span], usual: UsualLatencies, offset: float = 0.0) -> None:
+    def __init__(
+        self,
+        now: float,
+        spans: Sequence[Span],
+        usual: UsualLatencies,
+        offset: float = 0.0,
+        *,
+        taken_from: Witnesses | None = None,
+    ) -> None:
         self.spans = spans
         self._now = now
         self._usual = usual
         self._offset = offset
+        self._taken_from = taken_from
 
     def since(self, moment: float) -> Witnesses:
-        return self.among([span for span in self.spans if span.began_at >= moment])
+        later = [span for span in self.spans if span.began_at >= moment]
+        return Witnesses(self._now, later, self._usual, self._offset, taken_from=self)
 
     def among(self, spans: Sequence[Span]) -> Witnesses:
         return Witnesses(self._now, spans, self._usual, self._offset)
@@ -146,6 +156,9 @@ class Witnesses:
         return self._first_clear(_SLOW).at_least > _SLOW
 
     def are_quick(self) -> bool:
+        # The first witnesses after some moment may all be on routes that need no place.
+        if self._taken_from is not None and self._taken_from._stalled_routes:
+            return False
         return self._first_clear(_SLOW).at_most < _SLOW
 
     def have_room(self) -> bool:
@@ -153,7 +166,9 @@ class Witnesses:
         return self._first_clear(_SLOW).mean < _BUSY
 
     def quick_since(self) -> float:
-        return self._first_clear(_SLOW).since
+        """Return when the first of the witnesses began that it takes to know of each busy route that it is quick."""
+        of_routes = (latest[-1].began_at for latest in _latest_by_route(self._testimonies))
+        return min([self._first_clear(_SLOW).since, *of_routes])
 
     def delay(self) -> float:
         """Return the delay that the latest witnesses have at least."""
@@ -179,19 +194,26 @@ class Witnesses:
         return next((one for one in self._delays if one.at_most < threshold or one.at_least > threshold), _Delay())
 
     @cached_property
-    def _delays(self) -> list[_Delay]:
+    def _testimonies(self) -> list[_Testimony]:
+        """The latest come first."""
         latest = sorted(self.spans, key=attrgetter("began_at"), reverse=True)
         found = (self._usual.testimony_of(self._now, span, self._offset) for span in latest)
-        testimonies = list(islice(filter(None, found), max(_WINDOWS)))
-        stalled = _stalled_routes(testimonies)
-        return [_worst_delay(testimonies[:size], stalled) for size in _WINDOWS]
+        return list(islice(filter(None, found), max(_WINDOWS)))
+
+    @cached_property
+    def _stalled_routes(self) -> list[list[_Testimony]]:
+        """The latest witnesses of each route on which they all still run. Newer ones elsewhere outdate none."""
+        return [latest for latest in _latest_by_route(self._testimonies) if all(one.is_running for one in latest)]
+
+    @cached_property
+    def _delays(self) -> list[_Delay]:
+        return [_worst_delay(self._testimonies[:size], self._stalled_routes) for size in _WINDOWS]
 
 
-def _stalled_routes(testimonies: Sequence[_Testimony]) -> list[list[_Testimony]]:
-    """Return the latest witnesses of each route on which they all still run. Newer ones elsewhere outdate none."""
+def _latest_by_route(testimonies: Sequence[_Testimony]) -> list[list[_Testimony]]:
+    """Return the latest few witnesses of each route that has as many."""
     size = min(_WINDOWS)
-    latest = (route[:size] for route in _by_route(testimonies) if len(route) >= size)
-    return [route for route in latest if all(one.is_running for one in route)]
+    return [route[:size] for route in _by_route(testimonies) if len(route) >= size]
 
 
 def _worst_delay(testimonies: Sequence[_Testimony], stalled: Sequence[Sequence[_Testimony]]) -> _Delay:
