@@ -175,7 +175,7 @@ class WaitingRoom(FlowTable):
         return True
 
     def _may_use_reserve(self, now: float, customer: Flow) -> bool:
-        """Return whether a customer has only just begun to wait, as for a page load, and may use ``reserved_places``.
+        """Return whether a customer may use ``reserved_places``: it has no other request, or has just begun to wait.
 
         Unverified callers do not qualify while verified customers have recent requests: new addresses are easy to get.
         """
@@ -191,7 +191,10 @@ class WaitingRoom(FlowTable):
         is_backlog_lasting = now - self.backlog.since > _MAX_BURST_WAITS * self.max_wait
         if is_backlog_long and is_backlog_lasting:
             return False
-        return now - customer.contender.waits_since < _BRIEF_S
+
+        contender = customer.contender
+        has_no_thread = not contender.waiting and not contender.running
+        return has_no_thread or now - contender.waits_since < _BRIEF_S
 
     def _reject_late(self, now: float, leaf: Flow) -> None:
         """Reject the oldest requests of a key served newest first, if its queue is full or they would time out."""
