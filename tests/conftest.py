@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -37,6 +38,11 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # an app would log that it may have other pods
+
+
+def pytest_unconfigure() -> None:
+    """An app that is still open at exit logs its last rejections, and then no test captures them."""
+    logging.disable()
 
 
 def pytest_collection(session: pytest.Session) -> None:

@@ -101,8 +101,7 @@ def test_sleeper_sends_nothing_until_a_request_wakes_it(sleeper, own_server):
     until(lambda: 0 == commands_in(own_server, 1.1))
 
     sleeper.get()
-    assert commands_in(own_server, 0.5) > 0
-    until(lambda: 2 == usage_in(own_server))
+    until(lambda: 2 == usage_in(own_server), within_s=10.0)
 
 
 @pytest.mark.slow

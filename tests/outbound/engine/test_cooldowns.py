@@ -269,6 +269,7 @@ def test_failing_webhook_receiver_delays_no_other_receiver_on_its_host(
     clients: Clients, fake_api: FakeApi, hangs: bool
 ) -> None:
     fake_api.hangs = hangs
+    fake_api.bad = "/bad"  # a webhook's body has a job's id, whose hex digits may spell the word
     client = clients()
     url = fake_api.api.url
     client.submit_many([{"url": url, "webhook_url": f"{url}/{name}"} for name in ["bad", "bad", "bad", "ok", "ok"]])
