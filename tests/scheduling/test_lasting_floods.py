@@ -128,14 +128,16 @@ def test_flood_that_has_become_usual_is_contained(began):
     assert quiet_slowdown(ours, 280.0) < 2.5 < 8.0 < quiet_slowdown(bare, 280.0)
 
 
-def test_a_futile_experiment_delays_only_its_suspect_and_only_once():
-    simulation = Simulation(Service(), [flood(20), quiet(since_s=70.0)], queue=NOTHING_SET)
-    simulation.run(150.0)
+def test_futile_experiments_delay_only_their_suspect_and_only_briefly():
+    ever_slower = {30.0 + 10 * step: Service(speed=0.9 ** (step + 1)) for step in range(12)}
+    growing = [flood(1, since_s=20.0 + 4 * number) for number in range(30)]
+    simulation = Simulation(Service(), [quiet(), *growing], queue=NOTHING_SET, changes=ever_slower)
+    simulation.run(260.0)
 
-    requests = simulation.select(since_s=20.0, until_s=149.0)
+    requests = simulation.select(since_s=100.0, until_s=255.0)
     delayed = [one.sent for one in requests if one.began_s != one.sent.at_s]
     assert {"flooder"} == {sent.customer for sent in delayed}
-    assert delayed[-1].at_s - delayed[0].at_s < 3.0
+    assert len({int(sent.at_s) for sent in delayed}) < 0.1 * 155
     assert not Summary.of(requests).rejected
 
 

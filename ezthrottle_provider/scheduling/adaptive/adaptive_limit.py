@@ -25,7 +25,7 @@ from math import exp, inf, log
 from statistics import fmean
 from typing import Final
 
-from .experiments import Experiment, ExperimentResult, Measurement, Suspicion
+from .experiments import Experiment, ExperimentResult, Measurement, Suspicion, may_be_flooded
 from .latency_baseline import BASELINE_REQUESTS, LogMean, RouteLatency
 from .probes import DEEP_PROBE_FRACTION, PROBE_FRACTION, ProbeSchedule
 from .route_loads import RouteLoads
@@ -251,11 +251,11 @@ class AdaptiveLimit:
 
     # -- ticks ---------------------------------------------------------------------------------------------------
 
-    def tick(self, now: float, processes: int, *, has_backlog: bool) -> None:
+    def tick(self, now: float, *, has_backlog: bool) -> None:
         """Update the limits. The caller has passed all running requests to ``count``; ``has_backlog``: some wait."""
         elapsed_s = min(now - self.ticked_at, _MAX_TICK_S)
         self.ticked_at = now
-        self.surges.tick(elapsed_s, processes)
+        self.surges.tick(elapsed_s)
         # During an experiment, nothing else may change the load, and nothing is learned from it.
         self.surges.is_frozen = self._experiment is not None
         if self._experiment is None:
@@ -283,11 +283,8 @@ class AdaptiveLimit:
         for route in self.routes.values():
             route.update_rate(elapsed_s, surges.history_s)
         # Earlier baselines are too low, because the quickest requests finish first.
-        if surges.age_s <= WARM_UP_S:
-            return
-
-        running_alone = self.loads.unlimited.running if surges.single_tenant else 0
-        self.suspicion.update(elapsed_s, self.routes.values(), running_alone=running_alone)
+        if surges.age_s > WARM_UP_S:
+            self.suspicion.update(elapsed_s, self.routes.values())
 
     def _learn_usual_concurrency(self, elapsed_s: float, short: list[RouteLatency]) -> None:
         if self.state is not _OPEN or self.loads.unlimited.excess >= MIN_SURGE:
@@ -390,7 +387,7 @@ class AdaptiveLimit:
             # A window that holds a long queue back must stay free to reject. Its probes are experiments enough.
             is_contained = self.is_limited and waiting > len(runs) / 2
             if self.suspicion.is_due(now, elapsed_s, self.epoch_s) and not is_contained:
-                running = Counter(run.customer for run in runs if self.suspicion.concerns(run.route))
+                running = Counter(run.customer for run in runs if may_be_flooded(run.route))
                 self._experiment = self.suspicion.begin(now, running, processes)
             return
         if experiment.result is ExperimentResult.FUTILE:

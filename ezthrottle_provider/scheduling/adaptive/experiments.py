@@ -184,27 +184,20 @@ class Experiment:
 
 
 class Suspicion:
-    """Decides when an experiment is due.
-
-    There are two reasons for one. A route has long been much slower than it once was, and serves more. Or a busy
-    customer has been alone, and so unlimited, for long enough to make any latency look normal.
-    """
+    """Decides when an experiment is due: a route has long been much slower than it once was, and serves more."""
 
     def __init__(self) -> None:
         self.has_reason = False
         self.latest: deque[Measurement] = deque(maxlen=_MAX_SAMPLES)  # kept while there is a reason
         self._suspected_s = 0.0
-        self._was_alone = False  # since the last experiment
         self._period_s = _FIRST_PERIOD_S
         self._rests_until = -inf
 
-    def update(self, elapsed_s: float, routes: Collection[RouteLatency], *, running_alone: int) -> None:
-        """Look for a reason. ``running_alone`` counts the requests of a customer that has long been the only one."""
+    def update(self, elapsed_s: float, routes: Collection[RouteLatency]) -> None:
+        """Look for a reason."""
         for route in routes:
             route.remember_best()
-        if running_alone >= _MIN_SUSPECT_RUNNING:
-            self._was_alone = True
-        if self._was_alone or any(_is_suspicious(route) for route in routes):
+        if any(_is_suspicious(route) for route in routes):
             self._suspected_s = min(self._suspected_s + elapsed_s, 1.25 * _LASTING_S)
         else:
             self._suspected_s = max(self._suspected_s - elapsed_s, 0.0)
@@ -215,10 +208,6 @@ class Suspicion:
         if not self.has_reason:
             self.latest.clear()
 
-    def concerns(self, route: RouteLatency) -> bool:
-        """Return whether requests on this route can make their customer a suspect."""
-        return self._was_alone or route.best is None or _is_suspicious(route)
-
     def is_due(self, now: float, elapsed_s: float, epoch_s: float) -> bool:
         is_round_time = (now + epoch_s) % self._period_s < elapsed_s
         return self.has_reason and now >= self._rests_until and is_round_time
@@ -227,7 +216,6 @@ class Suspicion:
         """Return an experiment, if there are suspects and others who may be waiting behind them."""
         suspects = _find_suspects(running, processes)
         if not suspects:
-            self._was_alone = False
             return None
 
         own = [one.latency for one in self.latest if one.customer in suspects]
@@ -242,7 +230,6 @@ class Suspicion:
         return Experiment(now, suspects, sum(running.values()), tuple(self.latest))
 
     def end(self, now: float, experiment: Experiment) -> None:
-        self._was_alone = False
         self._rests_until = now
         self.latest.clear()
         if experiment.result is ExperimentResult.FUTILE:
@@ -250,6 +237,11 @@ class Suspicion:
             self._period_s = min(self._period_s * _BACKOFF, _MAX_PERIOD_S)
         else:
             self._suspected_s = 0.0
+
+
+def may_be_flooded(route: RouteLatency) -> bool:
+    """Return whether requests on this route can make their customer a suspect."""
+    return route.best is None or _is_suspicious(route)
 
 
 def _is_suspicious(route: RouteLatency) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from dataclasses import dataclass
-from math import exp, inf, sqrt
+from math import exp, inf
 from typing import Final
 
 # The time constant of usual rates and latencies is longer than it takes to detect a flood.
@@ -64,7 +64,6 @@ class SurgeDetector:
         self.history_s = _HEAD_START_S  # the time that ``TokenBucket.sent`` covers
         self.is_frozen = False  # the usual rates neither decay nor grow
         self._single_tenant_at_s = WARM_UP_S / 2  # the age at which ``single_tenant`` becomes true
-        self._burst_share = 1.0  # the part of a customer's burst that reaches this process
         self._total = TokenBucket(0.0)
         self._buckets: OrderedDict[str, TokenBucket] = OrderedDict()
         self._last: TokenBucket | None = None  # of the customer seen last
@@ -76,11 +75,9 @@ class SurgeDetector:
         """Whether only one customer (the "tenant") has used the pool for a long time, so that no limit is needed."""
         return self.age_s > self._single_tenant_at_s
 
-    def tick(self, elapsed_s: float, processes: int) -> None:
-        """Advance the age. A burst spreads unevenly over n ``processes``, so each allows 1 / sqrt(n) of it."""
+    def tick(self, elapsed_s: float) -> None:
         self.age_s += elapsed_s
         self.history_s = MEMORY_S * (1.0 - exp(-(self.age_s + _HEAD_START_S) / MEMORY_S))
-        self._burst_share = 1.0 / sqrt(processes)
         self._unchanged_since = -inf
 
     def bucket(self, now: float, customer: str) -> TokenBucket:
@@ -97,7 +94,7 @@ class SurgeDetector:
                 self._buckets.popitem(last=False)
 
         self._last = bucket
-        self._fill(now, bucket, _HEADROOM, _BURST * self._burst_share, _BURST_S)
+        self._fill(now, bucket, _HEADROOM, _BURST, _BURST_S)
         # While the window is full, several customers ask in the same instant.
         if now != self._unchanged_since:
             self._fill(now, self._total, _TOTAL_HEADROOM, _TOTAL_BURST, _TOTAL_BURST_S)
@@ -106,7 +103,7 @@ class SurgeDetector:
 
     def check_dominance(self, bucket: TokenBucket, own_running: int, usual_running: int) -> None:
         """In the warm-up, empty a dominant customer's bucket. ``usual_running``: all running non-excess requests."""
-        if bucket.is_dominant or own_running < _DOMINANT_RUNNING * self._burst_share:
+        if bucket.is_dominant or own_running < _DOMINANT_RUNNING:
             return
         if own_running >= _DOMINANT_SHARE * usual_running:
             bucket.is_dominant = True

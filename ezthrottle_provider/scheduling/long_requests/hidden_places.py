@@ -18,7 +18,6 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Final
 
-from .jams import Jams
 from .long_or_many import are_short, block_others, stand_out
 from .occupant_cap import OccupantCap
 from .occupants import Occupant, Span, find_occupants, find_stuck
@@ -52,7 +51,6 @@ class HiddenPlaces:
         self.occupants: frozenset[Occupant] = frozenset()  # also the harmless ones
         self.innocent_routes: frozenset[str] = frozenset()
         self._usual = usual
-        self._jams = Jams()
         self._records: dict[str, RouteRecord] = {}
 
     def note_calm(self, now: float, new: Sequence[Span], running: Sequence[Span] = ()) -> None:
@@ -74,7 +72,6 @@ class HiddenPlaces:
             return
 
         history = list(filter(lengths.has_needed_place, history))
-        self._jams.update(now, [*running, *history], self.occupants, lengths)
         candidates, bystanders = self._sort_by_occupant(now, running, history, lengths)
         self._update_records(now, candidates, bystanders)
         self.occupants = self._with_long_requests(candidates, bystanders, lengths)
@@ -124,8 +121,7 @@ class HiddenPlaces:
         uncapped = {(owner, route) for owner, route in self.occupants - self.capped if route not in lengths}
         long = [span for span in long if span.occupant_in(uncapped) is None]
         long_s = max(MIN_LONG_S, lengths.default_s)
-        ended = self._in_line(history, lengths)
-        found = find_occupants(long, ended, lengths.ordinary, long_s) | _stuck_on_their_routes(long, ended, lengths)
+        found = find_occupants(long, history, lengths.ordinary, long_s) | _stuck_on_their_routes(long, history, lengths)
         occupants = found | self.occupants
 
         # A capped occupant may have only waiting requests.
@@ -138,10 +134,6 @@ class HiddenPlaces:
             else:
                 by_occupant.setdefault(occupant, []).append(span)
         return by_occupant, bystanders
-
-    def _in_line(self, spans: Sequence[Span], lengths: Lengths) -> list[Span]:
-        """Return the requests that can show whose turn had come."""
-        return [span for span in spans if span.is_running or lengths.is_long(span) or not self._jams.has_passed(span)]
 
     def _update_records(self, now: float, candidates: _ByOccupant, bystanders: Sequence[Span]) -> None:
         self._records = {route: one for route, one in self._records.items() if now - one.seen_at < PRESENCE_S}
@@ -175,7 +167,7 @@ class HiddenPlaces:
         if not unproven:
             return frozenset(occupants)
 
-        others = [span for span in self._in_line(bystanders, lengths) if span.route in lengths]
+        others = [span for span in bystanders if span.route in lengths]
         own_times = OwnTimes(others)
         usual_load = self._usual.load()
         for members in unproven:

@@ -48,7 +48,6 @@ _THREADED_COST: Final = 1.5
 # This is divided by the square root of the threads, as in the staffing rule of Erlang C.
 _OVERDUE_REQUESTS: Final = 3.5
 _SERVICE_SPAN: Final = 32  # requests in the moving mean of the service time
-_OUTLIER: Final = 8.0  # times that mean
 # A flooder is behind with less than this part of what rule 4 entitles it to. A smaller shortfall is chance.
 _BEHIND: Final = 0.75
 _DECAY: Final = 0.8  # of a flooder's counts, in each interval
@@ -232,9 +231,7 @@ class Shedder:
     def finish(self, caller: Caller, served_s: float) -> None:
         """Record for how long a request has occupied its thread."""
         self._served = min(self._served + 1, _SERVICE_SPAN)
-        # One request that was stuck must not make a long queue look short.
-        sample_s = min(served_s, _OUTLIER * self._service_s) if self._service_s else served_s
-        self._service_s += (sample_s - self._service_s) / self._served
+        self._service_s += (served_s - self._service_s) / self._served
         max_budget_s = max(NOTICEABLE_WAIT_S, self._service_s) * self.capacity.threads
         self._budget_s = min(self._budget_s + _REJECTION_BUDGET * served_s, max_budget_s)
 

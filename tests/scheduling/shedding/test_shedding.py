@@ -105,6 +105,11 @@ def test_a_customer_that_already_filled_the_workers_is_shed_once_its_queue_lasts
     assert "" == check_protection(scenario)
 
 
+def test_a_customer_whom_each_worker_sees_only_rarely_is_protected():
+    scenario = Scenario(work_s=0.2, seconds=300.0).add_quiet(0.005).add_connections("flood", 48)
+    assert Summary.of(scenario.run().select(path="/quiet", since_s=100.0)).median_s < 1.0
+
+
 def test_a_pause_does_not_make_a_flood_usual():
     scenario = Scenario(seconds=80.0).add_connections("flood", 48, since_s=0.0, until_s=30.0)
     scenario.add_connections("flood", 2, since_s=30.0).add_connections("flood", 46, since_s=32.0)
