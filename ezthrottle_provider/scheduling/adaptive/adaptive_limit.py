@@ -170,12 +170,10 @@ class AdaptiveLimit:
         bucket = self.surges.bucket(now, customer)
         is_excess = self.surges.is_excess(bucket)
         running = self._concurrency()
-        run = RunningRequest(customer, now, route, bucket, running + 1)
-        run.is_excess = is_excess
 
         if self._experiment is not None and customer in self._experiment.caps:
             # What an experiment has held back is no surge when it is let go, so it takes no tokens.
-            return run
+            return RunningRequest(customer, now, route, bucket, running + 1, None, is_excess)
 
         # Neither throttled requests nor a flood raise their customer's usual rate.
         is_overloaded = self.loads.is_slow or self.state is not _OPEN
@@ -185,22 +183,17 @@ class AdaptiveLimit:
         self.surges.take(bucket, 1.0, learn=learn, is_slow=self.loads.is_slow, is_spared=route.is_spared)
 
         own_excess = 1 if is_excess else 0
+        phase = None
         if self.state is _OPEN and self.loads.unlimited.excess + own_excess < MIN_SURGE:
-            run.phase = _OPEN
+            phase = _OPEN
         elif self.state is _PROBING and route.is_limited:
             has_drained = running <= GAIN * self.window.size * self.window.open_fraction + 0.5
-            run.phase = _PROBING if has_drained else None
-        return run
+            phase = _PROBING if has_drained else None
+        return RunningRequest(customer, now, route, bucket, running + 1, phase, is_excess)
 
     def count(self, run: RunningRequest, change: int) -> None:
         """Add a request to the running counts (``change`` is 1), or remove it (-1)."""
-        route = run.route
-        totals = self.loads.limited if route.is_limited else self.loads.unlimited
-        route.running += change
-        totals.running += change
-        if run.is_excess:
-            route.excess += change
-            totals.excess += change
+        self.loads.count(run.route, change, change if run.is_excess else 0)
 
     def end(self, now: float, run: RunningRequest, latency_s: float) -> None:
         """Record the latency of a finished request. Call this before ``count`` removes it."""
@@ -220,8 +213,8 @@ class AdaptiveLimit:
 
         if now - route.seen_at >= _SAMPLE_EVERY_S or not route.samples:
             concurrency = max(0, running - self.loads.long_polls) + 1
-            run = RunningRequest(customer, now - latency_s, route, bucket, concurrency)
-            run.phase = _OPEN if self.loads.unlimited.excess < MIN_SURGE else None
+            phase = _OPEN if self.loads.unlimited.excess < MIN_SURGE else None
+            run = RunningRequest(customer, now - latency_s, route, bucket, concurrency, phase)
             self._measure(now, run, latency_s, concurrency)
 
     def _concurrency(self) -> int:
@@ -255,12 +248,11 @@ class AdaptiveLimit:
         """Update the limits. The caller has passed all running requests to ``count``; ``has_backlog``: some wait."""
         elapsed_s = min(now - self.ticked_at, _MAX_TICK_S)
         self.ticked_at = now
-        self.surges.tick(elapsed_s)
         # During an experiment, nothing else may change the load, and nothing is learned from it.
-        self.surges.is_frozen = self._experiment is not None
+        self.surges.tick(elapsed_s, is_frozen=self._experiment is not None)
         if self._experiment is None:
             self._update(now, elapsed_s, has_backlog=has_backlog)
-        self.usual.busy_s = 0.0
+        self.usual.end_tick()
 
     def _update(self, now: float, elapsed_s: float, *, has_backlog: bool) -> None:
         self.loads.evict_idle(now)
@@ -305,7 +297,7 @@ class AdaptiveLimit:
                 running_excess=self.loads.unlimited.excess,
                 usual_peak=self.usual.peak,
             )
-        self._slow_start.allowed = max(self.minimum, self._slow_start.allowed)
+        self._slow_start.allow_at_least(self.minimum)
 
     def _update_limited_routes(self, now: float, slow: list[RouteLatency]) -> None:
         candidates = (route for route in self.routes.values() if not route.is_spared)
@@ -325,7 +317,7 @@ class AdaptiveLimit:
     def _start_limiting(self, since: float, routes: set[RouteLatency], size: float, evidence: Slowdown) -> None:
         self.state = _LIMITED
         self.window = ConcurrencyWindow(since, evidence)
-        self.probes.is_interrupted = True
+        self.probes.interrupt()
         self._resize_window(size)
         self._limit_routes(routes)
 
@@ -354,10 +346,8 @@ class AdaptiveLimit:
             elif measured:
                 self._resize_window(self.window.next_size(now, measured, self.usual.running))
 
-        # Halve the history, so that the next step's requests dominate.
         for route in self.routes.values():
-            route.recent.weight /= 2.0
-            route.bystanders.weight /= 2.0
+            route.end_step()
 
     def _begin_step(self, now: float, short: list[RouteLatency], *, has_backlog: bool) -> None:
         probes = self.probes

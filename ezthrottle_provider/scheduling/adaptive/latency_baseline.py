@@ -103,6 +103,11 @@ class RouteLatency:
         weight = 1.0 / BASELINE_REQUESTS if is_slow and span >= BASELINE_REQUESTS else 1.0
         self.baseline.add(latency, concurrency, span, weight)
 
+    def end_step(self) -> None:
+        """Halve the history, so that the next step's requests dominate."""
+        self.recent.weight /= 2.0
+        self.bystanders.weight /= 2.0
+
     def update_rate(self, elapsed_s: float, history_s: float) -> None:
         self.finished *= exp(-elapsed_s / MEMORY_S)
         self.rate = self.finished / history_s

@@ -49,6 +49,9 @@ class ProbeSchedule:
         needed_s = max(STEP_LATENCIES, _STEP_REQUESTS / concurrency) * latency_s
         self.step_s = 2.0 ** ceil(log2(max(_MIN_STEP_S, needed_s)))
 
+    def interrupt(self) -> None:
+        self.is_interrupted = True
+
     def begin_step(self, wall_time: float) -> None:
         self.number = int(wall_time // self.step_s)
         self.is_interrupted = False

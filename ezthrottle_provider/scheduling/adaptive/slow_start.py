@@ -39,6 +39,9 @@ class UsualConcurrency:
         """What it reaches by chance. No limit falls below this."""
         return _PEAK_FACTOR * self.running
 
+    def end_tick(self) -> None:
+        self.busy_s = 0.0
+
     def learn(self, running: int, elapsed_s: float, weight: float) -> None:
         self._log_seen += (log(1 + running) - self._log_seen) * weight
         if elapsed_s:
@@ -57,3 +60,6 @@ class SlowStart:
         # An allowance that is not used proves nothing.
         grown = min(grown, 2.0 * running_excess)
         self.allowed = max(MIN_SURGE + usual_peak, grown)
+
+    def allow_at_least(self, requests: int) -> None:
+        self.allowed = max(requests, self.allowed)

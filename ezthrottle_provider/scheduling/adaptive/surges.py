@@ -75,8 +75,9 @@ class SurgeDetector:
         """Whether only one customer (the "tenant") has used the pool for a long time, so that no limit is needed."""
         return self.age_s > self._single_tenant_at_s
 
-    def tick(self, elapsed_s: float) -> None:
+    def tick(self, elapsed_s: float, *, is_frozen: bool) -> None:
         self.age_s += elapsed_s
+        self.is_frozen = is_frozen
         self.history_s = MEMORY_S * (1.0 - exp(-(self.age_s + _HEAD_START_S) / MEMORY_S))
         self._unchanged_since = -inf
 
