@@ -16,7 +16,8 @@ tuning.
 
 A regression bound is a share that 200 seeds of its kind have reached, less two standard errors for another number of
 seeds. The default of 22 seeds finds regressions, but meets or misses a goal partly by chance: its shares can be off by
-0.2. Judge the goals with 200 seeds, which take nine times as long.
+0.2. Judge the goals with 200 seeds, which take nine times as long. The report lists the seeds that fail, so that two
+runs can be compared scenario by scenario.
 
     python -m loadtests.bench_auto_limit_simulated [--quick] [--seeds 200] [--reserve off]
 """
@@ -89,6 +90,7 @@ QUICK: Final = Plan(seeds=3)
 class Outcome(NamedTuple):
     """The verdict on a scenario, and the properties by which floods are grouped."""
 
+    seed: int
     has_passed: bool
     extra_loss_percent: float
     service_s: float
@@ -98,7 +100,8 @@ class Outcome(NamedTuple):
 def measure(plan: Plan) -> Report:
     """Simulate the scenarios on all cores."""
     settings = "nothing set" if plan.reserve == "on" else "reserve = false"
-    report = Report(f"Random scenarios with {settings}", "Kind", "Scenarios", "Passed", max_noise=ANY_NOISE)
+    columns = ("Kind", "Scenarios", "Passed", f"Failed seeds, less {FIRST_UNSEEN:,}")
+    report = Report(f"Random scenarios with {settings}", *columns, max_noise=ANY_NOISE)
     seeds = range(FIRST_UNSEEN, FIRST_UNSEEN + plan.seeds)
     queue = NOTHING_SET if plan.reserve == "on" else {**NOTHING_SET, "reserve": False}
     with ProcessPoolExecutor() as pool:
@@ -106,10 +109,12 @@ def measure(plan: Plan) -> Report:
         controls = [one.has_passed for one in pool.map(partial(_simulate, "flood", None), seeds[:_CONTROL_SEEDS])]
         found = {kind: list(outcomes) for kind, outcomes in pending.items()}
 
-    def check(group: Group, passes: Sequence[bool], control: float | None = None) -> None:
-        if not passes:
+    def check(group: Group, outcomes: Sequence[Outcome], control: float | None = None) -> None:
+        if not outcomes:
             return
-        report.row(group.label, len(passes), sum(passes))
+        passes = [one.has_passed for one in outcomes]
+        failed = " ".join(str(one.seed - FIRST_UNSEEN) for one in outcomes if not one.has_passed)
+        report.row(group.label, len(passes), sum(passes), failed)
 
         # Only the seeds that this run and the whole sample do not have in common make their shares differ.
         unshared = abs(1.0 - plan.seeds / _ALL_SEEDS)
@@ -121,17 +126,18 @@ def measure(plan: Plan) -> Report:
 
     for kind, group in _KINDS.items():
         control = sum(controls) / len(controls) if kind == "flood" else None
-        check(group, [one.has_passed for one in found[kind]], control)
-    check(_SLOW_FLOODS, [one.has_passed for one in found["flood"] if one.service_s > _SLOW_REQUEST_S])
-    check(_FOUR_PROCESSES, [one.has_passed for one in found["flood"] if one.processes == 4])
-    check(_SMALL_LOSSES, [one.extra_loss_percent <= _HEAVY_LOSS_PERCENT for one in found["calm"]])
+        check(group, found[kind], control)
+    check(_SLOW_FLOODS, [one for one in found["flood"] if one.service_s > _SLOW_REQUEST_S])
+    check(_FOUR_PROCESSES, [one for one in found["flood"] if one.processes == 4])
+    by_loss = [one._replace(has_passed=one.extra_loss_percent <= _HEAVY_LOSS_PERCENT) for one in found["calm"]]
+    check(_SMALL_LOSSES, by_loss)
     return report
 
 
 def _simulate(kind: str, queue: dict[str, Any] | None, seed: int) -> Outcome:
     logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # simulated overloads would fill the screen
     scenario, verdict = judge(kind, seed, queue)
-    return Outcome(verdict.is_right, verdict.extra_loss, scenario.work_s, scenario.processes)
+    return Outcome(seed, verdict.is_right, verdict.extra_loss, scenario.work_s, scenario.processes)
 
 
 if __name__ == "__main__":
