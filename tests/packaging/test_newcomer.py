@@ -34,7 +34,7 @@ def block(language: str) -> str:
 def test_three_commands_lead_from_a_clone_to_a_fair_queue(tmp_path: Path, wheel: Path) -> None:
     make_venv, install, serve = block("bash").splitlines()
     assert make_venv == "python3 -m venv venv"
-    assert "venv/bin/pip install . fastapi uvicorn httpx" == install
+    assert "venv/bin/pip install ../ezthrottle-provider fastapi uvicorn httpx" == install
     make_environment(tmp_path / "venv", wheel, extras=frozenset({"demo"}), also="fastapi")
     (tmp_path / "app.py").write_text(block("python"), encoding="utf-8")
     with socket.create_server(("127.0.0.1", 0)) as listener:
