@@ -193,7 +193,13 @@ class AdaptiveLimit:
 
     def count(self, run: RunningRequest, change: int) -> None:
         """Add a request to the running counts (``change`` is 1), or remove it (-1)."""
-        self.loads.count(run.route, change, change if run.is_excess else 0)
+        route = run.route
+        totals = self.loads.limited if route.is_limited else self.loads.unlimited
+        route.running += change
+        totals.running += change
+        if run.is_excess:
+            route.excess += change
+            totals.excess += change
 
     def end(self, now: float, run: RunningRequest, latency_s: float) -> None:
         """Record the latency of a finished request. Call this before ``count`` removes it."""

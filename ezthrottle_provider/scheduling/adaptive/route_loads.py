@@ -18,10 +18,6 @@ class RunningCounts:
     running: int = 0
     excess: int = 0
 
-    def add(self, running: int, excess: int) -> None:
-        self.running += running
-        self.excess += excess
-
 
 class RouteLoads:
     """A bounded table of routes, with totals over them."""
@@ -42,13 +38,6 @@ class RouteLoads:
         if len(self.routes) >= _MAX_ROUTES:
             name = _SHARED_ROUTE
         return self.routes.setdefault(name, RouteLatency(now))
-
-    def count(self, route: RouteLatency, running: int, excess: int) -> None:
-        """Change the running requests of a route, and its totals with them."""
-        route.running += running
-        route.excess += excess
-        totals = self.limited if route.is_limited else self.unlimited
-        totals.add(running, excess)
 
     def evict_idle(self, now: float) -> None:
         """Make room if the table is full."""
@@ -80,4 +69,5 @@ class RouteLoads:
         for route in self.routes.values():
             route.is_limited = route in limited
             totals = self.limited if route.is_limited else self.unlimited
-            totals.add(route.running, route.excess)
+            totals.running += route.running
+            totals.excess += route.excess
