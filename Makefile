@@ -23,7 +23,7 @@ help: ## show this list
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
 
-test: $(VENV)/.dev ## the quick tests, with real servers, on all cores (five minutes on two)
+test: $(VENV)/.dev ## the quick tests, with real servers, on all cores (eight minutes on two)
 	@$(BIN)/python -m pytest -m "not extended and not timed" --numprocesses auto --dist loadfile --no-loadscope-reorder $(ARGS)
 
 promises: test-extended # its earlier name
@@ -54,7 +54,7 @@ docs: $(VENV)/.docs ## the manual as a site with search, in build/site
 	@tar -cf - --exclude __pycache__ --exclude '*.db*' $(MANUAL) | tar -xf - -C build/manual
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build && echo "==> View it: $(BIN)/mkdocs serve"
 
-bench: $(VENV)/.dev ## all benchmarks (115 minutes); continues a stopped run, and writes loadtests/RESULTS.md
+bench: $(VENV)/.dev ## all benchmarks (two and a half hours); continues a stopped run, and writes loadtests/RESULTS.md
 	@$(BIN)/python -m loadtests.run_all bench $(ARGS)
 
 chaos: $(VENV)/.dev ## all fault runs (20 minutes); likewise
