@@ -1,5 +1,9 @@
 """Compatibility: programs written against a released commit keep working, and what they stored opens whole.
 
-Each folder has the name of the commit that it records, since some versions were released twice. ``git tag`` lists the
-last commit of each version.
+Each folder has the name of the commit that it records, since some versions were released twice:
+
+* 0.1.0: ``c4fe2bd``, ``d84a26c``
+* 0.2.0: ``af22e2c``
+* 0.3.0: ``2583a42``, ``bd17b68``
+* 0.4.0: ``a452fbe``, ``0ba4179``
 """
