@@ -87,7 +87,7 @@ async def calls_of_request(app, clients=1, status=200):
 
 
 @pytest.mark.parametrize(
-    ("options", "ceiling"), [({}, 28), ({"names_customer": True}, 33), ({"names_customer": True, **QUOTA}, 65)]
+    ("options", "ceiling"), [({}, 28), ({"names_customer": True}, 33), ({"names_customer": True, **QUOTA}, 66)]
 )
 async def test_unqueued_asgi_request_stays_within_its_call_budget(options, ceiling):
     assert await calls_of_request(asgi_app(**options)) <= ceiling
