@@ -2,7 +2,7 @@
 
 *Shares.* Two customers with weights 4 and 1 each keep 24 requests of 20 ms open, on four workers. With Redis there are
 two such servers. The light customer uses both and the heavy one only the first, so each server must know the other's
-usage: the first belongs to the heavy customer, who can get no more. In a second run both use both. The control is the
+use: the first belongs to the heavy customer, who can get no more. In a second run both use both. The control is the
 sync worker.
 
 *Throughput.* 32 connections fetch a handler that sleeps or computes for 5 ms, on two workers. The peer is the sync
