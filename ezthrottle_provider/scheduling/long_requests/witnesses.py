@@ -166,7 +166,7 @@ class Witnesses:
         return self._first_clear(_SLOW).mean < _BUSY
 
     def quick_since(self) -> float:
-        """Return when the first of the witnesses began that it takes to know of each busy route that it is quick."""
+        """Return when the oldest witness began that is needed to show that every busy route is quick."""
         of_routes = (latest[-1].began_at for latest in _latest_by_route(self._testimonies))
         return min([self._first_clear(_SLOW).since, *of_routes])
 
