@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import socket
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 _OPEN_FILES = 8192
@@ -45,6 +48,15 @@ def lines_run_by(function: Callable[[], object]) -> int:
     finally:
         sys.settrace(previous)
     return events.count("line")
+
+
+def in_own_process(function: Callable[..., Any], *arguments: object) -> Any:
+    """Return what a function of a module returns in a new process.
+
+    Counts of objects and bytes are those of the whole process, in which threads of earlier tests may still allocate.
+    """
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(function, *arguments).result()
 
 
 def unused_port() -> int:

@@ -30,6 +30,7 @@ from ezthrottle_provider.instrumentation import (
     Snapshot,
 )
 from ezthrottle_provider.metrics import PrometheusHook
+from testsupport.helpers import in_own_process
 
 pytestmark = pytest.mark.unit
 
@@ -247,6 +248,10 @@ def test_the_slots_gauge_is_infinite_without_a_fixed_or_adaptive_limit():
 @pytest.mark.extended
 @pytest.mark.slow
 def test_a_hundred_thousand_customers_take_no_more_memory_and_no_more_series_than_a_thousand():
+    in_own_process(check_a_hundred_thousand_customers)
+
+
+def check_a_hundred_thousand_customers():
     hook = PrometheusHook(top_customers=20)
     for index in range(1_000):
         hook(finished(f"customer-{index}"))

@@ -5,13 +5,12 @@ Nothing is timed: lines of Python that run, bytes that are allocated, objects th
 
 from __future__ import annotations
 
-import gc
 import tracemalloc
 
 import pytest
 
 from ezthrottle_provider.scheduling import Scheduler, State
-from testsupport.helpers import lines_run_by
+from testsupport.helpers import in_own_process, lines_run_by
 from testsupport.inbound.clients import ClosedLoop, callers, count_objects, in_batches, one_after_another
 
 pytestmark = pytest.mark.unit
@@ -19,13 +18,6 @@ pytestmark = pytest.mark.unit
 FEW = 10
 MANY = 5_000
 STEPS = 300
-
-
-@pytest.fixture
-def own_objects():
-    """Exclude the objects of earlier tests from the count: they may be freed at any moment, and so hide a leak."""
-    gc.collect()
-    gc.freeze()
 
 
 def lines_per_step(loop):
@@ -73,22 +65,20 @@ def test_control_cost_of_a_scanning_scheduler_grows_with_the_customers():
     assert many > 2 * few
 
 
-def test_a_waiting_customer_takes_at_most_a_kilobyte():
+def bytes_per_waiting_customer():
     customers = callers(MANY)
     tracemalloc.start()
-    try:
-        before, _ = tracemalloc.get_traced_memory()
-        loop = ClosedLoop(customers)
-        after, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
+    loop = ClosedLoop(customers)
+    allocated, _ = tracemalloc.get_traced_memory()
     assert MANY == loop.scheduler.backlog.count
-    assert (after - before) / MANY <= 1_000
+    return allocated / MANY
 
 
-@pytest.mark.parametrize("verified", [True, False])
-@pytest.mark.parametrize("size", [1, pytest.param(1_000, marks=pytest.mark.extended)])
-def test_one_off_customers_leave_no_object_behind(own_objects, verified, size):
+def test_a_waiting_customer_takes_at_most_a_kilobyte():
+    assert in_own_process(bytes_per_waiting_customer) <= 1_000
+
+
+def objects_left_by_one_off_customers(verified, size):
     scheduler = Scheduler(slots=8)
     customers = callers(MANY, verified=verified)
     now = in_batches(scheduler, customers[:100], 100.0, size=10)  # what is made once has been made
@@ -97,14 +87,24 @@ def test_one_off_customers_leave_no_object_behind(own_objects, verified, size):
         now = one_after_another(scheduler, customers, now + 60.0)
     else:
         now = in_batches(scheduler, customers, now + 60.0, size=size)
-    after = count_objects(scheduler, now + 60.0, steps=2_000)
-    assert {} == {kind: more for kind, number in after.items() if (more := number - before[kind]) > 20}
+    return count_objects(scheduler, now + 60.0, steps=2_000) - before
 
 
-def test_control_object_count_includes_active_customers(own_objects):
+@pytest.mark.parametrize("verified", [True, False])
+@pytest.mark.parametrize("size", [1, pytest.param(1_000, marks=pytest.mark.extended)])
+def test_one_off_customers_leave_no_object_behind(verified, size):
+    left = in_own_process(objects_left_by_one_off_customers, verified, size)
+    assert {} == {kind: number for kind, number in left.items() if number > 20}
+
+
+def objects_of_active_customers(number):
     scheduler = Scheduler(slots=8)
     before = count_objects()
-    kept = [scheduler.submit(100.0, caller) for caller in callers(100)]
-    after = count_objects()
-    assert 100 == len(kept)
-    assert 100 == after["Flow"] - before["Flow"] == after["Ticket"] - before["Ticket"]
+    kept = [scheduler.submit(100.0, caller) for caller in callers(number)]
+    assert number == len(kept)
+    return count_objects() - before
+
+
+def test_control_object_count_includes_active_customers():
+    added = in_own_process(objects_of_active_customers, 100)
+    assert 100 == added["Flow"] == added["Ticket"]
