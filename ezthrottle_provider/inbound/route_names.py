@@ -1,7 +1,7 @@
 """Names routes, as in ``GET /orders/{id}``. Costs, latencies and the units of quotas are learned for each name.
 
-A name is the framework's route template. Without one, it is the path with ``*`` for each id. Names reach logs and the
-dashboard, so what may be a secret is masked in both.
+A name is the framework's route template. Without one, or with a catch-all, it is the path with ``*`` for each id. Names
+reach logs and the dashboard, so what may be a secret is masked in both.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ _MIN_TOKEN_LENGTH: Final = 12
 _MAX_PATH_LENGTH: Final = 160
 _MAX_CACHED_TEMPLATES: Final = 4096
 
+_CATCH_ALL: Final = re.compile(r"(?:/api|/v\d+)*/(?:\{\w+:path\}|<path:\w+>|\.[*+])/?")
 _MANY_CAPITALS: Final = re.compile(r"(?:[^A-Z]*[A-Z]){6}")
 _LONG_WORD: Final = re.compile(rf"[A-Za-z0-9]{{{_MIN_TOKEN_LENGTH},}}")
 _READABLE_WORD: Final = re.compile(r"[A-Z]?[a-z]{2,19}(?:[A-Z][a-z]{1,15})*[A-Z]{0,4}\d?")
@@ -52,6 +53,12 @@ def mask_ids(path: str) -> str:
     segments = path.split("/", _MAX_SEGMENTS + 1)[: _MAX_SEGMENTS + 1]
     masked = "/".join(["*" if segment and _is_id(segment) else segment for segment in segments])
     return masked[:_MAX_PATH_LENGTH]
+
+
+@lru_cache(maxsize=_MAX_CACHED_TEMPLATES)
+def names_endpoint(template: str) -> bool:
+    """Return whether a template stands for one endpoint. Behind a catch-all, such as a proxy's, is a whole API."""
+    return bool(template) and _CATCH_ALL.fullmatch(template) is None
 
 
 def derive_template(path: str, pattern: str) -> str:

@@ -50,7 +50,10 @@ def test_names_are_short_and_made_up_methods_are_one():
         ("/users/{name}/*", "/users/anna/posts", "", "/users/{name}/posts"),
         ("/api/*", "/api/anna", "/api/{name}", "/api/{name}"),
         ("/reports/annual", "/reports/annual", "/reports/<kind>", "/reports/annual"),
-        ("/chat/*", "/chat/a", "/{rest:path}", "/chat/*"),
+        ("/files/big/*", "/files/big/a", "/files/{rest:path}", "/files/big/*"),
+        ("/other", "/files/a/b", "/files/{rest:path}", "/files/{rest:path}"),
+        ("/chat/*", "/chat/a", "/{rest:path}", "/chat/a"),
+        ("/other", "/api/v2/orders/7", "/api/v2/<path:rest>", "/api/v2/orders/*"),
         ("/other", "/bot/1:AAHdqTcvCH1vGWJx", "/bot/1:AAHdqTcvCH1vGWJx", "/bot/*"),
     ],
 )

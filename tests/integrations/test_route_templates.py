@@ -181,6 +181,27 @@ def test_queue_in_front_of_django_finds_the_same_routes(django_urls, client, que
         assert expected == routes_of(app.provider, client(app), expected)
 
 
+BEHIND_A_CATCH_ALL = {"/orders/7": "GET /orders/*", "/reports": "GET /reports"}
+
+
+def test_paths_behind_a_catch_all_of_starlette_are_not_one_route():
+    queue = ASGIFairQueue(Starlette(routes=[Route("/{rest:path}", Response())]))
+    assert BEHIND_A_CATCH_ALL == routes_of(queue.provider, TestClient(queue), BEHIND_A_CATCH_ALL)
+
+
+def test_paths_behind_a_catch_all_of_flask_are_not_one_route():
+    app, provider = Flask("example"), Provider()
+    app.get("/<path:rest>")(lambda rest: "")
+    FairQueue(app, provider=provider)
+    assert BEHIND_A_CATCH_ALL == routes_of(provider, Client(app), BEHIND_A_CATCH_ALL)
+
+
+@pytest.mark.parametrize(("kind", "pattern"), [(path, "<path:rest>"), (re_path, "^(?P<rest>.*)$"), (re_path, "^.*$")])
+def test_paths_behind_a_catch_all_of_django_are_not_one_route(kind, pattern):
+    with serving(kind(pattern, lambda request, rest="": hello(request))) as site:
+        assert BEHIND_A_CATCH_ALL == routes_of(site.provider, site.client, BEHIND_A_CATCH_ALL)
+
+
 @pytest.mark.parametrize("setup", ["extension", "wsgi_app", "around"])
 def test_flask_routes_are_its_rules(setup):
     app, provider = Flask("example"), Provider()

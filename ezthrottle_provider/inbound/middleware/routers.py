@@ -20,6 +20,7 @@ _MAX_DEPTH: Final = 20  # how many layers of wrapped apps are searched
 # Middleware keeps the app that it wraps in one of these. Flask's ``wsgi_app`` is a method of the app.
 _INNER_APP_ATTRIBUTES: Final = ("app", "application", "wsgi_application", "__self__")
 _MAX_CACHED_TEMPLATES: Final = 4096
+_GROUP_OF_ANYTHING: Final = re.compile(r"\(\?P<(\w+)>\.[*+]\)")
 _NAMED_GROUP: Final = re.compile(r"\(\?P(<\w+>)(?:[^()]|\([^()]*\))*\)")
 _REGEX_SYNTAX: Final = re.compile(r"^\^|(?:\$|\\Z)$|\\(?=[-./])|(?<=/)\?")
 
@@ -101,7 +102,8 @@ def _has_own_converters(url_map: Any) -> bool:
 @lru_cache(maxsize=_MAX_CACHED_TEMPLATES)
 def django_template(route: str) -> str:
     """Return the template for a route of Django, such as ``/users/<pk>/`` for ``^users/(?P<pk>[^/.]+)/$``."""
-    with_placeholders = _NAMED_GROUP.sub(r"\1", route)
+    with_paths = _GROUP_OF_ANYTHING.sub(r"<path:\1>", route)
+    with_placeholders = _NAMED_GROUP.sub(r"\1", with_paths)
     return "/" + _REGEX_SYNTAX.sub("", with_placeholders)
 
 
