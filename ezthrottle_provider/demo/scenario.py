@@ -92,7 +92,7 @@ SLOW_FAIR: Final = Act(
     noisy=(EXPORTER,),
     has_pool=True,
     has_middleware=True,
-    calm_s=8.0,
+    calm_s=2.0,
     first_wave_s=3 * EXPORT_S,
 )
 ACTS: Final = (BASELINE, NO_LIMITER, SHARED, FAIR, SLOW_NO_LIMITER, SLOW_FAIR)

@@ -88,6 +88,17 @@ def test_a_customer_who_always_exports_a_little_is_held_when_it_takes_everything
     assert of_quiet(run([quiet(), usual, *exports()], server), JUDGED_S).p95_s < 0.25
 
 
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("since_s", [0.0, 1.0, 3.0])
+def test_exports_are_held_in_a_busy_workers_first_seconds(since_s, seed):
+    customers = [f"quiet {number}" for number in range(12)]
+    busy = Arrivals(customers=customers, per_s=60, work_s=about(0.02), path="/items", until_s=30.0)
+    early = ClosedLoop(customer="noisy", number=12, work_s=about(1.0), path="/export", since_s=since_s, until_s=30.0)
+    simulation = run([busy, early], until_s=45.0, seed=seed)
+    assert of_quiet(simulation, since_s + 18.0).p95_s < 0.3
+    assert {} == of_quiet(simulation).rejected
+
+
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_lone_customer_gets_everything(server):
     own = Arrivals(customers=["noisy"], per_s=4, work_s=about(0.05), path="/items", until_s=ENDS_S)

@@ -29,3 +29,18 @@ def test_a_slowdown_becomes_usual_after_a_minute_unless_somebody_is_suspected(la
         usual.note_slowdown(now, has_suspects=has_suspects)
         usual.learn(now, ended(now - 2.0, 2.0, number=1))
     assert is_learnt == (usual.lengths.mean_s > 0.06)
+
+
+@pytest.mark.parametrize(("recovers_at", "is_learnt_anew"), [(20.0, True), (100.0, False)])
+def test_an_outage_at_the_start_does_not_stay_usual(recovers_at, is_learnt_anew):
+    usual = UsualTraffic()
+    usual.learn(8.0, ended(0.0, 1.0))
+    usual.learn(recovers_at + 3.0, ended(recovers_at, 0.05, number=12))
+    assert is_learnt_anew == (usual.latencies.seconds_of("/items") < 0.1)
+
+
+def test_cache_hits_are_not_taken_for_the_end_of_an_outage():
+    usual = UsualTraffic()
+    usual.learn(8.0, [*ended(0.0, 1.0, number=10), *ended(2.0, 0.05, number=20)])
+    usual.learn(23.0, ended(20.0, 0.05, number=12))
+    assert usual.latencies.seconds_of("/items") > 0.9

@@ -1,13 +1,15 @@
 """What a pool's requests are like while no customer holds the others up. Long and slow are measured against it.
 
 An outage must not become usual, so nothing is learnt from requests that have met a slowdown. Only one that has lasted
-for a minute is taken for the way in which the service works now.
+for a minute is taken for the way in which the service works now. A worker that starts in an outage cannot know that,
+so it learns anew if requests become far quicker in its first minute.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
+from itertools import islice
 from math import inf
 from statistics import fmean
 from typing import Final
@@ -21,9 +23,8 @@ MIN_LONG_S: Final = 0.25
 
 _REQUESTS: Final = 192
 _LASTING_S: Final = 60.0
-# The quickest requests end first. So learning takes this long, this many requests, and this many of their latencies.
 _MEASURE_EVERY_S: Final = 2.0
-_WARM_UP_S: Final = 5.0
+# The quickest requests end first. So learning takes this many requests, and this many of their latencies.
 _WARM_UP_REQUESTS: Final = 8
 _WARM_UP_LATENCIES: Final = 8.0
 # A route is ordinary if it usually takes at most this many times as long as that of the median request.
@@ -31,6 +32,9 @@ _ORDINARY_FACTOR: Final = 20.0
 # A request may have been a cache hit if it takes at most this part of the time of its route's slow requests.
 _HIT_FRACTION: Final = 0.25
 _SLOW_QUANTILE: Final = 0.9
+# An outage has ended if so many of the latest requests are far quicker than before. Cache hits come in no such runs.
+_LATEST_REQUESTS: Final = 12
+_MIN_QUICKER: Final = 10
 
 
 def slow_quantile(seconds: Collection[float]) -> float:
@@ -38,6 +42,15 @@ def slow_quantile(seconds: Collection[float]) -> float:
     if not seconds:
         return 0.0
     return sorted(seconds)[int(_SLOW_QUANTILE * len(seconds))]
+
+
+def _count_far_quicker(latest: Iterable[Span], earlier: Iterable[Span]) -> int:
+    """Count the requests that would be cache hits even beside the quickest quarter of their route's earlier ones."""
+    by_route = defaultdict(list)
+    for span in earlier:
+        by_route[span.route].append(span.seconds)
+    quick_s = {route: sorted(seconds)[len(seconds) // 4] for route, seconds in by_route.items()}
+    return sum(span.seconds < _HIT_FRACTION * quick_s.get(span.route, 0.0) for span in latest)
 
 
 class Lengths(dict[str, float]):
@@ -110,6 +123,10 @@ class UsualTraffic:
             return
 
         self._spans.extend(calm)
+        if now - self._first_at < _LASTING_S and self._has_outage_ended():
+            calm = list(self._spans)[-_LATEST_REQUESTS:]
+            self._start_over(calm)
+
         has_new_route = any(span.route not in self.lengths for span in calm)
         if has_new_route or not self.is_known or now >= self._measure_at:
             self._measure_at = now + _MEASURE_EVERY_S
@@ -121,8 +138,21 @@ class UsualTraffic:
         if not self.is_known:
             self.is_known = self._has_warmed_up(now - self._first_at, running)
 
+    def _has_outage_ended(self) -> bool:
+        latest = list(islice(reversed(self._spans), _LATEST_REQUESTS))
+        # This spares most ticks the work below.
+        if all(map(self.lengths.has_needed_place, latest)):
+            return False
+        earlier = islice(self._spans, len(self._spans) - len(latest))
+        return _count_far_quicker(latest, earlier) >= _MIN_QUICKER
+
+    def _start_over(self, spans: Sequence[Span]) -> None:
+        self._spans = deque(spans, maxlen=_REQUESTS)
+        self.lengths = Lengths(spans)
+        self.latencies = UsualLatencies()
+
     def _has_warmed_up(self, age_s: float, running: Iterable[Span]) -> bool:
-        if len(self._spans) < _WARM_UP_REQUESTS or age_s < max(_WARM_UP_S, _WARM_UP_LATENCIES * self.lengths.mean_s):
+        if len(self._spans) < _WARM_UP_REQUESTS or age_s < _WARM_UP_LATENCIES * self.lengths.mean_s:
             return False
         # Only a route's cache hits may have ended so far.
         awaits_slow_ones = any(span.route in self.lengths and span.seconds > age_s / 2 for span in running)
