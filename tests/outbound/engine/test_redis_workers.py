@@ -152,6 +152,18 @@ def test_lowered_rate_delays_jobs_that_are_already_assigned(clients: Clients, de
     assert len(late) <= 2
 
 
+@pytest.mark.timed
+def test_new_user_waits_briefly_behind_a_long_import_from_a_quick_api(clients: Clients, destination: API) -> None:
+    client = clients(rps=200)
+    job = {"url": destination.url, "headers": AUTH_HEADERS}
+    client.submit_many([{**job, "user_id": "importer"}] * 1_500)
+    until(lambda: len(destination.calls) > 1_000)
+
+    submitted_at = time.monotonic()
+    client.wait(client.submit_job(**job, user_id="anna")["job_id"], timeout=10)
+    assert time.monotonic() - submitted_at < 0.6
+
+
 def test_stale_worker_does_not_overwrite_a_newer_rate(clients: Clients, destination: API) -> None:
     for _ in range(2):
         clients(rps=100, destinations={"127.0.0.1": {"max_concurrent": 2}})

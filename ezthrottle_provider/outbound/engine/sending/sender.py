@@ -35,6 +35,9 @@ from .transport_watch import TransportWatch
 
 # A request that is no later than this counts as on time.
 _SEND_TOLERANCE_S: Final = 0.002
+# A job holds a slot while it waits for its send time, so that wait counts as latency. But Redis assigns jobs further
+# ahead as the latency grows. Without this bound each would raise the other, until a new user's job waited for a second.
+_MAX_COUNTED_WAIT_S: Final = 0.25
 
 
 class JobSender:
@@ -109,7 +112,10 @@ class JobSender:
         sending = self._attempts.run(scheduler, pending, before_send, safe=may_repeat, headers=headers + backlog)
         if timeout_ms := fallback_timeout_ms(job):
             sending = self._fallback_timer.watch(pending, sending, at, timeout_ms)
+        uncounted_s = at - time.monotonic() - _MAX_COUNTED_WAIT_S
         attempt = await sending
+        if 0.0 < uncounted_s < attempt.took_s:
+            attempt = attempt._replace(took_s=attempt.took_s - uncounted_s)
         return await self._after_request(handle, pending, attempt, headers, backlog, before_send)
 
     async def _after_request(
