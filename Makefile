@@ -23,7 +23,7 @@ help: ## show this list
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
 
-test: $(VENV)/.dev ## the quick tests, with real servers, on all cores (eight minutes on two)
+test: $(VENV)/.dev ## the quick tests, with real servers, on all cores (about ten minutes on two)
 	@$(BIN)/python -m pytest -m "not extended and not timed" --numprocesses auto --dist loadfile --no-loadscope-reorder $(ARGS)
 
 promises: test-extended # its earlier name

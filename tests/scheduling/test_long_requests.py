@@ -7,6 +7,7 @@ from ezthrottle_provider.config import load
 from ezthrottle_provider.monitor.sampler import wait_cause
 from ezthrottle_provider.scheduling.long_requests.occupants import Span
 from ezthrottle_provider.scheduling.long_requests.reserve import is_in_burst
+from testsupport.marks import extended_except
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, constant, uniform
 
 SERVERS = {
@@ -74,7 +75,7 @@ def test_control_without_the_reserve_they_wait(server, incident):
 
 
 @pytest.mark.parametrize("incident", [exports, stuck])
-@pytest.mark.parametrize("server", ["hidden pool", "fixed limit"])
+@pytest.mark.parametrize("server", extended_except(["hidden pool", "fixed limit"], "hidden pool"))
 @pytest.mark.parametrize(("pattern", "number"), [("noisy {}", 3), ("free {}", 12), ("10.0.{}.1", 12)])
 def test_several_culprits_a_shared_queue_and_a_crowd_are_held_together(pattern, number, server, incident):
     simulation = run([quiet(), *incident([pattern.format(one) for one in range(number)])], server)
@@ -88,7 +89,7 @@ def test_a_customer_who_always_exports_a_little_is_held_when_it_takes_everything
     assert of_quiet(run([quiet(), usual, *exports()], server), JUDGED_S).p95_s < 0.25
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", extended_except(range(3), 0))
 @pytest.mark.parametrize("since_s", [0.0, 1.0, 3.0])
 def test_exports_are_held_in_a_busy_workers_first_seconds(since_s, seed):
     customers = [f"quiet {number}" for number in range(12)]
@@ -203,7 +204,7 @@ def long_exports(number=12, seconds=20.0):
     return ClosedLoop(customer="noisy", number=number, work_s=about(seconds), path="/export", since_s=BEGINS_S)
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize("server", extended_except(SERVERS, "hidden pool", "fixed limit"))
 def test_victims_outwait_a_first_wave_that_is_longer_than_max_wait(server):
     victims = of_quiet(run([quiet(90), long_exports()], server, until_s=120))
     assert ({}, victims.total) == (victims.rejected, victims.served)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from ezthrottle_provider import ASGIFairQueue, Customer, set_customer
+from testsupport.marks import extended_except
 from testsupport.virtual_time import VirtualLoop
 
 WORK_S = 0.1
@@ -121,7 +122,7 @@ def test_anonymous_visitors_get_the_capacity_that_customers_leave():
 
 
 @pytest.mark.parametrize("threads", [None, 32])
-@pytest.mark.parametrize("scraper", SCRAPERS)
+@pytest.mark.parametrize("scraper", extended_except(SCRAPERS, "invented keys", "a new address each time"))
 def test_the_first_request_of_a_customer_does_not_wait_behind_the_scraper(scraper, threads):
     statuses, seconds = zip(*Simulation(**SCRAPERS[scraper]).run(threads=threads).first_requests, strict=True)
     assert {200} == set(statuses)

@@ -4,6 +4,7 @@ import pytest
 
 from tests.integrations.fair_worker.servers import SITE, statuses
 from testsupport.helpers import until
+from testsupport.marks import extended_except
 
 BY_REQUESTS = {"cost": "requests"}
 # A few turns are decided before a place is free.
@@ -26,7 +27,7 @@ def flood_then_quiet(flood, quiet):
     return [("flood", flood)] * 20 + [("quiet", quiet)]
 
 
-@pytest.mark.parametrize("app", ["flask", "django", "wsgi"])
+@pytest.mark.parametrize("app", extended_except(["flask", "django", "wsgi"], "flask", "django"))
 @pytest.mark.parametrize("arguments", [("--workers", 2), ("--threads", 2, "--preload")], ids=["workers", "threads"])
 def test_a_quiet_customer_overtakes_a_flood(gunicorn, app, arguments):
     server = gunicorn(*arguments, app=app, trust_keys=True, **BY_REQUESTS)
