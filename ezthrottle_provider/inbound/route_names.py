@@ -57,7 +57,7 @@ def mask_ids(path: str) -> str:
 
 @lru_cache(maxsize=_MAX_CACHED_TEMPLATES)
 def names_endpoint(template: str) -> bool:
-    """Return whether a template stands for one endpoint. Behind a catch-all, such as a proxy's, is a whole API."""
+    """Return whether a template stands for one endpoint. A catch-all, such as a proxy's, serves a whole API."""
     return bool(template) and _CATCH_ALL.fullmatch(template) is None
 
 

@@ -32,7 +32,7 @@ _ORDINARY_FACTOR: Final = 20.0
 # A request may have been a cache hit if it takes at most this part of the time of its route's slow requests.
 _HIT_FRACTION: Final = 0.25
 _SLOW_QUANTILE: Final = 0.9
-# An outage has ended if so many of the latest requests are far quicker than before. Cache hits come in no such runs.
+# An outage has ended if so many of the latest requests are far quicker than before. Fewer may be cache hits.
 _LATEST_REQUESTS: Final = 12
 _MIN_QUICKER: Final = 10
 
@@ -140,7 +140,7 @@ class UsualTraffic:
 
     def _has_outage_ended(self) -> bool:
         latest = list(islice(reversed(self._spans), _LATEST_REQUESTS))
-        # This spares most ticks the work below.
+        # Usually none of them is even quick enough for a cache hit, and then nothing needs sorting.
         if all(map(self.lengths.has_needed_place, latest)):
             return False
         earlier = islice(self._spans, len(self._spans) - len(latest))

@@ -36,7 +36,7 @@ from .transport_watch import TransportWatch
 # A request that is no later than this counts as on time.
 _SEND_TOLERANCE_S: Final = 0.002
 # A job holds a slot while it waits for its send time, so that wait counts as latency. But Redis assigns jobs further
-# ahead as the latency grows. Without this bound each would raise the other, until a new user's job waited for a second.
+# ahead as the latency grows. This bound keeps the two from raising each other without end.
 _MAX_COUNTED_WAIT_S: Final = 0.25
 
 
