@@ -2,9 +2,10 @@
 
 Direct ASGI calls, one at a time, of a Starlette app whose handler only calls ``set_customer``. Each trial has a new
 process, in which every customer first sends two requests. Then requests come from customers at random, which is the
-worst case for caches. The time is the CPU time of all threads, as the median of five periods. A request's memory is the
-median of what it allocates at its peak; a customer's is the growth of the resident memory, divided by their number. In
-the control, the handler also sorts a list of all customers.
+worst case for caches. The time is the CPU time of all threads, as the median of five periods. The trials take turns
+period by period, because the speed of a shared machine changes within a minute. A request's memory is the median of
+what it allocates at its peak; a customer's is the growth of the resident memory, divided by their number. In the
+control, the handler also sorts a list of all customers.
 
     python -m loadtests.bench_customers [--quick] [--redis] [--customers 1000 200000]
 """
@@ -18,12 +19,13 @@ import time
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from random import Random
 from statistics import median
 from tempfile import TemporaryDirectory
+from threading import Barrier
 from typing import Any, Final, NamedTuple
 
 import psutil
@@ -50,6 +52,7 @@ _PERIODS: Final = 5
 _REQUESTS_PER_TURN: Final = 20
 # A little longer than the scheduler keeps an idle customer.
 _WARM_UP_S: Final = 2.5
+_MAX_TURN_S: Final = 600.0  # after this long, a trial counts as dead
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +73,22 @@ class _Cost(NamedTuple):
     request_bytes: float
     customer_bytes: float
     first_request_us: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Turns:
+    """Lets the trials run one at a time. In each round, this trial has the turn numbered ``place``."""
+
+    barrier: Barrier
+    place: int
+
+    @contextmanager
+    def take(self) -> Iterator[None]:
+        for _ in range(self.place):
+            self.barrier.wait(_MAX_TURN_S)
+        yield
+        for _ in range(self.place, self.barrier.parties):
+            self.barrier.wait(_MAX_TURN_S)
 
 
 class _Api:
@@ -96,7 +115,7 @@ def measure(plan: Plan) -> Report:
     most = max(plan.customers)
 
     for setup, has_quota in (("no quota", False), ("with a quota", True)):
-        costs = {customers: _isolated(customers, plan, has_quota=has_quota) for customers in plan.customers}
+        costs = _run_trials(plan, has_quota=has_quota)
         for customers, (cost, _) in costs.items():
             sizes = (round(cost.request_bytes), round(cost.customer_bytes))
             report.row(setup, customers, cost.request_us, cost.first_request_us, *sizes)
@@ -121,47 +140,59 @@ def measure(plan: Plan) -> Report:
     return report
 
 
-def _isolated(customers: int, plan: Plan, *, has_quota: bool) -> tuple[_Cost, _Cost]:
-    """Run a trial in a new process, whose heap and garbage collector know nothing of the other trials."""
+def _run_trials(plan: Plan, *, has_quota: bool) -> dict[int, tuple[_Cost, _Cost]]:
+    """Run each trial in a new process, whose heap and garbage collector know nothing of the other trials."""
     spawn = multiprocessing.get_context("spawn")
-    with redis_server(own=True) as server, TemporaryDirectory() as folder, ProcessPoolExecutor(1, spawn) as pool:
+    with spawn.Manager() as manager, ProcessPoolExecutor(len(plan.customers), spawn) as pool:
+        barrier = manager.Barrier(len(plan.customers))
+        trials = {
+            customers: pool.submit(_run_trial, customers, plan, _Turns(barrier, place), has_quota=has_quota)
+            for place, customers in enumerate(plan.customers)
+        }
+        return {customers: trial.result() for customers, trial in trials.items()}
+
+
+def _run_trial(customers: int, plan: Plan, turns: _Turns, *, has_quota: bool) -> tuple[_Cost, _Cost]:
+    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)
+    with redis_server(own=True) as server, TemporaryDirectory() as folder:
         options: dict[str, Any] = {"state_dir": folder}
         if plan.redis:
             options["redis_url"] = f"{server.url}?socket_timeout=1"
             options["secret"] = "the-secret-of-this-benchmark-only"
         if has_quota:
             options["tiers"] = {"default": {"quota": f"{UNREACHED}/day"}}
-        return pool.submit(_run_trial, options, customers, plan.seconds).result()
+        with asyncio.Runner() as runner, closing(Provider(**options)) as provider:
+            return runner.run(_trial(provider, customers, plan.seconds, turns))
 
 
-def _run_trial(options: dict[str, Any], customers: int, seconds: float) -> tuple[_Cost, _Cost]:
-    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)
-    with asyncio.Runner() as runner, closing(Provider(**options)) as provider:
-        return runner.run(_trial(provider, customers, seconds))
-
-
-async def _trial(provider: Provider, customers: int, seconds: float) -> tuple[_Cost, _Cost]:
+async def _trial(provider: Provider, customers: int, seconds: float, turns: _Turns) -> tuple[_Cost, _Cost]:
     """Return the cost, and that of the control."""
     api = _Api()
     app: App = ASGIFairQueue(Starlette(routes=[Route("/x", api.endpoint)]), provider=provider)
     await call_at_once(app, [_key_of(0)] * _BATCH, clients=1)
     resident_before = psutil.Process().memory_info().rss
 
-    cpu_before_s = time.process_time()
-    await call_at_once(app, map(_key_of, range(customers)), clients=1)
-    first_us = (time.process_time() - cpu_before_s) / customers * 1e6
-    await call_at_once(app, map(_key_of, range(customers)), clients=1)
+    with turns.take():
+        cpu_before_s = time.process_time()
+        await call_at_once(app, map(_key_of, range(customers)), clients=1)
+        first_us = (time.process_time() - cpu_before_s) / customers * 1e6
+        await call_at_once(app, map(_key_of, range(customers)), clients=1)
     assert api.served == _BATCH + 2 * customers, "no request is rejected"
 
     keys = _random_keys(customers)
-    await _request_us(app, keys, _WARM_UP_S)
-    request_us = median([await _request_us(app, keys, seconds / _PERIODS) for _ in range(_PERIODS)])
-    customer_bytes = (psutil.Process().memory_info().rss - resident_before) / customers
-    cost = _Cost(request_us, await _request_bytes(app, keys), customer_bytes, first_us)
+    periods_us = []
+    for _ in range(_PERIODS):
+        with turns.take():
+            await _request_us(app, keys, _WARM_UP_S)
+            periods_us.append(await _request_us(app, keys, seconds / _PERIODS))
+            customer_bytes = (psutil.Process().memory_info().rss - resident_before) / customers
 
-    api.table = list(range(customers))
-    control_us = await _request_us(app, keys, seconds / 10)
-    return cost, cost._replace(request_us=control_us, request_bytes=await _request_bytes(app, keys))
+    with turns.take():
+        await _request_us(app, keys, _WARM_UP_S)
+        cost = _Cost(median(periods_us), await _request_bytes(app, keys), customer_bytes, first_us)
+        api.table = list(range(customers))
+        control_us = await _request_us(app, keys, seconds / 10)
+        return cost, cost._replace(request_us=control_us, request_bytes=await _request_bytes(app, keys))
 
 
 def _key_of(customer: int) -> bytes:
