@@ -48,8 +48,8 @@ _MAX_CUSTOMER_BYTES: Final = 4_000
 _BATCH: Final = 500  # requests
 _TRACED_REQUESTS: Final = 100
 _PERIODS: Final = 5
-# The event loop must run the periodic work, but a turn for each request would hide the middleware's cost in its own.
-_REQUESTS_PER_TURN: Final = 20
+# The event loop must run the periodic work, but a yield in each request would hide the middleware's cost in its own.
+_REQUESTS_PER_YIELD: Final = 20
 # A little longer than the scheduler keeps an idle customer.
 _WARM_UP_S: Final = 2.5
 _MAX_TURN_S: Final = 600.0  # after this long, a trial counts as dead
@@ -77,17 +77,17 @@ class _Cost(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Turns:
-    """Lets the trials run one at a time. In each round, this trial has the turn numbered ``place``."""
+    """Lets the trials run one at a time. In each round, ``index`` trials come before this one."""
 
     barrier: Barrier
-    place: int
+    index: int
 
     @contextmanager
     def take(self) -> Iterator[None]:
-        for _ in range(self.place):
+        for _ in range(self.index):
             self.barrier.wait(_MAX_TURN_S)
         yield
-        for _ in range(self.place, self.barrier.parties):
+        for _ in range(self.index, self.barrier.parties):
             self.barrier.wait(_MAX_TURN_S)
 
 
@@ -102,7 +102,7 @@ class _Api:
         set_customer(request, request.headers["x-api-key"].removeprefix("key-of-"))
         sorted(self.table)
         self.served += 1
-        if self.served % _REQUESTS_PER_TURN == 0:
+        if self.served % _REQUESTS_PER_YIELD == 0:
             await asyncio.sleep(0)
         return PlainTextResponse("ok")
 
@@ -146,8 +146,8 @@ def _run_trials(plan: Plan, *, has_quota: bool) -> dict[int, tuple[_Cost, _Cost]
     with spawn.Manager() as manager, ProcessPoolExecutor(len(plan.customers), spawn) as pool:
         barrier = manager.Barrier(len(plan.customers))
         trials = {
-            customers: pool.submit(_run_trial, customers, plan, _Turns(barrier, place), has_quota=has_quota)
-            for place, customers in enumerate(plan.customers)
+            customers: pool.submit(_run_trial, customers, plan, _Turns(barrier, index), has_quota=has_quota)
+            for index, customers in enumerate(plan.customers)
         }
         return {customers: trial.result() for customers, trial in trials.items()}
 
