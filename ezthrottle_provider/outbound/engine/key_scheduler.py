@@ -11,7 +11,7 @@ strict destination tolerates no early request. A send time is the moment that th
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
 from heapq import heappop, heappush
 from math import inf
@@ -72,8 +72,9 @@ class Destination:
         self.hedges = HedgePolicy() if settings.hedge else None
         self.in_flight = 0
         self.responses: Counter[int] = Counter()  # by status class (2 for 2xx); 0: no response
-        self.blocked: dict[KeyScheduler, None] = {}  # keys that wait only because of ``full``, in order
-        self.awaiting_retry_budget: dict[JobQueue, None] = {}  # in order of arrival
+        # The keys that wait only because of ``full``, or until results are saved. Both lines are in order of arrival.
+        self.blocked: OrderedDict[KeyScheduler, None] = OrderedDict()
+        self.awaiting_retry_budget: OrderedDict[JobQueue, None] = OrderedDict()
 
     @property
     def full(self) -> bool:
@@ -143,7 +144,7 @@ class KeyScheduler:
             flow = Flow(user, weights[tier], True, key=user, parent=round_robin, tier=tier)
             round_robin.children[user] = flow
             # The context holds the user's queues that are ready now.
-            flow.context = {}
+            flow.context = OrderedDict()
             # These fields are unused here, and form reference cycles, which an idle process would never collect.
             del flow.customer
             del flow.contender
@@ -166,7 +167,7 @@ class KeyScheduler:
     def set_ready_at(self, queue: JobQueue, now: float, at: float) -> None:
         """Record when a queue has a job ready; infinity if it knows of none."""
         flow = queue.flow
-        ready: dict[JobQueue, None] = flow.context
+        ready: OrderedDict[JobQueue, None] = flow.context
         if at <= now:
             ready[queue] = None
             if not flow.is_active:
@@ -235,12 +236,10 @@ class KeyScheduler:
                 round_robin.virtual_time = max(round_robin.virtual_time, flow.virtual_service)
                 round_robin.charge(flow, turn)
 
-            ready: dict[JobQueue, None] = flow.context
+            ready: OrderedDict[JobQueue, None] = flow.context
             queue = next(iter(ready))
             # Queues that share a flow take turns within it.
-            if len(ready) > 1:
-                del ready[queue]
-                ready[queue] = None
+            ready.move_to_end(queue)
 
             try:
                 pending = queue.take(now, now_ms)

@@ -13,6 +13,7 @@ concerns the whole API key. ``dispatcher.py`` describes the public methods.
 from __future__ import annotations
 
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -56,7 +57,8 @@ class SQLiteDispatcher(Dispatcher):
         self.registry = QueueRegistry(settings, store.read)
         self._stopped = False
         self._unsaved = 0  # results that are not durable yet
-        self._waiting_for_saves: dict[KeyScheduler, None] = {}  # keys stopped by ``_MAX_UNSAVED``
+        # The destinations whose blocked keys are stopped by ``_MAX_UNSAVED``.
+        self._waiting_for_saves: OrderedDict[Destination, None] = OrderedDict()
         self._requeued: set[int] = set()  # numbers of the jobs that wait for the store to recover
         self._finished: list[tuple[JobQueue, FinishedJob]] = []  # for the next write
         self._save_at = 0.0
@@ -147,7 +149,7 @@ class SQLiteDispatcher(Dispatcher):
             self._dispatch(scheduler)
 
     def resume(self, queue: JobQueue) -> None:
-        """Serve keys blocked by the destination's limit, then retries that its retry budget allows, then this key."""
+        """Serve the destination's blocked keys, then retries that its retry budget allows, then this key."""
         destination = queue.scheduler.destination
         if destination.blocked or destination.awaiting_retry_budget:
             self._dispatch_blocked(destination)
@@ -162,20 +164,25 @@ class SQLiteDispatcher(Dispatcher):
             self._dispatch_blocked(destination)
 
     def _dispatch_blocked(self, destination: Destination) -> None:
-        while destination.blocked and not destination.full:
-            first = next(iter(destination.blocked))
-            del destination.blocked[first]
+        while destination.blocked and self._admits(destination):
+            first, _ = destination.blocked.popitem(last=False)
             self._dispatch(first)
+
+    def _admits(self, destination: Destination) -> bool:
+        """Return whether the destination may get another request. If saves must come first, note that it waits."""
+        if destination.full:
+            return False
+        if self._unsaved >= _MAX_UNSAVED:
+            self._waiting_for_saves[destination] = None
+            return False
+        return True
 
     def _dispatch(self, scheduler: KeyScheduler) -> None:
         """Start all jobs and hedges that a key may start now."""
         destination = scheduler.destination
         while not self._stopped:
-            if destination.full:
+            if not self._admits(destination):
                 destination.blocked[scheduler] = None
-                return
-            if self._unsaved >= _MAX_UNSAVED:
-                self._waiting_for_saves[scheduler] = None
                 return
 
             now = time.monotonic()
@@ -369,9 +376,8 @@ class SQLiteDispatcher(Dispatcher):
     def _count_saved(self, results: int) -> None:
         self._unsaved -= results
         while self._waiting_for_saves and self._unsaved < _MAX_UNSAVED:
-            scheduler = next(iter(self._waiting_for_saves))
-            del self._waiting_for_saves[scheduler]
-            self.schedule(scheduler)
+            destination, _ = self._waiting_for_saves.popitem(last=False)
+            self._dispatch_blocked(destination)
 
 
 def _unsaved_weight(finished: FinishedJob) -> int:
