@@ -3,7 +3,8 @@
 The engine has learnt the limits of 10,000 API keys, has sent events to 10,000 receivers, and stores 1 GB of results, in
 SQLite or in Redis. The CPU time is that of this process and of Redis, and the reads are this process's, cached or not.
 Redis commands are counted as by INFO, with those inside scripts. The control is the same engine while it works.
-Needs Linux.
+A receiver's rate is deleted from Redis a minute after its last job. The first count of commands includes some of those
+deletions, and the second begins when they have ended. Needs Linux.
 
     python -m loadtests.bench_idle [--quick]
 """
@@ -27,6 +28,7 @@ from ezthrottle_provider.testing import redis_server
 from ezthrottle_provider.testing.servers import RedisServer
 from loadtests.harness.reports import SKIPPED, Report
 from loadtests.harness.runner import run
+from testsupport.helpers import until
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
@@ -94,6 +96,17 @@ def _measure(plan: Plan, report: Report, url: str, store: str, redis: RedisServe
         if redis:
             rate = _idle_commands_per_s(plan, redis)
             report.at_most("Redis commands a second of an idle job worker", rate, 2.0, goal=2, control=busy_commands)
+            _wait_for_deletion(redis)
+            rate = _idle_commands_per_s(plan, redis)
+            report.at_most("The same once the receivers' rates are deleted", rate, 2.0, goal=2, control=busy_commands)
+
+
+def _wait_for_deletion(redis: RedisServer) -> None:
+    """Wait until Redis holds nothing that is due for deletion within a minute."""
+    [deadlines] = redis.ask("KEYS", "*:idle")  # not empty, as the limits that an API announced are kept for an hour
+    soon_ms = str(int(1000 * (time.time() + 60)))
+    until(lambda: not redis.ask("ZCOUNT", deadlines, "-inf", soon_ms), lambda: time.sleep(1.0), within_s=600)
+    time.sleep(_SETTLE_S)
 
 
 def _idle_commands_per_s(plan: Plan, redis: RedisServer) -> float:
