@@ -23,7 +23,7 @@ from typing import Final
 from loadtests.harness.flood_clients import FLOODER, QUIET, SEARCH_PATH, Clients, FloodPlan, Result, running
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
-from testsupport.helpers import unused_port
+from testsupport.helpers import nginx_user, unused_port
 
 __all__ = ["FULL", "Plan", "measure"]
 
@@ -148,7 +148,8 @@ def _flood(setup: Setup, plan: Plan, *, is_fair: bool) -> Result:
         stack.enter_context(running(f"{setup.command} {arguments}".split(), folder, **variables))
         if setup.behind_nginx:
             Path(folder, "nginx.conf").write_text(_NGINX_CONFIG.format(port=port, folder=folder), encoding="utf-8")
-            stack.enter_context(running(["nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr"], folder))
+            nginx = ["nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr", "-g", nginx_user(folder)]
+            stack.enter_context(running(nginx, folder))
         for _ in range(plan.busy_processes):
             spin = "import time\nwhile time.process_time() < 120: pass"
             stack.enter_context(running([sys.executable, "-c", spin], folder))

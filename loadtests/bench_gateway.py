@@ -26,7 +26,7 @@ from aiohttp import web
 from loadtests.harness.cores import awake
 from loadtests.harness.reports import ANY_NOISE, SKIPPED, Report
 from loadtests.harness.runner import run
-from testsupport.helpers import raise_open_files, soon, unused_port
+from testsupport.helpers import nginx_user, raise_open_files, soon, unused_port
 from testsupport.servers import Listening, create_key, gateway, listening
 
 _EVENT: Final = b'data: {"id":"chatcmpl-1","model":"m","choices":[{"index":0,"delta":{"content":" word"}}]}\n\n'
@@ -105,7 +105,8 @@ async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitSta
     def start_nginx() -> Listening:
         port = unused_port()
         (folder / "nginx.conf").write_text(_NGINX.format(upstream=upstream, port=port))
-        return stack.enter_context(listening(folder, port, "nginx", "-p", folder, "-c", "nginx.conf"))
+        options = ("-p", folder, "-c", "nginx.conf", "-g", nginx_user(folder))
+        return stack.enter_context(listening(folder, port, "nginx", *options))
 
     servers = {"nginx, API": start_nginx(), "gateway, API": await start("--keys")}
     model.is_model = True

@@ -16,6 +16,11 @@ ROOT = Path(__file__).resolve().parents[1]
 _OPEN_FILES = 8192
 
 
+def nginx_user(folder: Path | str) -> str:
+    """Return the directive that runs nginx as the owner of ``folder``. A build's default group may not exist here."""
+    return f"user {Path(folder).owner()} {Path(folder).group()};"
+
+
 def until(holds: Callable[[], object], meanwhile: Callable[[], object] = lambda: None, within_s: float = 60.0) -> None:
     """Wait until something is so; long enough for a busy machine. ``meanwhile`` is done after each look."""
     deadline = time.monotonic() + within_s

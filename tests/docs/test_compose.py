@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from ezthrottle_provider.config import examine
-from testsupport.helpers import ROOT
+from testsupport.helpers import ROOT, nginx_user
 
 pytestmark = pytest.mark.unit
 
@@ -104,8 +104,7 @@ def test_nginx_accepts_its_config(tmp_path):
     folders = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     here = NGINX.replace("server api:8000", "server 127.0.0.1:8000").replace("listen 80", "listen unix:nginx.socket")
     config = tmp_path / "nginx.conf"
-    # The user and group that a build of nginx defaults to may not exist here.
-    settings = f"user {tmp_path.owner()} {tmp_path.group()}; pid nginx.pid; error_log stderr;"
+    settings = f"{nginx_user(tmp_path)} pid nginx.pid; error_log stderr;"
 
     def tried(text):
         config.write_text(text.replace("http {", "http { access_log off; " + folders), encoding="utf-8")

@@ -26,7 +26,7 @@ from click.testing import CliRunner
 
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.testing import OwnServer
-from testsupport.helpers import ROOT, until, unused_port
+from testsupport.helpers import ROOT, nginx_user, until, unused_port
 
 MINUTE_S = 5
 MISSING = [name for name in ("nginx", "prometheus") if shutil.which(name) is None]
@@ -111,11 +111,12 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, own_server: OwnServer) 
     rules = CliRunner().invoke(main, ["metrics", "--alerts"]).output
     nginx = from_page("```nginx\n(.*?)```").replace("listen 80", f"listen {proxy}")
     folders = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    settings = f"{nginx_user(tmp_path)} daemon off; pid nginx.pid;"
     files = {
         "app.py": APPS[request.param],
         "myapp/auth.py": AUTH,
         "ezthrottle.toml": from_page("```toml\n(.*?)```"),
-        "nginx.conf": f"daemon off; pid nginx.pid; events {{}} http {{ access_log off; {folders} {nginx} }}",
+        "nginx.conf": f"{settings} events {{}} http {{ access_log off; {folders} {nginx} }}",
         "prometheus.yml": from_page("```yaml\n(.*?)```", "monitoring.md").replace("15s", f"{MINUTE_S * 250}ms"),
         "ezthrottle.rules.yml": re.sub(r"\b(\d+)m\b", lambda found: f"{int(found[1]) * MINUTE_S}s", rules),
     }

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from testsupport.helpers import ROOT, unused_port
+from testsupport.helpers import ROOT, nginx_user, unused_port
 from testsupport.servers import listening
 
 EXAMPLE = ROOT / "examples" / "gateway"
@@ -54,6 +54,6 @@ def nginx_before(folder: Path, gateway_url: str, key: str = "") -> Iterator[Ngin
 
     paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     (folder / "nginx.conf").write_text(f"events {{}} http {{ access_log access.log; {paths}\n{servers} }}")
-    settings = "daemon off; master_process off; pid nginx.pid; error_log stderr;"
+    settings = f"{nginx_user(folder)} daemon off; master_process off; pid nginx.pid; error_log stderr;"
     with listening(folder, client_port, "nginx", "-p", folder, "-c", "nginx.conf", "-g", settings) as server:
         yield Nginx(f"https://{public_address}", ssl.create_default_context(cafile=folder / "gateway.crt"), server.url)

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from ezthrottle_provider.testing import RedisServer
-from testsupport.helpers import until, unused_port
+from testsupport.helpers import nginx_user, until, unused_port
 from testsupport.outbound.fake_api import api
 from testsupport.servers import EZTHROTTLE, create_key, listening
 
@@ -60,8 +60,7 @@ class Servers(ExitStack):
             port = unused_port()
             config = self.folder / f"{port}.conf"
             config.write_text(NGINX % (port, server.url))
-            user = f"user {self.folder.owner()} {self.folder.group()};"
-            options = ("-p", self.folder, "-c", config, "-g", user)
+            options = ("-p", self.folder, "-c", config, "-g", nginx_user(self.folder))
             server = self.enter_context(listening(self.folder, port, nginx, *options))
         return self.enter_context(httpx.Client(base_url=server.url, timeout=60))
 

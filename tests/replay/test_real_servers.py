@@ -14,7 +14,7 @@ import pytest
 from ezthrottle_provider.replay.log_formats import NGINX_TIMING_FIELDS
 from ezthrottle_provider.replay.log_reader import ReadOptions, read_logs
 from ezthrottle_provider.replay.report import Deployment, build_report
-from testsupport.helpers import unused_port
+from testsupport.helpers import nginx_user, unused_port
 from testsupport.replay.services import CONNECTIONS, flood, running
 
 pytestmark = [pytest.mark.extended, pytest.mark.timed]
@@ -63,6 +63,7 @@ def log_a_flood(folder, programs):
         f"LoadModule {name}_module {Path(programs['apache2']).resolve().parents[1]}/lib/apache2/modules/mod_{name}.so"
         for name in ("mpm_event", "authz_core", "proxy", "proxy_http")
     )
+    nginx = ["nginx", "-e", "stderr", "-g", nginx_user(folder)]
     gunicorn = (
         f"-m gunicorn --threads {CONNECTIONS} --bind 127.0.0.1:{app} testsupport.replay.services:threads()".split()
     )
@@ -70,7 +71,7 @@ def log_a_flood(folder, programs):
         app: [sys.executable, *gunicorn, f"--access-logfile={folder}/gunicorn.log", f"--access-logformat={GUNICORN}"],
         caddy: ["caddy", "run", "--config", config("Caddyfile", CADDY, PORT=caddy, NEXT=app)],
         apache: ["apache2", "-DFOREGROUND", "-f", config("httpd", HTTPD, PORT=apache, NEXT=caddy, MODULES=modules)],
-        front: ["nginx", "-e", "stderr", "-c", config("nginx", NGINX, FRONT=front, SECOND=second, NEXT=apache)],
+        front: [*nginx, "-c", config("nginx", NGINX, FRONT=front, SECOND=second, NEXT=apache)],
     }
     with ExitStack() as stack:
         for port, command in commands.items():
