@@ -72,9 +72,9 @@ class Destination:
         self.hedges = HedgePolicy() if settings.hedge else None
         self.in_flight = 0
         self.responses: Counter[int] = Counter()  # by status class (2 for 2xx); 0: no response
-        # The keys that wait only because of ``full``, or until results are saved. Both lines are in order of arrival.
+        # The keys that wait only because of ``full``, or until results are saved; in order of arrival.
         self.blocked: OrderedDict[KeyScheduler, None] = OrderedDict()
-        self.awaiting_retry_budget: OrderedDict[JobQueue, None] = OrderedDict()
+        self.awaiting_retry_budget: OrderedDict[JobQueue, None] = OrderedDict()  # in order of arrival
 
     @property
     def full(self) -> bool:

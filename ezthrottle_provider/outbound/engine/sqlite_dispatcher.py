@@ -164,25 +164,23 @@ class SQLiteDispatcher(Dispatcher):
             self._dispatch_blocked(destination)
 
     def _dispatch_blocked(self, destination: Destination) -> None:
-        while destination.blocked and self._admits(destination):
+        while destination.blocked and not destination.full:
+            if self._unsaved >= _MAX_UNSAVED:
+                self._waiting_for_saves[destination] = None
+                return
             first, _ = destination.blocked.popitem(last=False)
             self._dispatch(first)
-
-    def _admits(self, destination: Destination) -> bool:
-        """Return whether the destination may get another request. If saves must come first, note that it waits."""
-        if destination.full:
-            return False
-        if self._unsaved >= _MAX_UNSAVED:
-            self._waiting_for_saves[destination] = None
-            return False
-        return True
 
     def _dispatch(self, scheduler: KeyScheduler) -> None:
         """Start all jobs and hedges that a key may start now."""
         destination = scheduler.destination
         while not self._stopped:
-            if not self._admits(destination):
+            if destination.full:
                 destination.blocked[scheduler] = None
+                return
+            if self._unsaved >= _MAX_UNSAVED:
+                destination.blocked[scheduler] = None
+                self._waiting_for_saves[destination] = None
                 return
 
             now = time.monotonic()
