@@ -103,10 +103,10 @@ def test_wait_raises_when_server_rejects_the_event_stream() -> None:
         # As if the key of the client was deleted after the job was found.
         return web.Response(status=401) if request.path.endswith("/events") else web.json_response(waiting)
 
-    with api() as server, EZThrottle(url=server.url) as client, in_threads(lambda: client.wait("a")) as (waits,):
+    with api() as server, EZThrottle(url=server.url) as client:
         server.always = respond
         with pytest.raises(RuntimeError, match="status 401"):
-            waits.result(60)
+            client.wait("a", 60)
 
 
 @stores("sqlite", "redis", extended=("cluster",))
