@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider.inbound.servers.host import Hosting
-from ezthrottle_provider.inbound.servers.worker_count import count_processes
+from ezthrottle_provider.inbound.servers.worker_count import count_processes, detect_process_count
 from ezthrottle_provider.instrumentation import Hinted
-from testsupport.helpers import lines_run_by
+from testsupport.helpers import in_own_process, lines_run_by
 
 pytestmark = pytest.mark.unit
 
@@ -20,9 +20,9 @@ SPAWNED = ["python", "-c", "from multiprocessing.spawn import spawn_main", "--mu
 
 
 @pytest.fixture(autouse=True)
-def clear_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clear the cached count before each test."""
-    monkeypatch.setattr("ezthrottle_provider.inbound.servers.worker_count._count_by_pid", {})
+def fill_cache() -> None:
+    """Cache the true count. The threads of earlier tests' apps still ask for it, and must not cache a faked one."""
+    count_processes()
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_uwsgi_and_mod_wsgi_worker_counts_are_detected(
     name: str, module: dict[str, Any], number: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, name, SimpleNamespace(**module))
-    assert number == count_processes()
+    assert number == detect_process_count()
 
 
 @pytest.mark.parametrize(
@@ -48,10 +48,9 @@ def test_valid_web_concurrency_is_used_only_in_a_child_process(
     value: str, number: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WEB_CONCURRENCY", value)
-    assert 1 == count_processes()
-    monkeypatch.setattr("ezthrottle_provider.inbound.servers.worker_count._count_by_pid", {})
+    assert 1 == detect_process_count()
     monkeypatch.setattr(sys, "orig_argv", SPAWNED)
-    assert number == count_processes()
+    assert number == detect_process_count()
 
 
 def test_workers_argument_is_read_only_for_granian(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -63,9 +62,8 @@ def test_workers_argument_is_read_only_for_granian(monkeypatch: pytest.MonkeyPat
         "/lib/granian/__main__.py": 5,
         "/bin/granian": 5,
     }.items():
-        monkeypatch.setattr("ezthrottle_provider.inbound.servers.worker_count._count_by_pid", {})
         monkeypatch.setattr(sys, "argv", [program, "site:app", "--workers", "5"])
-        assert (program, number) == (program, count_processes())
+        assert (program, number) == (program, detect_process_count())
 
 
 @pytest.mark.parametrize(
@@ -84,8 +82,10 @@ def test_unknown_worker_or_pod_count_warns_once_without_redis(
         monkeypatch.setattr(sys, "orig_argv", SPAWNED)
     if in_a_pod:
         monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    monkeypatch.setattr("ezthrottle_provider.inbound.servers.worker_count.count_processes", detect_process_count)
     hints: list[Hinted] = []
     hosting = Hosting(on_change=lambda: None)
+    hosting.count_processes = detect_process_count
     for at in (1.0, 2.0):
         hosting.warn_about_workers(at, hints.append, standalone=standalone)
     assert 1 == hosting.processes
@@ -93,8 +93,12 @@ def test_unknown_worker_or_pod_count_warns_once_without_redis(
     assert all(advice is not None and f"et {advice}" in hint.text for hint in hints)
 
 
-def test_unknown_worker_count_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "orig_argv", SPAWNED)
-    monkeypatch.delattr(sys, "_current_frames")
-    first = lines_run_by(count_processes)
-    assert lines_run_by(count_processes) < 5 < first
+def count_twice() -> tuple[int, int, int | None]:
+    """Return the lines that the first and the second count run, and the count."""
+    return lines_run_by(count_processes), lines_run_by(count_processes), count_processes()
+
+
+def test_unknown_worker_count_is_cached() -> None:
+    first_lines, second_lines, count = in_own_process(count_twice)
+    assert count is None
+    assert second_lines < 5 < first_lines
