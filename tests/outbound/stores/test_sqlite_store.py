@@ -76,9 +76,13 @@ def test_one_bad_write_does_not_undo_its_neighbours(tmp_path: Path) -> None:
         except ValueError:
             outcomes[number] = "failed"
 
+    # This write keeps the commit thread busy, so that the others queue up and share transactions.
+    all_started = threading.Event()
+    commits.write_nowait(lambda writer: all_started.wait(), lambda result, error: None)
     threads = [threading.Thread(target=write, args=(number,)) for number in range(300)]
     for thread in threads:
         thread.start()
+    all_started.set()
     for thread in threads:
         thread.join()
     kept = {row[0] for row in connection.execute("SELECT n FROM t")}
