@@ -222,4 +222,7 @@ def test_jobs_and_a_transport_with_one_key_are_warned_of(
         transport.get(destination.url, headers={"X-API-Key": "same"})
     client.queue_and_wait(destination.url, headers={"X-API-Key": job_key}, timeout=20)
     client.close()
+    if is_warned:
+        # The engine looks into Redis in a thread, for which neither the job nor ``close`` waits.
+        until(lambda: "each takes its whole rps" in caplog.text)
     assert is_warned == ("each takes its whole rps" in caplog.text)

@@ -11,6 +11,7 @@ from ezthrottle_provider import Customer, WSGIFairQueue, nested_headers
 from ezthrottle_provider.inbound.identity.nested_calls import NestedCallSigner
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 from tests.inbound.attack.services import Service
+from testsupport.helpers import soon
 from testsupport.inbound.asgi_calls import Exchange, Handshake, Latch, hello, turns
 
 pytestmark = pytest.mark.unit
@@ -106,7 +107,7 @@ async def test_nested_responses_report_the_original_customers_rate():
 async def test_nested_calls_count_toward_concurrency_and_rate_limits_but_never_wait():
     api = Api(tiers={"pro": {"max_concurrent": 2, "rps": 1}, "unverified": {"max_concurrent": 1}})
     outer = Exchange("/held", key=b"anna").start(api.app)
-    await turns()
+    await soon(lambda: api.held.inside)
     headers = api.sent[0]
     nested = [Exchange("/held", headers=headers, client=OWN_ADDRESS).start(api.app) for _ in range(3)]
     await turns()
@@ -206,7 +207,7 @@ async def test_marker_of_an_older_release_skips_the_queue():
     marker = NestedCallSigner(SECRET.encode(), time.time)
     text = f"{int(time.time()) + 30}.v.{urlsafe_b64encode(b'id:anna').decode()}"
     outer = Exchange("/held", key=b"anna").start(api.app)
-    await turns()
+    await soon(lambda: api.held.inside)
     old = [(b"x-ezthrottle-nested-call", f"{text}.{marker._signature(text)}".encode())]
     assert [429] == await statuses(api, 1)
     assert [200] == await statuses(api, 1, headers=old)
