@@ -10,6 +10,7 @@ import asyncio
 import json
 import subprocess
 import sys
+import threading
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
@@ -24,6 +25,7 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider.httpx import EZThrottleTransport
+from ezthrottle_provider.outbound.engine.sending.transport_watch import TransportWatch
 from ezthrottle_provider.testing import OwnServer, Proxy, find_server
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
@@ -198,6 +200,20 @@ def test_jobs_wait_for_their_budget_while_redis_is_slow_and_then_share_it_again(
     assert len(destination.calls) <= 60
 
 
+@pytest.fixture
+def lookup_ended(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Set when the engine has looked for a transport in Redis. Neither a job nor ``close`` waits for that."""
+    ended = threading.Event()
+    look_in_redis = TransportWatch._look_in_redis
+
+    def look_and_signal(watch: TransportWatch, origin: str, name: str) -> None:
+        look_in_redis(watch, origin, name)
+        ended.set()
+
+    monkeypatch.setattr(TransportWatch, "_look_in_redis", look_and_signal)
+    return ended
+
+
 @stores("sqlite", "redis")
 @pytest.mark.parametrize(("job_key", "is_warned"), [("same", True), ("other", False)])
 def test_jobs_and_a_transport_with_one_key_are_warned_of(
@@ -207,6 +223,7 @@ def test_jobs_and_a_transport_with_one_key_are_warned_of(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
     patient_redis: None,
+    lookup_ended: threading.Event,
     job_key: str,
     is_warned: bool,
 ) -> None:
@@ -222,7 +239,6 @@ def test_jobs_and_a_transport_with_one_key_are_warned_of(
         transport.get(destination.url, headers={"X-API-Key": "same"})
     client.queue_and_wait(destination.url, headers={"X-API-Key": job_key}, timeout=20)
     client.close()
-    if is_warned:
-        # The engine looks into Redis in a thread, for which neither the job nor ``close`` waits.
-        until(lambda: "each takes its whole rps" in caplog.text)
+    if redis_url:
+        until(lookup_ended.is_set)
     assert is_warned == ("each takes its whole rps" in caplog.text)
