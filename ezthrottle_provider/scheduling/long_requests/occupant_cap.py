@@ -17,8 +17,9 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
+from ezthrottle_provider.scheduling.headroom import places_for
+
 from .occupants import Span
-from .reserve import places_for
 from .witnesses import Witnesses
 
 # A queue inside the app takes a while to build up.

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from math import inf, sqrt
+from math import inf
 from statistics import fmean
 from typing import Final, NamedTuple
+
+from ezthrottle_provider.scheduling.headroom import QUICK_S, places_for
 
 from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, find_stuck, typical_s
 
@@ -19,10 +21,6 @@ PRESENCE_S: Final = 30.0
 RECENT_S: Final = 10.0
 """A long request counts for so long after its end."""
 
-# Behind shorter requests, a turn comes soon enough.
-_MIN_LONG_S: Final = 0.5
-# The square-root staffing rule: a load of n places gets n + this × sqrt(n).
-_SAFETY: Final = 1.25
 # Occupants with only this part of the places are not why the others lack them.
 _MIN_PLACES: Final = 1 / 3
 # A page sends its requests within this time. Those that wait longer than the next are too many for one.
@@ -52,7 +50,7 @@ def find_reserve(
     ``per_s`` is the rate at which requests end. ``known`` has the occupants of the previous reserve.
     """
     ended = [span for span in spans if not span.is_running]
-    long_s = max(_MIN_LONG_S, LONG_FACTOR * typical_s(ended))
+    long_s = max(QUICK_S, LONG_FACTOR * typical_s(ended))
     long = [span for span in spans if span.seconds > long_s and span.ended_at > now - PRESENCE_S]
     short = [span for span in ended if span.seconds <= long_s]
     found = find_occupants(long, ended, short, long_s) | find_stuck(long, short, long_s)
@@ -75,11 +73,6 @@ def _seconds_of_others(now: float, ended: Sequence[Span], heavy: set[str], long_
     recent = [span for span in ended if span.ended_at > now - PRESENCE_S]
     others = [span for span in recent if span.seconds <= long_s and heavy.isdisjoint((span.customer, span.group))]
     return sum(span.seconds for span in others) / max(1, len(recent))
-
-
-def places_for(load: float, places: int) -> int:
-    """Return the reserve for a mean number of running requests. For more than half of all places they must compete."""
-    return max(1, min(round(load + _SAFETY * sqrt(load)), places // 2))
 
 
 def _still_long(occupants: set[Occupant], long: Sequence[Span], short: Sequence[Span]) -> set[Occupant]:

@@ -1,0 +1,164 @@
+"""The *reserve*: the last free places of a pool, which heavy customers leave to others from the first request on.
+
+A place that is taken cannot be taken back, so the room must be there before it is needed.
+
+1. The reserve is what the other customers have recently needed, with a margin for chance (``places_for``). A customer
+   may hold the rest. Several heavy customers together still leave a few places free, the *headroom*. That is the
+   dynamic threshold of shared switch buffers (Choudhury and Hahne, 1998). The margin is twice as wide beside a
+   customer whose places have stopped coming back, because they may never do so.
+2. A customer that holds nothing may use the reserve.
+3. So may one that holds little, for a route on which its places come back quickly.
+4. If the pool *lends* its reserve, so may a heavy customer, while its places are seen to come back quickly. In return,
+   rule 2 does not cover a route that is known to be slow. Places that are about to come back count as headroom.
+5. A customer that has been alone for a minute gets every place. A group that is alone is judged member by member.
+6. A group counts as one customer. But one credential must not shut out the others of its address, which could then
+   never be named. So those that hold one place each count as one more customer. Invented keys are all of that kind.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from math import ceil, inf, sqrt
+from typing import Final
+
+from .holders import LOAD_MEMORY_S, Holder, Holders, Holding, RouteUse
+
+QUICK_S: Final = 0.5
+"""A place that is held for longer is held *long*. Behind shorter ones, a turn comes soon enough."""
+
+MIN_PLACES: Final = 4
+"""A smaller pool has no reserve, which would take a third of it or more."""
+
+ALONE_S: Final = 60.0
+"""After this long without a second customer, there is no one to keep room for."""
+
+# With this margin, about one in ten of the others' requests finds the reserve in use.
+_SAFETY: Final = 2.0
+# The reserve is at least this part of the pool; until the others' load has been measured, the larger one.
+_MIN_PART: Final = 0.1
+_INITIAL_PART: Final = 0.25
+# Under rule 4, a slow route may use the reserve beside places that are held this many times as long.
+_MUCH_LONGER: Final = 4.0
+
+
+def places_for(load: float, places: int, safety: float = 1.25) -> int:
+    """Return the reserve for a mean number of places in use, by the square-root staffing rule.
+
+    A load of n gets n + ``safety`` × sqrt(n). For more than half of all places, customers must compete.
+    """
+    return max(1, min(round(load + safety * sqrt(load)), places // 2))
+
+
+class Headroom:
+    """Decides who may take one of the last places of a pool."""
+
+    def __init__(self, holders: Holders, *, lends: bool) -> None:
+        self._holders = holders
+        self._lends = lends
+        self._quick_at = -inf  # when a place last came back quickly
+        self._quick: OrderedDict[Holding, None] = OrderedDict()  # the places that are expected back, the oldest first
+
+    def note_taken(self, now: float, holding: Holding) -> None:
+        """A pool that lends its reserve calls this, and the next two methods."""
+        holder = _competing(now, holding.holder) or holding.holder
+        if _is_quick(now, holder.routes[holding.route]):
+            self._quick[holding] = None
+
+    def note_given_back(self, holding: Holding) -> None:
+        self._quick.pop(holding, None)
+
+    def note_duration(self, now: float, held_s: float) -> None:
+        if held_s <= QUICK_S:
+            self._quick_at = now
+
+    def admits(self, now: float, leaf: Holder, route: str, size: int) -> bool:
+        """Return whether a holder may take a place for a route. Whether one is free is for the caller to check."""
+        used = self._holders.root.held
+        if 2 * used < size or size < MIN_PLACES:
+            return True
+        rival = _competing(now, leaf)
+        if rival is None:
+            return True
+
+        free = size - used
+        if leaf.is_credential and not leaf.held and rival is not leaf:
+            headroom = self._headroom(self._reserve(now, size, rival), size)
+            if free > min(rival.single_holders, headroom):
+                return True
+
+        use = rival.routes.get(route)
+        reserve = self._reserve(now, size, rival, is_stuck=use is not None and _is_stuck(now, use))
+        if free + self._count_quick(now) > self._headroom(reserve, size) and rival.held < size - reserve:
+            return True
+        return self._may_use_reserve(now, rival, use, free=free)
+
+    def _may_use_reserve(self, now: float, rival: Holder, use: RouteUse | None, *, free: int) -> bool:
+        """Apply the rules 2 to 4."""
+        if not rival.held:
+            return not self._lends or not self._is_known_slow(now, use)
+        if use is None or not _is_quick(now, use):
+            return False
+        holds_little = 2 * rival.held < self._holders.root.held and free > 1
+        return holds_little or (self._lends and _is_moving(now, use))
+
+    def _reserve(self, now: float, size: int, beside: Holder, *, is_stuck: bool = False) -> int:
+        """Return the places that a holder must leave to all others."""
+        holders = self._holders
+        others = max(0.0, holders.load.at(now) - beside.load.at(now))
+        is_measured = now - holders.first_seen_at >= LOAD_MEMORY_S
+        at_least = ceil(size * (_MIN_PART if is_measured else _INITIAL_PART))
+        return max(at_least, places_for(others, size, 2.0 * _SAFETY if is_stuck else _SAFETY))
+
+    def _count_quick(self, now: float) -> int:
+        quick = self._quick
+        while quick and now - next(iter(quick)).taken_at > QUICK_S:
+            quick.popitem(last=False)
+        return len(quick)
+
+    def _headroom(self, reserve: int, size: int) -> int:
+        return min(reserve, ceil(size * _INITIAL_PART), ceil(sqrt(size)))
+
+    def _is_known_slow(self, now: float, use: RouteUse | None) -> bool:
+        """Return whether a route is too slow for a reserve that quick requests need."""
+        if use is None or use.last_held_s is None or now - self._quick_at > LOAD_MEMORY_S:
+            return False
+        # Otherwise places that never come back would shut a slow customer out for good.
+        longest_s = now - next(iter(self._holders.holdings)).taken_at
+        # One slow request may have met a cold cache.
+        return min(use.last_held_s, use.previous_held_s) > max(QUICK_S, longest_s / _MUCH_LONGER)
+
+
+def is_alone(now: float, leaf: Holder) -> bool:
+    """Return whether nobody else has asked for a place for a minute."""
+    return _competing(now, leaf) is None
+
+
+def _competing(now: float, leaf: Holder) -> Holder | None:
+    """Return the largest group of a leaf that has had a rival lately, or else the leaf if it has; otherwise None."""
+    found = None
+    holder = leaf
+    while holder.parent is not None:
+        if now - holder.parent.member_changed_at < ALONE_S:
+            found = holder
+        holder = holder.parent
+    return found
+
+
+def _is_quick(now: float, use: RouteUse) -> bool:
+    if use.last_held_s is None or use.last_held_s > QUICK_S:
+        return False
+    return not use.holdings or now - next(iter(use.holdings)).taken_at <= QUICK_S
+
+
+def _is_stuck(now: float, use: RouteUse) -> bool:
+    """Return whether a place has been held for long, and no other has come back since it became long."""
+    if not use.holdings:
+        return False
+    long_from = next(iter(use.holdings)).taken_at + QUICK_S
+    return use.returned_at < long_from < now
+
+
+def _is_moving(now: float, use: RouteUse) -> bool:
+    """Return whether places come back now. A route that was quick a second ago may have met a lock since."""
+    assert use.last_held_s is not None, "the route is quick"
+    return not use.holdings or now - use.returned_at <= use.last_held_s
