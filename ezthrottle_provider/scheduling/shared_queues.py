@@ -15,9 +15,9 @@ from itertools import islice
 from typing import Final
 
 from .allowances import SharedRateLimit
-from .callers import Caller
+from .callers import EQUAL_WEIGHT, Caller
 from .cost_estimates import CostProfile
-from .flows import EQUAL_WEIGHT, Flow, PoolState, Ticket
+from .flows import Flow, PoolState, Ticket
 from .round_robin import RoundRobin
 
 # ``count_ready`` counts one request for each further member.

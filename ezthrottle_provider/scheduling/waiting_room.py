@@ -135,8 +135,9 @@ class WaitingRoom(FlowTable):
         limits = leaf.customer.limits
         if pool.bulkheads and pool.full_bulkheads_of(ticket):
             return self._occupant_rejection_reason(now, ticket, pool)
-        if pool.adaptive is not None and not pool.adaptive.may_reject and pool.in_flight < pool.limit:
-            # No lasting overload has been found yet, so more requests may be allowed to run soon.
+        # While no lasting overload has been found, more requests may be allowed to run soon.
+        may_run_soon = pool.adaptive is not None and not pool.adaptive.may_reject and pool.in_flight < pool.limit
+        if may_run_soon and pool.has_room_for(now, ticket):
             return ""
         if leaf.waiting >= self.max_queue:
             return "max_queue"
@@ -235,7 +236,10 @@ class WaitingRoom(FlowTable):
         self.backlog.remove(ticket)
 
         if leaf is not customer and not leaf.waiting:
-            leaf.parent.dequeue(leaf)
+            if leaf.parked:
+                leaf.parked = Parked.NONE
+            else:
+                leaf.parent.dequeue(leaf)
         if not customer.waiting and customer.is_active:
             pool.deactivate(customer)
         pool.note_withdrawn(now, leaf)

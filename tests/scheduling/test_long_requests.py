@@ -1,5 +1,7 @@
 """One customer's long requests beside quiet customers, on a simulated service with eight places."""
 
+from dataclasses import replace
+
 import pytest
 
 from ezthrottle_provider import Customer
@@ -210,9 +212,15 @@ def test_victims_outwait_a_first_wave_that_is_longer_than_max_wait(server):
     assert ({}, victims.total) == (victims.rejected, victims.served)
 
 
+def in_every_slot(seconds=20.0):
+    """Return long exports that take the reserve too: two further customers start one each."""
+    others = [replace(long_exports(1, seconds), customer=f"noisy {number}") for number in range(2)]
+    return [long_exports(seconds=seconds), *others]
+
+
 @pytest.mark.parametrize("max_wait", [5, 10, 10.0])
 def test_a_max_wait_that_was_set_holds_for_victims_too(max_wait):
-    simulation = run([quiet(90), long_exports()], "fixed limit", until_s=120, max_wait=max_wait)
+    simulation = run([quiet(90), *in_every_slot()], "fixed limit", until_s=120, max_wait=max_wait)
     assert of_quiet(simulation).rejected["max_wait"] > 10
     assert max_wait == pytest.approx(max(waited_s(one) for one in simulation.select(path="/items")), abs=0.3)
 
@@ -237,7 +245,7 @@ def waited_s(request):
 
 
 def test_victims_wait_for_a_minute_at_most():
-    simulation = run([quiet(40), long_exports(seconds=200)], "fixed limit", until_s=120)
+    simulation = run([quiet(40), *in_every_slot(200)], "fixed limit", until_s=120)
     assert 60.0 == pytest.approx(max(waited_s(one) for one in simulation.select(path="/items")), abs=1.0)
 
 

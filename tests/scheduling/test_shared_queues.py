@@ -129,7 +129,7 @@ def test_random_traffic_keeps_the_limits_and_leaves_nothing_behind(seed, total):
             if ticket.state is State.WAITING:
                 scheduler.cancel(harness.now, ticket)
             elif ticket.holds_slot and rng.random() < 0.2:
-                scheduler.detach(ticket)
+                scheduler.detach(harness.now, ticket)
             else:
                 harness.finish(ticket)
         harness.dispatch(rng.choice([0.0] * 20 + [0.1] * 10 + [2.5]))

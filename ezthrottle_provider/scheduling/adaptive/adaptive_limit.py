@@ -13,7 +13,8 @@ LIMITED  unless usual ones exceed the window  if the window has room  PROBING ea
 PROBING  as LIMITED, with half the window     as LIMITED              LIMITED after one step
 
 The probes of a new worker are *deep*: they leave less of the window open, and delay usual requests too. A pool that has
-long had one customer (``single_tenant``) is not limited, and neither are the routes that ``occupancy`` spares.
+long had one customer (``single_tenant``) is not limited, and neither are the routes that ``occupancy`` spares. A
+surge that waits at a counted pool of the app (``room``) skips slow start, and its own latency is no evidence.
 """
 
 from __future__ import annotations
@@ -201,10 +202,14 @@ class AdaptiveLimit:
             route.excess += change
             totals.excess += change
 
-    def end(self, now: float, run: RunningRequest, latency_s: float) -> None:
+    def end(self, now: float, run: RunningRequest, latency_s: float, *, is_bound_by_pool: bool = False) -> None:
         """Record the latency of a finished request. Call this before ``count`` removes it."""
         self.usual.busy_s += latency_s
         run.route.finished += 1.0
+        # A surge that waits for its turns at a pool is slow by design. If it does harm, other requests will show it.
+        if is_bound_by_pool and now - run.bucket.surged_at <= WARM_UP_S:
+            return
+
         concurrency = (run.concurrency + (self._concurrency() or 1)) / 2
         self._measure(now, run, latency_s, concurrency)
 

@@ -143,7 +143,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         ticket = data.draw(st.sampled_from([ticket for ticket in self.of(State.GRANTED) if ticket.holds_slot]))
         if penalize:
             self.scheduler.penalize(self.now, ticket, 3.0)
-        self.scheduler.detach(ticket)
+        self.scheduler.detach(self.now, ticket)
         self.dispatch()
 
     @precondition(lambda self: not all(ticket.holds_slot for ticket in self.of(State.GRANTED)))
