@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import Context
 from math import inf
 from threading import RLock, get_ident
 from typing import TYPE_CHECKING, Final, Protocol
@@ -181,7 +182,11 @@ class Ticker:
                 return
             self._handle.cancel()
         self._at = at
-        self._handle = self._loop.call_later(max(0.0, at - self._gate.clock()), self._tick)
+        # The context of the request that asks for a tick would keep that request alive.
+        Context().run(self._tick_in, max(0.0, at - self._gate.clock()))
+
+    def _tick_in(self, delay_s: float) -> None:
+        self._handle = self._loop.call_later(delay_s, self._tick)
 
     def _tick(self) -> None:
         self._handle = None

@@ -14,6 +14,7 @@ little, so their number grows until none is held back. Then the turns *rest*, as
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import Context
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -97,7 +98,7 @@ class LoopTurns:
         self._passes = 0
         self._quickest_pass_s = inf
         try:
-            self._loop.call_soon_threadsafe(self._after_pass)
+            Context().run(self._loop.call_soon_threadsafe, self._after_pass)
         except RuntimeError:
             # The loop is closed.
             self.stop()
