@@ -289,12 +289,20 @@ def _cookie_extractor(name: bytes) -> KeyExtractor:
 _session_cookie: Final = _cookie_extractor(rb"session|sessionid")
 
 
-def with_credential_fallback(key_of: KeyExtractor) -> KeyExtractor:
-    """Extend a key extractor: without a key, use the Authorization header, the session cookie, or else all cookies."""
+def with_credential_fallback(key_of: KeyExtractor, session_cookie: str = "") -> KeyExtractor:
+    """Extend a key extractor: without a key, use the Authorization header or the session cookie.
+
+    Without these, use all other headers that carry a credential together with all cookies. Any of them may be the one
+    that the app reads, and the others may be the same for all its users.
+    """
+    session_of = _cookie_extractor(re.escape(session_cookie.encode())) if session_cookie else _session_cookie
 
     def extract(headers: Headers, scope: Mapping[str, Any]) -> Key | None:
-        key = key_of(headers, scope) or authorization(headers, scope) or _session_cookie(headers, scope)
-        return key or _cookies(headers)[:MAX_KEY_LENGTH] or None
+        key = key_of(headers, scope) or authorization(headers, scope) or session_of(headers, scope)
+        if key:
+            return key
+        others = [*sorted(bytes(value) for _, value in key_headers(headers)), _cookies(headers)]
+        return b"\n".join(filter(None, others))[:MAX_KEY_LENGTH] or None
 
     return extract
 

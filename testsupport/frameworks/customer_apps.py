@@ -147,7 +147,7 @@ def for_server(interface: str = "asgi"):
 
 def user_id(headers) -> int | None:
     """Return the user of a valid credential, such as ``valid.7.anything``."""
-    sent = " ".join(headers.get(name, "") for name in ("authorization", "cookie", "x-example-token"))
+    sent = " ".join(headers.get(name, "") for name in ("authorization", "cookie", "x-example-token", "x-example-login"))
     return int(found[1]) if (found := re.search(r"\bvalid\.(\d+)\.", sent)) else None
 
 

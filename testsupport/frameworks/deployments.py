@@ -23,7 +23,7 @@ from testsupport.helpers import until, unused_port
 from testsupport.sharing.workers import with_long_timeouts
 
 ADDRESS = "ip:127.0.0.1"
-STABLE = ("bearer token", "fixed cookie")  # the credentials that are recognised without a setting
+STABLE = ("bearer token", "fixed cookie", "token header")  # the credentials that are recognised without a setting
 CREDENTIALS = (*STABLE, "new token", "changing cookie", "own header")
 
 Send = Callable[..., httpx.Response]
@@ -126,7 +126,9 @@ class Deployment:
             return {"cookie": f"sessionid={self._session(user, nonce) if is_valid else token}"}
         if "cookie" in kind:
             return {"cookie": f"example={token}"}
-        return {"x-example-token": token} if kind == "own header" else {"authorization": f"Bearer {token}"}
+        if kind == "token header":
+            return {"x-example-token": token}
+        return {"x-example-login": token} if kind == "own header" else {"authorization": f"Bearer {token}"}
 
     def _session(self, user: int, nonce: int) -> str:
         session = SessionStore()
