@@ -24,6 +24,7 @@ _OWN_PACKAGES: Final = (
     "django_ezthrottle",
     "flask_ezthrottle",
     "gunicorn_ezthrottle",
+    "pools_ezthrottle",
 )
 _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 _LIBRARY_FOLDERS: Final = ("site-packages", "dist-packages")

@@ -59,6 +59,7 @@ _MAX_LABEL_LENGTH = 64  # characters of an untrusted label value
 _MAX_LABEL_VALUES = 32  # distinct values of a label such as tier, reason, where or id
 _HALF_LIFE_S = 60.0  # of a customer's recent cost, which decays exponentially; see ``_TopCustomers``
 _DECAY_INTERVAL_S = 10.0  # how often the decay is applied to all candidates
+_NOTABLE_HOLD_S = 1.0  # a customer with a single place of a pool gets a series once it has held that for so long
 _CANDIDATES_PER_SERIES = 10  # customers tracked for each one that is exported
 _REPORT_INTERVAL_S = 1.0  # how often a worker adds its metrics to those of the others
 # How the gauges of several workers are combined, by the last word of their name. All others are summed.
@@ -88,6 +89,11 @@ _SCRAPED = {
     "oldest_wait_seconds": ("For how long the oldest waiting request has waited",),
     "within_share_wait_seconds": ("The longest current wait of a verified customer within its share",),
     "server_wait_seconds": ("How long the latest requests waited inside the WSGI server, before the middleware",),
+    "app_pool_size": ("Places of a pool inside the app: connections, threads, or a FairSemaphore", "pool"),
+    "app_pool_in_use": ("Places of a pool inside the app that are held now", "pool"),
+    "app_pool_waiting": ("Requests that wait at a pool inside the app", "pool"),
+    "customer_places": ("Places that one of the largest holders has of a pool", "pool", "customer", "route"),
+    "customer_place_held_seconds": ("For how long it has held the oldest of them", "pool", "customer", "route"),
 }
 _Row = tuple[str, float, *tuple[str, ...]]  # a name in ``_SCRAPED``, a value, and the values of the labels
 
@@ -509,6 +515,8 @@ def _snapshot_rows(snapshot: Snapshot, exported: Iterable[str]) -> Iterator[_Row
         yield "would_wait", pool.would_wait, label
         yield "streams", pool.streams, label
 
+    yield from _app_pool_rows(snapshot)
+
     customers = [(_label(one.customer), one) for pool in snapshot.pools for one in pool.customers]
     for name in ("in_flight", "waiting"):
         counts = {label: sum(getattr(one, name) for own, one in customers if own == label) for label in exported}
@@ -516,6 +524,20 @@ def _snapshot_rows(snapshot: Snapshot, exported: Iterable[str]) -> Iterator[_Row
         counts[_OTHER] = sum(getattr(pool, name) for pool in snapshot.pools) - sum(counts.values())
         for label, count in counts.items():
             yield f"customer_{name}", count, label
+
+
+def _app_pool_rows(snapshot: Snapshot) -> Iterator[_Row]:
+    for pool in snapshot.app_pools:
+        label = _label(pool.name)
+        yield "app_pool_size", pool.size, label
+        yield "app_pool_in_use", pool.in_use, label
+        yield "app_pool_waiting", pool.waiting, label
+        # Every customer holds a place now and then, and would leave a series behind.
+        for row in pool.holders:
+            if row.held > 1 or row.longest_s > _NOTABLE_HOLD_S:
+                holder = (label, _label(row.customer), _label(row.route))
+                yield "customer_places", row.held, *holder
+                yield "customer_place_held_seconds", row.longest_s, *holder
 
 
 def _label(name: str) -> str:

@@ -25,7 +25,8 @@ class DispatcherSource:
             return View(findings=(Finding("unknown", "calm", f"the dashboard is loading: {error}"),))
         # Only the app's process knows these.
         overrides = {**view.overrides, **self._local.overrides()}
-        return replace(view, destinations=self._local.monitor.destinations(), overrides=overrides)
+        destinations = self._local.monitor.destinations()
+        return replace(view, destinations=destinations, overrides=overrides, app_pools=self._local.app_pools())
 
     def customer(self, name: str) -> CustomerDetails | None:
         try:

@@ -12,7 +12,7 @@ import os
 import select
 import socket
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final
@@ -20,12 +20,14 @@ from typing import Any, Final
 from ezthrottle_provider import Provider
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.schema import options_of
+from ezthrottle_provider.inbound.route_table import RouteTable
 from ezthrottle_provider.inbound.scope import scope_of
-from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
+from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Ticket
 
 from .channel import Channel
-from .messages import Answer, Hello, Job, Listener, NewPlace, Notes, Question, Ready, Settings
+from .messages import Answer, Hello, Job, Listener, NewPlace, Notes, Question, Ready, Routes, Settings
 from .turn import JobTurn, plain_customer
 
 __all__ = ["Link"]
@@ -53,6 +55,9 @@ class Link:
         self.name = f"gunicorn/{os.getppid()}"
         self.provider: Provider | None = None
         self.current = _Current()
+        # After an upgrade and a reload, the master still has the former worker class, which does not call
+        # ``introduce_app``. Its dispatcher would not understand the messages that depend on that.
+        self._routes: Routes | None = None
         self._channel: Channel | None = None
         self._lock = threading.RLock()  # for sending, and for ``join``
         self._sent: tuple[InboundConfig, bool] | None = None  # the config, and whether the queue was switched off
@@ -69,6 +74,16 @@ class Link:
     @property
     def has_hooks(self) -> bool:
         return self.provider is not None and self.provider.hooks.active
+
+    def introduce_app(self) -> None:
+        """Find the app's middleware and routes, so that the very first requests are queued. Call before ``open``."""
+        table = RouteTable()
+        # The first request fails in the same way, where the app can report it.
+        with suppress(Exception):
+            if (found := THIS_SERVER.only_app()) is not None:
+                provider, table = found
+                self.join(provider)
+        self._routes = Routes(table, os.environ.get("SCRIPT_NAME", ""))
 
     def open(
         self, channel: Channel, hello: Hello, listeners: Iterable[int], places: Iterable[NewPlace]
@@ -89,6 +104,8 @@ class Link:
         with self._lock:
             self._channel = channel
             self._sent = None
+            if self._routes is not None:
+                self.send(self._routes)
             self._send_settings()
             self.send(Ready())
         return channels
@@ -120,7 +137,7 @@ class Link:
 
     def begin_turn(self, job: Job, place: Channel) -> JobTurn:
         """Make a job the current one of this thread."""
-        turn = self.current.turn = JobTurn(job, place, self.join)
+        turn = self.current.turn = JobTurn(job, place, self.join, is_introduced=self._routes is not None)
         return turn
 
     def close(self) -> None:
@@ -157,6 +174,20 @@ class Link:
     def on_finish(self, ticket: Ticket, cost: float | None) -> None:
         if self.current.turn is not None:
             self.current.turn.on_finish(ticket, cost)
+
+    def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
+        if self.current.turn is not None:
+            self.current.turn.note_pool_wait(ticket, routes)
+
+    def note_pool_pass(self, ticket: Ticket, *, has_waited: bool) -> None:
+        if self.current.turn is not None and has_waited:
+            self.current.turn.note_pool_pass(ticket)
+
+    def app_pools(self) -> tuple[AppPoolSnapshot, ...]:
+        if self._routes is not None:
+            with suppress(ConnectionError):
+                return tuple(self.ask("app_pools"))
+        return () if self.provider is None else self.provider.app_pools()
 
     def ask(self, question: str, *arguments: object) -> Any:
         if self._channel is None:
@@ -201,11 +232,13 @@ class Link:
                 self._pass_on(message)
 
     def _look_up(self, question: Question) -> None:
-        """Both lookups report the failures of the app's function, and raise nothing."""
+        """The lookups report the failures of the app's function, and raise nothing."""
         assert self.provider is not None, "the dispatcher asks only a worker that has sent its settings"
         directory = self.provider.directory
         value: object = None
-        if question.name == "key":
+        if question.name == "app_pools":
+            value = self.provider.app_pools()
+        elif question.name == "key":
             scope = scope_of(*question.arguments)
             value = directory.keys.configured_key_of(scope["headers"], scope)
         elif directory.resolver is not None:

@@ -2,11 +2,11 @@
 
 A worker has one *control* channel, and one channel for each *place*: a thread that serves one request at a time. ::
 
-    control   worker: Hello, Listener ..., NewPlace ..., Ready, and then Settings and Stop at any time
+    control   worker: Hello, Listener ..., NewPlace ..., Ready, and then Routes, Settings and Stop at any time
               dispatcher: Ready, and then Notes at any time
               either: Question, which the other follows with its Answer
     place     dispatcher: Job or Leave
-              worker: after a Job perhaps Routed and Released, and then always Report
+              worker: after a Job perhaps Routed, AtPool, PastPool, Mounted, Released or Missed, and then always Report
 """
 
 from __future__ import annotations
@@ -14,23 +14,29 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from ezthrottle_provider.errors import Refusal
+from ezthrottle_provider.inbound.route_table import RouteTable
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.servers.dispatcher import FairRate
 from ezthrottle_provider.instrumentation import Event, Refused
 
 __all__ = [
     "Answer",
+    "AtPool",
     "Hello",
     "Job",
     "Leave",
     "Listener",
+    "Missed",
+    "Mounted",
     "NewPlace",
     "Notes",
+    "PastPool",
     "Question",
     "Ready",
     "Released",
     "Report",
     "Routed",
+    "Routes",
     "Settings",
     "Stop",
     "route_of",
@@ -49,7 +55,7 @@ class Listener(NamedTuple):
 class NewPlace(NamedTuple):
     """Comes with the descriptor of the place's channel."""
 
-    is_spare: bool = False  # it serves only the metrics and the dashboard, and only while all other places are busy
+    is_spare: bool = False  # it serves only probes, the metrics and the dashboard, while all other places are busy
 
 
 class Ready(NamedTuple):
@@ -63,6 +69,13 @@ class Settings(NamedTuple):
     secret: bytes
     has_resolve: bool
     wants_events: bool  # the provider has hooks
+
+
+class Routes(NamedTuple):
+    """The routes of the app, and the prefix under which the server mounts it."""
+
+    table: RouteTable
+    prefix: str
 
 
 class Stop(NamedTuple):
@@ -113,6 +126,26 @@ class Routed(NamedTuple):
     """The app has found another route for the request than the dispatcher."""
 
     route: tuple[Any, ...]
+
+
+class Mounted(NamedTuple):
+    """The request has had this prefix before the path that the app routes by."""
+
+    prefix: str
+
+
+class Missed(NamedTuple):
+    """The request has queued, but has not reached the middleware."""
+
+
+class AtPool(NamedTuple):
+    """The request waits at a pool of the app."""
+
+    routes: frozenset[str]  # those that use the pool
+
+
+class PastPool(NamedTuple):
+    """The request waits there no longer."""
 
 
 class Released(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import fields
 from typing import Any
@@ -16,15 +16,17 @@ from ezthrottle_provider.instrumentation import Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
 
 from .channel import Channel
-from .messages import Job, Released, Report, Routed, route_of
+from .messages import AtPool, Job, Missed, Mounted, PastPool, Released, Report, Routed, route_of
 
 __all__ = ["JobTurn", "plain_customer"]
 
 
 class JobTurn:
-    """The ``DispatchedTurn`` of a job. ``join`` is ``Link.join``."""
+    """The ``DispatchedTurn`` of a job. ``join`` is ``Link.join``, and ``is_introduced`` is the link's."""
 
-    def __init__(self, job: Job, channel: Channel, join: Callable[[Provider], bool]) -> None:
+    def __init__(self, job: Job, channel: Channel, join: Callable[[Provider], bool], *, is_introduced: bool) -> None:
+        self._is_introduced = is_introduced
+        self._has_reached = False  # the middleware
         self.refusal = job.refusal
         self.arrived_at = job.arrived_at
         self.rejection: Refused | None = None  # by the middleware
@@ -41,6 +43,7 @@ class JobTurn:
         self._client = ""
 
     def begin(self, provider: Provider, policy: RoutePolicy) -> None:
+        self._has_reached = True
         if not self._join(provider):
             return
         self._provider = provider
@@ -75,6 +78,8 @@ class JobTurn:
 
         self._status = status
         self._client = (scope.get("client") or ("",))[0]
+        if self._is_introduced and scope.get("root_path"):
+            self._send(Mounted(scope["root_path"]))
         if provider.learns_customers:
             self._customer = plain_customer(reported_customer(scope))
         elif self._account.startswith("id:"):
@@ -87,8 +92,18 @@ class JobTurn:
         if self._releases_early:
             self._send(Released(cost))
 
+    def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
+        if self._is_introduced and ticket is self._ticket:
+            self._send(AtPool(frozenset(routes)))
+
+    def note_pool_pass(self, ticket: Ticket) -> None:
+        if self._is_introduced and ticket is self._ticket:
+            self._send(PastPool())
+
     def report(self, *, is_last: bool, wants_events: bool, next_job: int | None) -> Report:
         """End the turn."""
+        if self._is_introduced and self._job.account and not self._has_reached:
+            self._send(Missed())
         self._channel = None
         return Report(
             is_last=is_last,

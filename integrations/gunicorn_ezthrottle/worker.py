@@ -63,8 +63,8 @@ class FairWorker(SyncWorker):
     """A gunicorn worker whose requests wait in fair queues: ``gunicorn -k gunicorn_ezthrottle.FairWorker``.
 
     The app needs its middleware as on any server. It runs one request at a time, or one in each of ``--threads``.
-    While all are busy, a spare thread passes requests for ``/metrics`` and ``/-/queue`` to the app. If the app's
-    middleware must never run in two threads, set ``has_spare_thread`` to false in a subclass.
+    While all are busy, a spare thread passes health probes and requests for ``/metrics`` and ``/-/queue`` to the app.
+    If the app's middleware must never run in two threads, set ``has_spare_thread`` to false in a subclass.
     """
 
     has_spare_thread: ClassVar[bool] = True
@@ -143,6 +143,7 @@ class FairWorker(SyncWorker):
 
         self._link = Link()
         THIS_SERVER.join = self._link.join
+        self._link.introduce_app()
         os.register_at_fork(after_in_child=self._forget_dispatcher)
 
         app = self.wsgi

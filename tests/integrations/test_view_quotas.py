@@ -35,7 +35,7 @@ def chain(quota):
 def flask_quota(app, url):
     found = PLAIN
     with app.test_request_context(url):
-        for override in policies.overrides_of(app, request):
+        for override in policies.overrides_of(app, request.endpoint, request.method):
             found = override.apply_to(found)
     return found.quota
 

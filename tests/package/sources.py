@@ -13,6 +13,7 @@ PACKAGES = (
     "django_ezthrottle",
     "flask_ezthrottle",
     "gunicorn_ezthrottle",
+    "pools_ezthrottle",
 )
 
 

@@ -100,7 +100,7 @@ async def test_known_path_of_a_framework_costs_no_more_calls_than_that_of_a_bare
     assert await calls_of_request(routed) <= await calls_of_request(bare)
 
 
-@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 48), (True, 54)])
+@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 50), (True, 56)])
 def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, ceiling):
     def app(environ, start_response):
         if names_customer:
@@ -122,7 +122,7 @@ def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, ceil
     assert calls_each(calls) <= ceiling
 
 
-@pytest.mark.parametrize(("slots", "ceiling"), [(2, 86), ("2-2", 114)])
+@pytest.mark.parametrize(("slots", "ceiling"), [(2, 86), ("2-2", 115)])
 async def test_queued_request_stays_within_its_call_budget(slots, ceiling):
     without_wait = await calls_of_request(asgi_app(trust_keys=True, max_concurrent=2))
     app = asgi_app(awaits=True, trust_keys=True, max_concurrent=slots)

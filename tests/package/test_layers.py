@@ -31,8 +31,9 @@ LAYERS = """
     inbound.snapshot inbound.reporting
     inbound.rate_limit_headers
     inbound.quotas
-    inbound.concurrency inbound.identity
+    inbound.concurrency inbound.identity inbound.app_pools
     inbound.servers inbound.refusals inbound.cost inbound.rollout
+    inbound.route_table
     inbound.routes inbound.scope
     inbound.route_names
     inbound

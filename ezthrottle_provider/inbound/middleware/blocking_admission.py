@@ -25,7 +25,7 @@ from ezthrottle_provider.scheduling import Caller, State, Ticket
 from ezthrottle_provider.scheduling.shedding.shedder import NOTICEABLE_WAIT_S
 
 from . import limit_checks
-from .admission import Admission
+from .admission import RUNNING_REQUEST, Admission
 from .early_rejection import EarlyRejection, early_rejection_of
 from .sync_or_async import run_blocking
 
@@ -36,13 +36,27 @@ _WAITING: Final = State.WAITING
 class BlockingAdmission(Admission):
     """Waits for its slot by blocking its thread."""
 
-    __slots__ = ("_in_table", "_may_have_waited", "_watched_since")
+    __slots__ = ("_in_table", "_may_have_waited", "_outer", "_watched_since")
 
     def __init__(self, provider: Provider, scope: Scope, policy: RoutePolicy | None = None) -> None:
         super().__init__(provider, scope, policy)
         self._may_have_waited = True  # for long enough that its client may have left
         self._watched_since: float | None = None  # when it left the server's queue, if that queue is being watched
         self._in_table: tuple[WorkerReserve, bytes] | None = None  # on a sync worker, with its names there
+        self._outer: Admission | None = None  # the request for which the thread ran before this one
+
+    def make_current(self) -> None:
+        """Count what this thread or task takes of the app's pools for this request, until ``release``."""
+        outer = RUNNING_REQUEST.get()
+        RUNNING_REQUEST.set(self)
+        if outer is None or outer is self:
+            return
+        # An admission that is not blocking and has no caller has stood for this request so far.
+        is_stand_in = type(outer) is Admission and outer.caller is None
+        if is_stand_in:
+            self.borrower = outer.borrower
+        if is_stand_in or outer.is_running:
+            self._outer = outer
 
     def acquire(self, environ: Mapping[str, Any]) -> Refusal | None:
         """Block until the request has a slot. If a ``Refusal`` is returned, send it instead of running the app.
@@ -50,6 +64,7 @@ class BlockingAdmission(Admission):
         The WSGI ``environ`` tells how long the request has waited in the server, and whether its client has left.
         """
         provider = self.provider
+        self.make_current()
         try:
             if TURN in environ:
                 self._turn = environ[TURN].value
@@ -63,6 +78,8 @@ class BlockingAdmission(Admission):
             if isinstance(result, Refusal):
                 return result
 
+            if result.state is _WAITING and self.before_wait is not None:
+                self.before_wait()
             # With no more threads than slots, requests wait in the server for a thread, and the client may have left.
             queues_in_server = provider.hosting.queues_in_server or self._watched_since is not None
             if result.state is _WAITING or (queues_in_server and provider.enforce and self._may_have_waited):
@@ -181,3 +198,8 @@ class BlockingAdmission(Admission):
             served_s = provider.gate.clock() - self._watched_since
             provider.server_queue.finish(self.caller, served_s, reported_customer(self.scope))
             self._watched_since = None
+
+    def release(self) -> None:
+        if RUNNING_REQUEST.get() is self:
+            RUNNING_REQUEST.set(self._outer)
+        super().release()

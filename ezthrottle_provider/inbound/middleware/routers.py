@@ -81,16 +81,24 @@ class _FlaskRouter(Router):
 
 def django_or_flask_router(app: Any) -> Router | None:
     """Return the routes of the Django or Flask app that ``app`` is or wraps; None if they cannot be looked up."""
+    found = find_django_or_flask(app)
+    if found is None:
+        return None
+    if not hasattr(found, "url_map"):
+        return _DjangoRouter()
+    return None if _has_own_converters(found.url_map) else _FlaskRouter(found.url_map)
+
+
+def find_django_or_flask(app: Any) -> Any:
+    """Return the Django handler, or the app with a ``url_map``, that ``app`` is or wraps; None if there is none."""
     django_handler = getattr(sys.modules.get("django.core.handlers.base"), "BaseHandler", ())
     werkzeug_map = getattr(sys.modules.get("werkzeug.routing"), "Map", ())
     for _ in range(_MAX_DEPTH):
         # Werkzeug's ``DispatcherMiddleware`` has more apps than the one that it wraps.
         if app is None or hasattr(app, "mounts"):
             break
-        if isinstance(app, django_handler):
-            return _DjangoRouter()
-        if isinstance(getattr(app, "url_map", None), werkzeug_map):
-            return None if _has_own_converters(app.url_map) else _FlaskRouter(app.url_map)
+        if isinstance(app, django_handler) or isinstance(getattr(app, "url_map", None), werkzeug_map):
+            return app
         app = next((getattr(app, name) for name in _INNER_APP_ATTRIBUTES if hasattr(app, name)), None)
     return None
 

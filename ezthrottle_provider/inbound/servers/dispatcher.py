@@ -7,13 +7,15 @@ turn, so it does not queue again. The middleware still identifies it, charges it
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakMethod
 
 from ezthrottle_provider.errors import Refusal
+from ezthrottle_provider.inbound.route_table import RouteTable
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope
-from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
 
 _SECRET_BYTES: Final = 32
@@ -64,6 +66,15 @@ class DispatcherLink(Protocol):
     def on_finish(self, ticket: Ticket, cost: float | None) -> None:
         """Record that the current request has released its slot."""
 
+    def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
+        """Record that the current request waits at a pool of the app, which ``routes`` use."""
+
+    def note_pool_pass(self, ticket: Ticket, *, has_waited: bool) -> None:
+        """Record that the current request has got its place there, or has given up."""
+
+    def app_pools(self) -> tuple[AppPoolSnapshot, ...]:
+        """Return the app's pools in all workers; without an answer, those of this one."""
+
     def ask(self, question: str, *arguments: object) -> Any:
         """Return the dispatcher's ``snapshot``, ``view``, ``customer`` or ``name_of``. Raises ``ConnectionError``."""
 
@@ -74,6 +85,16 @@ class ThisServer:
     def __init__(self) -> None:
         self.secret: bytes | None = None  # the same in all workers, so that they agree on the hash of a key
         self.join: Callable[[Any], object] = lambda provider: None  # connects a ``Provider`` to the dispatcher
+        self._offers: list[WeakMethod[Callable[[], tuple[Any, RouteTable]]]] = []
+
+    def offer(self, describe: Callable[[], tuple[Any, RouteTable]]) -> None:
+        """Make a middleware known before its first request. ``describe``, a method, returns its provider and routes."""
+        self._offers = [*(one for one in self._offers if one() is not None), WeakMethod(describe)]
+
+    def only_app(self) -> tuple[Any, RouteTable] | None:
+        """Return the provider and the routes of the process's middleware; None unless there is exactly one."""
+        offers = [describe for one in self._offers if (describe := one()) is not None]
+        return offers[0]() if len(offers) == 1 else None
 
     def random_secret(self) -> bytes:
         """Return the secret for a provider whose config has none."""

@@ -7,7 +7,8 @@ or for a worker, and runs none of the app's code.
 ``server``       joins the parts below
 ``crew``         the workers and their places
 ``fair_queue``   takes a request through the provider's gate
-``callers``      who has sent a request, and to which route, as far as the workers have told
+``callers``      who has sent a request, as far as the workers have told
+``routing``      its route, and whether it will reach the middleware
 ``notes``        passes log lines and events to a worker
 ``standby``      the next jobs, which a worker takes without waiting for this process
 ``lines``        the requests that need only a free place

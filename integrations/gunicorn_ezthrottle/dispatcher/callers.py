@@ -1,4 +1,4 @@
-"""Who has sent a request, and to which route. The app knows both better, so its workers are asked or listened to.
+"""Who has sent a request. The app knows that better, so its workers are asked or listened to.
 
 The provider's directory applies its usual rules, so an invented key gains nothing. A user of the framework is learned
 like a customer that the app names: the first request with a session queues under its address.
@@ -10,12 +10,10 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, Final
 
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
-from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope, scope_of
 from ezthrottle_provider.scheduling import Caller, Ticket
 from gunicorn_ezthrottle.messages import Report, Settings
@@ -28,7 +26,6 @@ AskWorker = Callable[..., Awaitable[Any]]
 _KEY: Final = "ezthrottle.key"  # in a scope: the result of the app's ``identify``
 _KEY_FROM_WORKER: Final = f"{__name__}:key_from_worker"
 _KEY_TIMEOUT_S: Final = 1.0
-_MAX_ROUTES: Final = 4096
 _MAX_PROXIES: Final = 1000
 _FORWARDING_HEADERS: Final = ("HTTP_X_FORWARDED_FOR", "HTTP_X_REAL_IP", "HTTP_CF_CONNECTING_IP", "HTTP_TRUE_CLIENT_IP")
 
@@ -57,7 +54,6 @@ class Callers:
     def __init__(self, provider: Provider, ask_worker: AskWorker) -> None:
         self._provider = provider
         self._ask_worker = ask_worker
-        self._routes: OrderedDict[RoutePolicy, RoutePolicy] = OrderedDict()  # the app's, by that of the path alone
         # By peer: the header, and the place from its end, at which the app finds the client (as ProxyFix does).
         self._proxies: OrderedDict[str, tuple[str, int]] = OrderedDict()
 
@@ -70,13 +66,13 @@ class Callers:
                 scope["client"] = (addresses[place], 0)
         return scope
 
-    def policy_of(self, scope: Scope) -> RoutePolicy:
-        policy = self._provider.policies.for_scope(scope)
-        return self._routes.get(policy, policy)
-
-    def known_caller(self, scope: Scope) -> Caller | None:
+    def known_caller(self, scope: Scope, session_cookie: str) -> Caller | None:
         """Return the caller of a request, or None if ``look_up`` must be called."""
         provider = self._provider
+        # A request has no user here, so only its credential can lead to one.
+        keys = provider.directory.keys
+        if provider.config.identify == "user" and not keys.accepts_any_credential:
+            keys.accept_any_credential(session_cookie)
         return None if provider.config.identify == _KEY_FROM_WORKER else provider.identify(scope)
 
     def address_of(self, scope: Scope) -> Caller:
@@ -96,23 +92,6 @@ class Callers:
                 async with asyncio.timeout(_KEY_TIMEOUT_S):
                     scope[_KEY] = await self._ask_worker("key", environ)
         return provider.identify(scope) or await provider.resolve(scope)
-
-    def learn_route(self, scope: Scope, route: tuple[Any, ...]) -> RoutePolicy:
-        """Record the route that the app has found for a path, and return its policy."""
-        of_path = self._provider.policies.for_scope(scope)
-        name, pattern, cost_multiplier, pool, priority, exempt = route
-        policy = replace(
-            of_path,
-            route=name,
-            pattern=pattern,
-            cost_multiplier=cost_multiplier,
-            # During a reload, a worker may have other pools.
-            pool=pool if pool in self._provider.gate.scheduler.pools else of_path.pool,
-            priority=priority,
-            exempt=exempt,
-        )
-        put_bounded(self._routes, of_path, policy, _MAX_ROUTES)
-        return policy
 
     def learn(self, ticket: Ticket, scope: Scope, report: Report) -> None:
         """Learn from the response to a request who its caller was."""

@@ -18,6 +18,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any, Final, Protocol
 
+from ezthrottle_provider.monitor.app_pools import merge_app_pools
 from gunicorn_ezthrottle.channel import Channel
 from gunicorn_ezthrottle.messages import (
     Answer,
@@ -30,6 +31,7 @@ from gunicorn_ezthrottle.messages import (
     Question,
     Ready,
     Report,
+    Routes,
     Settings,
     Stop,
 )
@@ -45,6 +47,8 @@ _SIGNAL_SPREAD_S: Final = 0.5
 _DRAIN_MARGIN_S: Final = 1.0
 # A worker with more unread bytes is stuck, and gets no notes or questions.
 _MAX_UNSENT_BYTES: Final = 1 << 20
+# The pools of a worker that takes longer to describe them are left out.
+_POOLS_TIMEOUT_S: Final = 0.5
 
 
 class _State(enum.Enum):
@@ -89,6 +93,7 @@ class Server(Protocol):
 
     def on_hello(self, hello: Hello) -> None: ...
     def on_settings(self, settings: Settings) -> None: ...
+    def on_routes(self, routes: Routes) -> None: ...
     def on_question(self, question: Question) -> Any: ...
     def on_crew_change(self) -> None: ...
     def on_progress(self, request: Request, message: object) -> None: ...
@@ -106,6 +111,7 @@ class Crew:
         self._workers: list[_Worker] = []
         self._listeners: dict[object, socket.socket] = {}
         self._numbers = itertools.count()
+        self._surveys: set[asyncio.Task[None]] = set()
 
     # -- capacity ------------------------------------------------------------------------------------------------
 
@@ -215,12 +221,18 @@ class Crew:
             case Settings():
                 worker.has_provider = True
                 self._server.on_settings(message)
+            case Routes():
+                self._server.on_routes(message)
             case Stop(drains=False):
                 self._dismiss(worker)
             case Stop() if worker.state is _State.ACTIVE:
                 worker.state = _State.DRAINING
                 worker.stopped_at = time.monotonic()
                 self._server.on_crew_change()
+            case Question(number, "app_pools"):
+                survey = self._loop.create_task(self._survey_pools(worker, number))
+                self._surveys.add(survey)
+                survey.add_done_callback(self._surveys.discard)
             case Question(number):
                 self._send(worker.control, Answer(number, self._server.on_question(message)))
             case Answer(number, value) if number in worker.questions and not worker.questions[number].done():
@@ -254,26 +266,40 @@ class Crew:
             self._close_place(place)
         self._server.on_crew_change()
 
-    def _reachable(self, *, needs_provider: bool) -> _Worker | None:
-        """Return the least busy worker that reads its control channel."""
-        workers = [
+    def _reachable(self) -> _Worker | None:
+        """Return the least busy worker that can answer."""
+        return max(self._all_reachable(), key=lambda worker: len(worker.idle), default=None)
+
+    def _all_reachable(self) -> list[_Worker]:
+        """Return the workers that have a provider, and read their control channels."""
+        return [
             worker
             for worker in self._workers
             if worker.state in (_State.ACTIVE, _State.DRAINING)
-            and (worker.has_provider or not needs_provider)
+            and worker.has_provider
             and len(worker.control.unsent) < _MAX_UNSENT_BYTES
         ]
-        return max(workers, key=lambda worker: len(worker.idle), default=None)
 
     def may_ask(self) -> bool:
-        return self._reachable(needs_provider=True) is not None
+        return self._reachable() is not None
 
     async def ask(self, name: str, *arguments: object) -> Any:
         """Ask any worker. Raises ``ConnectionError`` if none can answer."""
-        worker = self._reachable(needs_provider=True)
+        worker = self._reachable()
         if worker is None:
             raise ConnectionError("no worker has loaded the middleware")
+        return await self._ask(worker, name, *arguments)
 
+    async def _survey_pools(self, asker: _Worker, number: int) -> None:
+        """Answer a question for the app's pools with those of all workers."""
+        questions = [asyncio.wait_for(self._ask(one, "app_pools"), _POOLS_TIMEOUT_S) for one in self._all_reachable()]
+        answers = await asyncio.gather(*questions, return_exceptions=True)
+        pools = merge_app_pools(pool for answer in answers if isinstance(answer, tuple) for pool in answer)
+        if asker in self._workers:
+            with suppress(OSError):
+                self._send(asker.control, Answer(number, pools))
+
+    async def _ask(self, worker: _Worker, name: str, *arguments: object) -> Any:
         number = next(self._numbers)
         answer = worker.questions[number] = self._loop.create_future()
         try:
@@ -284,7 +310,7 @@ class Crew:
 
     def pass_on(self, notes: Notes) -> bool:
         """Send notes to any worker. Return False if none can take them now."""
-        worker = self._reachable(needs_provider=True)
+        worker = self._reachable()
         if worker is None:
             return False
         with suppress(OSError):

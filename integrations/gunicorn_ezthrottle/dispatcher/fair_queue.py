@@ -24,17 +24,20 @@ from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenfo
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, FairRate
 from ezthrottle_provider.scheduling import SLOW_START_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
-from gunicorn_ezthrottle.messages import Report, Settings
+from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Released, Report, Routed, Routes, Settings
 
 from .callers import AskWorker, Callers, identity_settings
 from .connections import Connection
+from .routing import Routing
 
 __all__ = ["Capacity", "FairQueue", "Request", "slots_of_server"]
 
 # The workers give these warnings themselves, or they are about the threads and the CPU of an app's own process.
 _MUTED_HINTS: Final = frozenset({"W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W048"})
-# These are the paths of the manual. Other exempt paths lead to the app's own views, which may not be thread-safe.
-_MONITORING_PATH: Final = re.compile(r"/metrics/?\Z|/-/queue(/|\Z)")
+# These exempt paths are probes, the metrics and the dashboard. Other views of the app may be slow, or not thread-safe.
+_MONITORING_PATH: Final = re.compile(
+    r"/-/queue(/|\Z)|/_*(health\w*|live\w*|ready|readyz|readiness|ping|up|metrics)(/|\Z)"
+)
 
 
 class Capacity(NamedTuple):
@@ -46,7 +49,7 @@ class Capacity(NamedTuple):
 
 
 class Request:
-    """A request whose head has arrived. Without a ``ticket`` it is exempt, malformed, or not yet identified."""
+    """A request whose head has arrived. Without a ``ticket`` it needs no turn, or is not yet identified."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
@@ -57,7 +60,8 @@ class Request:
         self.policy: RoutePolicy | None = None
         self.ticket: Ticket | None = None
         self.is_enforced = False
-        self.is_monitoring = False  # it asks for the metrics or the dashboard
+        self.is_monitoring = False  # it is a probe, or asks for the metrics or the dashboard
+        self.is_passed_over = False  # it is not expected to reach the middleware
         self.refusal: Refusal | None = None
         self.rejected_at = inf
 
@@ -95,7 +99,9 @@ class FairQueue:
         provider.cpu_s = lambda: nan
         # The workers tell other servers of a new plan.
         provider.auto_identify = AutoIdentify(provider, on_new_plan=lambda one: provider.directory.update_customer(one))
+        provider.set_counts_threads(not isinstance(settings.config["max_concurrent"], int))
         self._callers = Callers(provider, ask_worker)
+        self._routing = Routing(provider)
         provider.start()
 
     # -- the config ----------------------------------------------------------------------------------------------
@@ -112,9 +118,14 @@ class FairQueue:
             return False
 
         self._applied = (settings, capacity)
+        self.provider.set_counts_threads(not isinstance(settings.config["max_concurrent"], int))
         # Between two workers, requests keep their places in the queue.
         self.provider.gate.pause(paused=not capacity.places)
         return True
+
+    def set_routes(self, routes: Routes) -> None:
+        self._routing.set_table(routes.table)
+        self._routing.prefix = routes.prefix or self._routing.prefix
 
     def _config_of(self, settings: Settings, capacity: Capacity) -> InboundConfig:
         # After an upgrade and a reload, the workers may know keys that this process does not.
@@ -141,11 +152,12 @@ class FairQueue:
         request.queue = self
         try:
             scope = request.scope = self._callers.scope_of(request.connection.environ)
-            policy = request.policy = self._callers.policy_of(scope)
-            request.is_monitoring = policy.exempt and _MONITORING_PATH.match(scope["path"]) is not None
-            if policy.exempt or (scope["method"] == "OPTIONS" and is_preflight(scope)):
+            policy = request.policy = self._routing.policy_of(scope)
+            request.is_passed_over = not policy.exempt and not self._routing.will_reach_middleware(scope)
+            request.is_monitoring = policy.exempt and _MONITORING_PATH.search(scope["path"]) is not None
+            if policy.exempt or request.is_passed_over or (scope["method"] == "OPTIONS" and is_preflight(scope)):
                 self._on_decided(request)
-            elif (caller := self._callers.known_caller(scope)) is not None:
+            elif (caller := self._known_caller(scope)) is not None:
                 self._submit(request, caller, policy)
             else:
                 lookup = self._loop.create_task(self._look_up(request, policy))
@@ -158,11 +170,23 @@ class FairQueue:
         """Count a request that a worker has got before there was a config."""
         request.queue = self
         scope = request.scope = self._callers.scope_of(request.connection.environ)
-        policy = request.policy = self._callers.policy_of(scope)
+        policy = request.policy = self._routing.policy_of(scope)
+        request.is_passed_over = not self._routing.will_reach_middleware(scope)
+        if not request.is_passed_over:
+            self._count(request, policy)
+
+    def _count(self, request: Request, policy: RoutePolicy) -> None:
+        """Give a request that runs without having had a turn a ticket."""
         if not policy.exempt:
-            caller = self._callers.known_caller(scope) or self._callers.address_of(scope)
-            gate = self.provider.gate
-            request.ticket = gate.start(request.began_at, caller, policy, submitted_at=request.arrived_at)
+            caller = self._known_caller(request.scope) or self._callers.address_of(request.scope)
+            request.ticket = self.provider.gate.start(request.began_at, caller, policy, submitted_at=request.arrived_at)
+
+    def _known_caller(self, scope: Scope) -> Caller | None:
+        return self._callers.known_caller(scope, self._routing.table.session_cookie)
+
+    def is_passed_over_wrongly(self, request: Request) -> bool:
+        """Return whether a request that waits without a ticket has turned out to need one."""
+        return request.is_passed_over and self._routing.will_reach_middleware(request.scope)
 
     async def _look_up(self, request: Request, policy: RoutePolicy) -> None:
         try:
@@ -268,13 +292,33 @@ class FairQueue:
         # Until a request has ended, only the worker can tell what one costs.
         return self.provider.header_builder.rate_of(ticket) if ticket.pool.ended else None
 
-    def route(self, request: Request, route: tuple[Any, ...]) -> None:
+    def on_progress(self, request: Request, message: object) -> None:
+        """Act on what a worker says about its running request."""
+        ticket = request.ticket
+        match message:
+            case Routed(route):
+                self._route(request, route)
+            case Mounted(prefix):
+                self._routing.prefix = prefix
+            case Missed():
+                self._routing.note_missed(request.scope)
+            case AtPool(routes) if ticket is not None:
+                self.provider.gate.note_pool_wait(ticket, routes)
+            case PastPool() if ticket is not None:
+                self.provider.gate.note_pool_pass(ticket, has_waited=True)
+            case Released(cost):
+                self.release(request, cost)
+
+    def _route(self, request: Request, route: tuple[Any, ...]) -> None:
         """Record the route that the app has found."""
         if request.policy is None:
             return
-        policy = self._callers.learn_route(request.scope, route)
+        policy = self._routing.corrected(request.policy, route)
         ticket = request.ticket
-        if ticket is not None and ticket.state is State.GRANTED:
+        if request.is_passed_over:
+            self._routing.note_reached(request.scope)
+            self._count(request, policy)
+        elif ticket is not None and ticket.state is State.GRANTED:
             with self.provider.gate.lock:
                 if ticket.request_class.pool == policy.pool:
                     ticket.request_class = policy

@@ -4,8 +4,9 @@ Until a worker has sent the middleware's config, requests are served in the orde
 rejected. The app renders a rejection, so that its own 429 and its CORS headers apply. Only if no worker is free for
 that in time does the dispatcher send the default response itself.
 
-A wave of long requests can take all places, which is when operators most need the metrics and the dashboard. So a
-request for those that gets no place goes to a worker's *spare* place.
+A wave of long requests can take all places, which is when operators most need the metrics and the dashboard, and
+when a failed probe would have the server restarted. So such a request that gets no place goes to a worker's *spare*
+place.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any, Final
 
 from ezthrottle_provider.inbound.refusals import build_refusal
 from gunicorn_ezthrottle.channel import receive_bytes
-from gunicorn_ezthrottle.messages import Hello, Job, Question, Released, Report, Routed, Settings, route_of
+from gunicorn_ezthrottle.messages import Hello, Job, Question, Report, Routed, Routes, Settings, route_of
 
 from .connections import Connection, Connections
 from .crew import Crew
@@ -88,6 +89,7 @@ class _Server:
         self._lines: Lines[Request] = Lines()
         self._notes = NoteBatches(self._crew.pass_on)
         self._settings: Settings | None = None
+        self._routes: Routes | None = None
         self._queue: FairQueue | None = None
         self._parked: dict[Connection, Request] = {}  # the requests that no worker has, oldest first
         self._is_sweep_scheduled = False
@@ -127,6 +129,11 @@ class _Server:
         if settings.wants_events:
             self._pass_on_events()
 
+    def on_routes(self, routes: Routes) -> None:
+        self._routes = routes
+        if self._queue is not None:
+            self._queue.set_routes(routes)
+
     def _pass_on_events(self) -> None:
         if self._queue is not None and not self._queue.provider.hooks:
             self._queue.provider.hooks.add(self._notes.add_event)
@@ -158,6 +165,8 @@ class _Server:
         self._queue = FairQueue(
             self._settings, capacity, ask_worker=crew.ask, may_ask=crew.may_ask, on_decided=self._on_decided
         )
+        if self._routes is not None:
+            self._queue.set_routes(self._routes)
         for request in crew.running():
             if request.queue is None and request.connection.environ and request.refusal is None:
                 self._queue.adopt(request)
@@ -256,7 +265,7 @@ class _Server:
             arrived_at=request.arrived_at,
             refusal=request.refusal,
             account="" if request.ticket is None else request.ticket.caller.account,
-            route=() if request.policy is None else route_of(request.policy),
+            route=() if request.policy is None or request.is_passed_over else route_of(request.policy),
             rate=None if request.queue is None else request.queue.begin(now, request),
         )
 
@@ -298,11 +307,15 @@ class _Server:
     # -- in a worker ---------------------------------------------------------------------------------------------
 
     def on_progress(self, request: Request, message: object) -> None:
-        match message:
-            case Routed(route) if request.queue is not None:
-                request.queue.route(request, route)
-            case Released(cost) if request.queue is not None:
-                request.queue.release(request, cost)
+        queue = request.queue
+        if queue is None:
+            return
+        queue.on_progress(request, message)
+
+        if request.is_passed_over and isinstance(message, Routed):
+            for other in [one for one in self._lines.unqueued.waiting if queue.is_passed_over_wrongly(one)]:
+                self._lines.discard(other)
+                queue.enter(other)
 
     def on_report(self, request: Request | None, report: Report, next_request: Request | None) -> None:
         """``request`` is None if it was taken for lost. The place has gone on with ``next_request``, if any."""

@@ -390,6 +390,18 @@ async def test_failure_to_send_a_rejection_does_not_fail_open():
     assert [] == service.seen.of(LimiterFailed)
 
 
+@pytest.mark.parametrize(("options", "is_warned"), [({}, True), ({"max_streams": 50}, False)])
+async def test_streams_beyond_a_plans_max_concurrent_are_pointed_out(options, is_warned, caplog):
+    latch = Latch()
+    tiers = {"default": {"max_concurrent": 1}}
+    service = Service(latch, trust_keys=True, tiers=tiers, routes=[{"path": "/s", "hold": "none"}], **options)
+    tasks = [Exchange("/s", key=b"acme").start(service.app) for _ in range(2)]
+    await turns()
+    latch.open()
+    await asyncio.gather(*tasks)
+    assert is_warned == ("W058" in caplog.text)
+
+
 async def test_cancelled_running_request_releases_its_slot():
     service = Service(Latch())
     task = Exchange().start(service.app)

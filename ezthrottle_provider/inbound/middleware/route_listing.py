@@ -1,0 +1,83 @@
+"""Lists the routes of a Django or Flask app for a dispatcher (``inbound/route_table.py``)."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+from ezthrottle_provider.inbound.route_table import ListedRoute
+from ezthrottle_provider.inbound.routes import Override
+
+from .routers import django_template, find_django_or_flask
+
+OverridesOf = Callable[[Any, str], Iterable[Override]]
+"""Returns the settings of a Django view, or of a Flask endpoint, for a method."""
+
+_METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
+_FLASK_VARIABLE: Final = re.compile(r"<(?:(\w+)(?:\(.*?\))?:)?\w+>")
+
+
+def routes_of(app: Any) -> tuple[ListedRoute, ...] | None:
+    """Return the routes of the Django or Flask app that a WSGI app is or wraps; None if there is none."""
+    found = find_django_or_flask(app)
+    if found is None:
+        return None
+    return flask_routes(found.url_map) if hasattr(found, "url_map") else django_routes()
+
+
+def django_routes(overrides_of: OverridesOf = lambda view, method: ()) -> tuple[ListedRoute, ...]:
+    """Return the routes of the root URLconf."""
+    entries = sys.modules["django.urls"].get_resolver().url_patterns
+    return (ListedRoute("^/", included=tuple(_django_entries(entries, "", overrides_of))),)
+
+
+def _django_entries(entries: Iterable[Any], prefix: str, overrides_of: OverridesOf) -> Iterator[ListedRoute]:
+    for entry in entries:
+        route = prefix + str(entry.pattern).removeprefix("^")
+        regex = entry.pattern.regex.pattern
+        # The pattern of ``i18n_patterns`` has only the language that is active.
+        if hasattr(entry.pattern, "language_prefix"):
+            languages = "|".join(re.escape(code) for code, _ in sys.modules["django.conf"].settings.LANGUAGES)
+            regex = f"^(?:(?:{languages})/)?"
+
+        included = getattr(entry, "url_patterns", None)
+        if included is None:
+            yield ListedRoute(regex, django_template(route), overrides=_by_method(entry.callback, overrides_of))
+        else:
+            yield ListedRoute(regex, included=tuple(_django_entries(included, route, overrides_of)))
+
+
+def flask_routes(url_map: Any, overrides_of: OverridesOf = lambda endpoint, method: ()) -> tuple[ListedRoute, ...]:
+    """Return the rules of a Werkzeug map. As there, a fixed segment goes before a variable one."""
+    rules = sorted(url_map.iter_rules(), key=lambda rule: _weights_of(rule.rule, url_map))
+    return tuple(
+        ListedRoute(
+            _regex_of(rule.rule, url_map),
+            rule.rule,
+            None if rule.methods is None else frozenset(rule.methods),
+            _by_method(rule.endpoint, overrides_of),
+        )
+        for rule in rules
+    )
+
+
+def _weights_of(rule: str, url_map: Any) -> list[int]:
+    segments = [_FLASK_VARIABLE.findall(segment) for segment in rule.split("/")]
+    return [max((url_map.converters[name or "default"].weight for name in names), default=0) for names in segments]
+
+
+def _regex_of(rule: str, url_map: Any) -> str:
+    parts = _FLASK_VARIABLE.split(rule.rstrip("/"))
+    fixed = [re.escape(text) for text in parts[::2]]
+    # A converter's class may leave its expression to the instance.
+    regexes = [getattr(url_map.converters[name or "default"], "regex", None) for name in parts[1::2]]
+    variables = [f"(?:-?{regex})" if isinstance(regex, str) else "[^/]+" for regex in regexes]
+    return "^" + "".join(text + variable for text, variable in zip(fixed, [*variables, ""], strict=True)) + r"/?\Z"
+
+
+def _by_method(view: Any, overrides_of: OverridesOf) -> tuple[tuple[str, Override], ...]:
+    """Quotas are left out: the middleware enforces them."""
+    return tuple((method, replace(one, quota=None)) for method in _METHODS for one in overrides_of(view, method))
