@@ -42,6 +42,11 @@ ON_LOWEST: Final = (  # what stands on others' code
     "tests/outbound/http/test_http1.py",  # the parts of aiohttp below its session
     "tests/docs/test_examples.py::test_starlette_example_announces_each_customers_rate",
 )
+# The manual promises these. `make test` has the newest.
+OLDEST_POOLS: Final = (
+    *("anyio==4.0.0", "asyncpg==0.29.0", "psycopg[binary]==3.2.1", "psycopg-pool==3.2.0", "sqlalchemy[asyncio]==2.0.0"),
+    "fastapi<0.134",
+)
 
 pytestmark = pytest.mark.extended  # run by `make versions`
 
@@ -100,6 +105,14 @@ def test_lowest_supported_dependencies_pass_the_tests(wheel: Path, elsewhere: Pa
     checked = run([python.with_name("ezthrottle"), "check", "examples/flask_app/ezthrottle.toml"], cwd=elsewhere)
     assert "no errors, no warnings" in checked
     run([python, "-m", "pytest", *QUICKLY, *ON_LOWEST], cwd=elsewhere)
+
+
+def test_the_pool_adapters_pass_their_tests_with_the_oldest_libraries(
+    wheel: Path, elsewhere: Path, tmp_path: Path
+) -> None:
+    python = make_environment(tmp_path / "venv", PYTHONS[0], [*OLDEST_POOLS, f"{wheel}[django,metrics,redis]"])
+    tests = [f"tests/integrations/app_pools/test_{name}.py" for name in ("connections", "threads")]
+    run([python, "-m", "pytest", *QUICKLY, *tests], cwd=elsewhere)
 
 
 @pytest.mark.parametrize("version", [version for version in PYTHONS if version != HERE])

@@ -49,14 +49,14 @@ def statuses(clients):
 
 
 class Gunicorn:
-    def __init__(self, folder, *arguments, app="flask", worker=FAIR, env=None, wrapper=(), **options):
+    def __init__(self, folder, *arguments, site=SITE, app="flask", worker=FAIR, env=None, wrapper=(), **options):
         folder.mkdir(exist_ok=True)
         self.folder = folder
         self.port = unused_port()
         self.clients = []
         paths = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
         env = {**os.environ, "PYTHONPATH": paths, "HOME": str(folder), "OPTIONS": json.dumps(options), **(env or {})}
-        command = ["gunicorn", f"{SITE}:{app}()", "-b", f"127.0.0.1:{self.port}", "-k", worker, *arguments]
+        command = ["gunicorn", f"{site}:{app}()", "-b", f"127.0.0.1:{self.port}", "-k", worker, *arguments]
         with (folder / "log").open("w") as log:
             self.master = subprocess.Popen(
                 [*wrapper, sys.executable, "-m", *map(str, command)],

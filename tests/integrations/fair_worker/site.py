@@ -48,7 +48,7 @@ def respond(environ, provider):
     if os.environ.get("NAMES") and (customer := customer_of(environ.get("HTTP_X_API_KEY"))):
         set_customer(environ, customer)
 
-    if environ["PATH_INFO"] == "/hold":
+    if environ["PATH_INFO"] == "/hold" or "hold" in query:
         note("holding", os.getpid())
         while not Path("release").exists():
             if provider is not None:
@@ -77,6 +77,7 @@ def flask():
     queue = FairQueue(app, **OPTIONS)
     provider = queue.provider_of(app)
     app.add_url_rule("/<path:path>", "any", lambda path: respond(request.environ, provider), methods=["GET", "POST"])
+    app.add_url_rule("/reports/<name>", "report", lambda name: respond(request.environ, provider))
     app.add_url_rule("/free", "free", queue.exempt(lambda: respond(request.environ, provider)))
     app.register_error_handler(429, lambda error: (f"Sorry: {error.refusal.reason}", 429))
 
@@ -94,9 +95,21 @@ def authenticate(get_response):
     """Django middleware that finds its user in a cookie, or in a header that the dispatcher does not know."""
 
     def middleware(request):
-        name = request.headers.get("x-user") or request.COOKIES.get("sessionid")
+        name = request.headers.get("x-user") or request.headers.get("x-api-key") or request.COOKIES.get("sessionid")
         request.user = type("User", (), {"is_authenticated": bool(name), "pk": name})()
         return get_response(request)
+
+    return middleware
+
+
+def serve_files(get_response):
+    """Django middleware that answers before ours, as WhiteNoise does."""
+
+    def middleware(request):
+        from django.http import HttpResponse
+
+        is_file = request.path.startswith("/static/")
+        return HttpResponse(respond(request.META, None)) if is_file else get_response(request)
 
     return middleware
 
@@ -110,7 +123,8 @@ def django():
     from django.http import HttpResponse
     from django.urls import path
 
-    middleware = [f"{__name__}.authenticate", "django_ezthrottle.middleware.FairQueueMiddleware"]
+    before = [f"{__name__}.serve_files", f"{__name__}.authenticate"]
+    middleware = [*before, "django_ezthrottle.middleware.FairQueueMiddleware"]
     settings.configure(
         SECRET_KEY="s" * 50, ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__, MIDDLEWARE=middleware, EZTHROTTLE=OPTIONS
     )
@@ -118,6 +132,7 @@ def django():
     from django_ezthrottle.decorators import exempt
 
     urlpatterns.append(path("free", exempt(lambda request: HttpResponse(respond(request.META, provider())))))
+    urlpatterns.append(path("reports/<slug:name>", lambda request, name: HttpResponse(respond(request.META, None))))
     urlpatterns.append(path("<path:rest>", lambda request, rest: HttpResponse(respond(request.META, provider()))))
     return get_wsgi_application()
 

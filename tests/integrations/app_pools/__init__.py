@@ -1,0 +1,1 @@
+"""Customers take turns at the pools of other libraries."""

@@ -1,0 +1,102 @@
+"""Programs that each need a new process, because adapters are connected once. The first argument names one."""
+
+import sys
+
+
+def call(app, key="key", path="/"):
+    environ = {"REQUEST_METHOD": "GET", "PATH_INFO": path, "HTTP_X_API_KEY": key, "REMOTE_ADDR": "192.0.2.1"}
+    app(environ, lambda *arguments: None).close()
+
+
+def queue_around(action, **options):
+    from ezthrottle_provider import WSGIFairQueue
+
+    def app(environ, start_response):
+        action(environ)
+        start_response("200 OK", [])
+        return []
+
+    return WSGIFairQueue(app, trust_keys=True, **options)
+
+
+def engine_in(folder, **options):
+    import sqlalchemy
+
+    return sqlalchemy.create_engine(f"sqlite:///{folder}/db", **options)
+
+
+def imported_libraries():
+    call(queue_around(lambda environ: None))
+    libraries = {"anyio", "asyncpg", "psycopg", "psycopg_pool", "sqlalchemy", "pools_ezthrottle"}
+    print(sorted(libraries & sys.modules.keys()))
+
+
+def late_import(folder):
+    engines = []
+    queue = queue_around(lambda environ: engines.append(engine_in(folder)) or engines[0].connect().close())
+    call(queue)
+    [pool] = queue.provider.snapshot().app_pools
+    assert "Loader" in type(sys.modules["sqlalchemy.pool"].__loader__).__name__
+    assert not type(sys.modules["sqlalchemy.pool"].__loader__).__module__.startswith("ezthrottle")
+    print(pool.name, pool.size)
+
+
+def early_connections(folder):
+    engine = engine_in(folder)
+    early = [engine.connect(), engine.connect()]
+    queue = queue_around(lambda environ: engine.connect().close())
+    call(queue)
+    print(queue.provider.snapshot().app_pools[0].size)
+    for connection in early:
+        connection.close()
+    print(queue.provider.snapshot().app_pools[0].size)
+
+
+def unknown_version(folder):
+    engine = engine_in(folder)
+    pool_class = type(engine.pool)
+    return_record = pool_class._do_return_conn
+    pool_class._do_return_conn = lambda self, record, reason=None: return_record(self, record)
+    before = dict(vars(pool_class))
+    for _ in range(2):
+        call(queue_around(lambda environ: engine.connect().close()))
+    print("untouched" if before == vars(pool_class) else "changed")
+
+
+def turned_off():
+    from sqlalchemy import QueuePool
+
+    before = dict(vars(QueuePool))
+    call(queue_around(lambda environ: None, fair_pools=False))
+    print("untouched" if before == vars(QueuePool) else "changed")
+
+
+def under_gevent(folder):
+    from gevent import monkey
+
+    monkey.patch_all()
+    import gevent
+    from gevent.event import Event
+
+    from ezthrottle_provider.testing import FakeClock
+
+    engine = engine_in(folder, pool_size=8, max_overflow=0)
+    release = Event()
+
+    def query(environ):
+        with engine.connect():
+            if environ["PATH_INFO"] == "/hold":
+                release.wait()
+
+    queue = queue_around(query, clock=FakeClock())
+    flood = [gevent.spawn(call, queue, "heavy", "/hold") for _ in range(20)]
+    while not any(pool.waiting for pool in queue.provider.snapshot().app_pools):
+        gevent.sleep(0.01)
+    call(queue, "quiet")
+    print("quiet is served beside", engine.pool.checkedout())
+    release.set()
+    gevent.joinall(flood, raise_error=True)
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](*sys.argv[2:])

@@ -1,0 +1,85 @@
+"""Django's pool on real servers: from the first request on, also if other middleware takes the connection."""
+
+import pytest
+
+from tests.integrations.fair_worker.servers import FAIR, Gunicorn, response_of, statuses
+from testsupport.helpers import until
+
+SITE = "tests.integrations.app_pools.django_site"
+SERVERS = {
+    "ASGI": ("asgi", "uvicorn_worker.UvicornWorker"),
+    "FairWorker": ("wsgi", FAIR),
+    "threads": ("wsgi", "gthread"),
+}
+
+
+@pytest.fixture
+def django(postgres_url, tmp_path):
+    servers = []
+
+    def start(name, first_query="", **options):
+        app, worker = SERVERS[name]
+        env = {"DATABASE_URL": postgres_url, "FIRST_QUERY": first_query}
+        servers.append(Gunicorn(tmp_path, "--threads", 40, site=SITE, app=app, worker=worker, env=env, **options))
+        return servers[-1]
+
+    yield start
+    for server in servers:
+        server.stop()
+
+
+def state_of(server):
+    return server.get("/state").json()
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_the_very_first_requests_leave_room_and_further_ones_wait_in_the_queue(django, name):
+    server = django(name)
+    flood = [server.send("/hold", "heavy") for _ in range(9)]
+    until(
+        lambda: (
+            state_of(server)["pool"].get("waiting")
+            and state_of(server)["queued"] + state_of(server)["pool"]["waiting"] <= 4
+        )
+    )
+    flood += [server.send("/hold", "heavy") for _ in range(10)]
+    until(lambda: state_of(server)["queued"] >= 8)
+
+    assert 200 == server.get("/items", "quiet").status
+    [holder, *_] = state_of(server)["pool"]["holders"]
+    assert ("GET /hold", True) == (holder["route"], 4 <= holder["held"] < 8)
+    server.release()
+    assert [200] * len(flood) == statuses(flood)
+
+
+@pytest.mark.parametrize("name", ["ASGI", "FairWorker"])
+def test_a_connection_that_earlier_middleware_takes_counts_for_the_customer(django, name):
+    server = django(name, "SELECT 1")
+    flood = [server.send("/hold", "heavy") for _ in range(12)]
+    until(lambda: state_of(server)["pool"].get("waiting", 0) + state_of(server)["queued"] >= 5)
+
+    assert 200 == server.get("/items", "quiet").status
+    server.release()
+    assert [200] * len(flood) == statuses(flood)
+
+
+@pytest.mark.parametrize("name", ["ASGI", "threads"])
+@pytest.mark.parametrize(
+    ("first_query", "in_use", "body"),
+    [
+        ("SELECT 1", 1, b""),
+        ("SET application_name = 'acme'", 4, b"acme"),
+        ("SELECT set_config('application_name', 'acme', false)", 4, b"acme"),
+    ],
+)
+def test_a_queued_request_gives_its_connection_back_unless_it_has_changed_the_session(
+    django, name, first_query, in_use, body
+):
+    server = django(name, first_query, max_concurrent=1)
+    holder = server.send("/hold", "heavy")
+    until(lambda: any(row["route"] == "GET /hold" for row in state_of(server)["pool"].get("holders", ())))
+    queued = [server.send("/items", f"customer {number}") for number in range(3)]
+    until(lambda: state_of(server)["queued"] == 3 and state_of(server)["pool"]["in_use"] == in_use)
+
+    server.release()
+    assert [body] * 4 == [response_of(client).body for client in (holder, *queued)]
