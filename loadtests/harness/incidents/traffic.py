@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import closing
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -12,30 +12,40 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 PLACES: Final = 8  # the requests that a service works on at once
-INCIDENT_S: Final = 30
 NOISY: Final = "noisy-0"
 NO_RESPONSE: Final = 0  # in the place of a status
 
-_CALM_S: Final = 20
 _USUAL_S: Final = 0.05
-_QUIET_CUSTOMERS: Final = 6
-_QUIET_PER_S: Final = 8
-_NOISY_CALM_PER_S: Final = 2
 # A client gives up after so many seconds more than the work of its request takes.
 _PATIENCE_S: Final = 10.0
 _EVENT_PATIENCE_S: Final = 5.0
-_MAX_DRAIN_S: Final = 4.0
+_MAX_DRAIN_S: Final = 6.0
 _START_TIMEOUT_S: Final = 120.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Background:
+    """The ordinary traffic before and during an incident."""
+
+    calm_s: int = 20
+    lasts_s: int = 30  # the incident
+    usual_s: float = _USUAL_S
+    quiet_customers: int = 6
+    quiet_per_s: int = 8
+    noisy_per_s: int = 2
+    noisy_goes_on: bool = False  # with its ordinary requests, during the incident
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Incident:
     """What the noisy customer sends, and how the service is judged."""
 
+    background: Background = Background()
     work_s: float = _USUAL_S
     path: str = "/items"
     connections: int = 0  # each sends again as soon as it is served
     pause_s: float = 0.0  # of a connection that was not served
+    patience_s: float = _PATIENCE_S  # of these connections, and of a burst
     per_s: int = 0  # requests that arrive whatever the responses are
     burst: int = 0  # requests at once
     burst_every_s: int = 10
@@ -113,17 +123,24 @@ class Traffic:
         self.lags_s: list[float] = []  # how late each arrival was sent
         self._port = port
         self._incident = incident
+        self._background = incident.background
         self._random = Random(1)
         self._begins_at = 0.0
         self._responses: list[Response] = []
         self._noisy: list[asyncio.Task[None]] = []
 
-    async def run(self) -> list[Response]:
-        """Send everything. Requests of the noisy customer that are still open shortly after the end are left out."""
+    async def run(self, *, at_start: Callable[[], Coroutine[Any, Any, None]] | None = None) -> list[Response]:
+        """Send everything. Requests of the noisy customer that are still open shortly after the end are left out.
+
+        ``at_start`` runs when the incident begins.
+        """
+        background = self._background
         await self._wait_for_server()
-        self._begins_at = time.monotonic() + _CALM_S
+        self._begins_at = time.monotonic() + background.calm_s
 
         incident = self._incident
+        if at_start is not None:
+            self._start(self._run_at_start(at_start))
         self._start(self._send_calmly())
         for _ in range(incident.connections):
             self._start(self._send_in_a_loop())
@@ -133,9 +150,9 @@ class Traffic:
             self._start(self._send_bursts())
 
         async with asyncio.TaskGroup() as quiet:
-            async for _ in self._arrivals(_QUIET_PER_S, -_CALM_S, INCIDENT_S):
-                customer = f"quiet-{self._random.randrange(_QUIET_CUSTOMERS)}"
-                quiet.create_task(self._send_once(customer, "/items", _USUAL_S))
+            async for _ in self._arrivals(background.quiet_per_s, -background.calm_s, background.lasts_s):
+                customer = f"quiet-{self._random.randrange(background.quiet_customers)}"
+                quiet.create_task(self._send_once(customer, "/items", background.usual_s))
 
         done, _ = await asyncio.wait(self._noisy, timeout=min(_MAX_DRAIN_S, 1.3 * incident.work_s))
         # A sender that broke must not pass for an incident that was contained.
@@ -171,28 +188,34 @@ class Traffic:
             yield
             at += gaps.expovariate(per_s)
 
+    async def _run_at_start(self, action: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        await asyncio.sleep(-self._now())
+        await action()
+
     async def _send_calmly(self) -> None:
-        async for _ in self._arrivals(_NOISY_CALM_PER_S, -_CALM_S, 0):
-            self._start(self._send_once(NOISY, "/items", _USUAL_S))
+        background = self._background
+        end = background.lasts_s if background.noisy_goes_on else 0
+        async for _ in self._arrivals(background.noisy_per_s, -background.calm_s, end):
+            self._start(self._send_once(NOISY, "/items", background.usual_s))
 
     async def _send_events(self) -> None:
         incident = self._incident
-        async for _ in self._arrivals(incident.per_s, 0, INCIDENT_S):
+        async for _ in self._arrivals(incident.per_s, 0, self._background.lasts_s):
             self._start(self._send_once(NOISY, incident.path, incident.work_s, _EVENT_PATIENCE_S))
 
     async def _send_bursts(self) -> None:
         incident = self._incident
-        for at in range(0, INCIDENT_S, incident.burst_every_s):
+        for at in range(0, self._background.lasts_s, incident.burst_every_s):
             await asyncio.sleep(at - self._now())
             for _ in range(incident.burst):
-                self._start(self._send_once(NOISY, incident.path, incident.work_s))
+                self._start(self._send_once(NOISY, incident.path, incident.work_s, incident.patience_s))
 
     async def _send_in_a_loop(self) -> None:
         incident = self._incident
-        await asyncio.sleep(_CALM_S + self._random.uniform(0.0, 0.1))
+        await asyncio.sleep(self._background.calm_s + self._random.uniform(0.0, 0.1))
         with closing(_Connection(self._port)) as connection:
-            while self._now() < INCIDENT_S:
-                status = await self._send(connection, NOISY, incident.path, incident.work_s, _PATIENCE_S)
+            while self._now() < self._background.lasts_s:
+                status = await self._send(connection, NOISY, incident.path, incident.work_s, incident.patience_s)
                 if status != HTTPStatus.OK:
                     await asyncio.sleep(incident.pause_s * self._random.uniform(0.5, 1.5))
 

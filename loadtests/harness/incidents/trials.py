@@ -17,7 +17,7 @@ from ezthrottle_provider.testing import redis_server
 from loadtests.harness.flood_clients import running
 from testsupport.helpers import raise_open_files, unused_port
 
-from .traffic import INCIDENT_S, INCIDENTS, NO_RESPONSE, NOISY, PLACES, Incident, Response, Traffic
+from .traffic import INCIDENTS, NO_RESPONSE, NOISY, PLACES, Incident, Response, Traffic
 
 _MAX_P95_S: Final = 0.25
 _APPS: Final = "loadtests.harness.incidents.apps"
@@ -66,13 +66,17 @@ class Outcome:
     lag_s: float = 0.0  # the p95 of the load generator's own lateness
 
 
-def run_trial(setup: Setup, *, rate: str) -> Outcome:
-    """Start a server, and send it the incident. Call it in a process of its own, whose environment it changes."""
+def isolate_process() -> None:
+    """Allow this process the sockets of a flood, and keep the user's settings from the servers that it starts."""
     raise_open_files()
     for name in tuple(os.environ):
         if name.startswith("EZTHROTTLE"):
             del os.environ[name]
 
+
+def run_trial(setup: Setup, *, rate: str) -> Outcome:
+    """Start a server, and send it the incident. Call it in a process of its own, whose environment it changes."""
+    isolate_process()
     port = unused_port()
     command = [sys.executable, "-m", *SERVERS[setup.server].format(port=port).split()]
     limiter = setup.limiter
@@ -102,9 +106,7 @@ def judge(incident: Incident, responses: Sequence[Response]) -> Outcome:
     latencies = sorted(one.latency_s for one in quiet if one.sent_at > incident.grace_s)
     p95_s = latencies[int(0.95 * len(latencies))]
     rejected = sum(one.status not in (NO_RESPONSE, HTTPStatus.OK) for one in quiet)
-
-    busy_s = sum(_work_since(incident.grace_s, one) for one in responses if one.status == HTTPStatus.OK)
-    work = busy_s / PLACES / (INCIDENT_S - incident.grace_s)
+    work = work_done(incident, PLACES, responses)
 
     noisy = [one.status for one in responses if one.customer == NOISY and one.sent_at >= 0]
     return Outcome(
@@ -118,8 +120,15 @@ def judge(incident: Incident, responses: Sequence[Response]) -> Outcome:
     )
 
 
-def _work_since(since: float, response: Response) -> float:
-    """Return the seconds of a request's work between ``since`` and the end of the incident."""
+def work_done(incident: Incident, places: int, responses: Sequence[Response]) -> float:
+    """Return the part of the capacity that went into served requests, from the end of the grace period on."""
+    since = incident.grace_s
+    until = incident.background.lasts_s
+    busy_s = sum(_work_between(since, until, one) for one in responses if one.status == HTTPStatus.OK)
+    return busy_s / places / (until - since)
+
+
+def _work_between(since: float, until: float, response: Response) -> float:
     ended_at = response.sent_at + response.latency_s
     began_at = ended_at - response.work_s
-    return max(0.0, min(ended_at, INCIDENT_S) - max(began_at, since))
+    return max(0.0, min(ended_at, until) - max(began_at, since))

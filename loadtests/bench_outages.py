@@ -1,0 +1,116 @@
+"""One customer does not take a real app down: five outages on five stacks, with nothing set, from the first second.
+
+Each app is written as its framework's tutorial has it, on a real PostgreSQL. SQLAlchemy has its default pool of 15
+connections, Django under ASGI a pool of 15, and Django on gunicorn 9 sync workers. A usual query takes 100 ms. Quiet
+customers send 10 requests a second, and the noisy customer 4. After 12 s, its outage lasts 20 s:
+
+* ``script``: it pages through everything on 120 connections, with queries of 200 ms.
+* ``cron``: it sends 300 such requests at once, twice.
+* ``exports``: it keeps 30 exports of 4 s running.
+* ``locked``: a migration locks its rows, and it only sends its usual requests.
+* ``restart``: the server starts amid the exports, as after a failed health check.
+
+An outage is *contained* if no quiet request fails or takes over a second, the quiet p95 is at most 250 ms, and the
+connections spend 0.7 of their time on requests that are answered. ``script`` needs 0.65, and ``cron`` and ``locked``
+need no such work. No part of the outage is left out. All but two must be contained, among them every ``exports`` and
+``locked``. The control has no limiter.
+
+Each also runs behind the framework's usual limiter, with its default strategy and counters in Redis. It allows each
+customer three quarters of the rate at which the stack can serve the script. Ours has no Redis, and on gunicorn it has
+``FairWorker``.
+
+    python -m loadtests.bench_outages [--outages exports locked] [--stacks fastapi-def]
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, field
+from itertools import product, starmap
+from typing import Final
+
+from loadtests.harness.outages.trials import LIMITERS, OUTAGES, STACKS, Outcome, Setup, run_trial
+from loadtests.harness.reports import SKIPPED, Report
+from loadtests.harness.runner import run
+from testsupport.postgres import MISSING, find_programs
+
+__all__ = ["FULL", "QUICK", "Plan", "measure", "report_of"]
+
+_MAX_LAG_S: Final = 0.05  # a fifth of the latency that is allowed
+_MAX_MISSES: Final = 2
+_ALWAYS_CONTAINED: Final = ("exports", "locked")
+_COLUMNS: Final = ("Contained", "Quiet p95", "Quiet slowest", "Quiet failed", "Work", "Noisy served", "Noisy 429")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What to compare, and how many trials run at once. A trial takes about 40 seconds."""
+
+    outages: tuple[str, ...] = field(default=tuple(OUTAGES), metadata={"choices": list(OUTAGES)})
+    stacks: tuple[str, ...] = field(default=tuple(STACKS), metadata={"choices": list(STACKS)})
+    at_once: int = 2
+
+
+FULL = Plan()
+QUICK = Plan(outages=_ALWAYS_CONTAINED, stacks=("fastapi-def",))
+
+
+def measure(plan: Plan) -> Report:
+    """Run each outage on each stack with each limiter."""
+    if find_programs() is None:
+        print(MISSING)
+        sys.exit(SKIPPED)
+
+    setups = list(starmap(Setup, product(plan.outages, plan.stacks, LIMITERS)))
+    # Different outages run side by side, because two of the heaviest kind would need more than two cores.
+    in_order = sorted(setups, key=lambda setup: (setup.limiter, setup.stack))
+    outcomes = {}
+    with ProcessPoolExecutor(plan.at_once) as processes:
+        for setup, outcome in zip(in_order, processes.map(run_trial, in_order), strict=True):
+            verdict = "contained" if outcome.is_contained else "not contained"
+            print(f"{setup.outage}, {setup.stack}, {setup.limiter_name}: {verdict}", flush=True)
+            outcomes[setup] = outcome
+    return report_of({setup: outcomes[setup] for setup in setups})
+
+
+def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
+    """List the trials, and check how many of them were contained."""
+    report = Report("Outages, times in ms", "Outage", "Stack", "Limiter", *_COLUMNS)
+    for setup, outcome in outcomes.items():
+        report.row(setup.outage, setup.stack, setup.limiter_name, *_cells(outcome))
+
+    def contained(limiter: str, outage: str = "") -> list[bool]:
+        chosen = [setup for setup in outcomes if setup.limiter == limiter and outage in ("", setup.outage)]
+        return [outcomes[setup].is_contained for setup in chosen]
+
+    ours = contained("ours")
+    bound = max(1, len(ours) - _MAX_MISSES)
+    report.at_least("outages contained", sum(ours), bound, goal=len(ours), control=sum(contained("none")))
+    report.figure("outages contained by the usual limiter", f"{sum(contained('peer'))} of {len(ours)}")
+    for outage in _ALWAYS_CONTAINED:
+        if trials := contained("ours", outage):
+            report.at_least(f"{outage}: stacks", sum(trials), len(trials), control=sum(contained("none", outage)))
+
+    lag_s = max(outcome.lag_s for outcome in outcomes.values())
+    report.figure("lag of the load generator, highest p95 in ms", round(1000 * lag_s))
+    if lag_s > _MAX_LAG_S:
+        report.invalid = f"the load generator itself was late (p95 {1000 * lag_s:.0f} ms)"
+    return report
+
+
+def _cells(outcome: Outcome) -> tuple[object, ...]:
+    return (
+        "yes" if outcome.is_contained else "no",
+        round(1000 * outcome.quiet_p95_s),
+        round(1000 * outcome.quiet_slowest_s),
+        outcome.quiet_failed,
+        outcome.work,
+        outcome.noisy_served,
+        outcome.noisy_rejected,
+    )
+
+
+if __name__ == "__main__":
+    run(measure, FULL, QUICK)

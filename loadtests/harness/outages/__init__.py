@@ -1,0 +1,1 @@
+"""The apps and the trials of ``bench_outages``."""
