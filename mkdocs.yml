@@ -30,6 +30,7 @@ nav:
       - docs/plans.md
       - docs/production.md
       - docs/limits.md
+      - docs/app-pools.md
       - docs/monitoring.md
       - Gateway: docs/gateway.md
       - docs/troubleshooting.md
