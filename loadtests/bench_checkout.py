@@ -1,8 +1,9 @@
 """Taking a place that is free costs at most 15 µs more with fair turns.
 
 One request takes a connection and returns it, many times in a row, from each kind of pool on a real PostgreSQL. Another
-customer has just been there, so the reserve is in force. The adapters cannot be disconnected, so the trials with and
-without them run in new processes, in turns. The figure is the difference of the medians of this process's CPU time.
+customer has just been there, so the reserve is in force. Short batches run with the libraries' own methods and with
+those of the adapters in turns, because the speed of a shared machine changes within seconds. The figure is the median
+difference in CPU time between neighbouring batches.
 
     python -m loadtests.bench_checkout
 """
@@ -15,6 +16,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from inspect import getmembers_static, isfunction
 from statistics import median
 from typing import Any, Final
 
@@ -22,26 +24,33 @@ import asyncpg
 import psycopg_pool
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.pool import QueuePool
 from sqlalchemy.util import greenlet_spawn
 
-from ezthrottle_provider import ASGIFairQueue
+from ezthrottle_provider import ASGIFairQueue, Customer
 from loadtests.harness.reports import ANY_NOISE, SKIPPED, Report
 from loadtests.harness.runner import run
-from testsupport.helpers import in_own_process
 from testsupport.inbound.asgi_calls import Exchange, hello
 from testsupport.postgres import MISSING, find_programs, postgres_server
 
 __all__ = ["FULL", "Plan", "measure"]
 
 _MAX_ADDED_US: Final = 15.0
-_BATCHES: Final = 20  # of which the quickest counts, since others may have been disturbed
+_POOL_CLASSES: Final = (
+    QueuePool,
+    psycopg_pool.ConnectionPool,
+    psycopg_pool.AsyncConnectionPool,
+    asyncpg.Pool,
+    asyncpg.pool.PoolConnectionHolder,
+)
 
 _Checkout = Callable[[], Awaitable[None]]
+_Methods = dict[tuple[type, str], object]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    trials: int = 5
+    batches: int = 100  # of each kind
     checkouts: int = 200  # in a batch
 
 
@@ -88,30 +97,45 @@ async def _checkouts(url: str) -> AsyncIterator[dict[str, _Checkout]]:
     await async_engine.dispose()
 
 
-def _trial(url: str, checkouts: int, fair_pools: bool) -> dict[str, float]:
-    """Return the microseconds of one checkout from each kind of pool."""
-    times_us: dict[str, float] = {}
+def _current_methods() -> _Methods:
+    """Return the methods of the pools' classes, including those that they inherit."""
+    return {(pool, name): method for pool in _POOL_CLASSES for name, method in getmembers_static(pool, isfunction)}
 
-    async def batch_us(checkout: _Checkout) -> float:
-        began_s = time.thread_time()
-        for _ in range(checkouts):
-            await checkout()
-        return 1e6 * (time.thread_time() - began_s) / checkouts
 
-    async def main() -> None:
-        async with _checkouts(url) as kinds:
+async def _batch_us(checkout: _Checkout, methods: _Methods, checkouts: int) -> float:
+    """Return the microseconds of one checkout, with these methods in place."""
+    for (pool, name), method in methods.items():
+        setattr(pool, name, method)
 
-            async def app(scope: Any, receive: Any, send: Any) -> None:
-                for name, checkout in kinds.items():
-                    times_us[name] = min([await batch_us(checkout) for _ in range(_BATCHES)])
-                await hello(scope, receive, send)
+    began_s = time.thread_time()
+    for _ in range(checkouts):
+        await checkout()
+    return 1e6 * (time.thread_time() - began_s) / checkouts
 
-            queue = ASGIFairQueue(app, trust_keys=True, fair_pools=fair_pools)
-            for key in (b"another customer", b"this customer"):
-                await Exchange(key=key).through(queue)
 
-    asyncio.run(main())
-    return times_us
+async def _time_batches(url: str, plan: Plan) -> dict[str, list[tuple[float, float]]]:
+    """Return pairs of batches for each kind of pool: alone, and with fair turns."""
+    pairs: dict[str, list[tuple[float, float]]] = {}
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        for name, checkout in kinds.items():
+            pairs[name] = []
+            for _ in range(plan.batches):
+                alone_us = await _batch_us(checkout, own, plan.checkouts)
+                fair_us = await _batch_us(checkout, wrapped, plan.checkouts)
+                pairs[name].append((alone_us, fair_us))
+        await hello(scope, receive, send)
+
+    before = _current_methods()
+    queue = ASGIFairQueue(app, resolve=Customer)
+    wrapped = {key: method for key, method in _current_methods().items() if method is not before[key]}
+    own = {key: before[key] for key in wrapped}
+    assert set(_POOL_CLASSES) == {pool for pool, _ in wrapped}, "each class has been wrapped just now"
+
+    async with _checkouts(url) as kinds:
+        for key in (b"another customer", b"this customer"):
+            await Exchange(key=key).through(queue)
+    return pairs
 
 
 def measure(plan: Plan) -> Report:
@@ -120,19 +144,16 @@ def measure(plan: Plan) -> Report:
         print(MISSING)
         sys.exit(SKIPPED)
 
-    trials: dict[bool, list[dict[str, float]]] = {False: [], True: []}
     with postgres_server() as url:
-        for _ in range(plan.trials):
-            for fair_pools, results in trials.items():
-                results.append(in_own_process(_trial, url, plan.checkouts, fair_pools))
+        batches = asyncio.run(_time_batches(url, plan))
 
     report = Report(
         "A checkout and its return, in µs", "Pool", "Alone", "With fair turns", "Ratio", max_noise=ANY_NOISE
     )
-    for name in trials[False][0]:
-        alone_us, fair_us = (median(times[name] for times in results) for results in trials.values())
+    for name, pairs in batches.items():
+        alone_us, fair_us = map(median, zip(*pairs, strict=True))
         report.row(name, alone_us, fair_us, fair_us / alone_us)
-        report.at_most(f"{name}: added µs", fair_us - alone_us, _MAX_ADDED_US)
+        report.at_most(f"{name}: added µs", median(fair - alone for alone, fair in pairs), _MAX_ADDED_US)
     return report
 
 
