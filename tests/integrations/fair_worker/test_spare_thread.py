@@ -57,7 +57,7 @@ def test_the_spare_thread_serves_no_other_path_and_only_while_the_worker_is_busy
     server = gunicorn(app="wsgi", trust_keys=True, max_wait=60)
     assert server.get("/metrics").json()["is_main"]
     server.hold()
-    others = [server.send(path) for path in ("/work", "/health/more", "/-/other", "/-/queued", "/metrics/more")]
+    others = [server.send(path) for path in ("/work", "/health-plans", "/-/other", "/-/queued", "/metrics/more")]
 
     facts = server.get("/metrics").json()
     assert (False, True) == (facts["is_main"], facts["multithread"])
