@@ -199,8 +199,8 @@ def test_hedging_cuts_tail_latency_within_its_budget() -> None:
 
 def test_only_repeatable_requests_are_hedged(clients: Clients, destination: API) -> None:
     client = clients(destinations={"127.0.0.1": {"hedge": True, "max_concurrent": 10}})
-    # The engine needs these to learn the usual latency.
-    client.submit_many([{"url": destination.url} for _ in range(120)])
+    # The engine needs these to learn the usual latency. Any more could be hedged, and use up the budget.
+    client.submit_many([{"url": destination.url} for _ in range(failover._BLOCK_SIZE)])
     until(lambda: not client.waiting)
 
     async def late(request: web.Request) -> web.Response:
