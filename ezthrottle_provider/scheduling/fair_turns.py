@@ -21,7 +21,7 @@ from itertools import count, islice
 from typing import Final
 
 from .callers import Caller
-from .headroom import Headroom, is_alone
+from .headroom import CONTESTED_PART, Headroom, is_alone
 from .holders import Holder, Holders, Holding
 
 
@@ -56,7 +56,7 @@ class PlaceClaim(Holding):
     state: ClaimState
     wake: Callable[[], object] | None  # belongs to the code that waits
 
-    def __init__(self, borrower: Borrower, caller: Caller | None, route: str, *, is_limited: bool) -> None:
+    def __init__(self, borrower: Borrower, caller: Caller | None, route: str, is_limited: bool) -> None:
         self.borrower = borrower
         self.caller = caller
         self.route = route
@@ -107,7 +107,10 @@ class FairTurns:
         holders = self.holders
         caller = claim.caller
         claim.holder = holders.find(now, caller) if claim.is_limited and caller is not None else holders.outside
-        if holders.root.waiting or holders.root.held >= self.size or not self._admits(now, claim):
+        root = holders.root
+        if root.waiting or root.held >= self.size:
+            return False
+        if root.held >= self.size * CONTESTED_PART and not self._admits(now, claim):
             return False
         self.force(now, claim)
         return True

@@ -29,6 +29,9 @@ QUICK_S: Final = 0.5
 MIN_PLACES: Final = 4
 """A smaller pool has no reserve, which would take a third of it or more."""
 
+CONTESTED_PART: Final = 0.5
+"""Until this part of the places is in use, anybody may take one."""
+
 ALONE_S: Final = 60.0
 """After this long without a second customer, there is no one to keep room for."""
 
@@ -74,7 +77,7 @@ class Headroom:
     def admits(self, now: float, leaf: Holder, route: str, size: int) -> bool:
         """Return whether a holder may take a place for a route. Whether one is free is for the caller to check."""
         used = self._holders.root.held
-        if 2 * used < size or size < MIN_PLACES:
+        if used < size * CONTESTED_PART or size < MIN_PLACES:
             return True
         rival = _competing(now, leaf)
         if rival is None:

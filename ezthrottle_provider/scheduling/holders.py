@@ -18,6 +18,7 @@ from .callers import EQUAL_WEIGHT, NO_KEY, Caller, Limits
 LOAD_MEMORY_S: Final = 10.0
 """The time constant of a ``RecentLoad``."""
 
+_DECAY_STEP_S: Final = LOAD_MEMORY_S / 1000
 _UNVERIFIED: Final = "unverified"
 # Beyond these numbers, idle entries are forgotten. Each new entry looks at a few old ones.
 _MAX_HOLDERS: Final = 1024
@@ -36,8 +37,11 @@ class RecentLoad:
         return self._load * exp((self._at - now) / LOAD_MEMORY_S) if now > self._at else self._load
 
     def add(self, now: float, held_s: float) -> None:
-        self._load = self.at(now) + min(1.0, held_s / LOAD_MEMORY_S)
-        self._at = now
+        # Each checkout ends here, so the decay is applied only once it matters.
+        if now - self._at > _DECAY_STEP_S:
+            self._load = self.at(now)
+            self._at = now
+        self._load += held_s / LOAD_MEMORY_S if held_s < LOAD_MEMORY_S else 1.0
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -48,6 +52,19 @@ class RouteUse:
     last_held_s: float | None = None  # of the place that came back last
     previous_held_s: float = 0.0  # of the one before
     returned_at: float = -inf
+
+
+class _RouteUses(dict[str, RouteUse]):
+    """The records of one holder, by route. Indexing creates a missing one."""
+
+    __slots__ = ()
+
+    def __missing__(self, route: str) -> RouteUse:
+        if len(self) >= _MAX_ROUTES_PER_HOLDER:
+            for idle in [name for name, use in self.items() if not use.holdings]:
+                del self[idle]
+        use = self[route] = RouteUse()
+        return use
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -63,21 +80,12 @@ class Holder:
     single_holders: int = 0  # the credentials below it that hold exactly one place
     waiting: int = 0
     load: RecentLoad = field(default_factory=RecentLoad)  # without the places that it took out of a backlog
-    routes: dict[str, RouteUse] = field(default_factory=dict)
+    routes: _RouteUses = field(default_factory=_RouteUses)
 
     # The member that was seen last, its key, and when it followed another one.
     last_member: Holder | None = None
     last_key: str = NO_KEY
     member_changed_at: float = -inf
-
-    def use_of(self, route: str) -> RouteUse:
-        """Return the record of a route; create it if needed."""
-        use = self.routes.get(route)
-        if use is None:
-            if len(self.routes) >= _MAX_ROUTES_PER_HOLDER:
-                self.routes = {name: one for name, one in self.routes.items() if one.holdings}
-            use = self.routes[route] = RouteUse()
-        return use
 
 
 class Holding:
@@ -188,7 +196,7 @@ class Holders:
         holder = leaf
         while holder.parent is not None:
             holder.held += 1
-            holder.use_of(holding.route).holdings[holding] = None
+            holder.routes[holding.route].holdings[holding] = None
             holder = holder.parent
         self.root.held += 1
 
@@ -230,7 +238,7 @@ class Holders:
 
         holder = leaf
         while holder.parent is not None:
-            use = holder.use_of(route)
+            use = holder.routes[route]
             use.previous_held_s = use.last_held_s or 0.0
             use.last_held_s = held_s
             use.returned_at = now

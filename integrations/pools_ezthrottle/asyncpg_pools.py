@@ -28,11 +28,13 @@ class _Acquisitions:
         # Those that were taken before the adapter was connected are no places until they are back.
         self.counted = CountedPool("asyncpg pool", pool._queue.qsize())
         self.claims: dict[Any, PlaceClaim] = {}  # by the pool's holder of the connection
+        self.has_all = False  # each connection is a place
 
     def follow_size(self, pool: Any) -> None:
         size = min(pool.get_max_size(), pool._queue.qsize() + len(self.claims))
         if size > self.counted.turns.size:
             self.counted.resize(size)
+        self.has_all = size == pool.get_max_size()
 
 
 def connect(library: Any) -> None:
@@ -52,9 +54,12 @@ def connect(library: Any) -> None:
         if not self._initialized or self._closing or self._closed:
             return await acquire(self, timeout)
 
-        attributes = vars(self._queue)
-        acquisitions = attributes.get(_ATTRIBUTE) or attributes.setdefault(_ATTRIBUTE, _Acquisitions(self))
-        acquisitions.follow_size(self)
+        acquisitions = getattr(self._queue, _ATTRIBUTE, None)
+        if acquisitions is None:
+            acquisitions = _Acquisitions(self)
+            setattr(self._queue, _ATTRIBUTE, acquisitions)
+        if not acquisitions.has_all:
+            acquisitions.follow_size(self)
         counted = acquisitions.counted
         claim = ask_for_place(counted)
         try:
@@ -84,7 +89,8 @@ def connect(library: Any) -> None:
             if acquisitions is not None:
                 if (claim := acquisitions.claims.pop(self, None)) is not None:
                     acquisitions.counted.end(claim)
-                acquisitions.follow_size(self._pool)
+                if not acquisitions.has_all:
+                    acquisitions.follow_size(self._pool)
 
     library.Pool._acquire = acquire_in_turn
     library.PoolConnectionHolder._release = release_in_turn

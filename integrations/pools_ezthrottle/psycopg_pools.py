@@ -184,10 +184,9 @@ def _checkouts_of(library: Any, pool: Any) -> _PoolCheckouts | None:
     if pool.closed or not size:
         return None
 
-    attributes = vars(pool)
-    checkouts: _PoolCheckouts | None = attributes.get(_CHECKOUTS)
+    checkouts: _PoolCheckouts | None = getattr(pool, _CHECKOUTS, None)
     if checkouts is None:
-        checkouts = attributes.setdefault(_CHECKOUTS, _PoolCheckouts(library, pool.name))
+        checkouts = vars(pool).setdefault(_CHECKOUTS, _PoolCheckouts(library, pool.name))
     if size != checkouts.counted.turns.size:
         checkouts.follow(pool)
     return checkouts
@@ -200,13 +199,13 @@ def _follow(pool: Any) -> None:
 
 
 def _with_place(connection: Any, counted: CountedPool, claim: PlaceClaim) -> Any:
-    vars(connection)[_PLACE] = (counted, claim)
+    setattr(connection, _PLACE, (counted, claim))
     return connection
 
 
 def _take_place_from(connection: Any, pool: Any) -> tuple[CountedPool, PlaceClaim] | tuple[None, None]:
     """Detach the place from a connection, unless that belongs to another pool. Another thread may take it at once."""
-    checkouts = vars(pool).get(_CHECKOUTS)
+    checkouts = getattr(pool, _CHECKOUTS, None)
     place: tuple[CountedPool, PlaceClaim] | None = getattr(connection, _PLACE, None)
     if checkouts is None or place is None or place[0] is not checkouts.counted:
         return None, None

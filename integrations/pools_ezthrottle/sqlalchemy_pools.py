@@ -76,7 +76,7 @@ def connect(library: Any) -> None:
         if self._max_overflow < 0:
             return connect_unqueued(self)
 
-        checkouts = vars(self).get(_ATTRIBUTE) or vars(self).setdefault(_ATTRIBUTE, _Checkouts(self))
+        checkouts = getattr(self, _ATTRIBUTE, None) or vars(self).setdefault(_ATTRIBUTE, _Checkouts(self))
         checkouts.follow_size(self)
         counted = checkouts.counted
         claim = ask_for_place(counted)
@@ -96,7 +96,7 @@ def connect(library: Any) -> None:
 
     @wraps(return_record)
     def return_in_turn(self: Any, record: Any) -> None:
-        checkouts = vars(self).get(_ATTRIBUTE)
+        checkouts = getattr(self, _ATTRIBUTE, None)
         # Once the record is back, another thread may take it.
         claim = None if checkouts is None else checkouts.claims.pop(record, None)
         try:

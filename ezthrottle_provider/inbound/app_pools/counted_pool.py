@@ -63,7 +63,7 @@ class CountedPool:
         with _lock:
             now = self.clock()
             turns = self.turns
-            if len(self.routes) < _MAX_ROUTES:
+            if claim.route not in self.routes and len(self.routes) < _MAX_ROUTES:
                 self.routes.add(claim.route)
             if not turns.take_at_once(now, claim):
                 granted = self._enqueue_locked(now, claim, joins_line=joins_line)
@@ -78,8 +78,17 @@ class CountedPool:
 
     def end(self, claim: PlaceClaim) -> None:
         """Give a place back, or leave the line. Repeats do nothing. Never blocks."""
-        _ending.append((self, claim))
-        self._settle([])
+        if _lock._is_owned() or not _lock.acquire(blocking=False):
+            _ending.append((self, claim))
+            self._settle([])
+            return
+
+        try:
+            granted = self.turns.end(self.clock(), claim)
+        finally:
+            _lock.release()
+        if granted or _ending:
+            self._settle(granted)
 
     def overdraw(self, claim: PlaceClaim) -> None:
         """Grant a claim that waits, even if no place is free."""

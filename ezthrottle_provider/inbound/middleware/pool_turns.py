@@ -107,14 +107,15 @@ def _claim_for(request: Admission | None, pool: CountedPool) -> PlaceClaim:
         pool.clock = provider.gate.clock
         provider.pool_usage.add(pool)
 
-    borrower = borrower_of(request)
+    borrower = request.borrower or borrower_of(request)
     try:
         caller = _caller_of(request, borrower)
     except Exception as error:  # a bug in the limiter must never take the API down
         provider.reporter.report_failure("identify", error)
         caller = None
 
-    claim = PlaceClaim(borrower, caller, request.policy.route, is_limited=caller is not None and _is_enforced(request))
+    is_limited = caller is not None and _is_enforced(request)
+    claim = PlaceClaim(borrower, caller, request.policy.route, is_limited)
     if not provider.config.reserve:
         claim.may_use_reserve = True
     return claim
