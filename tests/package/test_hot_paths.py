@@ -176,6 +176,9 @@ def test_job_stays_within_its_call_budget(tmp_path):
     # One call at a time, so that no two jobs share a commit.
     options = {"allow_private": True, "rps": 1_000_000, "destinations": {"127.0.0.1": {"max_concurrent": 1}}}
     store = f"sqlite:///{tmp_path}/jobs.db"
+    # The first job of a process validates the table of known APIs, in about as many calls as there are jobs here.
+    with api() as first, EZThrottle(store=store, **options) as client:
+        client.queue_and_wait(first.url, timeout=30)
     with api() as destination, counting_calls() as calls, EZThrottle(store=store, **options) as client:
         client.submit_many([{"url": destination.url} for _ in range(TIMES)])
         until(lambda: len(destination.calls) == TIMES)
