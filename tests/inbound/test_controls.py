@@ -323,7 +323,7 @@ def test_a_limit_outlasts_a_loss_of_data(names, client):
 
 def test_an_invalid_limit_in_redis_leaves_the_others_in_force(names, client):
     store = ControlStore(names)
-    for customer, limits in {"acme": {"rps": 1}, "newer": {"burst": 5}, "x" * 300: {"rps": 1}}.items():
+    for customer, limits in {"acme": {"rps": 1}, "newer": {"of_a_later_release": 5}, "x" * 300: {"rps": 1}}.items():
         store.limit(customer, limits)
     store.sync(client)
     assert {"acme": (1, None)} == limits_of_a_later_worker(names, client)

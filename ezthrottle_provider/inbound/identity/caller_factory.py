@@ -157,6 +157,7 @@ class CallerFactory:
         # Assign each value only once: the scheduler may read it at any time, and must not see an intermediate value.
         own.weight = _coalesce(resolved_weight, _coalesce(entry.weight, tier.weight))
         own.rps = _coalesce(entry.rps, tier.rps)
+        own.burst = _coalesce(entry.burst, tier.burst)
         own.max_concurrent = _coalesce(entry.max_concurrent, tier.max_concurrent)
 
     def _config_entry(self, account: str) -> CustomerEntry | None:
@@ -176,4 +177,5 @@ def _totals_of(tier: Tier) -> Limits:
 def _copy_limits(limits: Limits, source: Tier | Limits) -> None:
     limits.weight = source.weight
     limits.rps = source.rps
+    limits.burst = source.burst or 1
     limits.max_concurrent = source.max_concurrent

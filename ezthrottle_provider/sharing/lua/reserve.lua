@@ -6,6 +6,7 @@ KEYS    for each of at most 1000 rate limits ("pace" in key names and errors), w
     tat       string  the first time that is not reserved yet, in us (GCRA's theoretical arrival time)
     returned  zset    earlier times that were returned unused: the time as member and score
 ARGV    horizon_us, then for each rate limit: interval_us, the number of times wanted, m, and m unused times to return
+        Then, if any rate limit has a burst: that of each. Else all are 1.
 Returns now_us, then for each rate limit: the number of times, and the times, ascending, from now to now + horizon_us
         Fewer than wanted if the horizon is reached; at most 1000 per rate limit, and 10,000 in total.
 Errors  ERR reserve: invalid <argument>. Nothing was changed.
@@ -14,6 +15,7 @@ Invariants
     Times are an interval apart (GCRA, ITU-T I.371). The next one is tat, but an idle limit saves up at most one
     interval, and at most MAX_LATE_US: an older tat is moved forward. A time in the past is granted as now, so it is at
     most that late. Hence any span of length T has at most T / interval + 2 used times (users are promised + 3).
+    A burst of b lets tat lag b - 1 further intervals behind, so that b times can be granted as now: a token bucket.
     Only a future time can be returned. A past one may be a late time that was granted as now; granting it again would
     make it later still, and by repeating that, any number of requests could start at the same moment.
     A returned time goes to the next process that asks, unless it is further in the past than tat may be.
@@ -57,7 +59,13 @@ for i = 1, count do
   rates[i] = {interval = interval, number = number, returned = returned}
   at = at + 3 + size
 end
-if at ~= #ARGV + 1 then return invalid('number of arguments') end
+local has_bursts = count > 0 and at + count == #ARGV + 1
+if at ~= #ARGV + 1 and not has_bursts then return invalid('number of arguments') end
+for i, rate in ipairs(rates) do
+  local burst = not has_bursts and 1 or parse_int(ARGV[at + i - 1], 1, MAX_INT)
+  if not burst then return invalid('pace ' .. i .. ': burst') end
+  rate.lag = math.min((burst - 1) * rate.interval, MAX_INTERVAL_US)
+end
 
 local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
@@ -66,9 +74,10 @@ local capacity = MAX_TOTAL_TIMES
 
 local function reserve(tat_key, returned_key, rate)
   local interval = rate.interval
-  local oldest = now - math.min(interval, MAX_LATE_US)
+  local full = now - rate.lag -- the tat of a full bucket
+  local oldest = full - math.min(interval, MAX_LATE_US)
   local tat = tonumber(redis.call('GET', tat_key)) or 0
-  if tat < oldest then tat = interval > MAX_LATE_US and now or oldest end
+  if tat < oldest then tat = interval > MAX_LATE_US and full or oldest end
   tat = math.min(tat, now + math.max(MAX_AHEAD_US, horizon) + interval)
 
   -- Collect the times returned by this and by earlier messages, without duplicates.
