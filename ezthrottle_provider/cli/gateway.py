@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from .common.config import find_config_file
+from .common.app_source import find_config_file
 from .common.output import CommandError
 from .common.stores import open_keyrings
 

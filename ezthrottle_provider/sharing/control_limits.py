@@ -92,10 +92,13 @@ class OperatorLimits:
         with self.lock:
             # A customer whose limits have changed again during the call waits for the next one.
             self.unsent = {name: change for name, change in self.unsent.items() if change is not sent.get(name)}
-            adopted = {
-                customer: self._read_locked(customer, sums.get(customer, _ABSENT), latest.get(customer, _ABSENT))
-                for customer in (sums.keys() | latest.keys()) - self.unsent.keys()
-            }
+            adopted = {}
+            for customer in (sums.keys() | latest.keys()) - self.unsent.keys():
+                stored = (sums.get(customer, _ABSENT), latest.get(customer, _ABSENT))
+                is_news = stored != (self._sums.get(customer, _ABSENT), self._latest.get(customer, _ABSENT))
+                # A reply that was on its way during ``forget`` must not bring the limits back.
+                if is_news or customer in sent or customer in self.current:
+                    adopted[customer] = self._read_locked(customer, *stored)
 
             self._sums = sums
             self._latest = latest

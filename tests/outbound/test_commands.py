@@ -77,7 +77,7 @@ def test_job_commands_explain_errors_and_work_beside_an_engine(run: Run, destina
         worker = run("worker", "--drain", in_subprocess=True)
         assert "this one takes over when it exits" in worker.stdout
         assert worker.stdout.endswith("no jobs left\n")
-        assert ["keeps its own rps" in line for line in worker.stderr.splitlines()] == [True]
+        assert ["keeps its own rps" in line for line in worker.stderr.splitlines()] == [False, True]
         gone = run("jobs", "cancel", "0" * 32)
         assert (gone.returncode, "1 job not cancelled" in gone.stderr) == (2, True)
 

@@ -14,7 +14,8 @@ import click
 from ezthrottle_provider.config.outbound import OutboundConfig, load_outbound
 from ezthrottle_provider.errors import ConfigError
 
-from .config import find_config_file, load_app_config
+from .app_source import find_outbound_file
+from .config import load_app_config
 from .output import CommandError, TextTable, pluralize
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def grace_option(command: Command) -> Command:
 
 def outbound_config(config_path: str | None, **options: Any) -> OutboundConfig:
     """Load ``[outbound]``. Options that are not None override the config."""
-    return load_outbound(find_config_file(config_path), **_given(**options))
+    return load_outbound(find_outbound_file(config_path), **_given(**options))
 
 
 def _given(**options: Any) -> dict[str, Any]:
@@ -63,7 +64,7 @@ def open_client(
     from ezthrottle_provider.outbound.client import EZThrottle
 
     # The client reads the file itself, because a loaded config no longer tells which keys were set.
-    return EZThrottle(config=find_config_file(config_path), idle=idle, **_given(store=store, grace=grace))
+    return EZThrottle(config=find_outbound_file(config_path), idle=idle, **_given(store=store, grace=grace))
 
 
 def open_keyrings(config_path: str | None, store: str | None = None) -> Iterator[Keyring]:
@@ -177,7 +178,7 @@ class EngineStatus:
 def read_engine_status(config_path: str | None) -> EngineStatus | None:
     """Return the status of the configured job store, or None if there is none. Raises ``CommandError``."""
     try:
-        config = load_outbound(find_config_file(config_path))
+        config = load_outbound(find_outbound_file(config_path))
     except ConfigError:
         # `ezthrottle check` reports the error.
         return None
