@@ -1,4 +1,4 @@
-"""Callbacks for a fork and for the exit of the process."""
+"""Callbacks for a fork."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda *
 
 
 def weak_callback(method: Callable[[], object]) -> Callable[[], object]:
-    """Wrap a method without keeping its object alive: ``atexit`` and ``register_at_fork`` never release a callback."""
+    """Wrap a method without keeping its object alive: ``register_at_fork`` never releases a callback."""
     reference = weakref.WeakMethod(method)
 
     def call_if_alive() -> object:

@@ -6,6 +6,8 @@ where a comment says so:
 - A valid key is not locked out by other requests from its address.
 - Whether a handler names customers is learned for each method and path, also on a configured route.
 - ``credit`` refunds nothing to a period without usage.
+- A route with a quota counts a request for its address if the app names nobody.
+- Django on ASGI releases the slot of an abandoned stream at once, and not through the garbage collector.
 - ``reserve`` holds long requests back. It is turned off where a scenario has a fixed number of slots.
 """
 

@@ -78,9 +78,10 @@ SCENARIOS: Final = {
     "several quotas": Scenario(_quota("8/minute;30/day;1000/month")),
     "few slots": Scenario({**_quota("15/minute;1000/day"), "max_concurrent": 2}),
     "one slot": Scenario({**_quota("10/day"), "max_concurrent": 1}),
-    "route quotas": Scenario({**_quota("500/day"), "routes": [_SEARCH, _LOGIN]}),
-    "only route quotas": Scenario({"routes": [_SEARCH, _LOGIN]}),
-    "view quota": Scenario(_quota("500/day"), has_view_quota=True),
+    # Unlike 0.4.0, a route with a quota presumes no customer from a learned key. So here the config identifies them.
+    "route quotas": Scenario({**_quota("500/day"), **_TRUSTED, "routes": [_SEARCH, _LOGIN]}, names_customers=False),
+    "only route quotas": Scenario({**_TRUSTED, "routes": [_SEARCH, _LOGIN]}, names_customers=False),
+    "view quota": Scenario({**_quota("500/day"), **_TRUSTED}, has_view_quota=True, names_customers=False),
     "early release": Scenario(
         {**_quota("30/day"), "routes": [{"path": "/search", "hold": "none"}, {"path": "/export", "hold": "first-byte"}]}
     ),

@@ -66,6 +66,7 @@ class Script:
         self._open: list[Visit] = []
         self._addresses: set[str] = set()
 
+        self._app = app
         server_class, make_app = APPS[app]
         options = {**scenario.config, "clock": clock.monotonic, "state_dir": state_dir, "secret": "s" * 32}
         # Unlike 0.4.0, a version with ``reserve`` keeps some of few slots from long requests.
@@ -120,6 +121,9 @@ class Script:
 
     def _arrive(self) -> None:
         plan = plan_request(self._random, self._scenario, number=self._arrived, oddness=self._oddness)
+        # 0.4.0 left this slot to the garbage collector.
+        if self._app == "django-asgi" and plan.ending == "abandoned stream":
+            plan = replace(plan, ending="stream")
         self._arrived += 1
         self._addresses.add(plan.address)
         visit = Visit(self._arrived, plan, print)

@@ -44,11 +44,18 @@ class _Balance(NamedTuple):
     used: int  # less credits
     reset_s: float
     ends: float | None  # when its counter expires; None if the account has used nothing
-    is_local: bool  # this process has counted some of it
+    counted_here: int  # by this process, with the estimates of its running requests
+
+    @property
+    def is_local(self) -> bool:
+        return self.counted_here > 0
 
 
 class Billing:
-    """``shared`` is None without Redis. ``last_seen`` returns the customer with an id, if this process knows it."""
+    """``shared`` is None without Redis. ``last_seen`` returns the customer with an id, if this process knows it.
+
+    ``is_active`` says whether an account has sent requests to this process lately.
+    """
 
     def __init__(
         self,
@@ -56,6 +63,7 @@ class Billing:
         config: InboundConfig,
         shared: SharedUsage | None,
         last_seen: Callable[[str], Customer | None] = lambda id_: None,
+        is_active: Callable[[str], bool] = lambda account: False,
     ) -> None:
         self._quotas = quotas
         self._store = quotas.store
@@ -63,6 +71,7 @@ class Billing:
         self._config = config
         self._shared = shared
         self._last_seen = last_seen
+        self._is_active = is_active
 
     def usage(self, customer: CustomerId) -> list[QuotaLeft]:
         """Return each quota of a customer, except those of routes. Raises ``ConnectionError``."""
@@ -90,7 +99,9 @@ class Billing:
     def credit(
         self, customer: CustomerId, costs: Mapping[str, int], *, route: str = "", is_serving: bool = False
     ) -> list[str]:
-        """Refund amounts by unit, and return the labels of their windows. Raises ``ValueError`` or ``OSError``.
+        """Refund amounts by unit, and return the labels of their windows; none if there is nothing to refund.
+
+        Raises ``ValueError`` for a customer that is not known, and ``OSError`` if the refund cannot be stored.
 
         A process that ``is_serving`` requests reports the refund of what it has counted itself like that usage: in
         the background, and after an outage of Redis if need be. Any other refund is stored before this returns.
@@ -101,7 +112,10 @@ class Billing:
             if is_serving:
                 with suppress(ValueError):
                     alone = Billing(self._quotas, self._config, None, self._last_seen)
-                    return alone.credit(customer, costs, route=route, is_serving=True)
+                    # Without a window here, the usage may be one that only Redis knows.
+                    credited = alone.credit(customer, costs, route=route, is_serving=True)
+                    if credited or not alone._has_quota(customer, costs, route):
+                        return credited
             raise
 
         fixed = {balance: amount for balance, amount in refunds.items() if not balance.quota.is_rolling}
@@ -174,14 +188,14 @@ class Billing:
             for quota, window in fixed.items():
                 counter = account.table.find(account.now, window.key(account.name))
                 total, ends = totals.get(window.label, (None, None))
-                is_local = counter is not None and bool(counter.used or counter.estimated)
-                if ends is None and counter is not None and is_local:
+                counted_here = 0 if counter is None else counter.used + counter.estimated
+                if ends is None and counter is not None and counted_here:
                     ends = counter.ends
 
                 reset_s = window.reset_s(account.now, counter)
                 if window.ends is None and ends is not None:
                     reset_s = max(0.0, ends - self._store.now)
-                found[quota] = _Balance(quota, window, _used(counter, total), reset_s, ends, is_local)
+                found[quota] = _Balance(quota, window, _used(counter, total), reset_s, ends, counted_here)
         return [found[quota] for quota in windows]
 
     def _rolling_balance(self, caller: Caller, quota: Quota) -> _Balance:
@@ -191,7 +205,7 @@ class Billing:
 
         used = quota.amount - standing.remaining
         ends = self._store.clock() + standing.reset_s if used else None
-        return _Balance(quota, quota.window(), used, standing.reset_s, ends, is_local=False)
+        return _Balance(quota, quota.window(), used, standing.reset_s, ends, counted_here=0)
 
     def _read_totals(self, account: str, windows: Iterable[Window]) -> Mapping[str, tuple[int, float | None]]:
         """Return the stored usage less credits, and the end of its counter if there is one, by label."""
@@ -209,7 +223,7 @@ class Billing:
     def _find_refunds(
         self, customer: CustomerId, costs: Mapping[str, int], route: str
     ) -> tuple[Caller, dict[_Balance, int]]:
-        """Return the amount for each window. Raises ``ValueError`` unless each unit has a window to go to."""
+        """Return the amount for each window. Raises ``ValueError`` if there is none, and the customer is not known."""
         account = account_of(customer)
         stated = self._plan_of(customer)
         caller = self._caller_of(account, stated)
@@ -227,10 +241,20 @@ class Billing:
 
             balances = self._balances(caller, quotas)
             refundable = [one for one in balances if one.ends is not None or one.window.label in awaited]
-            if not refundable:
-                raise ValueError(self._why_no_refund(account, unit))
             refunds.update(dict.fromkeys(refundable, amount))
+
+        if not (refunds or credits_ahead or self._is_known_here(account) or self.is_stored(account)):
+            raise ValueError(self._why_no_refund(account, " or ".join(costs)))
         return caller, refunds
+
+    def _is_known_here(self, account: str) -> bool:
+        is_seen = account.startswith("id:") and self._last_seen(account[3:]) is not None
+        return is_seen or self._is_active(account)
+
+    def _has_quota(self, customer: CustomerId, units: Iterable[str], route: str) -> bool:
+        caller = self._caller_of(account_of(customer), self._plan_of(customer))
+        plan = self._configured.for_request(caller, None)
+        return bool(route) or any(quota.counted_unit in units for quota in plan)
 
     def _why_no_refund(self, account: str, unit: str) -> str:
         missing = f"has no usage of {account} in {unit} in the current periods, so nothing was refunded"
@@ -241,14 +265,19 @@ class Billing:
         return f"this process {missing}; to reach other processes, set redis_url or usage_db"
 
     def _refund_fixed(self, caller: Caller, refunds: Mapping[_Balance, int], *, may_defer: bool) -> None:
-        deferred = [balance for balance in refunds if may_defer and balance.is_local]
+        deferred = {one: self._own_part(one, amount) for one, amount in refunds.items() if may_defer and one.is_local}
+        rest = {one: amount - deferred.get(one, 0) for one, amount in refunds.items()}
         # This comes first, because only this can fail.
-        self._store_credits(caller.account, {one: amount for one, amount in refunds.items() if one not in deferred})
+        self._store_credits(caller.account, {one: amount for one, amount in rest.items() if amount})
 
         with Account(self._store, self._configured, caller) as account:
             account.is_urgent = bool(deferred) and self._store.sync is not None
-            for balance in deferred:
-                account.refund(balance.window, refunds[balance])
+            for balance, amount in deferred.items():
+                account.refund(balance.window, amount)
+
+    def _own_part(self, balance: _Balance, amount: int) -> int:
+        """Return what this process refunds of its own counter. The usage file carries the rest to all processes."""
+        return min(amount, balance.counted_here) if self._uses_file else amount
 
     def _store_credits(self, account: str, refunds: Mapping[_Balance, int]) -> None:
         now = self._store.clock()

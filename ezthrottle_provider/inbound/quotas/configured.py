@@ -10,7 +10,7 @@ from ezthrottle_provider.config import CustomerEntry, Tier
 from ezthrottle_provider.inbound.cost import account_of
 from ezthrottle_provider.inbound.routes import RouteQuota
 from ezthrottle_provider.quota_notation import parse_quota
-from ezthrottle_provider.scheduling import Caller
+from ezthrottle_provider.scheduling import Caller, RequestClass
 
 from .counters import Counter, Quota
 from .periods import DEFAULT_CALENDAR, Calendar
@@ -104,12 +104,14 @@ class ConfiguredQuotas:
     def in_unit(
         self, unit: str, account: str, route: str, calendar: Calendar, plan: Iterable[Quota] = ()
     ) -> Iterable[Quota]:
-        """Return the quotas of an account (or route) in a unit, one per counter. Raises ``ValueError`` if none."""
+        """Return the quotas of an account (or route) in a unit, one per counter. Raises ``ValueError`` for a typo."""
         candidates = self._of_route(route) if route else [*self.of_any_tier(account), *plan]
         # A stand-in is credited both in requests and in the unit that it stands for.
         unguarded = self.reported.with_stand_ins(quota for quota in candidates if not quota.is_zone_guard)
         quotas = self.reported.with_stand_ins(quota for quota in unguarded if quota.counted_unit == unit)
-        if not quotas:
+        # A unit may be that of other customers' plans only.
+        is_known_unit = unit == "requests" or unit in self.units
+        if not quotas and (route or not is_known_unit):
             where = f" for the route {route}" if route else ""
             raise ValueError(f"there is no quota in {unit}{where}")
 
@@ -188,45 +190,58 @@ def _with_zone_guards(quotas: tuple[Quota, ...]) -> tuple[Quota, ...]:
 class RouteUnits:
     """Learns which routes use which units, so that an exhausted quota of tokens, say, blocks only these routes.
 
-    A route whose handler reserves units itself (``Quotas.reserve``) is not blocked in advance, since
-    the reservation fails if too few units are left.
+    A route whose handler reserves units itself (``Quotas.reserve``) is not blocked in advance, since the reservation
+    fails if too few units are left. One template may serve costly and free paths, as ``/tools/{name}`` does. So a
+    template can show that a new path is free, but only the path itself that it is not.
     """
 
     def __init__(self) -> None:
-        self._routes: dict[tuple[str, str], bool | None] = {}  # (unit, route) -> ``uses`` of ``record``
+        self._uses: dict[tuple[str, str], bool | None] = {}  # (unit, template or path) -> ``uses`` of ``record``
 
-    def is_blocked(self, quota: Quota, route: str | None, counter: Counter | None) -> bool:
+    def is_blocked(self, quota: Quota, route: RequestClass | None, counter: Counter | None) -> bool:
         """Return whether an exhausted quota rejects requests to a route before they run."""
         if not quota.is_metered or route is None:
             return True
-        # A route without a record is blocked after three overruns; else ever new paths would bypass the quota.
-        blocks_new_routes = counter is not None and counter.overruns >= _MAX_OVERRUNS
-        return bool(self._routes.get((quota.unit, route), blocks_new_routes))
+        # A path without a record is blocked after three overruns; else ever new paths would bypass the quota.
+        blocks_new_paths = counter is not None and counter.overruns >= _MAX_OVERRUNS
+        return self._is_used(quota.unit, route, if_unknown=blocks_new_paths)
 
-    def may_try(self, quota: Quota, route: str | None, counter: Counter) -> bool:
+    def may_try(self, quota: Quota, route: RequestClass | None, counter: Counter) -> bool:
         """Return whether a used-up stand-in (``units.py``) lets a request run, as its route may report the unit."""
-        if quota.stands_for is None or route is None or (quota.stands_for.unit, route) in self._routes:
+        if quota.stands_for is None or route is None or (quota.stands_for.unit, route.route) in self._uses:
             return False
         if quota.statuses or not (quota.rejects and quota.amount):
             return False
         # A route's own quota may be there to limit requests that fail, such as logins.
         max_tries = 1 if quota.route else _MAX_TRIES_PER_ROUTE
         tried = counter.tried_routes
-        return len(tried) < _MAX_TRIES and tried.count(route) < max_tries
+        return len(tried) < _MAX_TRIES and tried.count(route.route) < max_tries
 
-    def may_use(self, quota: Quota, route: str | None) -> bool:
+    def may_use(self, quota: Quota, route: RequestClass | None) -> bool:
         """Return whether a request to a route might use the quota's unit, and so needs an estimate while it runs."""
         if not quota.is_metered or route is None:
             return True
-        return bool(self._routes.get((quota.unit, route), True))
+        return self._is_used(quota.unit, route, if_unknown=True)
 
-    def record(self, unit: str, route: str, *, uses: bool | None) -> None:
+    def record(self, unit: str, route: RequestClass, *, uses: bool | None) -> None:
         """Record whether a request to a route used a unit; None if its handler reserved the unit itself."""
-        # Once a route has used a unit, only a reservation changes its record.
-        has_used = self._routes.get((unit, route), False) is not False
-        if has_used and uses is not None:
-            return
+        for name in {route.route, _path_of(route)}:
+            # Once a route has used a unit, only a reservation changes its record.
+            has_used = self._uses.get((unit, name), False) is not False
+            if has_used and uses is not None:
+                continue
 
-        if len(self._routes) >= _MAX_ROUTES:
-            del self._routes[next(iter(self._routes))]
-        self._routes[unit, route] = uses
+            if (unit, name) not in self._uses and len(self._uses) >= _MAX_ROUTES:
+                del self._uses[next(iter(self._uses))]
+            self._uses[unit, name] = uses
+
+    def _is_used(self, unit: str, route: RequestClass, *, if_unknown: bool) -> bool:
+        path = _path_of(route)
+        if (unit, path) in self._uses:
+            return bool(self._uses[unit, path])
+        return if_unknown and bool(self._uses.get((unit, route.route), True))
+
+
+def _path_of(route: RequestClass) -> str:
+    """Return the method and the path of a request, without its ids."""
+    return getattr(route, "masked_path", "") or route.route

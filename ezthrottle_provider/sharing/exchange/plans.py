@@ -21,13 +21,14 @@ _MAX_UNSAVED: Final = 100_000
 class Plan(NamedTuple):
     """A plan as it is stored. Of two for one customer, the one that was stated later holds."""
 
-    stated_at: float  # Unix time
+    stated_at: float  # Unix time; 0 if the app has only named the customer
     expires_at: float
     fields: str  # JSON
 
     @classmethod
-    def of(cls, customer: Customer, now: float, lifetime_s: float) -> Plan:
-        return cls(now, now + lifetime_s, json.dumps(plan_fields(customer), separators=(",", ":")))
+    def of(cls, customer: Customer, now: float, lifetime_s: float, *, is_stated: bool = True) -> Plan:
+        fields = json.dumps(plan_fields(customer), separators=(",", ":"))
+        return cls(now if is_stated else 0.0, now + lifetime_s, fields)
 
     def as_customer(self, account: str) -> Customer | None:
         """Return the customer with this plan; None if this release cannot read it."""
@@ -53,7 +54,10 @@ class UnsavedPlans:
     def add(self, account: str, plan: Plan) -> None:
         """Add a plan, unless there are too many. The app states it again after five minutes of its traffic."""
         with self._lock:
-            if len(self._plans) < _MAX_UNSAVED or account in self._plans:
+            earlier = self._plans.get(account)
+            if earlier is None and len(self._plans) >= _MAX_UNSAVED:
+                return
+            if earlier is None or plan.stated_at or not earlier.stated_at:
                 self._plans[account] = plan
 
     def get(self, account: str) -> Plan | None:

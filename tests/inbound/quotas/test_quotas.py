@@ -279,7 +279,7 @@ def test_credit_in_a_unit_without_a_quota_is_an_error():
         credit(make_quotas("3/hour"), caller(), {"tokens": 2})
 
 
-def test_a_credit_reaches_other_processes_and_restarts_through_the_file(tmp_path):
+def test_a_worker_refunds_its_own_usage_once_and_a_restart_knows_of_it(tmp_path):
     path = tmp_path / "usage.db"
     a, b = (make_quotas("5/month", usage_db=path) for _ in range(2))
     assert [5, 5] == [admitted(quotas, caller(), 9) for quotas in (a, b)]
@@ -287,13 +287,13 @@ def test_a_credit_reaches_other_processes_and_restarts_through_the_file(tmp_path
     a.close()
     b.close()
 
-    assert [2, 2] == [admitted(quotas, caller(), 9) for quotas in (a, b)]
+    assert [2, 0] == [admitted(quotas, caller(), 9) for quotas in (a, b)]
     a.close()
     b.close()
     again = make_quotas("5/month", usage_db=path)
     assert 0 == admitted(again, caller(), 9)
     credit(again, caller(), {"requests": 10})
-    assert 3 == admitted(again, caller(), 9)  # 14 were used, 12 given back
+    assert 5 == admitted(again, caller(), 9)  # 12 were used, 12 given back
     again.close()
 
 
@@ -523,14 +523,6 @@ def test_two_processes_on_one_file_count_separately_and_report_together(tmp_path
     assert "0" == run(SERVE + "\n    print(serve(requests))", path, 60)  # a third one knows of both
 
 
-def test_counts_are_written_at_exit_without_close(tmp_path):
-    path = tmp_path / "usage.db"
-
-    assert "60" == run(SERVE + "\n    print(serve(requests))", path, 60)
-    assert [60] == [row.requests for row in read_usage(path)]
-    assert "40" == run(SERVE + "\n    print(serve(requests))", path, 60)
-
-
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_forked_worker_starts_from_the_file_and_counts_nothing_twice(tmp_path):
     path = tmp_path / "usage.db"
@@ -550,6 +542,7 @@ def test_forked_worker_starts_from_the_file_and_counts_nothing_twice(tmp_path):
     work(100)
     quotas.store.lock.release()
     print(serve(10))
+    quotas.close()
     """
 
     # 10 are the parent's, which has not written them yet; each worker begins with what those before it wrote.
