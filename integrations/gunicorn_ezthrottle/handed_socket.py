@@ -48,6 +48,11 @@ class HandedSocket(socket.socket):
         self._received = b""
         super().shutdown(how)
 
+    def hang_up(self) -> None:
+        """End the connection from another thread."""
+        with suppress(OSError):
+            super().shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         # Closing alone would not end the response, because the dispatcher has a descriptor too.
         if not self._is_shut:

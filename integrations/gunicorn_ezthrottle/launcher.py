@@ -16,9 +16,12 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
+from pathlib import Path
 from typing import Final
 
 from .channel import send_bytes
+from .sockets import socket_pair
 
 __all__ = ["Launcher", "claim_dispatcher_lock"]
 
@@ -34,7 +37,7 @@ class Launcher:
     def __init__(self, folder: str | None) -> None:
         self.secret = secrets.token_bytes(_SECRET_BYTES)
         # A worker sends one end of its control channel through this pair.
-        self._entrance, self._exit = socket.socketpair()
+        self._entrance, self._exit = socket_pair()
         self._locks = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - open for as long as the server runs
 
     def start_dispatcher(self) -> None:
@@ -63,10 +66,11 @@ class Launcher:
 
     def _spawn(self) -> None:
         descriptors = (self._exit.fileno(), self._locks.fileno())
-        command = [sys.executable, "-P", "-m", "gunicorn_ezthrottle.dispatcher", *map(str, descriptors)]
+        # Tracing agents load themselves through ``site``, which -S leaves out. They are meant for the app.
+        command = [sys.executable, "-P", "-S", "-m", "gunicorn_ezthrottle.dispatcher", *map(str, descriptors)]
         # The workers send the whole config, in which these variables have had their effect.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("EZTHROTTLE_")}
-        environment["PYTHONPATH"] = os.pathsep.join(map(str, sys.path))
+        environment["PYTHONPATH"] = os.pathsep.join(_import_paths())
         # The dispatcher closes its output when it has its lock.
         subprocess.run(  # noqa: S603 - our own module
             command,
@@ -79,7 +83,7 @@ class Launcher:
 
     def connect(self) -> socket.socket:
         """Return a socket whose other end the dispatcher gets."""
-        own, other = socket.socketpair()
+        own, other = socket_pair()
         with other:
             send_bytes(self._entrance, b".", other.fileno())
         return own
@@ -88,6 +92,13 @@ class Launcher:
         """Call this in a process that the app has forked, so that it does not keep the dispatcher alive."""
         self._entrance.close()
         self._exit.close()
+
+
+def _import_paths() -> list[str]:
+    """Return where the dispatcher finds its modules. An editable install may be known only to a hook of ``site``."""
+    specs = [find_spec(name) for name in ("ezthrottle_provider", "gunicorn_ezthrottle", "gunicorn")]
+    roots = [str(Path(spec.origin).parents[1]) for spec in specs if spec is not None and spec.origin]
+    return list(dict.fromkeys([*map(str, sys.path), *roots]))
 
 
 def claim_dispatcher_lock(descriptor: int) -> bool:

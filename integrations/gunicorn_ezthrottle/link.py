@@ -10,7 +10,6 @@ import itertools
 import logging
 import os
 import select
-import socket
 import threading
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -28,6 +27,7 @@ from ezthrottle_provider.scheduling import Ticket
 
 from .channel import Channel
 from .messages import Answer, Hello, Job, Listener, NewPlace, Notes, Question, Ready, Routes, Settings
+from .sockets import socket_pair
 from .turn import JobTurn, plain_customer
 
 __all__ = ["Link"]
@@ -95,8 +95,7 @@ class Link:
 
         channels = []
         for place in places:
-            own, other = socket.socketpair()
-            own.setblocking(True)
+            own, other = socket_pair()
             with other:
                 channel.send(place, other.fileno())
             channels.append(Channel(own))

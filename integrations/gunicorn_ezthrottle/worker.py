@@ -6,6 +6,7 @@ it tells apps apart by the module that imports it first.
 
 from __future__ import annotations
 
+import inspect
 import os
 import signal
 import socket
@@ -14,14 +15,17 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from types import FrameType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
+from gunicorn.errors import AppImportError
 from gunicorn.workers.sync import SyncWorker
 
 from .channel import Channel
 from .handed_socket import HandedSocket
 from .launcher import Launcher
+from .sockets import socket_of
 
 if TYPE_CHECKING:
     from .link import Link
@@ -41,6 +45,14 @@ _REQUESTS_TO_WARN: Final = 20
 _NO_TLS: Final = (
     "FairWorker cannot read a request behind gunicorn's own TLS, so requests are not queued, and it works as %s does. "
     "End TLS in a proxy to get fair queues"
+)
+_NO_HTTP2: Final = (
+    "FairWorker cannot read HTTP/2, so requests are not queued, and it works as %s does. "
+    "Let the proxy send HTTP/1.1 to get fair queues"
+)
+_NO_ASGI: Final = (
+    "FairWorker serves only WSGI apps, and this is an ASGI app. Start it with -k uvicorn_worker.UvicornWorker, or with "
+    "uvicorn: there the middleware queues requests by itself"
 )
 _NO_DISPATCHER: Final = (
     "FairWorker cannot run its dispatcher (%s), so requests are not queued, and it works as sync does"
@@ -74,14 +86,17 @@ class FairWorker(SyncWorker):
     _standby: socket.socket  # see ``dispatcher/standby.py``
 
     def __new__(cls, age: int, ppid: int, sockets: Any, app: Any, timeout: Any, cfg: Any, log: Any) -> Any:
-        if not cfg.is_ssl:
+        has_http2 = _has_cleartext_http2(cfg)
+        if not (cfg.is_ssl or has_http2):
             return super().__new__(cls)
 
         from gunicorn.workers.gthread import ThreadWorker
 
+        # The sync worker has no HTTP/2.
+        needs_threads = cfg.threads > 1 or has_http2
         if age == 1:
-            log.warning(_NO_TLS, "gthread" if cfg.threads > 1 else "sync")
-        plain = ThreadWorker if cfg.threads > 1 else SyncWorker
+            log.warning(_NO_TLS if cfg.is_ssl else _NO_HTTP2, "gthread" if needs_threads else "sync")
+        plain = ThreadWorker if needs_threads else SyncWorker
         return plain(age, ppid, sockets, app, timeout, cfg, log)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -90,6 +105,7 @@ class FairWorker(SyncWorker):
             FairWorker._launcher = Launcher(self.cfg.worker_tmp_dir)
         self._server = FairWorker._launcher
         self._channels: list[Channel] = []
+        self._clients: set[HandedSocket] = set()  # of the running requests
         self._spare_thread: threading.Thread | None = None
         self._is_terminated = False
         self._is_interrupted = False  # by a signal after which it must not take another request
@@ -135,6 +151,8 @@ class FairWorker(SyncWorker):
         with suppress(OSError):
             self._server.start_dispatcher()
         super().load_wsgi()
+        if _is_asgi(self.wsgi):
+            raise AppImportError(_NO_ASGI)
 
     def run(self) -> None:
         from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
@@ -155,6 +173,9 @@ class FairWorker(SyncWorker):
             self._close_channels()
             self.wsgi = app
             super().run()
+        finally:
+            # The process waits for its threads, and the idle ones wait for a job.
+            self._close_channels()
 
     def _serve_dispatchers(self) -> None:
         """Serve one dispatcher, and the next if it dies. Raises ``OSError`` if none keeps running."""
@@ -194,14 +215,14 @@ class FairWorker(SyncWorker):
         descriptor = self._await_ready(control)
         if descriptor is None:
             raise OSError("too many open files")
-        self._standby = socket.socket(fileno=descriptor)
+        self._standby = socket_of(descriptor)
         self._standby.setblocking(False)
 
         listen = partial(self._link.listen, control, self.PIPE[0], self._on_wakeup)
         threading.Thread(target=listen, name="ezthrottle-link", daemon=True).start()
         if self.has_spare_thread:
             serve = partial(self._serve_spare, places.pop())
-            self._spare_thread = threading.Thread(target=serve, name="ezthrottle-spare", daemon=True)
+            self._spare_thread = threading.Thread(target=serve, name="ezthrottle-spare", daemon=False)
             self._spare_thread.start()
         if self._is_terminated:
             self._link.send(Stop(drains=True))
@@ -246,14 +267,32 @@ class FairWorker(SyncWorker):
             self._serve_place(places[0], is_main=True)
             return
 
-        threads = [threading.Thread(target=self._serve_in_thread, args=(place,), daemon=True) for place in places]
+        # A thread that a view starts would be a daemon too, and be killed when the worker exits.
+        threads = [threading.Thread(target=self._serve_in_thread, args=(place,), daemon=False) for place in places]
         for thread in threads:
             thread.start()
-        for thread in threads:
-            while thread.is_alive() and self._link.is_open and self._is_wanted():
-                thread.join(min(1.0, self.timeout or _POLL_S))
+        self._await_threads(threads)
         if not self._link.is_open or (self.alive and self.is_parent_alive()):
             raise EOFError
+
+    def _await_threads(self, threads: list[threading.Thread]) -> None:
+        """Wait for the places to end. Once the worker is to end, requests have ``--graceful-timeout`` for that."""
+        deadline = inf
+        for thread in threads:
+            while thread.is_alive() and self._link.is_open and self._is_wanted():
+                if not self.alive:
+                    deadline = min(deadline, time.monotonic() + self.cfg.graceful_timeout)
+                if time.monotonic() >= deadline:
+                    self._hang_up()
+                    return
+                thread.join(min(1.0, self.timeout or _POLL_S))
+
+    def _hang_up(self) -> None:
+        """A stream then ends at its next chunk. For other requests, the master kills the worker after ``--timeout``."""
+        clients = tuple(self._clients)
+        self.log.warning("%d requests have outlasted --graceful-timeout, and are cut off", len(clients))
+        for client in clients:
+            client.hang_up()
 
     def _serve_in_thread(self, place: Channel) -> None:
         with suppress(EOFError, ConnectionError):
@@ -314,7 +353,11 @@ class FairWorker(SyncWorker):
                 self.nr -= 1
             client = HandedSocket(descriptor, job.family, received=job.received, is_probed=job.is_probed)
             listener: Any = _Listener(job.listener)
-            self.handle(listener, client, job.peer)
+            self._clients.add(client)
+            try:
+                self.handle(listener, client, job.peer)
+            finally:
+                self._clients.discard(client)
 
         link.current.turn = None
         if self.nr == _REQUESTS_TO_WARN and link.provider is None:
@@ -337,6 +380,22 @@ class FairWorker(SyncWorker):
             return app(environ, start_response)
 
         return call_app
+
+
+def _has_cleartext_http2(settings: Any) -> bool:
+    # Older versions have neither setting.
+    is_allowed = "h2" in getattr(settings, "http_protocols", ())
+    return is_allowed and not settings.is_ssl and getattr(settings, "http2_cleartext", "off") != "off"
+
+
+def _is_asgi(app: Any) -> bool:
+    if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
+        return True
+    # Some middleware is a plain function that returns the coroutine of the app.
+    try:
+        return list(inspect.signature(app, follow_wrapped=False).parameters) == ["scope", "receive", "send"]
+    except (TypeError, ValueError):
+        return False
 
 
 def _plain_settings(settings: Any) -> dict[str, Any]:

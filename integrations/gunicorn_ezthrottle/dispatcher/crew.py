@@ -67,7 +67,8 @@ class _Worker:
         self.places: set[Place] = set()
         self.idle: list[Place] = []
         self.spare: Place | None = None  # not among ``places``, because it adds no capacity
-        self.has_provider = False
+        self.settings: Settings | None = None  # None until its app has a provider
+        self.configured_at = -inf
         self.stopped_at = inf
         self.questions: dict[int, asyncio.Future[Any]] = {}
 
@@ -92,7 +93,7 @@ class Server(Protocol):
     """Whom the crew tells what happens."""
 
     def on_hello(self, hello: Hello) -> None: ...
-    def on_settings(self, settings: Settings) -> None: ...
+    def on_settings(self) -> None: ...
     def on_routes(self, routes: Routes) -> None: ...
     def on_question(self, question: Question) -> Any: ...
     def on_crew_change(self) -> None: ...
@@ -119,6 +120,15 @@ class Crew:
         """Return the numbers of workers and of places. A worker that leaves counts until its last request has ended."""
         sizes = [len(one.places) for one in self._workers if one.places and one.state is not _State.JOINING]
         return len(sizes), sum(sizes)
+
+    def settings(self, last: Settings | None) -> Settings | None:
+        """Return the newest config of the workers that take jobs. Between two workers, the ``last`` one holds."""
+        active = [worker for worker in self._workers if worker.state is _State.ACTIVE]
+        if not active:
+            return last
+        draining = [worker for worker in self._workers if worker.state is _State.DRAINING]
+        configured = [one for one in active if one.settings] or [one for one in draining if one.settings]
+        return max(configured, key=lambda worker: worker.configured_at).settings if configured else None
 
     def descriptors(self) -> int:
         return len(self._listeners) + sum(2 + len(worker.places) for worker in self._workers)
@@ -219,8 +229,9 @@ class Crew:
                 self._server.on_hello(worker.hello)
                 self._server.on_crew_change()
             case Settings():
-                worker.has_provider = True
-                self._server.on_settings(message)
+                worker.settings = message
+                worker.configured_at = time.monotonic()
+                self._server.on_settings()
             case Routes():
                 self._server.on_routes(message)
             case Stop(drains=False):
@@ -276,7 +287,7 @@ class Crew:
             worker
             for worker in self._workers
             if worker.state in (_State.ACTIVE, _State.DRAINING)
-            and worker.has_provider
+            and worker.settings is not None
             and len(worker.control.unsent) < _MAX_UNSENT_BYTES
         ]
 

@@ -99,7 +99,7 @@ class FairQueue:
         provider.cpu_s = lambda: nan
         # The workers tell other servers of a new plan.
         provider.auto_identify = AutoIdentify(provider, on_new_plan=lambda one: provider.directory.update_customer(one))
-        provider.set_counts_threads(not isinstance(settings.config["max_concurrent"], int))
+        self._state_threads(settings, capacity)
         self._callers = Callers(provider, ask_worker)
         self._routing = Routing(provider)
         provider.start()
@@ -118,10 +118,14 @@ class FairQueue:
             return False
 
         self._applied = (settings, capacity)
-        self.provider.set_counts_threads(not isinstance(settings.config["max_concurrent"], int))
+        self._state_threads(settings, capacity)
         # Between two workers, requests keep their places in the queue.
         self.provider.gate.pause(paused=not capacity.places)
         return True
+
+    def _state_threads(self, settings: Settings, capacity: Capacity) -> None:
+        has_limit = isinstance(settings.config["max_concurrent"], int)
+        self.provider.set_server_threads(capacity.places, counts_threads=not has_limit)
 
     def set_routes(self, routes: Routes) -> None:
         self._routing.set_table(routes.table)

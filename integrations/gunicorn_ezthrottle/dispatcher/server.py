@@ -1,6 +1,6 @@
 """Joins the parts of the dispatcher: a request goes from its connection through the fair queue and a line to a place.
 
-Until a worker has sent the middleware's config, requests are served in the order of their arrival, and none is
+While no worker has the middleware's config, requests are served in the order of their arrival, and none is
 rejected. The app renders a rejection, so that its own 429 and its CORS headers apply. Only if no worker is free for
 that in time does the dispatcher send the default response itself.
 
@@ -123,11 +123,8 @@ class _Server:
     def on_hello(self, hello: Hello) -> None:
         self._connections.parser = HeadParser(hello.gunicorn)
 
-    def on_settings(self, settings: Settings) -> None:
-        self._settings = settings
+    def on_settings(self) -> None:
         self._configure()
-        if settings.wants_events:
-            self._pass_on_events()
 
     def on_routes(self, routes: Routes) -> None:
         self._routes = routes
@@ -146,24 +143,37 @@ class _Server:
         self._schedule_sweep()
 
     def _configure(self) -> None:
-        if self._settings is None:
-            return
-        workers, places = self._crew.count()
-        capacity = Capacity(workers, places, max(1, int(_WAITING_PART * self._connections.limit) - places))
-        if self._queue is not None and self._queue.configure(self._settings, capacity):
+        settings = self._settings = self._crew.settings(self._settings)
+        if settings is None:
+            if self._queue is not None:
+                for request in self._close_queue():
+                    self._on_decided(request)
             return
 
+        workers, places = self._crew.count()
+        capacity = Capacity(workers, places, max(1, int(_WAITING_PART * self._connections.limit) - places))
+        if self._queue is None or not self._queue.configure(settings, capacity):
+            self._open_queue(settings, capacity, self._close_queue())
+        if settings.wants_events:
+            self._pass_on_events()
+
+    def _close_queue(self) -> list[Request]:
+        """Take the waiting requests out of the queue, if there is one, and return them."""
         self._recall()
         waiting = [one for one in self._parked.values() if one.connection.environ and one.refusal is None]
         # The newest goes first, so that no request is granted in place of another.
         for request in reversed(waiting):
             self._withdraw(request)
+            request.is_enforced = False
         if self._queue is not None:
             self._queue.provider.close()
+            self._queue = None
+        return waiting
 
+    def _open_queue(self, settings: Settings, capacity: Capacity, waiting: list[Request]) -> None:
         crew = self._crew
         self._queue = FairQueue(
-            self._settings, capacity, ask_worker=crew.ask, may_ask=crew.may_ask, on_decided=self._on_decided
+            settings, capacity, ask_worker=crew.ask, may_ask=crew.may_ask, on_decided=self._on_decided
         )
         if self._routes is not None:
             self._queue.set_routes(self._routes)
