@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import select
 import socket
+import struct
 import sys
 from asyncio import Queue
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from .sockets import call_with_socket, seconds_since_last_data
+from .sockets import call_with_socket, seconds_since_last_data, seconds_until_close
 
 # gunicorn's gevent_pywsgi workers use the second key.
 _SOCKET_KEYS: Final = ("gunicorn.socket", "gunicorn.sock", "werkzeug.socket")
 _DISCONNECT_MESSAGES: Final = frozenset({"http.disconnect", "websocket.disconnect"})
+# A client that closes its side sooner has not left because of a wait. It may only be done with sending.
+_MIN_WAIT_TO_LEAVE_S: Final = 0.02
 
 
 def asgi_disconnect_check(receive: Callable[[], object]) -> Callable[[], bool] | None:
@@ -111,5 +114,19 @@ def _is_closed(fileno: Callable[[], int]) -> bool:
     poll = select.poll() if monkey is None else monkey.get_original("select", "poll")()
     # Linux reports a client's half-close as POLLRDHUP; other systems report POLLHUP when polled for input.
     poll.register(fd, getattr(select, "POLLRDHUP", select.POLLIN))
-    # POLLHUP, POLLERR and POLLNVAL are reported without being registered.
-    return any(event & ~select.POLLIN for _, event in poll.poll(0))
+    events = next((event for _, event in poll.poll(0)), 0)
+    # These are reported without being registered.
+    if events & (select.POLLHUP | select.POLLERR | select.POLLNVAL):
+        return True
+    if not events & ~select.POLLIN:
+        return False
+    try:
+        return call_with_socket(_has_given_up, fd)
+    except (OSError, struct.error):
+        return True
+
+
+def _has_given_up(connection: socket.socket) -> bool:
+    """Return whether a client that has closed its side has left. One that has half-closed still reads the response."""
+    # A Unix socket that is closed altogether reports POLLHUP. TCP cannot tell the two apart.
+    return connection.family != socket.AF_UNIX and seconds_until_close(connection) >= _MIN_WAIT_TO_LEAVE_S

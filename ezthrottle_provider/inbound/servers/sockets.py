@@ -18,6 +18,7 @@ _TCP_INFO: Final = 11
 # gVisor leaves these fields at 0. So each is read with one that is positive on Linux: the backlog, or the segment size.
 _TCPI_UNACKED_AND_SACKED: Final = struct.Struct("24xII")
 _TCPI_SND_MSS_AND_LAST_DATA_RECV: Final = struct.Struct("16xI32xI")
+_TCPI_SND_MSS_AND_LAST_DATA_AND_ACK_RECV: Final = struct.Struct("16xI32xII")
 
 # See sock_diag(7).
 _AF_NETLINK: Final = 16
@@ -40,6 +41,18 @@ def seconds_since_last_data(connection: socket.socket) -> float:
     if not segment_size:
         raise OSError("the kernel does not report the age of data")
     return int(milliseconds) / 1000
+
+
+def seconds_until_close(connection: socket.socket) -> float:
+    """Return how long after its last bytes a peer has closed its side of a TCP connection, given that it has."""
+    if not _IS_LINUX:
+        raise OSError("TCP_INFO is read only on Linux")
+    fields = _TCPI_SND_MSS_AND_LAST_DATA_AND_ACK_RECV
+    # The segment that closes a connection has no data, but counts as an acknowledgement.
+    segment_size, data_ms, ack_ms = fields.unpack(connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, fields.size))
+    if not segment_size:
+        raise OSError("the kernel does not report the age of data")
+    return int(data_ms - ack_ms) / 1000
 
 
 def accept_queue_length(listener: socket.socket) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import ssl
 import sys
+import time
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +14,7 @@ import pytest
 
 from ezthrottle_provider.inbound.servers.connections import wsgi_disconnect_check
 
-pytestmark = pytest.mark.unit
+WAIT_S = 0.05  # of a client before it leaves; the kernel's clock cannot be replaced
 
 
 class Channel:
@@ -56,9 +57,31 @@ def test_disconnect_is_detected_behind_a_pipelined_request(
     assert is_disconnected is not None
     client.sendall(b"GET /next HTTP/1.1\r\n\r\n")
     assert not is_disconnected()
+    time.sleep(WAIT_S)
     client.close()
     assert is_disconnected()
     assert b"GET /next" == accepted.recv(9)  # nothing was taken from the server
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells when a client has closed its side")
+def test_a_client_that_closes_its_side_with_its_request_has_not_left(connection):
+    client, accepted = connection
+    # The request and its end travel in one segment, however busy the machine is.
+    client.send(b"GET / HTTP/1.1\r\n\r\n", socket.MSG_MORE)
+    client.shutdown(socket.SHUT_WR)
+    time.sleep(WAIT_S)
+    assert not wsgi_disconnect_check({"gunicorn.socket": accepted})()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems report both alike")
+def test_a_unix_socket_tells_a_half_close_from_a_close():
+    client, accepted = socket.socketpair()
+    with client, accepted:
+        is_disconnected = wsgi_disconnect_check({"gunicorn.socket": accepted})
+        client.shutdown(socket.SHUT_WR)
+        assert not is_disconnected()
+        client.close()
+        assert is_disconnected()
     accepted.close()
     assert is_disconnected()
 
@@ -70,6 +93,7 @@ def test_disconnect_is_detected_through_tls(connection: tuple[socket.socket, soc
         is_disconnected = wsgi_disconnect_check({"gunicorn.socket": encrypted})
         assert is_disconnected is not None
         assert not is_disconnected()
+        time.sleep(WAIT_S)
         client.close()
         assert is_disconnected()
 
