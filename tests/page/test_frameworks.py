@@ -75,6 +75,24 @@ def test_only_staff_may_open_the_dashboard_in_django() -> None:
         assert 200 == status_for(SimpleNamespace(is_active=True, is_staff=True))
 
 
+@pytest.mark.parametrize("is_set", [True, False], ids=["the operator's", "the generated one"])
+def test_the_token_opens_the_dashboard_in_django_too(monkeypatch: pytest.MonkeyPatch, is_set: bool) -> None:
+    from django.test import RequestFactory
+
+    from django_ezthrottle.urls import queue_page
+    from ezthrottle_provider.page.token_file import TokenFile
+    from testsupport.frameworks.django_project import serving
+
+    def status_for(token: str | None) -> int:
+        headers = {"authorization": f"Bearer {token}", "host": "localhost"}
+        return queue_page(RequestFactory().get("/-/queue/", headers=headers), "").status_code
+
+    monkeypatch.setenv("EZTHROTTLE_PAGE_TOKEN", "the-token-of-the-operator" if is_set else "")
+    with serving(queue_page) as site:
+        token = "the-token-of-the-operator" if is_set else TokenFile(site.provider.config).read()
+        assert (200, 403) == (status_for(token), status_for("wrong" * 5))
+
+
 def errors_seen(provider: Provider) -> int:
     provider.monitor._sampled_at = float("-inf")
     provider.monitor.take_sample()
