@@ -146,7 +146,7 @@ def test_a_flood_ranks_above_the_slowdown_that_it_causes(slots: int | None) -> N
     reported = set()
     for _ in range(90):
         simulation.run(1.0)
-        reported.add(re.sub(r"\d+ times", "N times", simulation.findings[0].text))
+        reported.add(re.sub(r"\d+ requests", "N requests", simulation.findings[0].text))
     effect = (
         "others wait less than 0.5 s for a slot" if slots is None else "others use GET /a, which is slower than before"
     )

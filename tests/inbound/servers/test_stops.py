@@ -33,7 +33,9 @@ def gunicorn(app, options):
 
 
 def uvicorn(app):
-    return Kind(app, "uvicorn billing_site:app --uds web", "--workers 2 --limit-max-requests 7", "--workers 2")
+    # By default it gives up on a new worker that a busy machine takes five seconds to start.
+    workers = "--workers 2 --timeout-worker-healthcheck 60"
+    return Kind(app, "uvicorn billing_site:app --uds web", f"{workers} --limit-max-requests 7", workers)
 
 
 SERVERS = {
