@@ -34,7 +34,7 @@ from .key_scheduler import KeyScheduler
 from .limits.budgets import BudgetExhaustedError, BudgetKeeper
 from .limits.cooldowns import CooldownKeeper
 from .limits.redirects import RedirectKeeper
-from .limits.saved_limits import SavedLimits
+from .limits.saved_limits import MIN_SAVED_WAIT_S, SavedLimits
 from .limits.totals import JobTurn, TotalExhaustedError, TotalKeeper
 from .limits.wait_notes import WaitNotes
 from .outages import OutageLog, UnsavedResults
@@ -89,6 +89,7 @@ class JobRunner:
             on_resumed=on_resumed,
         )
         self.dispatcher = make_dispatcher(store, settings, self.hooks)
+        self.dispatcher.registry.on_new_scheduler = self._saved_limits.restore_rate
         self._cooldowns = CooldownKeeper(loop, self.dispatcher, self._saved_limits)
         self._totals = TotalKeeper(settings, self.dispatcher, self._saved_limits, post)
         self._redirects = RedirectKeeper(settings, self.dispatcher, self._budgets, self._cooldowns, self._totals)
@@ -109,6 +110,8 @@ class JobRunner:
         self._budgets.close()
         await self._totals.close()
         await self._wait_notes.close()
+        for scheduler in self.dispatcher.registry.schedulers.values():
+            self._saved_limits.save_rate(scheduler)
         await self._saved_limits.close()
         await self.attempts.transport.close()
 
@@ -174,6 +177,9 @@ class JobRunner:
         """Start a job whose turn has come. Its request waits for ``send_at``, if given."""
         limiter = handle.scheduler.limiter
         now = time.monotonic()
+        if limiter.due_at > now + MIN_SAVED_WAIT_S:
+            self._saved_limits.save_rate(handle.scheduler)
+
         before_send: BeforeSend
         if send_at is None:
             before_send = partial(self._sender.wait_for_spacing, handle, now, limiter.last_booking)

@@ -41,6 +41,7 @@ class QueueRegistry:
     ) -> None:
         self.queues: dict[int, JobQueue] = {}
         self.paused: frozenset[str] = frozenset()  # origins, also of destinations without jobs
+        self.on_new_scheduler: Callable[[KeyScheduler], object] = lambda scheduler: None
         self._settings = settings
         self._read = read
         self._on_route_change = on_route_change
@@ -185,6 +186,7 @@ class QueueRegistry:
                 self.destinations[origin] = destination
             self._key_counts[origin] += 1
             scheduler = KeyScheduler(name, destination, RateLimiter(settings.rate), self._changed)
+            self.on_new_scheduler(scheduler)
             self.schedulers[name] = scheduler
             self._changed.add(name)
         return scheduler

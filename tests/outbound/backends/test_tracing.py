@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from ezthrottle_provider import EZThrottle, Step, StepType
 from ezthrottle_provider.otel import instrument
+from ezthrottle_provider.outbound.stores.sqlite.schema import acquire_lock
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
@@ -33,10 +37,11 @@ def test_the_backlog_has_spans_after_a_takeover(client: EZThrottle, clients: Cli
 
 
 def test_a_client_is_traced_before_its_store_is_open(clients: Clients, destination: API) -> None:
-    holder = clients(idle=True)
-    holder.submit_job(url=destination.url)
+    with clients(idle=True) as submitter:
+        submitter.submit_job(url=destination.url)
+    lock = acquire_lock(Path(submitter.store_path))
     spans = traced(clients())
-    holder.close()
+    os.close(lock)
     until(spans.get_finished_spans)
 
 

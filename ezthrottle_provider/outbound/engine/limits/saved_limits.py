@@ -1,4 +1,4 @@
-"""Saves cooldowns and budget spending, so that they survive a restart.
+"""Saves cooldowns, budget spending and the schedules of rates, so that they survive a restart.
 
 They are one value in the store, written outside the event loop, so a crash loses the latest changes. Times are
 monotonic in memory, and seconds since the epoch in the store. A key is an API key at one destination. Each of its
@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.outbound.engine.key_scheduler import KeyScheduler
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.pacer.key_state import key_name
 from ezthrottle_provider.outbound.ratelimit.budgets import BudgetWindow
@@ -34,8 +35,8 @@ _log = logging.getLogger("ezthrottle_provider.outbound.engine.saved_limits")
 LIMITS_VALUE: Final = "limits"
 # Beyond this number, the entries that expire last are kept.
 _MAX_ENTRIES: Final = 10_000
-# A shorter cooldown ends before any restart does.
-_MIN_SAVED_COOLDOWN_S: Final = 0.5
+# A shorter wait ends before any restart after a crash does.
+MIN_SAVED_WAIT_S: Final = 0.5
 _MIN_SAVE_INTERVAL_S: Final = 0.1
 # The pause between two writes is at least this multiple of a write's duration.
 _SAVE_INTERVAL_FACTOR: Final = 20.0
@@ -48,7 +49,8 @@ _INHERITED: Final = "\0inherited"
 class _StoredLimits(msgspec.Struct, omit_defaults=True):
     notes: dict[str, dict[str, float]] = {}  # cooldowns, under an old name that is stored: key -> name -> deadline
     spent: dict[str, dict[float, float]] = {}  # "<key> <window name>" -> when the units leave the window -> units
-    inherited: set[str] | None = None  # names in both tables. Older versions drop this field, so None means all
+    due: dict[str, float] = {}  # "<key> <configured rate>" -> the scheduled start of its next request; only in SQLite
+    inherited: set[str] | None = None  # names in notes and spent. Older versions drop this, so None means all
 
     def inherited_names(self) -> set[str]:
         names = self.notes.keys() | self.spent.keys()
@@ -80,6 +82,8 @@ class SavedLimits:
         self._unsaved_adoptions: set[str] = set()  # inherited entries that were added to a user's spending
         self._unsaved_deadlines: dict[str, dict[str, float]] = {}
         self._unsaved_windows: dict[str, BudgetWindow] = {}
+        self._due: dict[str, float] = {}  # as ``_StoredLimits.due``, until its key is next used
+        self._unsaved_due: dict[str, float] = {}
         self._has_grown = True  # since the last ``evict_expired``
         self._saving: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
@@ -96,6 +100,7 @@ class SavedLimits:
         shift = time.monotonic() - time.time()
         self.unmerged = {key: {name: at + shift for name, at in each.items()} for key, each in stored.notes.items()}
         self._spent = {name: {at + shift: units for at, units in spent.items()} for name, spent in stored.spent.items()}
+        self._due = {name: at + shift for name, at in stored.due.items()}
 
         for name in stored.inherited_names():
             if name in self._spent:
@@ -160,10 +165,21 @@ class SavedLimits:
 
     def save_cooldowns(self, key: str, deadlines: Mapping[str, float]) -> None:
         """Save a key's cooldown deadlines soon."""
-        soonest = time.monotonic() + _MIN_SAVED_COOLDOWN_S
+        soonest = time.monotonic() + MIN_SAVED_WAIT_S
         lasting = {name: at for name, at in deadlines.items() if at > soonest}
         if lasting:
             _merge(self._unsaved_deadlines, {key: lasting})
+            self._save_soon()
+
+    def restore_rate(self, scheduler: KeyScheduler) -> None:
+        """Let a new scheduler go on where the last run has stopped, unless its configured rate has changed."""
+        if self._due and (due_at := self._due.pop(_rate_name(scheduler), None)) is not None:
+            scheduler.limiter.restore(due_at)
+
+    def save_rate(self, scheduler: KeyScheduler) -> None:
+        """Save soon when a key's next request is due. Redis keeps that itself."""
+        if not self._settings.config.in_redis and scheduler.limiter.due_at > time.monotonic():
+            self._unsaved_due[_rate_name(scheduler)] = scheduler.limiter.due_at
             self._save_soon()
 
     def restore_budgets(self, key: str, windows: Sequence[BudgetWindow]) -> None:
@@ -220,10 +236,12 @@ class SavedLimits:
             self._saving = self._loop.create_task(self._save())
 
     async def _save(self) -> None:
-        while self._unsaved_deadlines or self._unsaved_windows:
+        while self._unsaved_deadlines or self._unsaved_windows or self._unsaved_due:
             deadlines = self._unsaved_deadlines
             changed = self._unsaved_windows
+            due = self._unsaved_due
             adopted = set(self._unsaved_adoptions)
+            self._unsaved_due = {}
             self._unsaved_deadlines = {}
             self._unsaved_windows = {}
             spent = {name: dict(window.taken) for name, window in changed.items()}
@@ -233,7 +251,7 @@ class SavedLimits:
             started_at = time.monotonic()
             try:
                 async with self.writing:
-                    await self._loop.run_in_executor(None, self._write, deadlines, spent, adopted)
+                    await self._loop.run_in_executor(None, self._write, deadlines, spent, due, adopted)
                 self._unsaved_adoptions -= adopted
                 delay_s = max(_MIN_SAVE_INTERVAL_S, _SAVE_INTERVAL_FACTOR * (time.monotonic() - started_at))
             except StoreError:
@@ -242,6 +260,7 @@ class SavedLimits:
                     break
                 _merge(self._unsaved_deadlines, deadlines)
                 self._unsaved_windows = changed | self._unsaved_windows
+                self._unsaved_due = due | self._unsaved_due
                 delay_s = _RETRY_S
 
             closing = asyncio.ensure_future(self._closing.wait())
@@ -253,6 +272,7 @@ class SavedLimits:
         self,
         deadlines: Mapping[str, Mapping[str, float]],
         spent: Mapping[str, Mapping[float, float]],
+        due: Mapping[str, float],
         adopted: Collection[str],
     ) -> None:
         now = time.time()
@@ -267,6 +287,8 @@ class SavedLimits:
 
             stored.spent |= {name: {at + shift: units for at, units in new.items()} for name, new in spent.items()}
             limits = _StoredLimits(_unexpired(live, dict.values, now), _unexpired(stored.spent, dict.keys, now))
+            stored.due |= {name: at + shift for name, at in due.items()}
+            limits.due = _unexpired(stored.due, lambda at: (at,), now)
             limits.inherited = inherited
             return msgspec.msgpack.encode(limits)
 
@@ -289,6 +311,11 @@ def delete_pauses(store: Store, order: Resumption) -> set[str]:
 
     store.update_value(LIMITS_VALUE, update)
     return {key for key, deadlines in removed.items() if longest_pause(deadlines)[0] > time.time()}
+
+
+def _rate_name(scheduler: KeyScheduler) -> str:
+    settings = scheduler.limiter.settings
+    return f"{scheduler.label} {settings.rps}/{settings.max_rps}/{settings.burst}"
 
 
 def _decode(stored: bytes | None) -> _StoredLimits:
