@@ -19,7 +19,8 @@ from ezthrottle_provider.outbound.http.models import Failure
 from ezthrottle_provider.outbound.jobs.deliveries import build_delivery
 from ezthrottle_provider.outbound.jobs.job import UNLIMITED_RETRIES, Job, RetryPolicy
 from ezthrottle_provider.outbound.jobs.states import OUTAGE, RetryLater
-from ezthrottle_provider.outbound.retry.classify import classify_response
+from ezthrottle_provider.outbound.ratelimit.known_apis import known_apis
+from ezthrottle_provider.outbound.retry.classify import analyse_response, classify_response
 from ezthrottle_provider.outbound.retry.policy import RetryDecision, decide_retry
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, respond_by_path
@@ -175,3 +176,25 @@ def test_an_event_that_is_always_rejected_is_not_sent_after_each_success(clients
         [receipt] = client.send_event(destination.url, "other")
         client.wait(receipt["job_id"], timeout=20)
     assert sum(b"poison" in call.body for call in destination.calls) <= 3
+
+
+@pytest.mark.parametrize(
+    ("job", "status", "is_limited"),
+    [(DELIVERY, 429, True), (DELIVERY, 503, True), (DELIVERY, 500, False), (Job(url=DELIVERY.url), 503, False)],
+)
+def test_only_a_receivers_503_counts_as_a_rate_limit(job: Job, status: int, is_limited: bool) -> None:
+    analysis = analyse_response(job, status, (), b"", now=0, apis=known_apis(), judge=None, keyed=False, repeated=False)
+    assert is_limited == (analysis.classification.limited and analysis.classification.scope == "key")
+
+
+@stores("sqlite", "redis")
+def test_a_receiver_that_sheds_load_is_slowed_down(clients: Clients, destination: API) -> None:
+    destination.responses.append(web.Response(status=503))
+    client = clients(webhook_schedule=[3_600], webhook_secret=SECRET, webhook_rps=20)
+    client.send_event(destination.url, "first")
+    until(lambda: any(delivery.cause for delivery in client.deliveries(destination.url)))
+    client.send_event(destination.url, "second")
+
+    until(lambda: not client.waiting)
+    # The first cooldown lasts twenty intervals.
+    assert destination.calls[1].at - destination.calls[0].at > 0.9
