@@ -12,6 +12,8 @@
     ├── CredentialsRevokedError   raised by a `headers` function to end a job for good
     ├── JobNotFoundError     no job has this id, or its result has expired (also a LookupError)
     ├── OverBudgetError      a request that costs more than a whole budget (also a ValueError)
+    ├── HostRefusedError     `allow_hosts` or another setting forbids a request's host; it was not sent
+    ├── TurnTimeoutError     a request cannot start within `max_wait`; it was not sent (also a TimeoutError)
     ├── QuotaExceededError   `set_customer` or `take_quota` rejects the request
     ├── StoreError           the job store cannot read or write
     │   ├── StoreInUseError          another engine has the SQLite file open
@@ -40,6 +42,7 @@ __all__ = [
     "ConfigError",
     "CredentialsRevokedError",
     "EZThrottleError",
+    "HostRefusedError",
     "IdempotencyError",
     "JobError",
     "JobFailedError",
@@ -53,6 +56,7 @@ __all__ = [
     "SignatureError",
     "StoreError",
     "StoreInUseError",
+    "TurnTimeoutError",
 ]
 
 CLIENT_CLOSED: Final = 499  # nginx's status for a client that has disconnected
@@ -177,6 +181,18 @@ class OverBudgetError(EZThrottleError, ValueError):
         self.unit = unit
         self.cost = cost
         self.amount = amount
+
+
+class HostRefusedError(EZThrottleError):
+    """The config forbids a host. Not an ``OSError``, which HTTP clients would treat as a network failure."""
+
+
+class TurnTimeoutError(EZThrottleError, TimeoutError):
+    """A request cannot start within the time that it may wait, and was not sent. ``wait_s`` estimates what was left."""
+
+    def __init__(self, text: str, wait_s: float = 0.0) -> None:
+        super().__init__(text)
+        self.wait_s = wait_s
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,7 @@
 """Three processes keep each limit together, as the API counts it, whatever happens to their Redis.
 
+A "distant" Redis is behind TLS, and 100 ms away all the time.
+
 Each limit has an API of its own, and all are called at once. After the fault, two of the processes end. The last one
 must then get more than its third, which it does only if the limit is shared again.
 """
@@ -18,6 +20,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from itertools import accumulate
 from math import inf
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 import httpx
@@ -27,6 +31,7 @@ from aiohttp import web
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound.engine.sending.transport_watch import TransportWatch
 from ezthrottle_provider.testing import OwnServer, Proxy, find_server
+from ezthrottle_provider.testing.certificates import Certificate
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import Clients, stores
@@ -126,18 +131,26 @@ def sharer(kind: str, redis_url: str, options_by_url: dict) -> Iterator[subproce
             process.kill()
 
 
-def broken_limits(kind: str, fault: str, databases: tuple[int, ...] = (0, 0, 0)) -> dict[str, str]:
+def broken_limits(
+    kind: str, fault: str, databases: tuple[int, ...] = (0, 0, 0), limits: dict[str, Limit] = LIMITS
+) -> dict[str, str]:
     """Run the schedule with a process on each of these databases. Return what went wrong, by limit."""
-    meters = {name: Meter(**limit.api) for name, limit in LIMITS.items()}
+    meters = {name: Meter(**limit.api) for name, limit in limits.items()}
     with ExitStack() as stack:
         options_by_url = {}
-        for name, limit in LIMITS.items():
+        for name, limit in limits.items():
             server = stack.enter_context(api())
             server.always = meters[name]
             options_by_url[server.url] = limit.options
         redis = stack.enter_context(OwnServer(find_server(), options=[("appendonly", "yes")]))
-        proxy = stack.enter_context(Proxy(*redis.address))
-        urls = ["redis://{}:{}/{}".format(*proxy.address, database) for database in databases]
+        if fault == "distant":
+            certificate = Certificate.make(Path(stack.enter_context(TemporaryDirectory())))
+            proxy = stack.enter_context(Proxy(*redis.address, latency_s=0.1, certificate=certificate))
+            url = "rediss://{}:{}/{}?ssl_ca_certs=" + str(certificate.certificate)
+        else:
+            proxy = stack.enter_context(Proxy(*redis.address))
+            url = "redis://{}:{}/{}"
+        urls = [url.format(*proxy.address, database) for database in databases]
         processes = [stack.enter_context(sharer(kind, url, options_by_url)) for url in urls]
 
         assert ["ready\n"] * 3 == [process.stdout.readline() for process in processes]
@@ -156,22 +169,31 @@ def broken_limits(kind: str, fault: str, databases: tuple[int, ...] = (0, 0, 0))
         elif fault == "restarted":
             redis.kill()
         sleep_until(REPAIRED_S)
-        proxy.latency_s = 0.0
-        if fault == "restarted":
+        if fault == "slow":
+            proxy.latency_s = 0.0
+        elif fault == "restarted":
             redis.restart()
 
         sleep_until(ALONE_S)
         for process in processes[1:]:
             process.stdin.close()
         sleep_until(END_S)
-    return {name: wrong for name, limit in LIMITS.items() if (wrong := limit.judge(meters[name]))}
+    return {name: wrong for name, limit in limits.items() if (wrong := limit.judge(meters[name]))}
 
 
 @pytest.mark.timed
-@pytest.mark.parametrize("fault", ["healthy", "slow", "restarted"])
-@pytest.mark.parametrize("kind", ["jobs", "httpx", "requests"])
+@pytest.mark.parametrize("fault", ["healthy", "slow", "restarted", "distant"])
+@pytest.mark.parametrize("kind", ["jobs", "httpx", "requests", "aiohttp", "block"])
 def test_three_processes_keep_every_limit_and_share_it_again_after_a_fault(kind: str, fault: str) -> None:
     assert {} == broken_limits(kind, fault)
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("fault", ["healthy", "distant"])
+@pytest.mark.parametrize("name", LIMITS)
+def test_a_new_process_for_each_call_keeps_every_limit(name: str, fault: str) -> None:
+    # Two cores cannot start processes for all limits at once.
+    assert {} == broken_limits("new processes", fault, limits={name: LIMITS[name]})
 
 
 @pytest.mark.timed
@@ -181,8 +203,13 @@ def test_control_processes_that_share_nothing_break_every_limit() -> None:
 
 @stores("redis")
 def test_jobs_wait_for_their_budget_while_redis_is_slow_and_then_share_it_again(
-    clients: Clients, store_server: OwnServer, destination: API, caplog: pytest.LogCaptureFixture
+    clients: Clients,
+    store_server: OwnServer,
+    destination: API,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("ezthrottle_provider.outbound.pacer.redis_link.REDIS_TIMEOUT_S", 0.4)
     limits = {"127.0.0.1": {"rps": 30, "budget": ["60/hour"]}}
     with Proxy(*store_server.address) as proxy:
         workers = [clients(store="redis://{}:{}".format(*proxy.address), destinations=limits) for _ in range(2)]

@@ -23,7 +23,7 @@ LAYERS = """
     cli
     demo gateway replay server
     keys
-    testing otel httpx requests metrics
+    testing otel httpx requests aiohttp botocore metrics
     inbound.middleware
     inbound.provider
     inbound.controls inbound.auto_identify inbound.deprecated
@@ -44,7 +44,11 @@ LAYERS = """
     outbound.metrics outbound.workflow_tree
     outbound.backends
     outbound.engine
+    outbound.throttle outbound.urllib3_bodies
+    outbound.client_turn
+    outbound.turn
     outbound.adapters
+    outbound.host_guard
     outbound.pacer
     outbound.webhooks
     outbound.stores

@@ -9,8 +9,6 @@ WSGI has no event for that, and neither Django nor every ASGI server has a lifes
 
 from __future__ import annotations
 
-import atexit
-import os
 import sys
 import threading
 from collections.abc import Callable
@@ -18,6 +16,7 @@ from functools import wraps
 from typing import Any
 
 from ezthrottle_provider.loops import run_in_thread
+from ezthrottle_provider.process_hooks import call_at_exit
 
 
 class StopHook:
@@ -25,27 +24,13 @@ class StopHook:
 
     def __init__(self, on_stop: Callable[[], None]) -> None:
         self._on_stop = on_stop
-        self._pid = 0  # the process in which the first two ways are covered
         self._follows_uvicorn = False
 
     def install(self) -> None:
         """Cover the ways in which this process can end, as far as they are known by now. Idempotent."""
-        if self._pid != os.getpid():
-            self._pid = os.getpid()
-            self._follow_exit()
+        call_at_exit(self._on_stop)
         if not self._follows_uvicorn:
             self._follow_uvicorn()
-
-    def _follow_exit(self) -> None:
-        # A forked process may have inherited the registration.
-        atexit.unregister(self._on_stop)
-        atexit.register(self._on_stop)
-
-        multiprocessing = sys.modules.get("multiprocessing")
-        if multiprocessing is not None and multiprocessing.parent_process() is not None:
-            from multiprocessing.util import Finalize
-
-            Finalize(None, self._on_stop, exitpriority=0)
 
     def _follow_uvicorn(self) -> None:
         # The class is wrapped, because the app's own signal handler would hide the instance.

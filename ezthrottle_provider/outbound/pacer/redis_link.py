@@ -4,7 +4,8 @@ A sync thread reserves send times (moments at which the rate allows one request)
 pacer's lock is never held during I/O. If a 429 does not name its scope, one process sends a request unlike the rejected
 one, the probe, to find out whether the whole key is limited.
 
-Redis is *away* from any call that fails until a ``CircuitBreaker`` has let one succeed. One rule then holds for
+Rule 1: a request waits for the reply, however slow Redis is. Only its own deadline ends that wait.
+Rule 2: Redis is *away* from any call that fails until a ``CircuitBreaker`` has let one succeed. The same then holds for
 all limits, also in ``redis_ledgers.py``: jobs wait, and a transport keeps to an even share among the processes that
 Redis has last seen. What it spends meanwhile is reported afterwards.
 """
@@ -15,9 +16,9 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
-from heapq import heappop, heappush
 from itertools import islice
 from math import inf
 from typing import Final
@@ -29,17 +30,21 @@ from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUn
 
 from .key_state import KeyState
 from .round_trip import NAMES, RoundTrip
+from .send_times import HORIZON_S
 from .slots import Slots
+from .timetable import Timetable
 from .waiting_line import PacerWaiter
 
 _log = logging.getLogger(__name__)
 
 # A background thread exits after this long without work.
 THREAD_IDLE_S: Final = 5.0
-# More send times are requested this long before the last reserved one.
+# More send times are to arrive this long before the last reserved one.
 _PREFETCH_S: Final = 0.02
-# A request waits no longer than this for a reply.
-_REDIS_TIMEOUT_S: Final = 0.25
+# A call fails after this long without a reply. A lease that is renewed by such slow calls must not end between them.
+REDIS_TIMEOUT_S: Final = 3.0
+# If a request fails while a reply has been due for this long, its error says so.
+_SLOW_REPLY_S: Final = 0.1
 # After an outage, a process also keeps to its share for this long, until the others have noticed that Redis is back.
 _REJOIN_S: Final = 1.5
 # At high rates, a reserved time may be used this late.
@@ -49,7 +54,7 @@ _MAX_KEYS_PER_SYNC: Final = 500
 
 def redis_connector(redis_url: str) -> Callable[[], RedisClient]:
     """Return a factory of Redis clients for a pacer. Raises ``ConfigError`` for a bad URL, or without redis-py."""
-    connect = partial(RedisClient, redis_url, None, names=NAMES)
+    connect = partial(RedisClient, redis_url, None, names=NAMES, timeout_s=REDIS_TIMEOUT_S)
     # Creating a client checks the URL, and opens no connection.
     connect()
     return connect
@@ -59,39 +64,49 @@ class RedisLink:
     """The Redis side of one ``Pacer``, under the pacer's lock. Without ``connect`` it does nothing.
 
     ``only_budgets`` is for jobs, which share all other limits through their store, and wait while Redis is away.
+    ``on_reply`` is called under the lock after each round trip, with the keys and slots that it was for.
     """
 
-    def __init__(self, connect: Callable[[], RedisClient] | None, lock: threading.RLock, only_budgets: bool) -> None:
+    def __init__(
+        self,
+        connect: Callable[[], RedisClient] | None,
+        lock: threading.RLock,
+        on_reply: Callable[[Iterable[KeyState], Iterable[Slots]], None],
+        *,
+        only_budgets: bool,
+    ) -> None:
         self.enabled = connect is not None
         self.is_sharing = self.enabled  # requests wait for what Redis grants; if not, they keep to the process's share
         self.closed = False
-        self.changed = threading.Condition(lock)  # wakes the pacer's granter thread, which lets requests start
+        self._lock = lock
         self._sync_wanted = threading.Condition(lock)  # wakes the sync thread
-        self._synced = threading.Condition(lock)
+        self._on_reply = on_reply
         self._connect = connect
         self._only_budgets = only_budgets
         self._process = secrets.token_hex(8)
         self._breaker = CircuitBreaker()
         self._rejoined_at = -inf  # until then, a request needs both a grant from Redis and room in the share
         self._keys_to_sync: dict[KeyState, None] = {}
-        self._claim_at: dict[Slots, float] = {}  # when the next claim to some slots is due
-        self._claims: list[tuple[float, int, Slots]] = []  # a heap of ``_claim_at``, with stale entries too
+        self._claims: Timetable[Slots] = Timetable()  # when the next claim to some slots is due
         self._thread_running = False
-        self._trip_began_at = inf  # of the round trip that is under way
+        self._trip: RoundTrip | None = None  # the one that is under way
+        self._trip_s = 0.0  # how long the last one took
+        self._after_trip: list[Callable[[], object]] = []
+        self._after_next_trip: list[Callable[[], object]] = []
 
     def close_locked(self) -> None:
-        """Let the sync and granter threads exit as soon as they are idle."""
+        """Let the sync thread exit as soon as it is idle."""
         self.closed = True
-        self.changed.notify()
         self._sync_wanted.notify()
 
     def reopen_locked(self) -> None:
         """Undo ``close_locked``, as there is a new request."""
         self.closed = False
 
-    def wake_granter(self) -> None:
-        with self.changed:
-            self.changed.notify()
+    def is_slow_locked(self, now: float) -> bool:
+        """Return whether requests wait for Redis for a noticeable time."""
+        trip_s = self._trip_s if self._trip is None else now - self._trip.began_at
+        return self.is_sharing and trip_s > _SLOW_REPLY_S
 
     def request_sync_locked(self, key: KeyState) -> None:
         """Include a key, and its accounts, in the next round trip to Redis."""
@@ -102,16 +117,14 @@ class RedisLink:
 
     def schedule_claim_locked(self, slots: Slots, at: float) -> None:
         """Send Redis the process's claim to some slots by this time; infinity changes nothing."""
-        if self.enabled and not self._only_budgets and at < self._claim_at.get(slots, inf):
-            self._claim_at[slots] = at
-            heappush(self._claims, (at, id(slots), slots))
+        if self.enabled and not self._only_budgets and self._claims.advance(slots, at):
             self._wake_thread_locked()
 
     def has_slot_locked(self, slots: Slots, now: float) -> bool:
         """Return whether a limit on concurrency allows another request."""
-        if not self.is_sharing or now >= self._trip_began_at + _REDIS_TIMEOUT_S:
+        if not self.is_sharing:
             return slots.is_within_share
-        return bool(slots.free) and (now >= self._rejoined_at or slots.is_within_share)
+        return slots.is_known and bool(slots.free) and (now >= self._rejoined_at or slots.is_within_share)
 
     def want_slots_locked(self, key: KeyState, now: float) -> None:
         """Ask for the slots of a key's next requests. A slot of the total is wanted only with one of the key."""
@@ -122,18 +135,20 @@ class RedisLink:
             self.schedule_claim_locked(slots, slots.set_demand(now, key, count))
             count = int(min(count, slots.free, max(0, key.limiter.concurrency_limit - key.in_flight)))
 
-    def flush_claims(self, timeout_s: float) -> None:
-        """Send at once the claims that give slots back, and wait for that."""
-        with self.changed:
-            giving = [slots for _, _, slots in self._claims if slots.limit and not slots.in_flight]
-            for slots in giving:
-                self.schedule_claim_locked(slots, time.monotonic())
-            if self.is_sharing and not self._only_budgets:
-                self._synced.wait_for(partial(self._has_sent, giving), timeout_s)
+    def call_when_synced_locked(self, key: KeyState, wake: Callable[[], object]) -> bool:
+        """Call ``wake`` once Redis has what is due of a key: slots, limits, cooldowns. False: nothing is due."""
+        if not self.is_sharing or self._only_budgets:
+            return False
 
-    def _has_sent(self, all_slots: list[Slots]) -> bool:
         now = time.monotonic()
-        return self._trip_began_at == inf and all(self._claim_at.get(slots, inf) > now for slots in all_slots)
+        trip = self._trip
+        if key in self._keys_to_sync or any(self._claims.due_at(slots) <= now for slots in key.all_slots):
+            self._after_next_trip.append(wake)
+        elif trip is not None and (key in trip.keys or any(slots in trip.slots for slots in key.all_slots)):
+            self._after_trip.append(wake)
+        else:
+            return False
+        return True
 
     def _wake_thread_locked(self) -> None:
         if not self._thread_running:
@@ -161,27 +176,23 @@ class RedisLink:
         while times and times[0] < now - tolerance_s:
             times.popleft()
 
-        needs_more = len(key.waiting) > len(times) and (not times or times[-1] < now + _PREFETCH_S)
+        prefetch_s = min(HORIZON_S, _PREFETCH_S + self._trip_s)
+        needs_more = len(key.waiting) > len(times) and (not times or times[-1] < now + prefetch_s)
         if needs_more and send_times.request_batch(now):
             self.request_sync_locked(key)
 
-        if self.is_sharing:
-            if times:
-                return max(times[0], limiter.next_start_at) if limiter.settings.strict else times[0]
-            if send_times.requested_at is None:
-                at = send_times.next_request_at
-            else:
-                at = send_times.requested_at + _REDIS_TIMEOUT_S
-            if at > now:
-                return at
-        return key.local_send_at
+        if not self.is_sharing:
+            return key.local_send_at
+        if times:
+            return max(times[0], limiter.next_start_at) if limiter.settings.strict else times[0]
+        return send_times.next_request_at if send_times.requested_at is None else inf
 
     def cooldowns_known_at_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
         """Fetch the cooldowns of other processes for a request that reserves no send time. Return when it may start."""
         if not self.is_sharing or key.cooldown_sync.synced_at >= waiter.arrived_at:
             return now
         self.request_sync_locked(key)
-        return waiter.arrived_at + _REDIS_TIMEOUT_S
+        return inf
 
     def carry_cooldowns_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> None:
         """Start and share the cooldowns that older versions have for a request under another name."""
@@ -197,7 +208,7 @@ class RedisLink:
         if not key.spending.reports.is_sync_pending and key.needing_reservation(now):
             key.spending.reports.begin_sync()
             self.request_sync_locked(key)
-        return check_at if check_at > now else now + _REDIS_TIMEOUT_S
+        return check_at if check_at > now else inf
 
     def claim_probe_locked(self, key: KeyState, now: float) -> float:
         """Compete with other processes for the one probe of a cooldown. Return when to check again."""
@@ -227,7 +238,7 @@ class RedisLink:
                 failure = str(error) if isinstance(error, BadReplyError) else type(error).__name__
 
             # All replies are applied under one lock, so that no send time is used during a new cooldown.
-            with self.changed:
+            with self._lock:
                 self._apply_locked(trip, failure)
 
         if client is not None:
@@ -235,7 +246,7 @@ class RedisLink:
 
     def _wait_for_trip(self) -> RoundTrip | None:
         """Wait until a round trip is due, and the breaker allows it. None means that the thread must exit."""
-        with self.changed:
+        with self._lock:
             idle_until = time.monotonic() + THREAD_IDLE_S
             while (at := self._next_trip_at_locked()) > (now := time.monotonic()):
                 is_idle = at == inf and (self.closed or now >= idle_until)
@@ -247,19 +258,18 @@ class RedisLink:
             keys = list(islice(self._keys_to_sync, _MAX_KEYS_PER_SYNC))
             for key in keys:
                 del self._keys_to_sync[key]
-            self._trip_began_at = now
             slots = self._due_slots_locked(now, keys)
             # A reply that comes too late loses what it grants, so no budget is asked for until Redis answers in time.
             is_probe = not self._breaker.is_closed
             self._breaker.allows(now)
-            return RoundTrip(keys, slots, with_cooldowns=not self._only_budgets, is_probe=is_probe)
+            self._after_trip, self._after_next_trip = self._after_next_trip, []
+            self._trip = RoundTrip(
+                keys, slots, with_cooldowns=not self._only_budgets, is_probe=is_probe, takes_s=self._trip_s
+            )
+            return self._trip
 
     def _next_trip_at_locked(self) -> float:
-        claims = self._claims
-        while claims and claims[0][0] != self._claim_at.get(claims[0][2]):
-            heappop(claims)
-        claim_at = claims[0][0] if claims else inf
-        at = -inf if self._keys_to_sync else claim_at
+        at = -inf if self._keys_to_sync else self._claims.next_at
         return max(at, self._breaker.probe_at or -inf)
 
     def _due_slots_locked(self, now: float, keys: list[KeyState]) -> list[Slots]:
@@ -267,17 +277,14 @@ class RedisLink:
         due: dict[Slots, None] = {}
         if not self._only_budgets:
             due = {key.slots: None for key in keys if key.slots.is_used and not key.slots.limit}
-        while self._claims and self._claims[0][0] <= now and len(due) < _MAX_KEYS_PER_SYNC:
-            at, _, slots = heappop(self._claims)
-            if at == self._claim_at.get(slots):
-                due[slots] = None
         for slots in due:
-            self._claim_at.pop(slots, None)
-        return list(due)
+            self._claims.discard(slots)
+        return [*due, *self._claims.take_due(now, _MAX_KEYS_PER_SYNC - len(due))]
 
     def _apply_locked(self, trip: RoundTrip, failure: str | None) -> None:
         now = time.monotonic()
-        self._trip_began_at = inf
+        self._trip = None
+        self._trip_s = now - trip.began_at
         if failure is None:
             self._record_success_locked(now)
         else:
@@ -288,8 +295,16 @@ class RedisLink:
         for key, _ in trip.costs:
             if key.spending.reports.is_sync_pending:
                 self.request_sync_locked(key)
-        self.changed.notify()
-        self._synced.notify_all()
+        self._on_reply(trip.keys, trip.slots)
+
+        waiting, self._after_trip = self._after_trip, []
+        if failure is not None:
+            waiting += self._after_next_trip
+            self._after_next_trip = []
+        for wake in waiting:
+            # The caller's event loop may be closed.
+            with suppress(RuntimeError):
+                wake()
 
     def _record_success_locked(self, now: float) -> None:
         if not self._breaker.is_closed:

@@ -20,21 +20,15 @@ from .key_state import KeyState
 from .scripts import RESUME, RESUMED
 
 _NAMES: Final = KeyNames("outbound")
-# A pacer's client has a short timeout, which one slow reply may exceed.
-_ATTEMPTS: Final = 3
 
 
 def resume_transports(connect: Callable[[], RedisClient], destination: str) -> None:
     """Record that a destination (from ``parse_destination``) is resumed. Raises ``StoreError``."""
     with closing(connect()) as client:
-        for _ in range(_ATTEMPTS):
-            try:
-                client.call([(RESUME, [_NAMES.key("resumed")], [destination])])
-            except (RedisUnavailableError, BadReplyError) as error:
-                problem = str(error)
-            else:
-                return
-    raise StoreError(f"the jobs were resumed, but not the transports that share their Redis: {problem}")
+        try:
+            client.call([(RESUME, [_NAMES.key("resumed")], [destination])])
+        except (RedisUnavailableError, BadReplyError) as error:
+            raise StoreError(f"the jobs were resumed, but not the transports that share their Redis: {error}") from None
 
 
 class ResumeCheck:

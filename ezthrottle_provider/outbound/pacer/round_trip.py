@@ -38,17 +38,19 @@ _MAX_EARLY_S: Final = 7 * 86_400.0  # within the bounds of reserve.lua
 class RoundTrip:
     """Construct and ``apply`` it under the pacer's lock; ``send`` it outside.
 
-    ``is_probe``: it tests whether Redis is back, and asks for no budget.
+    ``is_probe``: it tests whether Redis is back, and asks for no budget. ``takes_s``: how long the last one took.
     """
 
-    def __init__(self, keys: list[KeyState], slots: list[Slots], *, with_cooldowns: bool, is_probe: bool) -> None:
+    def __init__(
+        self, keys: list[KeyState], slots: list[Slots], *, with_cooldowns: bool, is_probe: bool, takes_s: float
+    ) -> None:
         now = time.monotonic()
-        self._began_at = now
-        self._keys = keys
-        self._slots = slots
+        self.began_at = now
+        self.keys = keys
+        self.slots = slots
         self._claims = [one.build_claim() for one in slots]
 
-        self._rates = _rates_of(keys)
+        self._rates = _rates_of(keys, takes_s)
 
         # For each key whose budgets need a sync: the waiters whose costs are to be reserved.
         budgeted = [key for key in keys if key.spending.reports.is_sync_pending or key.spending.reports.spent_alone]
@@ -110,13 +112,13 @@ class RoundTrip:
 
     def _apply_cooldowns(self, now: float) -> None:
         self._resumed.apply_locked(now)
-        for key, update, reply in zip(self._keys, self._cooldowns, self._cooldown_replies, strict=False):
-            key.cooldown_sync.apply_reply(now, self._began_at, update, reply)
-        for (key, name), reply in zip(self._formers, self._cooldown_replies[len(self._keys) :], strict=True):
+        for key, update, reply in zip(self.keys, self._cooldowns, self._cooldown_replies, strict=False):
+            key.cooldown_sync.apply_reply(now, self.began_at, update, reply)
+        for (key, name), reply in zip(self._formers, self._cooldown_replies[len(self.keys) :], strict=True):
             key.cooldown_sync.apply_former_reply(now, name, reply)
 
     def _apply_slots(self, now: float, *, is_rejoining: bool) -> list[tuple[Slots, float]]:
-        claims = zip(self._slots, self._claims, strict=True)
+        claims = zip(self.slots, self._claims, strict=True)
         if not self._slot_replies:
             return [(slots, slots.record_failure(now, claim)) for slots, claim in claims]
 
@@ -129,12 +131,12 @@ class RoundTrip:
 class _Rates:
     """The part of a sync that reserves send times, for keys that may use them ``early_us`` before they are due."""
 
-    def __init__(self, keys: list[KeyState], early_us: int) -> None:
+    def __init__(self, keys: list[KeyState], early_us: int, round_trip_s: float) -> None:
         self._keys = keys
         self._early_us = early_us
         rates = []
         for key in keys:
-            count = 0 if key.send_times.requested_at is None else key.send_times_wanted
+            count = 0 if key.send_times.requested_at is None else key.send_times_wanted(round_trip_s)
             rates.append(RateReservation(key.name, max(1, round(1e6 / key.limiter.rps)), count))
         self.request = ReserveRequest(_HORIZON_US + early_us, tuple(rates))
 
@@ -161,9 +163,9 @@ class _Rates:
             key.send_times.apply_reply(now, times, key.limiter.rps, rate.interval_us, was_raised=was_raised)
 
 
-def _rates_of(keys: list[KeyState]) -> list[_Rates]:
+def _rates_of(keys: list[KeyState], round_trip_s: float) -> list[_Rates]:
     """Group keys by their horizon. A burst uses send times before they are due, so it needs a longer one."""
     groups: defaultdict[int, list[KeyState]] = defaultdict(list)
     for key in keys:
         groups[round(min(key.limiter.burst_s, _MAX_EARLY_S) * 1e6)].append(key)
-    return [_Rates(group, early_us) for early_us, group in groups.items()]
+    return [_Rates(group, early_us, round_trip_s) for early_us, group in groups.items()]

@@ -5,15 +5,17 @@ without asking, up to an even share. It gives the others back after one request,
 use.
 
 Without a known limit, a process still reports its requests. So they count as soon as the API announces a limit to any
-process, and each process knows how many share the key. All access is under the pacer's lock.
+process, and each process knows how many share the key. A new process asks for these limits before it books its first
+request. All access is under the pacer's lock.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from ezthrottle_provider.outbound.pacer.messages import SlotClaim, SlotReply
 from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateLimitInfo
@@ -38,6 +40,9 @@ class Slots:
     in_flight: int = 0
     held: int = 0  # leased, whether in use or not
     processes: int = 1  # that Redis has last seen using the limit
+    is_known: bool = False  # Redis has said what the API has announced to other processes
+    blocked: OrderedDict[Any, None] = field(default_factory=OrderedDict)  # the keys that wait for a slot, in turn
+    _has_announced_rate: bool = False
     _announced_limit: int = 0  # this and the interval are from responses since the last claim
     _announced_interval_us: int = 0
     _keep: int = 0
@@ -72,16 +77,17 @@ class Slots:
         self._demand += count - before
 
         may_get_more = self.held < self.limit and not self._is_refused
-        if self._demand > self.free and may_get_more:
+        if (self._demand > self.free and may_get_more) or (count and not self.is_known):
             return now
         return now + _REUSE_S if count < before and self.limit and self.free > self._demand else inf
 
     def record_response(self, now: float, info: RateLimitInfo, limit_before: int) -> float:
         """Note what a response has announced, once the limiter has learnt it. Return when Redis must know."""
         self._announced_limit = info.max_concurrent or self._announced_limit
+        is_first_rate = info.rps is not None and not self._has_announced_rate
         if info.rps is not None:
             self._announced_interval_us = max(1, round(1e6 / self.limiter.rps))
-        is_first_rate = info.rps is not None and self.limiter.responses == 1
+            self._has_announced_rate = True
         return now if is_first_rate or self.limit != limit_before else inf
 
     def start(self) -> None:
@@ -96,6 +102,12 @@ class Slots:
             self.held -= 1
             return now
         return now + _REUSE_S if self._demand else now
+
+    def give_up(self) -> None:
+        """Count no request any more, because the process ends."""
+        self.in_flight = 0
+        self._demand = 0
+        self._demands.clear()
 
     def build_claim(self) -> SlotClaim:
         """Give up the slots that no request is about to use, and return the message for Redis."""
@@ -117,10 +129,11 @@ class Slots:
 
         if reply.announced_limit and not self._announced_limit:
             self.limiter.fixed_concurrency = reply.announced_limit
-        # A new process would otherwise book its first request at the default rate, and hold all others up.
-        if reply.announced_interval_us and not self.limiter.responses:
+        # What a forked process has inherited may be out of date, so only its own responses count.
+        if reply.announced_interval_us and not self._has_announced_rate:
             self.limiter.learn(now, RateLimitInfo(rps=1e6 / reply.announced_interval_us, is_exact=True))
 
+        self.is_known = True
         self._keep = reply.keep
         self._is_refused = reply.granted < claim.wanted
         if self.limit != claim.limit:

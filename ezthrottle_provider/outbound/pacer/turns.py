@@ -32,7 +32,7 @@ def check_cost(total: Total, cost: Cost | None) -> None:
         raise OverBudgetError(exceeded.unit, cost[exceeded.unit], exceeded.amount, exceeded.window_s)
 
 
-class Turn:
+class TotalTurn:
     """Gets a turn without blocking. Its owner polls it, again at the time returned or once ``wake`` is called."""
 
     def __init__(
@@ -133,7 +133,7 @@ class KeyTurn:
         self.is_needed = total is not None
         self.waiter: PacerWaiter | None = None  # whose turn it is
         self.expected_at = -inf  # when the total was last expected to give this key a turn
-        self._turn: Turn | None = None
+        self._turn: TotalTurn | None = None
         self._ledgers = ledgers
         self._total = total
         self._key = key
@@ -153,7 +153,7 @@ class KeyTurn:
         """Ask for a turn for this waiter, from the next ``poll`` on."""
         assert self._total is not None
         cost = waiter.cost or {}
-        self._turn = Turn(
+        self._turn = TotalTurn(
             self._ledgers, self._total, self._key, self._limiter, cost, self._wake, skips_key_rate=skips_key_rate
         )
         self.waiter = waiter
@@ -161,7 +161,7 @@ class KeyTurn:
         waiter.may_borrow = False
 
     def poll(self, now: float) -> float:
-        """Return what ``Turn.poll`` does."""
+        """Return what ``TotalTurn.poll`` does."""
         assert self._turn is not None
         at = self._turn.poll(now)
         self.expected_at = self._turn.answer.expected_at

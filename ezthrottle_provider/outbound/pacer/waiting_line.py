@@ -37,8 +37,8 @@ class PacerWaiter:
     former_scopes: Callable[[], Scopes] = tuple  # the same, as older versions name them
     # The request may overdraw a budget against its refill, so that cheaper requests cannot starve it.
     may_borrow: bool = True
-    # The request's thread or task. If that is still reading another response with this key, waiting for the slot of
-    # that response could deadlock, so this nested request obeys the concurrency limit only until ``bypass_limit_at``.
+    # The request's thread or task. If that still has the slot of another request with this key, waiting for that
+    # slot could deadlock, so this nested request obeys the concurrency limit only until ``bypass_limit_at``.
     caller: Hashable = None
     bypass_limit_at: float = inf
     is_redirect: bool = False

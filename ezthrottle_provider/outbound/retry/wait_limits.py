@@ -1,4 +1,4 @@
-"""How long a request of the httpx or requests transport may wait. Times are seconds on a monotonic clock.
+"""How long a request that the application sends itself may wait. Times are seconds on a monotonic clock.
 
 Without ``max_wait``, the request's timeout limits all of its waiting. With it there are two allowances: waiting for the
 rate limit uses up only ``max_wait``, and everything else only the timeout. So a long ``max_wait`` does not make a

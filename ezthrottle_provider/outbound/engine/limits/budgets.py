@@ -12,12 +12,13 @@ from math import inf
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.outbound.engine.dispatcher import Dispatcher, JobHandle
 from ezthrottle_provider.outbound.engine.key_scheduler import KeyScheduler
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse
 from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.pacer.key_state import KeyState, key_name
-from ezthrottle_provider.outbound.pacer.pacer import Pacer, PacerTimeoutError
+from ezthrottle_provider.outbound.pacer.pacer import Pacer
 from ezthrottle_provider.outbound.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.pacer.waiting_line import PacerWaiter
 from ezthrottle_provider.outbound.ratelimit.budgets import (
@@ -153,7 +154,7 @@ class BudgetKeeper:
         """Wait as long as units are about to be free. Pausing the key for that would cost all workers send times."""
         while True:
             waiter = PacerWaiter(cost=cost, may_borrow=False)
-            with suppress(PacerTimeoutError):
+            with suppress(TurnTimeoutError):
                 return await self._pacer.acquire_async(key, waiter, _REQUEUE_AFTER_S)
 
             now = time.monotonic()

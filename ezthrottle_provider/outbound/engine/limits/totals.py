@@ -23,7 +23,7 @@ from ezthrottle_provider.outbound.jobs.job import Job
 from ezthrottle_provider.outbound.pacer.ledgers import Ledgers, LocalLedgers, SpendingStore, total_of
 from ezthrottle_provider.outbound.pacer.redis_ledgers import RedisLedgers
 from ezthrottle_provider.outbound.pacer.redis_link import redis_connector
-from ezthrottle_provider.outbound.pacer.turns import PREPARE_S, Turn, check_cost
+from ezthrottle_provider.outbound.pacer.turns import PREPARE_S, TotalTurn, check_cost
 from ezthrottle_provider.outbound.ratelimit.budgets import BudgetReservation, Cost
 from ezthrottle_provider.outbound.settings import Settings
 
@@ -111,7 +111,7 @@ class JobTurn:
         self._jobs = keeper.keys.setdefault((total.name, key), _KeyJobs())
         self._answered = asyncio.Event()
         wake = partial(keeper.post, self._answered.set)
-        self._new_turn = partial(Turn, keeper.ledgers, total, key, self._limiter, wake=wake)
+        self._new_turn = partial(TotalTurn, keeper.ledgers, total, key, self._limiter, wake=wake)
         self._first = self._new_turn(cost or {})
         self._is_first_taken = False
         self._is_sent = False
@@ -201,7 +201,7 @@ class JobTurn:
             self._first.cancel()
             raise
 
-    async def _wait_for_send_time(self, turn: Turn, max_wait_s: float) -> None:
+    async def _wait_for_send_time(self, turn: TotalTurn, max_wait_s: float) -> None:
         while True:
             now = time.monotonic()
             at = turn.poll(now)

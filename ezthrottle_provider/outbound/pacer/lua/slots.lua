@@ -21,7 +21,8 @@ Invariants
 
 -- No slot is kept free for a waiting process that has not asked for this long.
 local SILENT_US = 1000000
-local ANNOUNCED_TTL_MS = 60000
+-- An announcement must outlast the pause between two runs of a scheduled task.
+local ANNOUNCED_TTL_MS = 3600000
 
 local count = #KEYS / 3
 if count % 1 ~= 0 or #ARGV ~= 2 + 5 * count then return invalid('number of arguments') end

@@ -1,0 +1,130 @@
+"""A client middleware for aiohttp that rate-limits and retries the requests of a session.
+
+::
+
+    session = aiohttp.ClientSession(middlewares=[EZThrottleMiddleware(rps=10)])
+
+Nothing is stored, unlike with jobs: the calling task waits for its turn (``outbound/turn.py``). A body that can be read
+only once is never sent twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+from uuid import UUID
+
+import aiohttp
+from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
+
+from .outbound.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
+from .outbound.client_turn import ClientBinding, ClientTurn, is_stream_type
+from .outbound.http.aiohttp_compat import call_when_done_with, put_back
+from .outbound.http.models import Failure
+from .outbound.jobs.job import Job
+from .token_usage import UsageReader
+
+__all__ = ["EZThrottleMiddleware"]
+
+_User = str | int | UUID | None
+
+# The usage of a longer response is not looked for, so its estimate stands.
+_MAX_METERED_BYTES: Final = 10 * 2**20
+
+
+class EZThrottleMiddleware:
+    """Keeps each API key within its rate limit. One middleware can serve many sessions.
+
+    ``redis_url`` shares the limits between processes; other options are the keys of the config's ``[outbound]`` table.
+    A request that cannot start within ``max_wait`` seconds raises ``TurnTimeoutError``, which is a ``TimeoutError``.
+    The wait also counts towards the session's total timeout.
+
+    ``user`` is the user on whose behalf requests are sent, or a function that returns it for a ``ClientRequest``.
+    """
+
+    def __init__(
+        self,
+        *,
+        redis_url: str | None = None,
+        config: Any = None,
+        max_wait: float = DEFAULT_MAX_WAIT_S,
+        user: _User | Callable[[ClientRequest], _User] = None,
+        **options: Any,
+    ) -> None:
+        self._user = user
+        self._core = AdapterCore(redis_url=redis_url, config=config, max_wait=max_wait, **options)
+        self._core.guard.require_names_only("aiohttp")
+
+    async def __call__(self, request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
+        """Send a request when the rate limit allows it, and retry it if that is safe and may help."""
+        turn = await self._new_turn(request)
+        timeout_s = self._core.timeout_s(str(request.url))
+        while True:
+            response = None
+            with turn.retrying():
+                try:
+                    async with turn, asyncio.timeout(timeout_s):
+                        response = await handler(request)
+                        await _report(response, turn)
+                except BaseException:  # the caller gets no response to close
+                    if response is not None:
+                        response.close()
+                    raise
+
+                if not turn.should_retry:
+                    return response
+                response.close()
+            # A file is sent again only when the last upload has stopped reading it.
+            await request.close()
+
+    async def _new_turn(self, request: ClientRequest) -> ClientTurn:
+        url = str(request.url)
+        self._core.guard.check_name(url)
+        payload = request.body
+        content = await payload.as_bytes() if isinstance(payload, aiohttp.BytesPayload) else b""
+        job = Job(url=url, method=request.method, headers=tuple(request.headers.items()), body=content)
+
+        user = self._user(request) if callable(self._user) else self._user
+        # A payload of known size rewinds itself. Any other is passed on as a body that can be read only once.
+        is_repeatable = isinstance(payload, bytes) or (payload.size is not None and not payload.consumed)
+        body = None if is_repeatable else payload
+        binding = ClientBinding(request.headers, None, "" if user is None else str(user), _failure_of, body)
+        return ClientTurn(self._core, job, binding, None)
+
+
+async def _report(response: ClientResponse, turn: ClientTurn) -> None:
+    """Tell the turn about a response. If that is final, the end of its body will free the slot."""
+    is_wanted = turn.wants_body(response.status, response.headers)
+    has_enough = partial(turn.has_enough_body, response.status, response.headers)
+    body = await _peek(response, lambda start: has_enough(start, lambda: start)) if is_wanted else b""
+    turn.report(response.status, response.headers, body)
+    if turn.should_retry:
+        return
+
+    if turn.has_cost and "json" in response.content_type and not is_stream_type(response.content_type):
+        body = await _peek(response, lambda start: len(start) > _MAX_METERED_BYTES)
+        turn.record_tokens(UsageReader().finish(body))
+
+    connection = response.connection
+    if connection is not None and (slot := turn.keep_slot(response)) is not None:
+        call_when_done_with(connection, slot.release)
+
+
+async def _peek(response: ClientResponse, has_enough: Callable[[bytes], bool]) -> bytes:
+    """Return the start of a body, and leave all of it to be read by the application."""
+    start = b""
+    while chunk := await response.content.readany():
+        start += chunk
+        if has_enough(start):
+            break
+    put_back(response.content, start)
+    return start
+
+
+def _failure_of(error: BaseException) -> Failure | None:
+    if not isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
+        return None
+    unsent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
+    return Failure("connection_lost", maybe_sent=not unsent)

@@ -1,0 +1,147 @@
+"""The rules by which the waiting requests of one API key start. All access is under the pacer's lock.
+
+From ``ratelimit/cooldowns.py``: a stalled request takes far longer than the others; a probe is a request sent during a
+cooldown, to learn whether the cooldown concerns the whole key or only one scope.
+"""
+
+from __future__ import annotations
+
+from math import inf, nextafter
+
+from .key_state import KeyState
+from .redis_link import RedisLink
+from .turns import PREPARE_S
+from .waiting_line import PacerWaiter
+
+
+class Granting:
+    """Applies a key's limits to its waiters. With ``only_budgets`` it enforces no rate or concurrency limit."""
+
+    def __init__(self, link: RedisLink, *, only_budgets: bool) -> None:
+        self._link = link
+        self._only_budgets = only_budgets
+
+    def grant_all_locked(self, key: KeyState, now: float) -> float:
+        """Grant all of a key's requests that may start now. Return when to check again; infinity: after a change."""
+        keeps_rate = not self._only_budgets
+        key.update_delays(now)
+        while key.waiting:
+            # 1. Cooldowns and stalls.
+            if key.limiter.not_before <= now:
+                key.probe.end()
+            elif (at := self._probe_at_locked(key, now)) > now:
+                key.total_turn.cancel()
+                return at
+            waiter = next(iter(key.candidates()))
+            self._link.carry_cooldowns_locked(key, waiter, now)
+            if key.delay_if_blocked(now, waiter):
+                continue
+            key.stalls.detect(now)
+
+            # 2. Concurrency limits, of the destination and of the key.
+            if keeps_rate and (at := min(self._slot_free_at_locked(key, waiter, now), waiter.bypass_limit_at)) > now:
+                return at
+
+            # 3. Budgets and rates.
+            if key.total_turn.is_needed:
+                at = self._grant_under_total_locked(key, waiter, now)
+            else:
+                at = self._grant_next_locked(key, waiter, now)
+            if at > now:
+                return at
+        return inf
+
+    def _slot_free_at_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
+        """Return when a request has its slots, or when to check again."""
+        for slots in key.all_slots:
+            if not self._link.has_slot_locked(slots, now):
+                slots.blocked[key] = None
+                return at if (at := key.needs_slot_at) > now else inf
+        return key.slot_free_for(waiter)
+
+    def _grant_next_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
+        """Grant a request, or a cheaper one, if the key's budgets and rate allow it. Return when to go on."""
+        link = self._link
+        if key.budgets:
+            affordable, at = key.spending.first_affordable(now, key.candidates(), shared=link.is_sharing)
+            if affordable is None:
+                return max(link.request_budget_locked(key, now, at), nextafter(now, inf))
+            waiter = affordable
+            link.carry_cooldowns_locked(key, waiter, now)
+            if key.delay_if_blocked(now, waiter):
+                return now
+
+        if not self._only_budgets and (at := self._take_send_time_locked(key, waiter, now)) > now:
+            return at
+        self._grant_locked(key, waiter, now)
+        return now
+
+    def _grant_under_total_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
+        """Grant a request once the key's rate, the total, and the key's budgets allow it. Return when to go on."""
+        link = self._link
+        turn = key.total_turn
+        # A request that waits for its key's own budget must not keep a turn from the other keys.
+        if waiter.starts_at > now + PREPARE_S:
+            turn.cancel()
+            return waiter.starts_at
+
+        if waiter is not turn.waiter:
+            turn.cancel()
+            if (at := self._take_send_time_locked(key, waiter, now)) > now:
+                return at
+            turn.begin(waiter, skips_key_rate=key.skips_rate(waiter))
+
+        previous = turn.answer
+        send_at = turn.poll(now)
+        if not turn.is_granted:
+            return send_at
+        if link.is_sharing and turn.answer is not previous and send_at > now:
+            # Another process may have begun a cooldown during the wait.
+            link.request_sync_locked(key)
+
+        if key.budgets:
+            if send_at - PREPARE_S > now:
+                return send_at - PREPARE_S
+            affordable, at = key.spending.first_affordable(now, key.candidates(), shared=link.is_sharing)
+            if affordable is None:
+                link.request_budget_locked(key, now, at)
+                return at if now < at < now + PREPARE_S else now + PREPARE_S
+        if send_at > now:
+            return send_at
+
+        turn.use()
+        self._grant_locked(key, waiter, now)
+        return now
+
+    def _take_send_time_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
+        """Return when the key's own rate allows a request. If that is now, a time reserved in Redis is used up."""
+        link = self._link
+        if key.skips_rate(waiter):
+            return link.cooldowns_known_at_locked(key, waiter, now)
+
+        at = link.next_send_at_locked(key, now) if link.enabled else key.local_send_at
+        if at <= now and link.is_sharing and key.send_times.reserved:
+            key.send_times.reserved.popleft()
+        return at
+
+    def _grant_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> None:
+        key.waiting.take(waiter)
+        key.ended_waits += 1
+        if not waiter.grant():
+            return
+
+        key.record_start(now, waiter)
+        if not self._only_budgets:
+            key.holders[waiter.caller] += 1
+            key.stalls.begin(now, waiter, waiter.scopes)
+
+    def _probe_at_locked(self, key: KeyState, now: float) -> float:
+        """During a cooldown, return ``now`` if its probe may start, and otherwise when to check again."""
+        if not key.cooldowns.is_scope_unknown(now):
+            key.probe.end()
+            return key.limiter.not_before
+        if key.probe.waiter in key.waiting:
+            return now
+        if self._link.is_sharing:
+            return self._link.claim_probe_locked(key, now)
+        return now if key.probe.start_alone(now) else key.limiter.not_before
