@@ -42,6 +42,7 @@ nav:
       - docs/how-it-works.md
   - Call other APIs:
       - docs/outbound/client-mode.md
+      - docs/outbound/sdks.md
       - docs/outbound/rate-limits.md
       - docs/outbound/jobs.md
       - docs/outbound/webhooks.md

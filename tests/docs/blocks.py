@@ -135,6 +135,8 @@ import anthropic, stripe
 anthropic.Anthropic(api_key="...", http_client=anthropic.DefaultHttpxClient(transport=EZThrottleTransport()))
 stripe.StripeClient("sk_test_...", http_client=stripe.RequestsClient(session=session))
 """
+# Otherwise the import downloads a table of prices.
+LITELLM_STAYS_HERE: Final = "import os\nos.environ['LITELLM_LOCAL_MODEL_COST_MAP'] = 'True'"
 SIGNATURE_IS_CHECKED: Final = """
 import hmac, time
 now = int(time.time())
@@ -211,6 +213,10 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/monitoring.md", "DispatcherMiddleware"): Run(
         given=f"{FLASK}\nfrom flask_ezthrottle import FairQueue\nqueue = FairQueue(app)", then=MOUNTED
     ),
+    ("docs/outbound/client-mode.md", "async def get_report"): Run(
+        then="import asyncio\nassert '/report' == asyncio.run(get_report())['path']"
+    ),
+    ("docs/outbound/sdks.md", "import litellm"): Run(given=LITELLM_STAYS_HERE),
     ("docs/outbound/client-mode.md", "session.mount"): Run(then=CLIENTS_CALL),
     ("docs/outbound/jobs.md", "def judge"): Run(then=GETS_A_REPORT),
     ("docs/outbound/jobs.md", "def headers"): Run(then=f"{GETS_A_REPORT}\nassert tokens"),

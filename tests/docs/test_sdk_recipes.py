@@ -1,0 +1,77 @@
+"""The manual's recipes for SDKs, against mock APIs. No connection leaves a page's machine.
+
+With its recipe, each SDK waits out a 429. Without it, the control, it raises an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from .blocks import ROOT
+
+pytestmark = pytest.mark.slow
+
+PAGE = "docs/outbound/sdks.md"
+
+HELPERS = """
+import pytest
+from limited_api import PAUSE_S, limited_api
+
+def check(answer, call, plain_call, error):
+    url, arrivals = limited_api(answer)
+    call(url)
+    rejected, retried = arrivals
+    assert retried - rejected > 0.9 * PAUSE_S
+
+    url, _ = limited_api(answer)
+    with pytest.raises(error):
+        plain_call(url)
+"""
+SLACK = """
+def post(kind):
+    return lambda url: kind("xoxb-token", base_url=f"{url}/api/").chat_postMessage(channel="C1", text="hello")
+
+check({"ok": True}, post(Slack), post(WebClient), SlackApiError)
+"""
+GITHUB = """
+from github import Auth, Github, GithubException
+
+def get_name(url):
+    github = Github(auth=Auth.Token("token"), base_url=url, seconds_between_requests=None, retry=None)
+    assert "Ada" == github.get_user().name
+
+def get_name_without_recipe(url):
+    Requester.resetConnectionClasses()
+    get_name(url)
+
+check({"name": "Ada"}, get_name, get_name_without_recipe, GithubException)
+"""
+LITELLM = """
+from ezthrottle_provider.errors import TurnTimeoutError
+
+messages = [{"role": "user", "content": "hello"}]
+choice = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "hi"}}
+usage = {"prompt_tokens": 5, "completion_tokens": 5, "total_tokens": 10}
+answer = {"id": "1", "object": "chat.completion", "created": 1, "model": "m", "choices": [choice], "usage": usage}
+
+def ask(url):
+    assert "hi" == complete("openai/m", messages, api_key="key", api_base=url).choices[0].message.content
+
+def ask_without_recipe(url):
+    litellm.completion("openai/m", messages, api_key="key", api_base=url, max_retries=0)
+
+check(answer, ask, ask_without_recipe, litellm.RateLimitError)
+
+used_up = {"x-ratelimit-limit-requests": "9", "x-ratelimit-remaining-requests": "0", "x-ratelimit-reset-requests": "1h"}
+url, _ = limited_api(answer, used_up)
+ask(url)
+with pytest.raises(TurnTimeoutError):
+    ask(url)
+"""
+
+
+def test_each_recipe_waits_out_a_429(read_page: Callable[[str, str], None]) -> None:
+    checks = "".join(f"\n```python{code}```\n" for code in (HELPERS, SLACK, GITHUB, LITELLM))
+    read_page(PAGE, (ROOT / PAGE).read_text(encoding="utf-8") + checks)
