@@ -20,7 +20,6 @@ from contextlib import contextmanager
 from math import ceil
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
-from weakref import finalize
 
 from msgspec import structs
 
@@ -67,7 +66,7 @@ class KeptSlot:
     def __init__(self, pacer: Pacer, key: KeyState, waiter: PacerWaiter, owner: object) -> None:
         self._pacer = pacer
         self._key = key
-        self._release = finalize(owner, pacer.release, key, waiter)
+        self._release = pacer.release_with(owner, key, waiter)
 
     @property
     def is_held(self) -> bool:

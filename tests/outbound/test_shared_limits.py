@@ -1,6 +1,7 @@
 """Three processes keep each limit together, as the API counts it, whatever happens to their Redis.
 
-A "distant" Redis is behind TLS, and 100 ms away all the time.
+A "distant" Redis is behind TLS, and 100 ms away all the time. No limit may be exceeded then either. But each call also
+waits for round trips, so the seven callers of a process need to use only half as much of a limit.
 
 Each limit has an API of its own, and all are called at once. After the fault, two of the processes end. The last one
 must then get more than its third, which it does only if the limit is shared again.
@@ -10,13 +11,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import signal
 import subprocess
 import sys
 import threading
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
 from math import inf
@@ -78,23 +81,23 @@ class Meter:
         return max((total for (at, _), total in zip(self.changes, totals, strict=True) if at >= since_s), default=0)
 
 
-def judge_rate(meter: Meter) -> str:
+def judge_rate(meter: Meter, use: float) -> str:
     most = max(meter.count(at, at + 2.0) for at in meter.starts)
     alone = meter.count(JUDGED_S, END_S)
-    return "" if most <= 2 * RPS + 6 and alone >= RPS else f"at most {most} in 2 s, and alone {alone}"
+    return "" if most <= 2 * RPS + 6 and alone >= use * RPS else f"at most {most} in 2 s, and alone {alone}"
 
 
-def judge_slots(meter: Meter) -> str:
+def judge_slots(meter: Meter, use: float) -> str:
     most = meter.most_in_flight(SETTLED_S)
     alone = meter.most_in_flight(JUDGED_S)
-    return "" if most == alone == SLOTS else f"at most {most} in flight, and alone {alone}"
+    return "" if use * SLOTS <= alone <= most <= SLOTS else f"at most {most} in flight, and alone {alone}"
 
 
-def judge_budget(meter: Meter) -> str:
-    return "" if 0.8 * BUDGET <= len(meter.starts) <= BUDGET else f"{len(meter.starts)} requests"
+def judge_budget(meter: Meter, use: float) -> str:
+    return "" if 0.8 * use * BUDGET <= len(meter.starts) <= BUDGET else f"{len(meter.starts)} requests"
 
 
-def judge_pause(meter: Meter) -> str:
+def judge_pause(meter: Meter, use: float) -> str:
     # A request may have its send time, or be on its way.
     early = meter.count(meter.paused_at + 0.5, meter.paused_at + PAUSE_S - 0.1)
     return "" if meter.paused_at < inf and not early and meter.count(JUDGED_S, END_S) else f"{early} during the pause"
@@ -102,7 +105,7 @@ def judge_pause(meter: Meter) -> str:
 
 class Limit(NamedTuple):
     options: dict
-    judge: Callable[[Meter], str]
+    judge: Callable[[Meter, float], str]  # the number is the part of the usual use that is required
     api: dict = {}  # noqa: RUF012 - the arguments of its ``Meter``
 
 
@@ -124,11 +127,15 @@ LIMITS = {
 @contextmanager
 def sharer(kind: str, redis_url: str, options_by_url: dict) -> Iterator[subprocess.Popen]:
     command = [sys.executable, "-m", "tests.outbound.limit_sharer", kind, redis_url, "app", json.dumps(options_by_url)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0
+    ) as process:
         try:
             yield process
         finally:
-            process.kill()
+            # Its children must not outlive Redis.
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
 def broken_limits(
@@ -178,7 +185,8 @@ def broken_limits(
         for process in processes[1:]:
             process.stdin.close()
         sleep_until(END_S)
-    return {name: wrong for name, limit in limits.items() if (wrong := limit.judge(meters[name]))}
+    use = 0.5 if fault == "distant" else 1.0
+    return {name: wrong for name, limit in limits.items() if (wrong := limit.judge(meters[name], use))}
 
 
 @pytest.mark.timed

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.outbound.jobs.job import CORRUPT, KEY_MISSING, Job
@@ -35,12 +36,18 @@ from .queue_registry import QueueRegistry
 # only if it is outside these multiples of the store's value, or if it is a higher concurrency.
 _REPORT_BELOW: Final = 0.3
 _REPORT_ABOVE: Final = 2.0
+# A job has its slot from its assignment until its outcome is stored. With a distant store, that adds to the latency.
+_MIN_DISTANT_S: Final = 0.005
+_TRIPS_PER_JOB: Final = 3
 
 
-def rate_of(limiter: RateLimiter) -> SchedulerRate:
-    """Return a limiter's rate and limits as the store has them."""
+def rate_of(limiter: RateLimiter, round_trip_s: float = 0.0) -> SchedulerRate:
+    """Return a limiter's rate and limits as the store has them. ``round_trip_s`` is the time to reach the store."""
     is_fixed = limiter.fixed_concurrency is not None or limiter.settings.strict
-    return SchedulerRate(to_interval_us(limiter.rps), limiter.max_concurrent, is_fixed, round(limiter.latency * 1e6))
+    is_distant = limiter.responses and _MIN_DISTANT_S < round_trip_s < inf
+    overhead_s = _TRIPS_PER_JOB * round_trip_s if is_distant else 0.0
+    latency_us = round((limiter.latency + overhead_s) * 1e6)
+    return SchedulerRate(to_interval_us(limiter.rps), limiter.concurrency_for(overhead_s), is_fixed, latency_us)
 
 
 @dataclass(slots=True, eq=False)
@@ -121,7 +128,7 @@ class RemoteScheduler:
             self.shard.post("set_burst", self.name, limiter.burst, urgent=False)
 
         old = self._reported
-        new = rate_of(limiter)
+        new = rate_of(limiter, self.shard.clock.round_trip_s)
         min_concurrency = old.concurrency if new.is_fixed else old.concurrency * _REPORT_BELOW
         same_concurrency = new.is_fixed == old.is_fixed and min_concurrency <= new.concurrency <= old.concurrency
         same_latency = old.latency_us * _REPORT_BELOW <= new.latency_us <= old.latency_us * _REPORT_ABOVE

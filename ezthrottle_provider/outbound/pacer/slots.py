@@ -103,12 +103,6 @@ class Slots:
             return now
         return now + _REUSE_S if self._demand else now
 
-    def give_up(self) -> None:
-        """Count no request any more, because the process ends."""
-        self.in_flight = 0
-        self._demand = 0
-        self._demands.clear()
-
     def build_claim(self) -> SlotClaim:
         """Give up the slots that no request is about to use, and return the message for Redis."""
         needed = self.in_flight + self._demand

@@ -173,6 +173,11 @@ class StoreClock:
         self._high = high
         self._updated_at = received_at
 
+    @property
+    def round_trip_s(self) -> float:
+        """About the time of the fastest recent round trip; infinity before the first."""
+        return self._high - self._low
+
     def to_monotonic(self, store_us: int) -> float:
         """Convert a Redis time in microseconds to monotonic seconds."""
         return store_us / 1e6 + (self._low + self._high) / 2
