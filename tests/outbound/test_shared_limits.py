@@ -88,7 +88,9 @@ def judge_rate(meter: Meter, use: float) -> str:
 
 
 def judge_slots(meter: Meter, use: float) -> str:
-    most = meter.most_in_flight(SETTLED_S)
+    # An announced limit is not known before the first response, which many new processes take seconds to get.
+    first_end_s = next(at for at, change in meter.changes if change < 0)
+    most = meter.most_in_flight(max(SETTLED_S, first_end_s + 1.0) if meter.headers else SETTLED_S)
     alone = meter.most_in_flight(JUDGED_S)
     return "" if use * SLOTS <= alone <= most <= SLOTS else f"at most {most} in flight, and alone {alone}"
 

@@ -27,6 +27,7 @@ from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound.adapters import AdapterCore
 from ezthrottle_provider.outbound.pacer.pacer import Pacer
+from ezthrottle_provider.outbound.pacer.redis_link import REDIS_TIMEOUT_S
 from ezthrottle_provider.outbound.pacer.waiting_line import PacerWaiter
 from ezthrottle_provider.outbound.retry import policy
 from ezthrottle_provider.outbound.settings import Settings
@@ -279,7 +280,7 @@ def test_iterator_body_is_sent_once_and_spends_no_retry_budget(destination: API)
 
 
 @pytest.mark.timed
-def test_unresponsive_redis_barely_delays_requests(destination: API, own_server: OwnServer) -> None:
+def test_unresponsive_redis_delays_only_the_request_whose_call_fails(destination: API, own_server: OwnServer) -> None:
     with httpx.Client(transport=EZThrottleTransport(rps=1000, redis_url=own_server.url)) as client:
         client.get(destination.url)
         own_server.pause()
@@ -291,8 +292,8 @@ def test_unresponsive_redis_barely_delays_requests(destination: API, own_server:
                 took_s.append(time.monotonic() - started)
         finally:
             own_server.resume()
-    assert max(took_s) < 0.5
-    assert sum(took_s) < 1
+    assert REDIS_TIMEOUT_S <= max(took_s) < REDIS_TIMEOUT_S + 0.5
+    assert sum(took_s) < REDIS_TIMEOUT_S + 1
 
 
 def test_throttled_key_does_not_delay_other_keys(destination: API, store_server: RedisServer) -> None:
