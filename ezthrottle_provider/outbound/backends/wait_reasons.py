@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -74,18 +74,14 @@ class WaitReasons:
             self._apply_notes(elsewhere, waits)
         return [JobStatus.of(record, waits.get(record.id)) for record in records]
 
-    def destinations(
-        self, known: Sequence[DestinationStatus], paused: frozenset[str], count_jobs: Callable[[], Mapping[str, int]]
-    ) -> list[DestinationStatus]:
+    def destinations(self, known: Sequence[DestinationStatus], paused: frozenset[str]) -> list[DestinationStatus]:
         """Add the pauses to the statuses of destinations. ``paused``: the origins that an operator has paused."""
         saved = self._read(time.time())
         statuses = {status.destination: status for status in known}
 
         # A worker that starts during a pause has not met the destination yet.
-        unmet = saved.longest.keys() - statuses.keys()
-        waiting = count_jobs() if unmet else {}
-        for origin in sorted(unmet):
-            statuses[origin] = DestinationStatus.unused(origin, waiting.get(origin, 0))
+        for origin in sorted(saved.longest.keys() - statuses.keys()):
+            statuses[origin] = DestinationStatus.unused(origin, 0)
 
         waits = saved.longest | dict.fromkeys(paused & statuses.keys(), Wait(reason="paused"))
         for origin, wait in waits.items():

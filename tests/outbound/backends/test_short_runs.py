@@ -146,3 +146,10 @@ def test_an_idle_client_for_each_task_warns_and_connects_only_once(
             run_task()
         assert is_quiet == (connections == observer.info("stats")["total_connections_received"])
     assert is_quiet == (1 == caplog.text.count("keeps jobs in memory only"))
+
+
+@stores("sqlite", "redis")
+def test_a_new_run_lists_a_destination_whose_jobs_are_all_scheduled(clients: Clients, destination: API) -> None:
+    clients(idle=True).submit_job(url=destination.url, retry_at=int(time.time() + 3_600) * 1_000)
+    client = clients()
+    until(lambda: [(destination.url, 1)] == [(one.destination, one.waiting) for one in client.destinations()])
