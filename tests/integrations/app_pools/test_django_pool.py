@@ -57,6 +57,8 @@ def test_a_connection_that_earlier_middleware_takes_counts_for_the_customer(djan
     server = django(name, "SELECT 1")
     flood = [server.send("/hold", "heavy") for _ in range(12)]
     until(lambda: state_of(server)["pool"].get("waiting", 0) + state_of(server)["queued"] >= 5)
+    # Counted as its address at first, the flood would have two shares, and the quiet customer would be in one of them.
+    assert "ip:127.0.0.1" not in str(state_of(server)["pool"]["holders"])
 
     assert 200 == server.get("/items", "quiet").status
     server.release()
