@@ -208,7 +208,8 @@ def test_redis_carries_the_switch_to_other_machines(store_server, tmp_path):
     try:
         for word in ("off", "on"):
             command = [word, "--redis-url", store_server.url, "--namespace", options["namespace"]]
-            assert 0 == CliRunner().invoke(main, command).exit_code
+            # The command finds the app only after its first report to Redis.
+            until(lambda command=command: 0 == CliRunner().invoke(main, command).exit_code)
             until(lambda word=word: provider.is_off == (word == "off"))
     finally:
         provider.close()
