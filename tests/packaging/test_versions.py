@@ -112,7 +112,9 @@ def test_the_pool_adapters_pass_their_tests_with_the_oldest_libraries(
 ) -> None:
     python = make_environment(tmp_path / "venv", PYTHONS[0], [*OLDEST_POOLS, f"{wheel}[django,metrics,redis]"])
     tests = [f"tests/integrations/app_pools/test_{name}.py" for name in ("connections", "threads")]
-    run([python, "-m", "pytest", *QUICKLY, *tests], cwd=elsewhere)
+    # The oldest AnyIO cannot start a thread on any Trio that the tests admit, with or without the adapter.
+    without_trio = ["--deselect", f"{tests[1]}::test_threads_are_shared_on_trio_too"]
+    run([python, "-m", "pytest", *QUICKLY, *without_trio, *tests], cwd=elsewhere)
 
 
 @pytest.mark.parametrize("version", [version for version in PYTHONS if version != HERE])
