@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
-from uuid import UUID
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
@@ -24,11 +23,11 @@ from .outbound.client_turn import ClientBinding, ClientTurn, is_stream_type
 from .outbound.http.aiohttp_compat import call_when_done_with, put_back
 from .outbound.http.models import Failure
 from .outbound.jobs.job import Job
+from .outbound.turn import UserId, user_id_of
 from .token_usage import UsageReader
 
 __all__ = ["EZThrottleMiddleware"]
 
-_User = str | int | UUID | None
 
 # The usage of a longer response is not looked for, so its estimate stands.
 _MAX_METERED_BYTES: Final = 10 * 2**20
@@ -50,7 +49,7 @@ class EZThrottleMiddleware:
         redis_url: str | None = None,
         config: Any = None,
         max_wait: float = DEFAULT_MAX_WAIT_S,
-        user: _User | Callable[[ClientRequest], _User] = None,
+        user: UserId | Callable[[ClientRequest], UserId] = None,
         **options: Any,
     ) -> None:
         self._user = user
@@ -86,11 +85,11 @@ class EZThrottleMiddleware:
         content = await payload.as_bytes() if isinstance(payload, aiohttp.BytesPayload) else b""
         job = Job(url=url, method=request.method, headers=tuple(request.headers.items()), body=content)
 
-        user = self._user(request) if callable(self._user) else self._user
+        user_id = user_id_of(self._user, request)
         # A payload of known size rewinds itself. Any other is passed on as a body that can be read only once.
         is_repeatable = isinstance(payload, bytes) or (payload.size is not None and not payload.consumed)
         body = None if is_repeatable else payload
-        binding = ClientBinding(request.headers, None, "" if user is None else str(user), _failure_of, body)
+        binding = ClientBinding(request.headers, cost=None, user=user_id, failure_of=_failure_of, body=body)
         return ClientTurn(self._core, job, binding, None)
 
 

@@ -9,18 +9,16 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from inspect import iscoroutinefunction
 from typing import Any, Final, TypeVar
-from uuid import UUID
 
 from .outbound.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
 from .outbound.client_turn import ClientBinding, ClientTurn
 from .outbound.jobs.job import Job
-from .outbound.turn import header_pairs
+from .outbound.turn import UserId, header_pairs, user_id_of
 from .outbound.urllib3_bodies import follow_body
 
 __all__ = ["EZThrottleHook"]
 
 _Client = TypeVar("_Client")
-_User = str | int | UUID | None
 
 _HANDLER_ID: Final = "ezthrottle"
 _CONTEXT_KEY: Final = "ezthrottle_attempt"
@@ -41,7 +39,7 @@ class EZThrottleHook:
         redis_url: str | None = None,
         config: Any = None,
         max_wait: float = DEFAULT_MAX_WAIT_S,
-        user: _User | Callable[[Any], _User] = None,
+        user: UserId | Callable[[Any], UserId] = None,
         **options: Any,
     ) -> None:
         self._user = user
@@ -70,9 +68,9 @@ class EZThrottleHook:
         content = body if isinstance(body, bytes) else b""
         job = Job(url=request.url, method=request.method, headers=tuple(header_pairs(request.headers)), body=content)
 
-        user = self._user(request) if callable(self._user) else self._user
+        user_id = user_id_of(self._user, request)
         # botocore retries and rewinds by itself, and a header that is added now would not be signed.
-        binding = ClientBinding({}, None, "" if user is None else str(user), failure_of=lambda error: None, body=None)
+        binding = ClientBinding({}, cost=None, user=user_id, failure_of=lambda error: None, body=None)
         request.context[_CONTEXT_KEY] = _Attempt(ClientTurn(self._core, job, binding, None), request.stream_output)
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import isfinite
 from typing import Any
-from uuid import UUID
 
 from .adapters import DEFAULT_MAX_WAIT_S, AdapterCore
 from .http.urls import check_url
 from .jobs.job import Job
-from .turn import Headers, Turn, header_pairs
+from .turn import Headers, Turn, UserId, header_pairs, user_id_of
 
 __all__ = ["Throttle"]
 
@@ -40,7 +39,7 @@ class Throttle:
         url: str,
         *,
         key: str | None = None,
-        user: str | int | UUID | None = None,
+        user: UserId = None,
         cost: Mapping[str, float] | None = None,
         method: str = "POST",
         headers: Headers = (),
@@ -63,8 +62,7 @@ class Throttle:
         if key:
             key_header = self._core.settings.for_origin(origin).key_rule.header
             pairs.insert(0, (key_header, key) if key_header else ("Authorization", f"Bearer {key}"))
-        user_id = "" if user is None else str(user)
-        job = Job(url=url, method=method.upper(), headers=tuple(pairs), body=body, user_id=user_id)
+        job = Job(url=url, method=method.upper(), headers=tuple(pairs), body=body, user_id=user_id_of(user))
         return Turn(self._core, job, cost=cost)
 
 

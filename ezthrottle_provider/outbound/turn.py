@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
 from typing import Any, Self
+from uuid import UUID
 
 from ezthrottle_provider.loops import Signal
 
@@ -30,6 +31,7 @@ from .retry.wait_limits import WaitLimits
 __all__ = ["Turn"]
 
 Headers = Mapping[str, Any] | Iterable[tuple[str, Any]]
+UserId = str | int | UUID | None
 
 
 class Turn:
@@ -216,6 +218,12 @@ class Turn:
             self._pacer.release(self._key, waiter)
         # A cancellation or Ctrl-C must not be held up.
         return error is None or isinstance(error, Exception)
+
+
+def user_id_of(user: UserId | Callable[[Any], UserId], request: object = None) -> str:
+    """Return the user of a request as text, given an id or a function of the request. It is empty if there is none."""
+    found = user(request) if callable(user) else user
+    return "" if found is None else str(found)
 
 
 def header_pairs(headers: Headers) -> list[tuple[str, str]]:

@@ -28,7 +28,7 @@ class SwitchingBackend:
         self._changed = threading.Condition()
         self._calls = 0  # that are running
         self._is_switching = False
-        self._listeners: list[tuple[str, Listener]] = []
+        self._listeners: set[tuple[str, Listener]] = set()
         self._tracing = NO_TRACING
         with self._changed:
             self.backend: Embedded | Remote = open_first(self.switch)
@@ -53,11 +53,11 @@ class SwitchingBackend:
     def listen(self, job_id: str, listener: Listener) -> None:
         with self._using() as backend:
             backend.listen(job_id, listener)
-            self._listeners.append((job_id, listener))
+            self._listeners.add((job_id, listener))
 
     def unlisten(self, job_id: str, listener: Listener) -> None:
         with self._using() as backend:
-            self._listeners.remove((job_id, listener))
+            self._listeners.discard((job_id, listener))
             backend.unlisten(job_id, listener)
 
     def close(self, drain_s: float, grace_s: float | None = None, *, notify: bool = True) -> None:

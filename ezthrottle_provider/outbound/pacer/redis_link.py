@@ -188,7 +188,7 @@ class RedisLink:
             return key.local_send_at
         if times:
             return max(times[0], limiter.next_start_at) if limiter.settings.strict else times[0]
-        return send_times.next_request_at if send_times.requested_at is None else inf
+        return inf if send_times.is_requested else send_times.next_request_at
 
     def cooldowns_known_at_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
         """Fetch the cooldowns of other processes for a request that reserves no send time. Return when it may start."""

@@ -136,7 +136,7 @@ class _Rates:
         self._early_us = early_us
         rates = []
         for key in keys:
-            count = 0 if key.send_times.requested_at is None else key.send_times_wanted(round_trip_s)
+            count = key.send_times_wanted(round_trip_s) if key.send_times.is_requested else 0
             rates.append(RateReservation(key.name, max(1, round(1e6 / key.limiter.rps)), count))
         self.request = ReserveRequest(_HORIZON_US + early_us, tuple(rates))
 

@@ -25,7 +25,7 @@ class SendTimes:
     """The send times that this process holds for one API key."""
 
     reserved: deque[float] = field(default_factory=deque)
-    requested_at: float | None = None  # set while a call to Redis for a batch is pending
+    is_requested: bool = False  # a call to Redis for a batch is pending
     short_since: float | None = None  # since when this process has been asking without getting a batch
     next_request_at: float = -inf  # the end of the pause that ``_back_off`` began
     booked_interval_us: float = inf  # the interval that this process last left in Redis; at first it may be any
@@ -34,16 +34,16 @@ class SendTimes:
 
     def request_batch(self, now: float) -> bool:
         """Return whether to ask Redis for a batch now: not while a call is pending, nor during a pause."""
-        if self.requested_at is not None or now < self.next_request_at:
+        if self.is_requested or now < self.next_request_at:
             return False
-        self.requested_at = now
+        self.is_requested = True
         if self.short_since is None:
             self.short_since = now
         return True
 
     def apply_reply(self, now: float, times: list[float], rps: float, interval_us: int, *, was_raised: bool) -> None:
         """Take the batch that was requested. ``was_raised``: the call has shortened the last interval in Redis."""
-        self.requested_at = None
+        self.is_requested = False
         if times or was_raised:
             self.booked_interval_us = interval_us
         if not times:
@@ -56,7 +56,7 @@ class SendTimes:
 
     def record_failure(self) -> None:
         """Record that Redis has not answered the call for a batch."""
-        self.requested_at = None
+        self.is_requested = False
 
     def record_start(self, now: float, share_interval_s: float) -> None:
         """Count a request against this process's share of the rate."""
