@@ -83,8 +83,7 @@ def test_client_that_disconnects_while_waiting_is_not_served(server: Server) -> 
         assert {"in_flight": 2, "waiting": 0} == server.wait_for_state(in_flight=2, waiting=0)
         waiting = [server.open("/work") for _ in range(4)]
         assert {"in_flight": 2, "waiting": 4} == server.wait_for_state(in_flight=2, waiting=4)
-        for connection in waiting:
-            connection.close()
+        server.give_up(waiting)
         assert {"in_flight": 2, "waiting": 0} == server.wait_for_state(in_flight=2, waiting=0)
     assert IDLE == server.wait_for_state(**IDLE)
     assert 2 == full_state(server)["served"] - before

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from testsupport.helpers import ROOT
 
 TIMEOUT_S = 60.0
+PATIENCE_S = 0.05
 IDLE = {"in_flight": 0, "waiting": 0}
 
 
@@ -57,6 +58,12 @@ class Server:
         connection = socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S)
         connection.sendall(f"GET {path} HTTP/1.1\r\nhost: test\r\nx-api-key: acme\r\n\r\n".encode())
         return connection
+
+    def give_up(self, connections: list[socket.socket]) -> None:
+        """Hang up after a wait. A client that closes at once cannot be told from one that has only stopped sending."""
+        time.sleep(PATIENCE_S)
+        for connection in connections:
+            connection.close()
 
 
 @contextlib.contextmanager

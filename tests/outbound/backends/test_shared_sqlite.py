@@ -14,6 +14,7 @@ import pytest
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.errors import ServerUnreachableError, StoreInUseError
+from ezthrottle_provider.outbound.backends.local_sockets import handover_socket_of, peer_socket_of
 from ezthrottle_provider.outbound.backends.shared_sqlite import StorePeer
 from tests.outbound.backends.blocked_calls import assert_close_ends_blocked_calls, in_threads
 from testsupport.helpers import until
@@ -223,8 +224,11 @@ def test_peer_submits_nothing_while_owner_lacks_its_security_setting(
 
 def test_the_settings_of_each_new_owner_are_compared(clients: Clients, destination: API) -> None:
     first, peer = clients(encryption_key="k" * 32), clients(encryption_key="k" * 32, idle=True)
+    store = Path(first.store_path)
     first.close()
     clients()
+    # The idle peer may own the store for a moment, until it has handed it over.
+    until(lambda: peer_socket_of(store).exists() and not handover_socket_of(store).exists())
     peer._backend.retry_timeout_s = 0.5  # type: ignore[union-attr]
     with pytest.raises(StoreInUseError, match="encryption_key"):
         peer.submit_job(url=destination.url)
