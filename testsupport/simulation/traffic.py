@@ -14,8 +14,11 @@ from typing import Final, NamedTuple, TypeAlias
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
 from ezthrottle_provider.replay import simulation
 from ezthrottle_provider.replay.simulation import Outcome, SimulatedRequest, model
+from testsupport.simulation.pools import SimulatedPool
 
 Draw = Callable[[Random], float]
+
+_REFUSAL_S: Final = 0.002
 
 
 class SentRequest(NamedTuple):
@@ -31,6 +34,7 @@ class SentRequest(NamedTuple):
     cpu: float = 0.0  # the fraction of a core used during the work
     upload_s: float = 0.0  # time to receive the request body, which the app reads first
     download_s: float = 0.0  # time to send the response
+    fails: bool = False  # the app answers it with a 500, after its work
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,10 +43,22 @@ class Service(simulation.Service):
 
     contention: float = 0.0  # slowdown of all requests for each one beyond the capacity: 0.02 is 2 %
     speed: float = 1.0  # multiplies the rate of all work: at 0.5, every request takes twice as long
+    refuses: bool = False  # a request beyond the capacity fails at once
+    first_byte_s: float | None = None  # if set, responses are streams that begin so long after their work
 
 
 class ServiceModel(model.ServiceModel):
-    """Also changes its speed, and loads the CPU of the processes."""
+    """Also changes its speed, refuses requests, streams, and loads the CPU of the processes."""
+
+    def __init__(self, loop, service):
+        super().__init__(loop, service)
+        self.placed_s = {}  # when the work of each stream began
+
+    def begin(self, request):
+        if self.service.refuses and len(self._running) >= self.service.capacity:
+            self._loop.at(self._loop.now + _REFUSAL_S, request.process.fail, request)
+        else:
+            super().begin(request)
 
     def change(self, service):
         self._advance()
@@ -57,6 +73,9 @@ class ServiceModel(model.ServiceModel):
     def _start(self, request):
         request.process.add_cpu_load(request.sent.cpu)
         super()._start(request)
+        if self.service.first_byte_s is not None:
+            self.placed_s[request] = self._loop.now
+            self._loop.at(self._loop.now + self.service.first_byte_s, request.process.send_first_byte, request)
 
     def _end(self, generation):
         if generation == self._generation:
@@ -66,12 +85,13 @@ class ServiceModel(model.ServiceModel):
 
 
 class Process(model.Process):
-    """Also has slow uploads and downloads, waits for other APIs, and one core."""
+    """Also has slow uploads and downloads, waits for other APIs, errors, one core, and perhaps a pool."""
 
     is_monitored = False  # samples change no decision, and take up to half of the time of a run
 
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
+        self.pool = None  # a ``SimulatedPool``, of which each request needs a place for its work
         self._cores = 0.0  # current CPU demand of the running requests
         self._cpu_s = self._counted_at = 0.0
         if self.provider is not None:
@@ -97,12 +117,35 @@ class Process(model.Process):
 
     def _handle(self, request):
         if request.sent.external_s:
-            self.loop.at(self.loop.now + request.sent.external_s, super()._work, request)
+            self.loop.at(self.loop.now + request.sent.external_s, self._take_place, request)
+        else:
+            self._take_place(request)
+
+    def _take_place(self, request):
+        if self.pool is not None and request.sent.work_s:
+            self.pool.take(request, super()._work)
         else:
             super()._work(request)
 
+    def send_first_byte(self, request):
+        if request.admission is not None:
+            _respond(request, 200)
+            request.admission.begin_send(1)
+
+    def fail(self, request):
+        """Answer with a 500. To its client, that is as good as a rejection."""
+        _respond(request, 500)
+        if request.admission is not None:
+            request.admission.release()
+        request.reason = "error"
+        self._leave(request, Outcome.REJECTED)
+
     def finish(self, request):
-        if request.sent.download_s:
+        if self.pool is not None:
+            self.pool.give_back(request)
+        if request.sent.fails:
+            self.fail(request)
+        elif request.sent.download_s:
             if request.admission is not None:
                 request.admission.begin_send(SMALL_BODY)  # the smallest size that is tracked as a download
             self.loop.at(self.loop.now + request.sent.download_s, super().finish, request)
@@ -119,6 +162,12 @@ class Process(model.Process):
     def _cpu_time(self):
         self.add_cpu_load(0.0)
         return self._cpu_s
+
+
+def _respond(request, status):
+    admission = request.admission
+    if admission is not None and admission.ticket is not None:
+        admission.on_response(admission.ticket, status)
 
 
 def constant(value: float) -> Draw:
@@ -163,6 +212,7 @@ class _Source:
     cpu: float = 0.0
     upload_s: Draw = _NONE
     download_s: Draw = _NONE
+    fails: Callable[[Random, float], bool] | None = None  # gets the time of a request
     since_s: float = 0.0
     until_s: float = inf
 
@@ -178,6 +228,7 @@ class _Source:
             cpu=self.cpu,
             upload_s=self.upload_s(random),
             download_s=self.download_s(random),
+            fails=self.fails is not None and self.fails(random, at_s),
         )
 
 
@@ -260,17 +311,21 @@ class Simulation(simulation.Simulation):
     """Also draws its traffic. ``changes`` replaces the service at some times.
 
     ``restarts`` has a (time, number) for each process that is replaced; the old one finishes its requests. ``phase_s``
-    is added to the wall clock, by which the processes time their probes.
+    is added to the wall clock, by which the processes time their probes. ``pool_size`` gives each process a pool.
     """
 
     _service_class = ServiceModel
     _process_class = Process
 
-    def __init__(self, service, traffic, *, changes=None, restarts=(), phase_s=0.0, seed=0, **options):
+    def __init__(self, service, traffic, *, changes=None, restarts=(), phase_s=0.0, pool_size=0, seed=0, **options):
         super().__init__(service, (), seed=seed, **options)
         self._process_options = {"processes": 1, "threads": None, **options}
         self._phase_s = phase_s
         self._set_wall_clocks()
+        self.placed_s = self._service.placed_s
+        if pool_size:
+            for process in self._processes:
+                process.pool = SimulatedPool(self._loop, pool_size)
 
         for at_s, number in restarts:
             self._loop.at(at_s, self._restart, number)

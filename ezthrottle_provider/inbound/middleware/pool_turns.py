@@ -78,7 +78,7 @@ def wait_for_place(pool: CountedPool, claim: PlaceClaim, timeout_s: float | None
 
     wakeup = threading.Lock()
     wakeup.acquire()
-    with _PoolWait(pool, claim, timeout_s, wakeup.release) as wait:
+    with PoolWait(pool, claim, timeout_s, wakeup.release) as wait:
         while step_s := wait.next_step_s():
             wakeup.acquire(timeout=step_s)
     return claim.state is ClaimState.GRANTED
@@ -89,7 +89,7 @@ async def wait_for_place_async(
 ) -> bool:
     """Like ``wait_for_place``, in an event loop. ``may_overdraw`` is asked at times whether to go on without a turn."""
     signal = Signal()
-    with _PoolWait(pool, claim, timeout_s, signal.wake) as wait:
+    with PoolWait(pool, claim, timeout_s, signal.wake) as wait:
         while step_s := wait.next_step_s():
             await signal.wait(step_s)
             if may_overdraw is not None and claim.is_waiting and may_overdraw():
@@ -155,7 +155,7 @@ def _is_enforced(request: Admission) -> bool:
     return request.policy.pool != UNENFORCED_POOL and (request.ticket is not None or provider.rollout is None)
 
 
-class _PoolWait:
+class PoolWait:
     """One wait for a place. The gate knows of it until the block ends."""
 
     def __init__(

@@ -1,0 +1,60 @@
+"""A pool of connections in a simulated process. Behind a queue, it takes turns as the app's real pools do."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextvars import Context
+
+from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
+from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
+from ezthrottle_provider.inbound.middleware.pool_turns import PoolWait, ask_for_place
+
+
+class SimulatedPool:
+    def __init__(self, loop, size):
+        self._loop = loop
+        self._counted = CountedPool("simulated", size)
+        self._claims = {}
+        # Without a queue, the places are handed out in the order of arrival.
+        self._free = size
+        self._line = deque()
+
+    def take(self, request, then):
+        """Call ``then`` with the request once that has a place."""
+        if request.admission is not None:
+            Context().run(self._take_turn, request, then)
+        elif self._free:
+            self._free -= 1
+            then(request)
+        else:
+            self._line.append((request, then))
+
+    def give_back(self, request):
+        if request in self._claims:
+            self._counted.end(self._claims.pop(request))
+        elif request.sent.work_s and self._line:
+            following, then = self._line.popleft()
+            self._loop.at(self._loop.now, then, following)
+        elif request.sent.work_s:
+            self._free += 1
+
+    def _take_turn(self, request, then):
+        RUNNING_REQUEST.set(request.admission)
+        claim = self._claims[request] = ask_for_place(self._counted)
+        if not claim.is_waiting:
+            then(request)
+            return
+
+        def step():
+            nonlocal wait
+            if wait is None:
+                return
+            if step_s := wait.next_step_s():
+                self._loop.at(self._loop.now + step_s, step)
+            else:
+                ended, wait = wait, None
+                ended.__exit__()
+                then(request)
+
+        wait = PoolWait(self._counted, claim, None, lambda: self._loop.at(self._loop.now, step))
+        step()
