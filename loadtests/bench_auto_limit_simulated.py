@@ -12,6 +12,9 @@ tuning.
 * An overload by equal customers passes with a goodput of at least 0.7.
 * Exports and stuck requests pass if, compared with the same service without them, small customers lose at most 2 % more
   requests and take at most twice as long, and at least half of the capacity is used.
+* On few places, a flood passes if the small customers' p95 is at most twice that with the right fixed limit.
+* If the backend fails at once, small customers may lose 10 % more than with that limit, at a throughput of 0.7.
+* A flood of model streams passes if the others' median wait is at most a third of a stream, and at most 2 % are lost.
 * Long polls and streams pass like normal traffic, if also at most 1 % of them are rejected.
 
 A regression bound is a share that 200 seeds of its kind have reached, less two standard errors for another number of
@@ -52,8 +55,13 @@ _CONTROL_SEEDS: Final = 6
 # The goals pull against each other: any tuning that passed more floods also throttled more harmless surges.
 _KINDS: Final = {
     "calm": Group("normal traffic", goal=0.98, bound=0.98),
-    "surge": Group("harmless surge", goal=0.85, bound=0.85),
+    "surge": Group("harmless surge", goal=0.96, bound=0.85),
     "flood": Group("flood", goal=0.8, bound=0.765),
+    "small": Group("flood of few places, drifting or pausing", goal=0.8, bound=0.7),
+    "refusals": Group("flood of a backend that fails at once", goal=0.8, bound=0.45),
+    "errors": Group("harmless surge beside errors", goal=0.96, bound=0.9),
+    "model-flood": Group("flood of model streams", goal=0.8, bound=0.8),
+    "model-surge": Group("harmless model streams", goal=0.96, bound=0.9),
     "start": Group("flood at startup", goal=0.55, bound=0.53),
     "crowd": Group("overload by equal customers", goal=0.7, bound=0.7),
     "reload": Group("reload during a flood", goal=0.72, bound=0.72),
@@ -65,6 +73,8 @@ _KINDS: Final = {
     # These two bounds lie below the shares of 100 seeds by at most two standard errors.
     "exports": Group("exports that fill the service", goal=0.8, bound=0.27),
     "stuck": Group("stuck requests that fill the service", goal=0.8, bound=0.35),
+    "pool-exports": Group("exports that fill a counted pool", goal=0.95, bound=0.6),
+    "pool-stuck": Group("stuck requests that fill a counted pool", goal=0.95, bound=0.6),
     "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.87),
     "streams": Group("streams beside a slowdown", goal=0.95, bound=0.93),
 }
