@@ -1,8 +1,8 @@
 """Keeps long requests from taking all of a pool: samples its requests, applies both rules, and sets its bulkheads.
 
-The rules are ``reserve`` for places that can be counted, and ``hidden_places`` for those inside the app. In an
-outage, ``stalled_routes`` also holds the victims. A request that does not wait only leaves a record as it ends. The
-rest happens in ticks, on samples of a bounded size.
+The rules are ``reserve`` for places that can be counted, and ``hidden_places`` for those inside the app. The latter
+also tells the adaptive limit whether a surge does harm. A request that does not wait only leaves a record as it ends.
+The rest happens in ticks, on samples of a bounded size.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from math import ceil, exp, inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from .adaptive.harm import Harm
 from .callers import Caller
-from .flows import Ticket
+from .flows import Answer, Ticket
 from .long_requests.bulkheads import Bulkhead
-from .long_requests.hidden_places import HiddenPlaces
-from .long_requests.occupant_cap import OccupantCap
-from .long_requests.occupants import Occupant, Span, account_of_owner, is_among, owners_of
+from .long_requests.hidden_places import HiddenPlaces, PoolTick
+from .long_requests.occupants import MIN_LONG_S, Occupant, Span, account_of_owner, owners_of
 from .long_requests.reserve import PRESENCE_S, RECENT_S, find_reserve, would_block
-from .long_requests.stalled_routes import StalledRoutes
-from .long_requests.usual_traffic import MIN_LONG_S, UsualTraffic
 from .pools import Pool
 
-_MIN_INTERVAL_S: Final = 0.1
+_MIN_INTERVAL_S: Final = 0.19
+_URGENT_INTERVAL_S: Final = 0.09  # while slow start waits for evidence
+_MAX_INTERVAL_S: Final = 1.0  # a longer one is idle time
 _HISTORY: Final = 256  # ended requests
 _NEW_PER_UPDATE: Final = 8
 _MAX_RUNNING: Final = 250  # of the oldest running requests, and as many of the newest
@@ -68,9 +68,7 @@ class Occupancy:
         self._current_caller = current_caller
         self._occupations: Sequence[Occupation] = ()
         self._pool = pool
-        usual = UsualTraffic()
-        self._hidden = HiddenPlaces(usual)
-        self._stalled = StalledRoutes(usual)
+        self._hidden = HiddenPlaces()
         self._history: deque[Span] = deque(maxlen=_HISTORY)
         self._updated_at = now
         self._ended = pool.ended
@@ -86,56 +84,63 @@ class Occupancy:
         """Return who is known to occupy the pool. An idle server with threads has no ticks to end that."""
         return self._occupations if any(one.running for one in self._pool.bulkheads) else ()
 
+    def causes_of_errors(self) -> frozenset[Occupant]:
+        """Return those who are capped because other customers' requests have begun to fail beside theirs."""
+        return self._hidden.capped if self._hidden.are_errors else frozenset()
+
     def spans_of_occupants(self, now: float) -> list[Span]:
         """Return the running and the latest requests of those whom a bulkhead caps."""
         spans = [*self._sample_running(now).values(), *self._history]
         return [span for span in spans if any(bulkhead.contains(span) for bulkhead in self._pool.bulkheads)]
 
-    def update(self, now: float, *, threads: float, may_shed: bool) -> None:
-        """Set the pool's bulkheads. ``threads`` is how many requests the server can hold, running or waiting."""
-        if now - self._updated_at < _MIN_INTERVAL_S:
+    def update(self, now: float, *, threads: float, may_cap: bool, may_shed: bool) -> None:
+        """Judge the pool's surges, and set its bulkheads if it ``may_cap``.
+
+        ``threads`` is how many requests the server can hold, running or waiting.
+        """
+        elapsed_s = now - self._updated_at
+        is_urgent = self._hidden.harm in (Harm.UNPROVEN, Harm.LIKELY)
+        if elapsed_s < (_URGENT_INTERVAL_S if is_urgent else _MIN_INTERVAL_S):
             return
 
         pool = self._pool
-        new = self._take_ended(now)
-        # The fast path changes its requests without the lock, so they are copied in one step.
-        oldest = (*tuple(pool.fast_running)[:1], *islice(pool.running, 1))
-        has_long = any(now - ticket.granted_at > MIN_LONG_S for ticket in oldest)
-        if not (has_long or pool.occupants or pool.bulkheads):
-            self._hidden.note_calm(now, new)
-            self._spare_routes()
-            return
-
         by_ticket = self._sample_running(now)
         running = list(by_ticket.values())
-        self._update_hidden(now, running, new)
+        self._judge(now, elapsed_s, running, threads=threads, may_cap=may_cap)
 
+        has_long = any(span.seconds > MIN_LONG_S for span in running[:1])
         spans = [*running, *self._history]
-        hidden = self._hidden_bulkhead(now, spans, threads)
-        counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
-        stalled = self._stalled_bulkhead(now, spans, threads)
-        pool.set_occupants(self._hidden.occupants, tuple(filter(None, (hidden, counted, stalled))), by_ticket)
-        self._spare_routes()
-        if self._cap_in_outage() or any(one.may_reject and len(one.running) > one.cap for one in pool.bulkheads):
-            pool.spare_others(now + _AFTERMATH_S)
-        self._occupations = _blame(now, spans, pool.bulkheads)
+        bulkheads: tuple[Bulkhead, ...] = ()
+        if may_cap and (has_long or pool.bulkheads or self._hidden.cap is not None):
+            hidden = self._hidden_bulkhead(now, spans, threads)
+            counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
+            bulkheads = tuple(filter(None, (hidden, counted)))
+        pool.set_occupants(self._hidden.spared, bulkheads, by_ticket)
 
-    def _update_hidden(self, now: float, running: Sequence[Span], new: Sequence[Span]) -> None:
-        adaptive = self._pool.adaptive
-        had_cap = self._hidden.cap is not None
-        self._hidden.update(now, running, self._history, new, is_limited=adaptive is not None and adaptive.is_limited)
-        # The adaptive limit may have taken the first long requests for a flood, and would now hold back only victims.
-        if adaptive is not None and self._hidden.cap is not None and not had_cap:
-            adaptive.remove_window()
-
-    def _spare_routes(self) -> None:
-        if self._pool.adaptive is not None:
-            self._pool.adaptive.loads.spare(self._hidden.innocent_routes | self._stalled.names)
-
-    def _cap_in_outage(self) -> OccupantCap | None:
-        """Return the hidden cap, while its occupants are known to hold the others up."""
         cap = self._hidden.cap
-        return cap if cap is not None and cap.is_confirmed and cap.is_outage else None
+        is_outage = cap is not None and cap.is_confirmed and cap.is_draining
+        if is_outage or any(one.may_reject and len(one.running) > one.cap for one in bulkheads):
+            pool.spare_others(now + _AFTERMATH_S)
+        causes_of_errors = self.causes_of_errors()
+        self._occupations = _blame(now, spans, [one for one in bulkheads if one.occupants != causes_of_errors])
+
+    def _judge(self, now: float, elapsed_s: float, running: Sequence[Span], *, threads: float, may_cap: bool) -> None:
+        hidden = self._hidden
+        adaptive = self._pool.adaptive
+        had_long_requests = hidden.has_long_requests
+        is_full = self._pool.in_flight + 1 >= min(threads, self._pool.limit)
+        ended, stride = self._take_ended(now)
+        is_limited = adaptive is not None and adaptive.is_limited
+        is_held = is_full or (adaptive is not None and adaptive.holds_back)
+        tick = PoolTick(now, min(elapsed_s, _MAX_INTERVAL_S), running, ended, stride, is_limited, is_held)
+        hidden.update(tick, may_cap=may_cap)
+        if adaptive is None:
+            return
+
+        adaptive.harm = hidden.harm
+        # The adaptive limit may have taken the first long requests for a flood, and would now hold back only victims.
+        if hidden.has_long_requests and not had_long_requests:
+            adaptive.remove_window()
 
     def _sample_running(self, now: float) -> dict[Ticket, Span]:
         pool = self._pool
@@ -144,36 +149,37 @@ class Occupancy:
         for bulkhead in pool.bulkheads:
             tickets |= bulkhead.running
         return {
-            ticket: self._span_of(ticket.caller, ticket.request_class.route, ticket.granted_at, now, is_running=True)
-            for ticket in tickets
+            one: self._span_of(one.caller, one.request_class.route, one.granted_at, now, one.answer, is_running=True)
+            for one in tickets
         }
 
-    def _span_of(self, caller: Caller, route: str, began_at: float, ended_at: float, *, is_running: bool) -> Span:
+    def _span_of(
+        self, caller: Caller, route: str, began_at: float, ended_at: float, answer: Answer, *, is_running: bool
+    ) -> Span:
         # A customer's first requests run under its address, and must not count as somebody else's.
         if caller.is_anonymous or not caller.verified:
             caller = self._current_caller(caller, route)
         customer, group = owners_of(caller)
-        return Span(customer, group, route, began_at, max(0.0, ended_at - began_at), is_running)
 
-    def _take_ended(self, now: float) -> list[Span]:
+        seconds = max(0.0, ended_at - began_at)
+        headers_s, first_byte_s, has_failed = answer
+        if not is_running:
+            first_byte_s = min(first_byte_s, seconds)
+        headers_s = min(headers_s, first_byte_s)
+        return Span(customer, group, route, began_at, seconds, is_running, headers_s, first_byte_s, has_failed)
+
+    def _take_ended(self, now: float) -> tuple[list[Span], int]:
+        """Return a sample of the requests that have ended since the last call, and for how many each stands."""
         pool = self._pool
         elapsed_s = now - self._updated_at
-        per_s = (pool.ended - self._ended) / elapsed_s
-        self._per_s += (per_s - self._per_s) * (1.0 - exp(-elapsed_s / RECENT_S))
+        count = pool.ended - self._ended
+        self._per_s += (count / elapsed_s - self._per_s) * (1.0 - exp(-elapsed_s / RECENT_S))
         self._updated_at = now
         self._ended = pool.ended
 
-        ended = pool.take_just_ended()
-        step = ceil(len(ended) / _NEW_PER_UPDATE) or 1
-        # A cap is judged by how many of its requests ran at some moment, so none of these may be missing.
-        capped = self._hidden.capped
-        new = [
-            self._span_of(caller, route, began_at, ended_at, is_running=False)
-            for number, (caller, route, began_at, ended_at) in enumerate(ended)
-            if not number % step or (capped and is_among(capped, caller, route))
-        ]
-        self._history.extend(new)
-        return new
+        ended = [self._span_of(*record, is_running=False) for record in pool.take_just_ended()]
+        self._history.extend(ended[:: ceil(len(ended) / _NEW_PER_UPDATE) or 1])
+        return ended, max(1, round(count / max(1, len(ended))))
 
     def _hidden_bulkhead(self, now: float, spans: Sequence[Span], threads: float) -> Bulkhead | None:
         cap = self._hidden.cap
@@ -186,14 +192,6 @@ class Occupancy:
             may_reject=cap.is_confirmed,
             request_s=_mean_s(now, spans, self._hidden.capped),
         )
-
-    def _stalled_bulkhead(self, now: float, spans: Sequence[Span], threads: float) -> Bulkhead | None:
-        cap = self._cap_in_outage()
-        # Threads bound what piles up in the app, and the rest waits in the server.
-        if cap is None or threads < inf:
-            self._stalled.clear()
-            return None
-        return self._stalled.update(now, spans, self._hidden.occupants, cap)
 
     def _counted_bulkhead(
         self, now: float, spans: Sequence[Span], threads: float, *, may_shed: bool

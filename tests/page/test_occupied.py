@@ -38,7 +38,7 @@ def test_an_occupant_has_one_message_and_a_reason_to_wait_until_it_stops() -> No
     assert [("occupied", "id:acme")] == [(one.kind, one.customer) for one in simulation.findings]
     body = visit_with_token(simulation.provider.page(), "/").body.decode()
     assert ">acme</a> occupies the service with long requests to GET /export" in body
-    assert "its long requests are held back" in body
+    assert "its requests would crowd out other customers" in body
 
     simulation.leave("acme")
     simulation.run(35.0)

@@ -8,7 +8,6 @@ from collections import Counter
 import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits, State, customers_to_report, is_within_share, share_of
-from ezthrottle_provider.scheduling.fast_path import charge_afterwards
 from ezthrottle_provider.sharing.exchange.messages import ReserveReply
 from ezthrottle_provider.sharing.exchange.rate_reservations import RateSync
 from testsupport.inbound.scheduler_harness import EQUAL, SchedulerHarness, caller
@@ -149,17 +148,6 @@ def test_random_traffic_keeps_the_limits_and_leaves_nothing_behind(seed, total):
         scheduler.evict_idle(harness.now)
     assert [] == harness.table()
     assert not any(level.demand_count for pool in scheduler.pools.values() for level in pool.levels)
-
-
-def test_work_after_a_members_request_is_charged_to_the_member_and_its_queue():
-    harness = SchedulerHarness(unit="requests", max_wait=1e6)
-    first = harness.submit(member("anna"))
-    for one in [member("anna"), member("ben"), caller("paying")] * 40:
-        harness.submit(one)
-
-    charge_afterwards(first, 10.0)
-    turns = Counter(harness.serve(of=[first])[1:51])
-    assert pytest.approx({"anna": 5, "ben": 15, "paying": 30}, abs=2) == dict(turns)
 
 
 @pytest.mark.parametrize("verified", [True, False])

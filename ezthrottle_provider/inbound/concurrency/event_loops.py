@@ -69,7 +69,6 @@ class EventLoops:
         self.turns: LoopTurns | None = None  # set while a loop lets requests start in turns
         # While no loop ticks, threads do, and the next async request must call ``start``.
         self.is_ticking = False
-        self.lag_s = 0.0  # the delay of the latest tick
         self.max_lag_s = 0.0  # the longest delay since ``take_max_lag_s``
 
     def start(self, loop: Loop) -> Ticker:
@@ -84,7 +83,6 @@ class EventLoops:
         self.is_ticking = False
 
     def note_lag(self, lag_s: float) -> None:
-        self.lag_s = lag_s
         self.max_lag_s = max(self.max_lag_s, lag_s)
 
     def take_max_lag_s(self) -> float:

@@ -15,8 +15,9 @@ from ezthrottle_provider.app_identity import local_app_id
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_path
-from ezthrottle_provider.monitor.formatting import describe_occupations
+from ezthrottle_provider.monitor.formatting import describe_occupations, display_name
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
+from ezthrottle_provider.scheduling.long_requests.occupants import account_of_owner
 from ezthrottle_provider.scheduling.long_requests.reserve import PRESENCE_S, is_in_burst
 from ezthrottle_provider.scheduling.occupancy import Occupancy, Occupation
 
@@ -30,6 +31,10 @@ _MAX_BLAMED: Final = 3
 _NO_TABLE: Final = (
     "the workers cannot share a table of their requests ({}), so one customer's long requests can take them all: set "
     "state_dir to a writable folder"
+)
+_ERRORS: Final = (
+    "other customers' requests fail since {} runs far more requests to {} than usual, so its further ones are held "
+    "back while that helps: if a backend refuses too many at once, set max_concurrent to what it takes"
 )
 
 
@@ -54,6 +59,7 @@ class LongRequests:
         self._workers: WorkerReserve | None = None
         self._workers_pid = 0  # the process that has opened the table, or tried to
         self._rejected_at = -inf
+        self._errors_reported_at = -inf
         self._reported = ("", -inf)  # the account, and when
 
     def workers(self, config: InboundConfig) -> WorkerReserve | None:
@@ -113,7 +119,19 @@ class LongRequests:
             may_start = self._update_pools_locked(now, config)
         if may_start:
             self._gate.poll()
+        self._report_occupations(now)
+        if now - self._errors_reported_at >= _REPORT_EVERY_S:
+            self._report_errors(now)
 
+    def _report_errors(self, now: float) -> None:
+        causes = [one for occupancy in tuple(self._by_pool.values()) for one in occupancy.causes_of_errors()]
+        if causes:
+            self._errors_reported_at = now
+            owner, route = min(causes)
+            account = account_of_owner(owner)
+            self._warn("W060", _ERRORS.format(display_name(account, self._name_of(account)), display_name(route)))
+
+    def _report_occupations(self, now: float) -> None:
         reported, reported_at = self._reported
         occupations = self.occupations(now) if now - reported_at >= _MIN_REPORT_GAP_S else []
         is_known = any(one.customer == reported for one in occupations)
@@ -129,10 +147,10 @@ class LongRequests:
         for name, pool in scheduler.pools.items():
             # All requests to a model server are long, and its pool keeps a slot free by a rule of its own.
             is_watched = pool.servers is None and name != UNENFORCED_POOL and threads > 1
-            if config.reserve and is_watched:
+            if is_watched:
                 if name not in self._by_pool:
                     self._by_pool[name] = Occupancy(pool, now, self._current_caller)
-                self._by_pool[name].update(now, threads=threads, may_shed=config.shed_floods)
+                self._by_pool[name].update(now, threads=threads, may_cap=config.reserve, may_shed=config.shed_floods)
             elif self._by_pool.pop(name, None) is not None:
                 pool.set_occupants(frozenset(), (), {})
 

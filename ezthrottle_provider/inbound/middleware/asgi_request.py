@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
@@ -164,8 +165,10 @@ class AsgiRequest(Admission):
             is_last = not message.get("more_trailers", False)
         else:
             is_last = not (message.get("more_body", False) or self.has_trailers)
-        releases_early = self.hold == "first-byte" and (message.get("body") or kind != "http.response.body")
-        if is_last or releases_early:
+        has_bytes = message.get("body") or kind != "http.response.body"
+        if has_bytes and ticket.first_byte_s == inf:
+            self.note_first_byte()
+        if is_last or (has_bytes and self.hold == "first-byte"):
             self.provider.finish(ticket, self.scope)
             return self.server_send(message)
         return download.send(self.server_send, message)

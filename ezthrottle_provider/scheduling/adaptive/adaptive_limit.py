@@ -3,7 +3,8 @@
 1. Requests beyond their customer's average rate, or beyond the average total rate, are *excess*; the rest are *usual*
    (``surges``). Excess requests are let in gradually (``slow_start``).
 2. If a route is then slower than its *baseline* (``latency_baseline``), it and related routes share a limit, the
-   ``window``. Excess requests get the part of it that usual requests leave free.
+   ``window``. Excess requests get the part of it that usual requests leave free. While one customer stands out, this
+   waits until its ``harm`` has been shown.
 3. The window is adjusted in steps, and ``probes`` keep the baselines true.
 4. A flood that has become usual is found by ``experiments``, or from another worker's report (``flood_reports``).
 
@@ -13,7 +14,7 @@ LIMITED  unless usual ones exceed the window  if the window has room  PROBING ea
 PROBING  as LIMITED, with half the window     as LIMITED              LIMITED after one step
 
 The probes of a new worker are *deep*: they leave less of the window open, and delay usual requests too. A pool that has
-long had one customer (``single_tenant``) is not limited, and neither are the routes that ``occupancy`` spares. A
+long had one customer (``single_tenant``) is not limited, and neither are those whom ``occupancy`` spares. A
 surge that waits at a counted pool of the app (``room``) skips slow start, and its own latency is no evidence.
 """
 
@@ -27,6 +28,7 @@ from statistics import fmean
 from typing import Final
 
 from .experiments import Experiment, ExperimentResult, Measurement, Suspicion, may_be_flooded
+from .harm import Harm
 from .latency_baseline import BASELINE_REQUESTS, LogMean, RouteLatency
 from .probes import DEEP_PROBE_FRACTION, PROBE_FRACTION, ProbeSchedule
 from .route_loads import RouteLoads
@@ -89,6 +91,7 @@ class AdaptiveLimit:
         self.window = ConcurrencyWindow(-inf, Slowdown(LogMean(), LogMean()))
         self.probes = ProbeSchedule()
         self.suspicion = Suspicion()
+        self.harm = Harm.NO_SUSPECT
         self._slow_start = SlowStart()
         self._experiment: Experiment | None = None
 
@@ -104,6 +107,11 @@ class AdaptiveLimit:
     def is_limited(self) -> bool:
         """Whether there is a window."""
         return self.state is not _OPEN
+
+    @property
+    def holds_back(self) -> bool:
+        """Whether a surge may be running fewer requests than it wants to."""
+        return self.state is not _OPEN or self._slow_start.is_holding or self._experiment is not None
 
     @property
     def is_confirmed(self) -> bool:
@@ -147,7 +155,7 @@ class AdaptiveLimit:
             self.surges.check_dominance(bucket, own_running, unlimited.running - unlimited.excess)
         is_excess = self.surges.is_excess(bucket)
         if not self.loads.find(now, route_name).is_limited:
-            return not is_excess or unlimited.excess < self._slow_start.allowed or self.surges.single_tenant
+            return not is_excess or self.surges.single_tenant or self._slow_start.admits(now, unlimited.excess)
 
         window = self.window
         size = window.size * window.open_fraction
@@ -181,7 +189,7 @@ class AdaptiveLimit:
         is_throttled = has_backlog and is_overloaded
         is_flood = is_excess and (route.is_limited or self._is_flooded_by_one)
         learn = not (is_throttled or is_flood)
-        self.surges.take(bucket, 1.0, learn=learn, is_slow=self.loads.is_slow, is_spared=route.is_spared)
+        self.surges.take(bucket, 1.0, learn=learn, is_slow=self.loads.is_slow)
 
         own_excess = 1 if is_excess else 0
         phase = None
@@ -202,8 +210,16 @@ class AdaptiveLimit:
             route.excess += change
             totals.excess += change
 
-    def end(self, now: float, run: RunningRequest, latency_s: float, *, is_bound_by_pool: bool = False) -> None:
+    def end(
+        self, now: float, run: RunningRequest, latency_s: float, *, has_failed: bool, is_bound_by_pool: bool
+    ) -> None:
         """Record the latency of a finished request. Call this before ``count`` removes it."""
+        if run.is_excess:
+            self._slow_start.note_end(run.began_at)
+        # The latency of an error says nothing about the load.
+        if has_failed:
+            return
+
         self.usual.busy_s += latency_s
         run.route.finished += 1.0
         # A surge that waits for its turns at a pool is slow by design. If it does harm, other requests will show it.
@@ -213,12 +229,19 @@ class AdaptiveLimit:
         concurrency = (run.concurrency + (self._concurrency() or 1)) / 2
         self._measure(now, run, latency_s, concurrency)
 
-    def observe(self, now: float, customer: str, name: str, latency_s: float, requests: int, running: int) -> None:
-        """Count ``requests`` finished fast-path requests; one took ``latency_s``. ``running`` others still run."""
+    def observe(
+        self, now: float, customer: str, name: str, latency_s: float | None, requests: int, running: int
+    ) -> None:
+        """Count ``requests`` finished fast-path requests; ``running`` others still run.
+
+        ``latency_s`` is that of one of them, or None if it has failed.
+        """
         route = self.loads.find(now, name)
         bucket = self.surges.bucket(now, customer)
         learn = not self._is_flooded_by_one
-        self.surges.take(bucket, float(requests), learn=learn, is_slow=self.loads.is_slow, is_spared=route.is_spared)
+        self.surges.take(bucket, float(requests), learn=learn, is_slow=self.loads.is_slow)
+        if latency_s is None:
+            return
         self.usual.busy_s += latency_s * requests
         route.finished += requests
 
@@ -275,7 +298,7 @@ class AdaptiveLimit:
 
         self._update_suspicion(elapsed_s)
         self._learn_usual_concurrency(elapsed_s, short)
-        self._grow_slow_start(elapsed_s, short)
+        self._grow_slow_start(now, elapsed_s, short)
         self._update_limited_routes(now, slow)
         if self.probes.is_step_over(now + self.epoch_s):
             self._end_step(now)
@@ -298,7 +321,7 @@ class AdaptiveLimit:
             weight /= BASELINE_REQUESTS
         self.usual.learn(sum(route.running - route.excess for route in short), elapsed_s, weight)
 
-    def _grow_slow_start(self, elapsed_s: float, short: list[RouteLatency]) -> None:
+    def _grow_slow_start(self, now: float, elapsed_s: float, short: list[RouteLatency]) -> None:
         # A new worker first waits briefly for its baselines.
         has_baselines = sum(route.baseline.weight for route in short) >= BASELINE_REQUESTS
         if has_baselines or self.surges.age_s > WARM_UP_S / 2:
@@ -310,15 +333,20 @@ class AdaptiveLimit:
             )
         self._slow_start.allow_at_least(self.minimum)
 
+        has_signs = self.loads.is_slow if self.harm is Harm.NO_SUSPECT else self.harm is not Harm.UNPROVEN
+        # A new worker has nothing to compare with yet.
+        has_signs = has_signs or self.surges.age_s <= WARM_UP_S
+        self._slow_start.review(now, self.loads.unlimited.excess, has_signs_of_harm=has_signs)
+
     def _update_limited_routes(self, now: float, slow: list[RouteLatency]) -> None:
-        candidates = (route for route in self.routes.values() if not route.is_spared)
-        affected = {route for route in candidates if route.is_limited or route.is_affected}
+        affected = {route for route in self.routes.values() if route.is_limited or route.is_affected}
         if self.surges.single_tenant:
             affected.clear()
 
+        may_limit = self.harm is Harm.NO_SUSPECT or self.harm is Harm.SHOWN
         if self.state is not _OPEN:
-            self._limit_routes(affected)
-        elif slow and sum(route.excess for route in affected) >= MIN_SURGE:
+            self._limit_routes({route for route in affected if may_limit or route.is_limited})
+        elif slow and may_limit and sum(route.excess for route in affected) >= MIN_SURGE:
             slowest = min(slow, key=lambda route: route.capacity)
             # Routes with a part of the running requests get that part of the capacity.
             kept = min(1.0, GAIN * slowest.capacity / max(1, self._concurrency()))

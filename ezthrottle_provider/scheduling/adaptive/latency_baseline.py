@@ -65,7 +65,6 @@ class RouteLatency:
     running: int = 0
     excess: int = 0  # running requests that are excess
     is_limited: bool = False  # the window applies to it
-    is_spared: bool = False  # its requests are known not to have caused the present slowdown
     # The mean of the requests that began without a surge, or in a probe.
     baseline: LogMean = field(default_factory=LogMean)
     recent: LogMean = field(default_factory=LogMean)  # of all requests outside probes

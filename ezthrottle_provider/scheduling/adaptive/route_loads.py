@@ -28,7 +28,6 @@ class RouteLoads:
         self.unlimited = RunningCounts()
         self.long_polls = 0  # and streams, which cause no load
         self.is_slow = False  # any route
-        self._spared: frozenset[str] = frozenset()
 
     def find(self, now: float, name: str) -> RouteLatency:
         """Return the latency record of a route; create it if needed."""
@@ -49,18 +48,11 @@ class RouteLoads:
     def update(self) -> list[RouteLatency]:
         """Bring ``long_polls`` and ``is_slow`` up to date, and return the slow routes."""
         routes = self.routes.values()
-        polled = (route for route in routes if route.is_spared or not (route.is_short or route.excess))
+        polled = (route for route in routes if not (route.is_short or route.excess))
         self.long_polls = sum(route.running for route in polled)
-        slow = [route for route in routes if route.is_slower(for_bystanders=True) and not route.is_spared]
+        slow = [route for route in routes if route.is_slower(for_bystanders=True)]
         self.is_slow = bool(slow)
         return slow
-
-    def spare(self, names: frozenset[str]) -> None:
-        """Keep the window off exactly these routes."""
-        for name in names ^ self._spared:
-            if name in self.routes:
-                self.routes[name].is_spared = name in names
-        self._spared = names
 
     def limit(self, limited: set[RouteLatency]) -> None:
         """Mark exactly these routes as limited, and count the totals again."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import exp, log
+from math import exp, inf, log
 from typing import Final
 
 SLOW_START_TICK_S: Final = 0.1
@@ -15,6 +15,9 @@ _PEAK_FACTOR: Final = 2.0
 # A doubling takes long enough to show its effect, but harmless slow requests must start before max_wait.
 _DOUBLING_LATENCIES: Final = 3.0
 _MAX_DOUBLING_S: Final = 3.0
+# Without a sign of harm, slow start ends when this part of the first wave has ended, but not before this time.
+_ENDED_PART: Final = 0.9
+_MIN_HOLD_S: Final = 0.5
 
 
 class UsualConcurrency:
@@ -49,10 +52,48 @@ class UsualConcurrency:
 
 
 class SlowStart:
-    """Doubles the excess requests that may run at intervals, so that a flood shows its effect before it all runs."""
+    """Doubles the excess requests that may run at intervals, so that a flood shows its effect before it all runs.
+
+    If the *first wave*, which ran when the surge first had to wait, ends without a sign of harm, the rest starts too.
+    So a harmless burst takes about twice its own time, however large it is.
+    """
 
     def __init__(self) -> None:
         self.allowed = MIN_SURGE - 1.0
+        self._held_since = inf
+        self._has_held = False  # since the last ``review``
+        self._awaited = 0.0  # so many more of the first wave must end
+
+    @property
+    def is_holding(self) -> bool:
+        return self._held_since < inf
+
+    def admits(self, now: float, running_excess: int) -> bool:
+        if running_excess < self.allowed:
+            return True
+        if not self.is_holding:
+            self._begin_wave(now, running_excess)
+        self._has_held = True
+        return False
+
+    def note_end(self, began_at: float) -> None:
+        """Record the end of an excess request."""
+        if began_at <= self._held_since:
+            self._awaited -= 1.0
+
+    def review(self, now: float, running_excess: int, *, has_signs_of_harm: bool) -> None:
+        """Let the whole surge in, if it is time. Call this after ``grow``."""
+        if not self._has_held:
+            self._held_since = inf
+        elif has_signs_of_harm:
+            self._begin_wave(now, running_excess)
+        elif self._awaited <= 0.0 and now - self._held_since >= _MIN_HOLD_S:
+            self.allowed = inf
+        self._has_held = False
+
+    def _begin_wave(self, now: float, running_excess: int) -> None:
+        self._held_since = now
+        self._awaited = _ENDED_PART * running_excess
 
     def grow(self, elapsed_s: float, *, latency_s: float, running_excess: int, usual_peak: float) -> None:
         doubling_s = max(SLOW_START_TICK_S, min(_DOUBLING_LATENCIES * latency_s, _MAX_DOUBLING_S))

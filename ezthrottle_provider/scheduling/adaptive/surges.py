@@ -115,11 +115,8 @@ class SurgeDetector:
         """Return whether a customer's next request is excess."""
         return bucket.tokens < 1.0 or self._total.tokens < 1.0
 
-    def take(self, bucket: TokenBucket, requests: float, *, learn: bool, is_slow: bool, is_spared: bool) -> None:
-        """Take tokens for starting requests; ``learn`` adds them to the usual rates.
-
-        ``is_slow``: a route is slow. ``is_spared``: they are known to cause no load, so they make nobody else's excess.
-        """
+    def take(self, bucket: TokenBucket, requests: float, *, learn: bool, is_slow: bool) -> None:
+        """Take tokens for starting requests; ``learn`` adds them to the usual rates. ``is_slow``: a route is slow."""
         self._unchanged_since = -inf
         learned = requests if learn and not self.is_frozen else 0.0
         bucket.sent += learned
@@ -130,9 +127,13 @@ class SurgeDetector:
         else:
             # While the service is slow, the total usual rate does not grow: an overload must not become usual.
             self._total.sent += learned / (_TOTAL_HEADROOM if is_slow else 1.0)
-            if not is_spared:
-                self._total.tokens -= requests if self._total.tokens > requests else int(self._total.tokens)
+            self._total.tokens -= requests if self._total.tokens > requests else int(self._total.tokens)
         bucket.tokens = bucket.tokens - requests if bucket.tokens > requests else 0.0
+
+    def learn_spared(self, now: float, customer: str, requests: int) -> None:
+        """Add requests to the usual rates that take no tokens, because the adaptive limit spares them."""
+        self.bucket(now, customer).sent += requests
+        self._total.sent += requests
 
     def _fill(self, now: float, bucket: TokenBucket, headroom: float, burst: float, burst_s: float) -> None:
         # The fast path reports out of order, so ``now`` may be in the past.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from .occupants import EVERYBODY, Occupant, Span
+from .occupants import Occupant, Span
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Bulkhead:
-    """A pool has one for each of ``reserve``, ``hidden_places`` and ``stalled_routes``, while it is needed."""
+    """A pool has one for ``reserve`` and one for ``hidden_places``, while it is needed."""
 
     occupants: frozenset[Occupant]
     cap: int
@@ -19,12 +19,10 @@ class Bulkhead:
     # Until there is evidence enough, a request that cannot wait any longer runs.
     may_reject: bool
     request_s: float  # how long the occupants' requests take, as far as is known
-    # It is that of ``stalled_routes``, and lets each customer run one request.
-    holds_victims: bool = False
     running: dict[Any, None] = field(default_factory=dict)  # tickets
 
     def contains(self, span: Span) -> bool:
-        return span.occupant_in(self.occupants) is not None or (EVERYBODY, span.route) in self.occupants
+        return span.occupant_in(self.occupants) is not None
 
     @property
     def is_full(self) -> bool:

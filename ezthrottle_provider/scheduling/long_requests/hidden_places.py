@@ -1,238 +1,245 @@
-"""Caps occupants where the places are hidden in the app: the connections of a database, or the CPU.
+"""Judges customers that run far more requests than usual, where the places are hidden in the app.
 
-Such places show only in the delay of other customers' requests, the ``witnesses``.
+Such places show only in how other customers' requests fare, the ``witnesses``.
 
-1. Many short requests can be as slow as a few long ones. Such a flood is left to the adaptive limit, which in turn
-   ignores the occupants whose requests are long by themselves (``long_or_many``).
-2. While the witnesses are as quick as before occupants came to a route, the number of their requests is *harmless*
-   (``route_record``). The adaptive limit spares such a route too, whether its requests are long or not.
-3. If they run more, they are *suspects*. If the witnesses are then harmed, the suspects get one ``occupant_cap``.
-4. A service may slow down by itself while a customer opens long polls. So a cap rejects nothing until it is confirmed.
-   It is from the start if the harm came with a burst, or if the requests are long on a route that is usually quick.
+1. A customer that has grown (``usual_levels``) is a *suspect*. The adaptive limit sets no window until an
+   ``investigation`` has shown harm.
+2. If the suspect is cleared, its new level is usual, and the adaptive limit spares it.
+3. A flood of short requests that slows the witnesses down is left to the adaptive limit.
+4. That limit cannot measure long requests, streams or errors. If these hold the witnesses up, the suspects get one
+   ``occupant_cap``.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
-from itertools import islice
-from typing import Final
+from collections import deque
+from collections.abc import Collection, Sequence
+from math import ceil, inf
+from typing import Final, NamedTuple
 
-from .long_or_many import are_short, block_others, stand_out
+from ezthrottle_provider.scheduling.adaptive.harm import Harm
+from ezthrottle_provider.scheduling.adaptive.surges import MEMORY_S
+
+from .investigation import Investigation
 from .occupant_cap import OccupantCap
-from .occupants import Occupant, Span, find_occupants, find_stuck
-from .own_time import OwnTimes
+from .occupants import Occupant, Span
 from .reserve import PRESENCE_S, RECENT_S
-from .route_record import CLEAR_GROWTH, RouteRecord
-from .usual_traffic import MIN_LONG_S, Lengths, UsualTraffic
-from .witnesses import Witnesses
+from .usual_levels import UsualLevels, usual_peak
+from .witnesses import Past
 
-_MAX_IDLE_OCCUPANTS: Final = 500
+_PAST_REQUESTS: Final = 256
+_LEARNT_PER_UPDATE: Final = 8
+_WARM_UP_S: Final = 3.0
+# To save time, the past is summed up only so often, and harm that has been shown is reviewed only so often.
+_REVIEW_EVERY_S: Final = 1.0
+# By then the adaptive limit has learnt the rate of a harmless surge.
+_SPARED_S: Final = 2 * MEMORY_S
+_MAX_SPARED: Final = 64
+# An investigation that has led to nothing for this long is closed.
+_UNDECIDED_S: Final = 60.0
+# Culprits have at least this part of the requests that were ahead of the first lost witness.
+_MIN_PART: Final = 0.25
+_SLOW: Final = 1.2
+# A cap begins at this part of the culprits' usual level.
+_FLOOR: Final = 1 / 3
 
-_ByOccupant = Mapping[Occupant, Sequence[Span]]
 
+class PoolTick(NamedTuple):
+    """The requests of a pool at one moment."""
 
-def _stuck_on_their_routes(long: Sequence[Span], history: Sequence[Span], lengths: Lengths) -> set[Occupant]:
-    """Victims are overtaken too, but only on routes that need nothing of what the occupants hold."""
-    found = set()
-    for route in lengths.keys() & {span.route for span in long}:
-        own = [span for span in long if span.route == route]
-        short = [span for span in history if span.route == route and not lengths.is_long(span)]
-        found |= find_stuck(own, short, max(MIN_LONG_S, lengths[route]))
-    return found
+    now: float
+    elapsed_s: float
+    running: Sequence[Span]
+    ended: Sequence[Span]  # since the last tick
+    stride: int  # each of the ``ended`` stands for so many
+    is_limited: bool  # the adaptive limit has a window
+    is_held: bool  # that window, slow start or a lack of threads may keep a surge from running all that it wants to
 
 
 class HiddenPlaces:
-    """Watches the requests of a pool, and sets ``cap`` for the ``capped`` occupants."""
+    """Watches the requests of a pool, and sets ``cap`` for the ``capped`` suspects."""
 
-    def __init__(self, usual: UsualTraffic) -> None:
+    def __init__(self) -> None:
+        self.investigation: Investigation | None = None
         self.cap: OccupantCap | None = None
-        self.capped: frozenset[Occupant] = frozenset()
-        self.occupants: frozenset[Occupant] = frozenset()  # also the harmless ones
-        self.innocent_routes: frozenset[str] = frozenset()
-        self._usual = usual
-        self._records: dict[str, RouteRecord] = {}
+        self.are_errors = False  # the cap began because witnesses failed
+        self.has_long_requests = False  # the capped requests have proved to be long by themselves
 
-    def note_calm(self, now: float, new: Sequence[Span], running: Sequence[Span] = ()) -> None:
-        """Call this in the place of ``update`` while no request is long."""
-        self.innocent_routes = frozenset()
-        self._usual.learn(now, new, running)
+        self._levels = UsualLevels()
+        self._usual: deque[Span] = deque(maxlen=_PAST_REQUESTS)
+        self._past = Past(())
+        self._summed_up_at = -inf
+        self._reviewed_at = -inf
+        self._spared_until: dict[Occupant, float] = {}
+        self._grown_at = -inf  # when the suspects were last seen above their usual level
+        self._held_up_since = inf
+        self._harmed_routes: set[str] = set()
 
-    def update(
-        self, now: float, running: Sequence[Span], history: Sequence[Span], new: Sequence[Span], *, is_limited: bool
-    ) -> None:
-        """``history`` is a sample of the ended requests, and ``new`` its part since the last call.
+    @property
+    def harm(self) -> Harm:
+        return Harm.NO_SUSPECT if self.investigation is None else self.investigation.harm
 
-        ``is_limited`` says that the adaptive limit holds requests back.
-        """
-        lengths = self._usual.lengths
-        is_calm = not self.occupants and sum(map(lengths.is_long, running)) < 2
-        if is_calm or not self._usual.is_known:
-            self.note_calm(now, new, running)
-            return
+    @property
+    def capped(self) -> frozenset[Occupant]:
+        return frozenset(() if self.cap is None or self.investigation is None else self.investigation.suspects)
 
-        history = list(filter(lengths.has_needed_place, history))
-        candidates, bystanders = self._sort_by_occupant(now, running, history, lengths)
-        self._update_records(now, candidates, bystanders)
-        self.occupants = self._with_long_requests(candidates, bystanders, lengths)
-        self.innocent_routes = frozenset(route for route, record in self._records.items() if record.is_innocent)
+    @property
+    def spared(self) -> frozenset[Occupant]:
+        """Those whom the adaptive limit is to ignore."""
+        return frozenset(self._spared_until).union(self.capped if self.has_long_requests else ())
 
-        is_quick = self._witnesses(now, bystanders).are_quick()
-        if is_quick:
-            for record in self._records.values():
-                record.end_slowdown()
+    def update(self, tick: PoolTick, *, may_cap: bool) -> None:
+        now = tick.now
+        self._spared_until = {one: until for one, until in self._spared_until.items() if until > now}
+        # A request that has failed would otherwise still run, so a flood of a full backend counts in full.
+        present = [*tick.running, *(span for span in tick.ended if span.has_failed)]
+        is_review = now - self._reviewed_at > _REVIEW_EVERY_S
+        if is_review:
+            self._reviewed_at = now
+        if self._levels.age_s > _WARM_UP_S and len(present) > 1 and (is_review or self.harm is not Harm.SHOWN):
+            self._find_suspects(tick, present)
 
-        suspects = self._find_suspects(now, candidates)
-        if self.cap is not None or not is_quick:
-            self._usual.note_slowdown(now, has_suspects=bool(suspects))
-        self._judge(now, suspects, candidates, bystanders, is_limited=is_limited)
-        self._usual.learn(now, (span for span in new if span.occupant_in(candidates) is None))
-
-    def _judge(
-        self,
-        now: float,
-        suspects: set[Occupant],
-        candidates: _ByOccupant,
-        bystanders: Sequence[Span],
-        *,
-        is_limited: bool,
-    ) -> None:
-        own = [span for one in suspects for span in candidates[one]]
-        owners = {owner for owner, _ in suspects}
-        others = [span for span in bystanders if owners.isdisjoint((span.customer, span.group))]
-        delay_before = min((self._records[route].delay_before for _, route in suspects), default=0.0)
-
-        if self.cap is not None:
-            self._update_cap(now, self.cap, suspects, own, self._witnesses(now, others, delay_before))
+        case = self.investigation
+        if case is None:
+            self._levels.learn(tick.elapsed_s, present)
+            self._usual.extend(tick.ended[:: ceil(len(tick.ended) / _LEARNT_PER_UPDATE) or 1])
         else:
-            self._record_harmless(now, self._witnesses(now, bystanders, delay_before), is_limited=is_limited)
-            self._cap_if_harmful(now, suspects, own, self._witnesses(now, others, delay_before))
+            self._investigate(tick, case, present, is_review=is_review, may_cap=may_cap)
 
-    def _witnesses(self, now: float, spans: Sequence[Span], delay_before: float = 0.0) -> Witnesses:
-        return Witnesses(now, spans, self._usual.latencies, delay_before)
+    def _investigate(
+        self, tick: PoolTick, case: Investigation, present: Sequence[Span], *, is_review: bool, may_cap: bool
+    ) -> None:
+        now = tick.now
+        case.observe(now, tick.running, tick.ended)
+        if _count(present, case.suspects) > usual_peak(self._level_of(case.suspects)):
+            self._grown_at = now
+        if tick.is_held or self.cap is not None or self._grown_at < now:
+            case.note_held(now)
 
-    def _sort_by_occupant(
-        self, now: float, running: Sequence[Span], history: Sequence[Span], lengths: Lengths
-    ) -> tuple[_ByOccupant, list[Span]]:
-        """Return the recent requests of each who may be an occupant, and all others."""
-        spans = [*running, *(span for span in history if span.ended_at > now - PRESENCE_S)]
-        long = [span for span in filter(lengths.is_long, spans) if span.ended_at > now - RECENT_S]
-        # Old long polls would hide who has the oldest of the other requests.
-        uncapped = {(owner, route) for owner, route in self.occupants - self.capped if route not in lengths}
-        long = [span for span in long if span.occupant_in(uncapped) is None]
-        long_s = max(MIN_LONG_S, lengths.default_s)
-        found = find_occupants(long, history, lengths.ordinary, long_s) | _stuck_on_their_routes(long, history, lengths)
-        occupants = found | self.occupants
-
-        # A capped occupant may have only waiting requests.
-        by_occupant: dict[Occupant, list[Span]] = {one: [] for one in islice(self.capped, _MAX_IDLE_OCCUPANTS)}
-        bystanders = []
-        for span in spans:
-            occupant = span.occupant_in(occupants)
-            if occupant is None:
-                bystanders.append(span)
-            else:
-                by_occupant.setdefault(occupant, []).append(span)
-        return by_occupant, bystanders
-
-    def _update_records(self, now: float, candidates: _ByOccupant, bystanders: Sequence[Span]) -> None:
-        self._records = {route: one for route, one in self._records.items() if now - one.seen_at < PRESENCE_S}
-        running: dict[str, list[Span]] = defaultdict(list)
-        for (_, route), own in candidates.items():
-            if route not in self._records:
-                self._records[route] = RouteRecord(now, route, own, bystanders, self._usual)
-            self._records[route].seen_at = now
-            running[route] += [span for span in own if span.is_running]
-
-        for route, record in self._records.items():
-            record.observe(now, running[route], bystanders)
-
-    def _with_long_requests(
-        self, candidates: _ByOccupant, bystanders: Sequence[Span], lengths: Lengths
-    ) -> frozenset[Occupant]:
-        """Return those whose requests are long by themselves, and not because they are many (rule 1)."""
-        # On the ordinary routes each customer is judged by itself. Any other route is slow whoever uses it.
-        together = defaultdict(list)
-        for (owner, route), own in candidates.items():
-            if not self._have_become_short((owner, route), own):
-                together[(owner, "") if route in lengths else ("", route)].append((owner, route))
-
-        occupants = []
-        unproven = []
-        for members in together.values():
-            if any(self._is_proven(one, lengths) for one in members):
-                occupants += members
-            else:
-                unproven.append(members)
-        if not unproven:
-            return frozenset(occupants)
-
-        others = [span for span in bystanders if span.route in lengths]
-        own_times = OwnTimes(others)
-        usual_load = self._usual.load()
-        for members in unproven:
-            own = [span for one in members for span in candidates[one]]
-            short_s = max(self._records[route].short_s for _, route in members)
-            if stand_out(own, own_times, short_s) or block_others(own, others, short_s, usual_load):
-                occupants += members
-        return frozenset(occupants)
-
-    def _is_proven(self, occupant: Occupant, lengths: Lengths) -> bool:
-        """A customer on an ordinary route must stand out anew before it is capped."""
-        _, route = occupant
-        may_be_capped = route in lengths and not self._records[route].does_no_harm
-        return occupant in (self.capped if may_be_capped else self.occupants)
-
-    def _have_become_short(self, occupant: Occupant, own: Sequence[Span]) -> bool:
-        """Harmless requests that are nearly long stay an occupant's, or the adaptive limit would see a slowdown."""
-        _, route = occupant
-        record = self._records[route]
-        is_nearly_long = any(span.is_running and span.seconds > record.short_s / 2 for span in own)
-        if is_nearly_long and record.does_no_harm and occupant not in self.capped:
-            return False
-        return are_short(own, record.short_s)
-
-    def _find_suspects(self, now: float, candidates: _ByOccupant) -> set[Occupant]:
-        levels = Counter(span.route for one in self.occupants for span in candidates[one] if span.is_running)
-        grown = {route for route, running in levels.items() if self._records[route].is_suspect(now, running)}
-        clearly = {route for route in grown if levels[route] > CLEAR_GROWTH * self._records[route].harmless.running}
-        routes = (clearly | {route for _, route in self.capped}) or grown
-        return {(owner, route) for owner, route in self.occupants if route in routes}
-
-    def _record_harmless(self, now: float, witnesses: Witnesses, *, is_limited: bool) -> None:
-        if witnesses.are_quick():
-            for record in self._records.values():
-                record.record_harmless(now, witnesses, is_limited=is_limited)
-
-    def _cap_if_harmful(self, now: float, suspects: set[Occupant], own: Sequence[Span], witnesses: Witnesses) -> None:
-        running = sum(span.is_running for span in own)
-        if running < 2 or not witnesses.are_harmed():
+        # A window has the flood in hand.
+        if self.cap is None and tick.is_limited and case.harm is Harm.SHOWN and not is_review:
             return
 
-        records = [self._records[route] for route in {route for _, route in suspects}]
-        self.cap = OccupantCap(
-            now,
-            running=running,
-            harmless=min(running, sum(record.harmless.running for record in records)),
-            usual_load=self._usual.load(),
-            is_confirmed=any(record.explains_harm(now, witnesses) for record in records),
-            may_pause=True,
-        )
-        self.capped = frozenset(suspects)
+        case.hear_witnesses(tick.running, stride=tick.stride)
+        if self.cap is not None:
+            self._update_cap(tick, case, self.cap)
+            return
+        case.judge()
+        if may_cap and (culprits := self._find_culprits(tick, case)):
+            self._begin_cap(now, case, culprits, present)
+        else:
+            self._close_if_harmless(tick, case, present)
 
-    def _update_cap(
-        self, now: float, cap: OccupantCap, suspects: set[Occupant], own: Sequence[Span], witnesses: Witnesses
-    ) -> None:
-        cap.update(now, own, witnesses)
+    def _find_suspects(self, tick: PoolTick, present: Sequence[Span]) -> None:
+        case = self.investigation
+        if case is None:
+            if tick.now - self._summed_up_at > _REVIEW_EVERY_S:
+                self._summed_up_at = tick.now
+                self._past = Past(self._usual)
+            grown = self._levels.find_grown(present, self._usual, self._past) if self._past.routes else {}
+        else:
+            ended = [*self._usual, *case.ended_witnesses][-_PAST_REQUESTS:]
+            found = self._levels.find_grown(present, ended, case.past)
+            grown = {one: at for one, at in found.items() if one not in case.suspects and self._may_join(case, one, at)}
+        if not grown:
+            return
+
+        self.investigation = case or Investigation(tick.now, Past(self._usual))
+        self.investigation.add(grown, (*tick.running, *tick.ended))
+        self._grown_at = tick.now
+        for occupant in grown:
+            self._spared_until.pop(occupant, None)
+
+    def _may_join(self, case: Investigation, occupant: Occupant, grew_at: float) -> bool:
+        """Under a cap, a further suspect is capped at once. It must not be a victim whose requests have piled up."""
+        if self.cap is None:
+            return True
+        _, route = occupant
+        may_be_victim = route in case.past.ordinary and not self.are_errors and not case.is_before_loss(grew_at)
+        return not may_be_victim and any(route == capped for _, capped in case.suspects)
+
+    def _level_of(self, occupants: Collection[Occupant]) -> float:
+        return sum(map(self._levels.level_of, occupants))
+
+    def _close_if_harmless(self, tick: PoolTick, case: Investigation, present: Sequence[Span]) -> None:
+        now = tick.now
+        if self._grown_at < now:
+            # A flood that pauses is likely to return.
+            memory_s = PRESENCE_S if case.harm is Harm.SHOWN else _REVIEW_EVERY_S
+            if now - self._grown_at > memory_s and not tick.is_held:
+                self._close(case)
+            return
+
+        are_cleared = case.are_cleared(now)
+        if are_cleared and case.harm is not Harm.SHOWN and len(self._spared_until) < _MAX_SPARED:
+            self._spared_until |= dict.fromkeys(case.suspects, now + _SPARED_S)
+        if are_cleared or (now - case.free_since > _UNDECIDED_S and case.witnesses.since(now - RECENT_S).answered):
+            self._levels.accept([span for span in present if span.occupant_in(case.suspects)])
+            self._close(case)
+
+    def _close(self, case: Investigation) -> None:
+        self._usual.extend(case.ended_witnesses)
+        self.investigation = None
+        self._lift_cap()
+
+    # -- the cap -------------------------------------------------------------------------------------------------
+
+    def _find_culprits(self, tick: PoolTick, case: Investigation) -> list[Occupant]:
+        """Return the suspects that do harm which the adaptive limit cannot contain, or has overlooked."""
+        if self._grown_at < tick.now or not case.are_witnesses_held_up():
+            self._held_up_since = inf
+            return []
+
+        self._held_up_since = min(self._held_up_since, tick.now)
+        is_overlooked = not tick.is_limited and tick.now - self._held_up_since > RECENT_S
+        applies_to_all = case.loss.are_errors or is_overlooked
+        suspects = case.suspects if applies_to_all else case.without_short_requests()
+        return [one for one in suspects if case.is_before_loss(case.suspects[one])]
+
+    def _begin_cap(self, now: float, case: Investigation, culprits: list[Occupant], present: Sequence[Span]) -> None:
+        are_errors = case.loss.are_errors
+        own = _count(present, culprits)
+        in_line = [span for span in present if are_errors or span.began_at <= case.loss.since]
+        ahead = _count(in_line, culprits)
+        others = sum(span.route in case.past.ordinary and not span.occupant_in(culprits) for span in in_line)
+        if own < 2 or max(ahead, own / 2) < _MIN_PART * (ahead + others):
+            return
+
+        case.keep_only(culprits)
+        # Witnesses on other routes need nothing of what the culprits hold, and would always look well.
+        self._harmed_routes = case.witnesses.since(case.began_at).slow_routes(_SLOW) or set(case.past.routes)
+        self.are_errors = are_errors
+        floor = max(1, round(_FLOOR * self._level_of(culprits)))
+        harmful = ahead if 2 * ahead > own and not are_errors else len(case.running)
+        # Long requests on a route that is usually quick are no coincidence.
+        is_confirmed = not are_errors and all(route in case.past.ordinary for _, route in culprits)
+        self.cap = OccupantCap(now, len(case.running), floor=floor, harmful=harmful, is_confirmed=is_confirmed)
+
+    def _update_cap(self, tick: PoolTick, case: Investigation, cap: OccupantCap) -> None:
+        now = tick.now
+        cap.update(now, [*case.running, *case.just_ended], case.witnesses.on(self._harmed_routes))
+        is_unused = now - cap.used_at > RECENT_S or not case.witnesses.since(now - _UNDECIDED_S)
         if cap.is_futile:
-            # The slowdown has another cause, and its victims would be the next suspects.
-            for record in self._records.values():
-                record.acquit(now)
-            self._usual.accept_slowdown(now)
+            # The harm has another cause. As the suspects return, they are judged against how the witnesses fare now.
+            self._close(case)
+            self._usual.clear()
+            self._usual.extend(span for span in case.ended_witnesses if span.began_at >= cap.drained_at)
+        elif cap.is_disproved:
+            self._close(case)
+        elif is_unused:
+            self._lift_cap()
+        elif case.without_short_requests():
+            self.has_long_requests = self.has_long_requests or case.has_long_request(now - cap.relieved_at)
+        elif tick.is_limited and not self.are_errors:
+            self._lift_cap()
+        else:
+            self.has_long_requests = False
 
-        is_unused = now - cap.used_at > PRESENCE_S or not suspects or not witnesses.spans
-        # New suspects are a better explanation than those against whom nothing has been confirmed.
-        has_new_routes = not {route for _, route in suspects} <= {route for _, route in self.capped}
-        if is_unused or (has_new_routes and not cap.is_confirmed) or cap.is_futile or cap.is_disproved:
-            self.cap = None
-        self.capped = frozenset(() if self.cap is None else suspects)
+    def _lift_cap(self) -> None:
+        self.cap = None
+        self.has_long_requests = False
+        self._held_up_since = inf
+
+
+def _count(spans: Sequence[Span], occupants: Collection[Occupant]) -> int:
+    return sum(span.occupant_in(occupants) is not None for span in spans)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import accumulate
 from math import inf, log
@@ -29,8 +29,8 @@ from ezthrottle_provider.scheduling.shedding.flood_evidence import UNVERIFIED
 LONG_FACTOR: Final = 4.0
 """A long request takes this many times as long as a typical one."""
 
-EVERYBODY: Final = "*"
-"""In the place of a customer, this stands for all requests to a route."""
+MIN_LONG_S: Final = 0.25
+"""No shorter request makes its sender an occupant."""
 
 # One long request may be an outlier.
 _MIN_REQUESTS: Final = 2
@@ -52,6 +52,10 @@ class Span(NamedTuple):
     began_at: float
     seconds: float
     is_running: bool
+    # The times until its response began. They are infinite while it has not.
+    headers_s: float = inf
+    first_byte_s: float = inf
+    has_failed: bool = False
 
     @property
     def ended_at(self) -> float:
@@ -77,21 +81,12 @@ def owners_of(caller: Caller) -> tuple[str, str]:
 
 def is_among(occupants: Collection[Occupant], caller: Caller, route: str) -> bool:
     customer, group = owners_of(caller)
-    return (customer, route) in occupants or (group, route) in occupants or (EVERYBODY, route) in occupants
+    return (customer, route) in occupants or (group, route) in occupants
 
 
 def account_of_owner(owner: str) -> str:
     """Return the name under which a customer or group of ``owners_of`` is shown."""
     return owner.partition(" ")[0] if owner.startswith("ip:") else owner
-
-
-def as_seen_at(at: float, spans: Iterable[Span]) -> Iterator[Span]:
-    """Yield the requests that had begun at an earlier moment, as they were then."""
-    for span in spans:
-        if span.ended_at <= at:
-            yield span
-        elif span.began_at <= at:
-            yield span._replace(seconds=at - span.began_at, is_running=True)
 
 
 def typical_s(ended: Iterable[Span]) -> float:
@@ -118,14 +113,20 @@ def find_occupants(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[
     longest = [span for span in longest if span.occupant_in(occupants) is None]
     overtaken = _find_overtaken(longest, ended, overdue_s)
     occupants |= _with_groups(partial(_mostly_overtaken, overtaken, ended, long_s))
-    occupants |= _with_groups(partial(_surprising, longest, usual))
+    occupants |= find_oversized(longest, usual)
 
     crowd = _surprising(longest, usual, attrgetter("route"))
     return occupants | _on_other_routes((span for span in crowd if not span.occupant_in(occupants)), usual_routes)
 
 
+def find_oversized(spans: Iterable[Span], usual: Sequence[Span]) -> set[Occupant]:
+    """Return those who have too many of these requests, or of the longest ones, for their share of the usual ones."""
+    longest = sorted(spans, key=attrgetter("seconds"), reverse=True)
+    return _with_groups(partial(_surprising, longest, usual))
+
+
 def find_stuck(long: Sequence[Span], short: Sequence[Span], long_s: float) -> set[Occupant]:
-    """Among few places, several customers need only one very long request each, with no short one since."""
+    """Return those with a very long request that others have overtaken, and with no short one since."""
     last_short_at = {(span.customer, span.route): span.began_at for span in sorted(short, key=attrgetter("began_at"))}
     very_long = [span for span in long if span.seconds > LONG_FACTOR * long_s]
     return {
@@ -180,7 +181,7 @@ def _mostly_overtaken(overtaken: Sequence[Span], ended: Sequence[Span], long_s: 
         others = sum(span.route == route and span.began_at >= since for span in overtaken) - len(own)
         # This is Laplace's rule of succession, which says one half while nothing is known.
         chance = (others + 1) / (others + len(beside) - own_in_order + 2)
-        if _surprise(len(own), len(own) + own_in_order, chance) >= _MIN_SURPRISE_IF_OVERTAKEN:
+        if surprise(len(own), len(own) + own_in_order, chance) >= _MIN_SURPRISE_IF_OVERTAKEN:
             found += own
     return found
 
@@ -198,7 +199,7 @@ def _surprising(longest: Sequence[Span], usual: Sequence[Span], name_of: _NameOf
     for name, own in ranks.items():
         share = shares.get(name, 0.0) + margin
         tests = [(count, rank) for count, rank in enumerate(own, 1) if count >= _MIN_REQUESTS and count > share * rank]
-        results = [(_surprise(count, rank, share), count, rank) for count, rank in tests]
+        results = [(surprise(count, rank, share), count, rank) for count, rank in tests]
         passed = [(value, count) for value, count, rank in results if value >= _MIN_SURPRISE + log(rank / count)]
         if name and passed:
             _, count = max(passed)
@@ -215,13 +216,13 @@ def _usual_shares(usual: Sequence[Span], name_of: _NameOf) -> dict[str, float]:
     return {name: max(sum(own) / total_s, len(own) / len(usual)) for name, own in seconds.items()}
 
 
-def _surprise(count: int, number: int, share: float) -> float:
-    """Return -ln of Chernoff's bound on the chance that ``count`` of ``number`` requests have one sender."""
+def surprise(count: int, number: int, share: float) -> float:
+    """Return -ln of Chernoff's bound on the chance that a kind with this ``share`` has ``count`` of ``number``."""
     seen = count / number
     # Among very many requests, even a slight shift would be beyond chance.
     if seen <= min(2.0 * share, (1.0 + share) / 2.0) or share >= 1.0:
         return 0.0
-    surprise = count * log(seen / share)
+    result = count * log(seen / share)
     if count < number:
-        surprise += (number - count) * log((1.0 - seen) / (1.0 - share))
-    return surprise
+        result += (number - count) * log((1.0 - seen) / (1.0 - share))
+    return result

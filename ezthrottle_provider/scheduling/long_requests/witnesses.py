@@ -1,236 +1,239 @@
-"""Tells whether some requests, the *witnesses*, are slower than is usual for their routes.
+"""Tells whether other customers' requests, the *witnesses*, fare worse than they did just before a surge.
 
-A witness counts while it still runs, because in an outage none ends. Latencies are logarithms, so only ratios matter.
+A witness is judged by the time to its first byte, so a stream tells as much as any other request. It counts while it
+still runs, because in an outage none ends. It is *lost* if it fails, or if its first byte is far overdue.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
-from math import exp, inf, log, sqrt
-from operator import attrgetter
+from math import inf, sqrt
+from statistics import fmean, median, median_low
 from typing import Final, NamedTuple
 
-from .occupants import Span
+from .occupants import LONG_FACTOR, Span, surprise
 
-# It takes more delay to set a cap than to keep one.
-_HARM: Final = log(1.8)
-_SLOW: Final = log(1.5)
-_HELD_UP: Final = log(4.5)
-# Where requests share a processor, this delay shows that it is fully used.
-_BUSY: Final = log(1.25)
-
-_MAX_ROUTES: Final = 1_000
+# Each route is compared by so many of its latest requests.
 _MIN_SAMPLES: Final = 5
-_SPAN: Final = 200  # requests in a route's moving mean
-# This is added to each latency, because a busy machine delays any request by as much.
+_MAX_SAMPLES: Final = 40
+# A busy machine delays any request by as much.
 _JITTER_S: Final = 0.01
-# Early latencies may agree by chance, so the variance starts high and has a floor.
-_PRIOR_VARIANCE: Final = 0.3
-_MIN_VARIANCE: Final = 0.08
-# No single witness says more than this, since it may be slow for a reason of its own.
-_MAX_DEVIATIONS: Final = 4.0
-_MIN_WITNESSES: Final = 3
-# The latest few witnesses show an outage at once, and more of them show a mild slowdown.
-_WINDOWS: Final = (4, 12, 48)
-# As each witness says only so much, a large slowdown is measured in several rounds.
-_ROUNDS: Final = 3
-_MAX_MARGIN: Final = log(2.7)
+# A response is overdue after twice the 90th percentile, plus this time.
+_GRACE_S: Final = 0.1
+# However good the past was, these parts of the witnesses may be overdue, or fail, by chance.
+_OVERDUE_BY_CHANCE: Final = 0.05
+_FAILED_BY_CHANCE: Final = 0.01
+_BUSY_PART: Final = 0.1
+_BLOCKED: Final = 8.0  # times the usual latency
+_HIT_PART: Final = 0.2
+_MIN_STREAM_S: Final = 2.0
+# A route that is this many times slower than most requests has long polls or exports.
+_ORDINARY_FACTOR: Final = 20.0
 
 
-class _Delay(NamedTuple):
-    """The mean logarithm of latency ÷ usual latency, and its standard error."""
+class Loss(NamedTuple):
+    """Witnesses that were lost in a row. ``surprise`` is -ln of the chance of that."""
 
-    mean: float = 0.0
-    error: float = inf
-    witnesses: int = 1
-    since: float = inf  # when the first of its witnesses began
+    surprise: float = 0.0
+    since: float = inf  # when the first of them began
+    until: float = inf  # when the last one began
+    seen_at: float = inf  # when the first one was lost
+    are_errors: bool = False
+
+
+class _UsualRoute:
+    def __init__(self, spans: Sequence[Span]) -> None:
+        self.requests = len(spans)
+        spans = spans[-_MAX_SAMPLES:]
+        self.failed = max(_FAILED_BY_CHANCE, fmean(span.has_failed for span in spans))
+        served = [span for span in spans if not span.has_failed] or spans
+        # Cache hits stay quick in any outage. If most requests are hits, the others are the witnesses.
+        hit_s = _HIT_PART * _ninth_decile(span.seconds for span in served)
+        self.hit_s = hit_s if median(span.seconds for span in served) < hit_s else 0.0
+        self.served = [span for span in served if span.seconds >= self.hit_s]
+        self.mean_s = fmean(span.seconds for span in self.served)
+        self.is_stream = self.mean_s > max(_MIN_STREAM_S, 2.0 * median(span.headers_s for span in self.served))
+
+        # An app may wait for its upstream before it sends the headers of a stream, or afterwards.
+        self.first_byte_due_s = _due_s(span.first_byte_s for span in self.served)
+        self.headers_due_s = _due_s(span.headers_s for span in self.served) if self.is_stream else inf
+
+
+class _Witness(NamedTuple):
+    span: Span
+    usual: _UsualRoute
+    overdue_at: float  # infinite unless it is overdue
+    is_answered: bool
 
     @property
-    def at_least(self) -> float:
-        # A few witnesses may all be cache misses, which a variance does not foresee.
-        return self.mean - (2.0 + 4.0 / self.witnesses) * self.error
-
-    @property
-    def at_most(self) -> float:
-        return self.mean + 1.5 * self.error
+    def is_decided(self) -> bool:
+        return self.is_answered or self.overdue_at < inf
 
 
-@dataclass(slots=True)
-class _Usual:
-    mean: float
-    variance: float = _PRIOR_VARIANCE
-    samples: int = 1
+class Past:
+    """What the requests to each route were like. ``ended`` is in the order of their ends."""
 
-    def deviation_of(self, span: Span, offset: float = 0.0) -> float:
-        bound = _MAX_DEVIATIONS * sqrt(max(_MIN_VARIANCE, self.variance))
-        return max(-bound, min(log(span.seconds + _JITTER_S) - self.mean - offset, bound))
+    def __init__(self, ended: Iterable[Span]) -> None:
+        self.spans = list(ended)
+        by_route = defaultdict(list)
+        for span in self.spans:
+            by_route[span.route].append(span)
+        self.routes = {route: _UsualRoute(spans) for route, spans in by_route.items() if len(spans) >= _MIN_SAMPLES}
 
+        means_s = [one.mean_s for one in self.routes.values() for _ in one.served if not one.is_stream] or [0.0]
+        max_ordinary_s = _ORDINARY_FACTOR * median_low(means_s)
+        self.ordinary = {name for name, one in self.routes.items() if one.mean_s <= max_ordinary_s or one.is_stream}
+        self.default_short_s = LONG_FACTOR * fmean(mean_s for mean_s in means_s if mean_s <= max_ordinary_s)
 
-class _Testimony(NamedTuple):
-    began_at: float
-    route: str
-    deviation: float
-    variance: float
-    is_running: bool
+    def short_s(self, route: str) -> float:
+        """Return the time within which a request is *short*: as long as an ordinary one, and no stream."""
+        if route not in self.ordinary:
+            return self.default_short_s
+        usual = self.routes[route]
+        return 0.0 if usual.is_stream else LONG_FACTOR * usual.mean_s
 
+    def is_unusually_long(self, span: Span) -> bool:
+        """Return whether a request is long, on a route whose requests are usually short."""
+        return span.route in self.ordinary and 0.0 < self.short_s(span.route) < span.seconds
 
-class UsualLatencies:
-    """The usual latency of each route. The route that was used longest ago is forgotten first."""
-
-    def __init__(self) -> None:
-        self._routes: OrderedDict[str, _Usual] = OrderedDict()
-
-    def learn(self, span: Span) -> None:
-        usual = self._routes.get(span.route)
-        if usual is None:
-            self._routes[span.route] = _Usual(log(span.seconds + _JITTER_S))
-            if len(self._routes) > _MAX_ROUTES:
-                self._routes.popitem(last=False)
-            return
-
-        self._routes.move_to_end(span.route)
-        deviation = usual.deviation_of(span)
-        usual.samples = min(usual.samples + 1, _SPAN)
-        usual.mean += deviation / usual.samples
-        usual.variance += (deviation**2 - usual.variance) / (usual.samples + 1)
-
-    def knows(self, route: str) -> bool:
-        usual = self._routes.get(route)
-        return usual is not None and usual.samples >= _MIN_SAMPLES
-
-    def seconds_of(self, route: str) -> float:
-        usual = self._routes.get(route)
-        return 0.0 if usual is None else exp(usual.mean)
-
-    def testimony_of(self, now: float, span: Span, offset: float) -> _Testimony | None:
-        usual = self._routes.get(span.route)
-        if usual is None or usual.samples < _MIN_SAMPLES:
-            return None
-        # Of younger requests, only the quick ones have ended.
-        if now - span.began_at <= 2.0 * exp(usual.mean + offset):
-            return None
-        variance = max(_MIN_VARIANCE, usual.variance)
-        return _Testimony(span.began_at, span.route, usual.deviation_of(span, offset), variance, span.is_running)
+    def witnesses(self, spans: Iterable[Span]) -> Witnesses:
+        """Return those of some requests that have a past to be compared with."""
+        by_route = defaultdict(list)
+        for span in sorted(spans, key=lambda span: -span.began_at):
+            usual = self.routes.get(span.route)
+            if usual is not None and (span.seconds >= usual.hit_s or span.has_failed):
+                by_route[span.route].append(_examine(span, usual))
+        return Witnesses(by_route.values())
 
 
 class Witnesses:
-    """Some requests, and what they show. ``offset`` is a delay that counts as none. If they are few, nothing holds."""
+    """Some requests, and what they show. Each route has a list of its own, with the latest first."""
 
-    def __init__(
-        self,
-        now: float,
-        spans: Sequence[Span],
-        usual: UsualLatencies,
-        offset: float = 0.0,
-        *,
-        taken_from: Witnesses | None = None,
-    ) -> None:
-        self.spans = spans
-        self._now = now
-        self._usual = usual
-        self._offset = offset
-        self._taken_from = taken_from
+    def __init__(self, by_route: Iterable[list[_Witness]]) -> None:
+        self._by_route = [route for route in by_route if route]
+        self._all = [one for route in self._by_route for one in route]
+
+    def __len__(self) -> int:
+        return len(self._all)
 
     def since(self, moment: float) -> Witnesses:
-        later = [span for span in self.spans if span.began_at >= moment]
-        return Witnesses(self._now, later, self._usual, self._offset, taken_from=self)
+        return Witnesses([one for one in route if one.span.began_at >= moment] for route in self._by_route)
 
-    def among(self, spans: Sequence[Span]) -> Witnesses:
-        return Witnesses(self._now, spans, self._usual, self._offset)
+    def latest(self, number: int) -> Witnesses:
+        """Return so many of each route's latest witnesses that are answered or overdue."""
+        return Witnesses(list(islice((one for one in route if one.is_decided), number)) for route in self._by_route)
 
-    def worked_from(self, span: Span) -> float:
-        """Estimate when a witness that has ended got its place."""
-        return span.ended_at - self._usual.seconds_of(span.route)
+    def on(self, routes: Collection[str]) -> Witnesses:
+        return Witnesses(route for route in self._by_route if route[0].span.route in routes)
 
-    def are_held_up(self) -> bool:
-        return self._beyond(_HELD_UP - _SLOW).are_slow()
+    def slow_routes(self, factor: float) -> set[str]:
+        """Return the routes whose witnesses are lost, or seem to be so much slower."""
+        each = {route[0].span.route: Witnesses([route]) for route in self._by_route}
+        return {name for name, one in each.items() if not one.are_in_time() or one.slower(factor) > 0.0}
 
-    def are_harmed(self) -> bool:
-        return self._first_clear(_HARM).at_least > _HARM
+    def cover_busy_routes(self, past: Past) -> bool:
+        """Return whether each route with a good part of the usual requests has been answered more than once."""
+        busy = (name for name in past.ordinary if past.routes[name].requests >= _BUSY_PART * len(past.spans))
+        return all(self.on((name,)).answered > 1 for name in busy)
 
-    def are_slow(self) -> bool:
-        return self._first_clear(_SLOW).at_least > _SLOW
+    @property
+    def answered(self) -> int:
+        return sum(one.is_answered for one in self._all)
 
-    def are_quick(self) -> bool:
-        # The first witnesses after some moment may all be on routes that need no place.
-        if self._taken_from is not None and self._taken_from._stalled_routes:
-            return False
-        return self._first_clear(_SLOW).at_most < _SLOW
+    @property
+    def backlog_s(self) -> float:
+        """The time for which the unanswered ones have run, in all."""
+        return sum(one.span.seconds for one in self._all if not one.is_answered)
 
-    def have_room(self) -> bool:
-        """Return whether quick witnesses seem to be not delayed at all."""
-        return self._first_clear(_SLOW).mean < _BUSY
+    def first_late_answer_at(self) -> float:
+        """Return when a witness that was blocked was first answered; infinite if none has been."""
+        late = (
+            one.span for one in self._all if one.overdue_at < inf and one.span.seconds > _BLOCKED * one.usual.mean_s
+        )
+        return min((span.began_at + span.headers_s for span in late), default=inf)
 
-    def quick_since(self) -> float:
-        """Return when the oldest witness began that is needed to show that every busy route is quick."""
-        of_routes = (latest[-1].began_at for latest in _latest_by_route(self._testimonies))
-        return min([self._first_clear(_SLOW).since, *of_routes])
+    def are_in_time(self) -> bool:
+        """Return whether none of the last two witnesses of any route is lost."""
+        return not any(one.span.has_failed or one.overdue_at < inf for one in self.latest(2)._all)
 
-    def delay(self) -> float:
-        """Return the delay that the latest witnesses have at least."""
-        return max(delay.at_least for delay in self._delays[1:])
+    def loss(self) -> Loss:
+        """Return the most surprising loss. A route that needs no place must not hide that of the others."""
+        cohorts = [[one for one in route if one.is_decided] for route in self._by_route]
+        if len(cohorts) > 1:
+            cohorts.append(sorted((one for route in cohorts for one in route), key=lambda one: -one.span.began_at))
 
-    def slowdown(self) -> float:
-        """Return the delay that the witnesses have at most, if they are slower than usual; else 0."""
-        witnesses = self
-        for _ in range(_ROUNDS):
-            rest = max(delay.at_least for delay in witnesses._delays)
-            if rest <= 0.0:
-                break
-            witnesses = witnesses._beyond(rest)
-        if witnesses is self:
-            return 0.0
-        return witnesses._offset + min(_MAX_MARGIN, 2.0 * witnesses._delays[1].error)
+        worst = Loss()
+        for cohort in filter(None, cohorts):
+            failed_at = [one.span.ended_at if one.span.has_failed else inf for one in cohort]
+            errors = _latest_loss(cohort, failed_at, fmean(one.usual.failed for one in cohort))
+            delays = _latest_loss(cohort, [one.overdue_at for one in cohort], _OVERDUE_BY_CHANCE)
+            worst = max(worst, delays, errors._replace(are_errors=errors.surprise > 0.0))
+        return worst
 
-    def _beyond(self, delay: float) -> Witnesses:
-        return Witnesses(self._now, self.spans, self._usual, self._offset + delay)
-
-    def _first_clear(self, threshold: float) -> _Delay:
-        """The latest witnesses have the last word, since earlier ones may have met another load."""
-        return next((one for one in self._delays if one.at_most < threshold or one.at_least > threshold), _Delay())
-
-    @cached_property
-    def _testimonies(self) -> list[_Testimony]:
-        """The latest come first."""
-        latest = sorted(self.spans, key=attrgetter("began_at"), reverse=True)
-        found = (self._usual.testimony_of(self._now, span, self._offset) for span in latest)
-        return list(islice(filter(None, found), max(_WINDOWS)))
-
-    @cached_property
-    def _stalled_routes(self) -> list[list[_Testimony]]:
-        """The latest witnesses of each route on which they all still run. Newer ones elsewhere outdate none."""
-        return [latest for latest in _latest_by_route(self._testimonies) if all(one.is_running for one in latest)]
-
-    @cached_property
-    def _delays(self) -> list[_Delay]:
-        return [_worst_delay(self._testimonies[:size], self._stalled_routes) for size in _WINDOWS]
+    def slower(self, factor: float) -> float:
+        """Return by how many standard deviations the latest ones take longer than ``factor`` times their past."""
+        pairs = [([one.span for one in route[:_MAX_SAMPLES]], route[0].usual.served) for route in self._by_route]
+        return slower(pairs, factor)
 
 
-def _latest_by_route(testimonies: Sequence[_Testimony]) -> list[list[_Testimony]]:
-    """Return the latest few witnesses of each route that has as many."""
-    size = min(_WINDOWS)
-    return [route[:size] for route in _by_route(testimonies) if len(route) >= size]
+def slower(pairs: Iterable[tuple[Sequence[Span], Sequence[Span]]], factor: float) -> float:
+    """Return by how many standard deviations new requests take longer than ``factor`` times old ones, over all pairs.
+
+    This is the Peto-Prentice rank test of survival analysis, in which a request without a response counts as at least
+    its age.
+    """
+    score = 0.0
+    variance = 0.05  # so that it is never 0
+    for new, old in pairs:
+        rows = [(_waited_s(span), span.first_byte_s == inf, True) for span in new if not span.has_failed]
+        left_of_new = len(rows)
+        rows += [(factor * _waited_s(span) + _JITTER_S, span.first_byte_s == inf, False) for span in old]
+
+        surviving = 1.0
+        left = len(rows)
+        for _, is_open, is_new in sorted(rows):
+            if not is_open:
+                chance = left_of_new / left
+                surviving *= left / (left + 1)
+                score += surviving * (chance - is_new)
+                variance += surviving**2 * chance * (1.0 - chance)
+            left -= 1
+            left_of_new -= is_new
+    return score / sqrt(variance)
 
 
-def _worst_delay(testimonies: Sequence[_Testimony], stalled: Sequence[Sequence[_Testimony]]) -> _Delay:
-    """Routes that need nothing of what the occupants hold must not hide the delay of those that do."""
-    return max(map(_mean_delay, (testimonies, *_by_route(testimonies), *stalled)), key=attrgetter("at_least"))
+def _waited_s(span: Span) -> float:
+    return min(span.first_byte_s, span.seconds)
 
 
-def _by_route(testimonies: Sequence[_Testimony]) -> list[list[_Testimony]]:
-    by_route = defaultdict(list)
-    for testimony in testimonies:
-        by_route[testimony.route].append(testimony)
-    return list(by_route.values())
+def _ninth_decile(seconds: Iterable[float]) -> float:
+    ordered = sorted(seconds)
+    return ordered[int(0.9 * len(ordered))]
 
 
-def _mean_delay(testimonies: Sequence[_Testimony]) -> _Delay:
-    if len(testimonies) < _MIN_WITNESSES:
-        return _Delay()
-    weight = sum(1.0 / one.variance for one in testimonies)
-    mean = sum(one.deviation / one.variance for one in testimonies) / weight
-    return _Delay(mean, 1.0 / sqrt(weight), len(testimonies), testimonies[-1].began_at)
+def _due_s(seconds: Iterable[float]) -> float:
+    return 2.0 * _ninth_decile(seconds) + _GRACE_S
+
+
+def _examine(span: Span, usual: _UsualRoute) -> _Witness:
+    overdue_at = inf
+    if min(span.headers_s, span.seconds) > usual.headers_due_s:
+        overdue_at = span.began_at + usual.headers_due_s
+    elif _waited_s(span) > usual.first_byte_due_s:
+        overdue_at = span.began_at + usual.first_byte_due_s
+
+    # If a stream's first byte usually comes with its end, its headers are the answer.
+    answer_s = span.headers_s if usual.is_stream and usual.first_byte_due_s > 2.0 * usual.mean_s else span.first_byte_s
+    return _Witness(span, usual, overdue_at, answer_s < inf)
+
+
+def _latest_loss(cohort: Sequence[_Witness], lost_at: Sequence[float], chance: float) -> Loss:
+    """Return the most surprising loss among the latest n witnesses, for any n."""
+    lost = [place for place, at in enumerate(lost_at) if at < inf]
+    tests = [(surprise(count, place + 1, chance), place) for count, place in enumerate(lost, 1) if count > 1]
+    value, place = max(tests, default=(0.0, 0))
+    if not value:
+        return Loss()
+    return Loss(value, cohort[place].span.began_at, cohort[lost[0]].span.began_at, lost_at[place])

@@ -346,6 +346,7 @@ class FairQueue:
             if report.status:
                 self._callers.learn(ticket, request.scope, report)
             if report.rejection is None:
+                ticket.note_status(report.status)
                 provider.monitor.counts.record_error_response(ticket, report.status)
             if report.account not in ("", ticket.caller.account) and ticket.state is State.GRANTED:
                 self._charge_instead(ticket, report)
