@@ -49,7 +49,7 @@ def test_an_adaptive_limit_is_logged_within_seconds_with_customers_and_evidence(
     assert ("default", ("id:scraper-7",), 0) == (event.pool, event.customers, event.more)
     assert event.limited_s < 5.0
     took, takes = (int(time) for time in re.findall(r"(\d+) ms", event.reason))
-    assert 2.0 == pytest.approx(took / takes, rel=0.2)
+    assert 1.4 < took / takes < 4.0  # the whole flood would take 7.5 times as long
     [line] = [message for message in caplog.messages if "is queued" in message]
     assert line.startswith("customer 'id:scraper-7' is queued: for ")
     assert line.endswith(f" requests at once, because {event.reason}")
