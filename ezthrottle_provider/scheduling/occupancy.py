@@ -121,8 +121,11 @@ class Occupancy:
         is_outage = cap is not None and cap.is_confirmed and cap.is_draining
         if is_outage or any(one.may_reject and len(one.running) > one.cap for one in bulkheads):
             pool.spare_others(now + _AFTERMATH_S)
-        causes_of_errors = self.causes_of_errors()
-        self._occupations = _blame(now, spans, [one for one in bulkheads if one.occupants != causes_of_errors])
+        self._occupations = _blame(now, spans, self._for_long_requests(bulkheads))
+
+    def _for_long_requests(self, bulkheads: Sequence[Bulkhead]) -> list[Bulkhead]:
+        hidden = self._hidden
+        return [one for one in bulkheads if hidden.is_for_long_requests or one.occupants != hidden.capped]
 
     def _judge(self, now: float, elapsed_s: float, running: Sequence[Span], *, threads: float, may_cap: bool) -> None:
         hidden = self._hidden
@@ -132,7 +135,8 @@ class Occupancy:
         ended, stride = self._take_ended(now)
         is_limited = adaptive is not None and adaptive.is_limited
         is_held = is_full or (adaptive is not None and adaptive.holds_back)
-        tick = PoolTick(now, min(elapsed_s, _MAX_INTERVAL_S), running, ended, stride, is_limited, is_held)
+        elapsed_s = min(elapsed_s, _MAX_INTERVAL_S)
+        tick = PoolTick(now, elapsed_s, running, ended, stride, adaptive is not None, is_limited, is_held)
         hidden.update(tick, may_cap=may_cap)
         if adaptive is None:
             return

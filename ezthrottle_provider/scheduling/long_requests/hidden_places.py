@@ -37,8 +37,8 @@ _SPARED_S: Final = 2 * MEMORY_S
 _MAX_SPARED: Final = 64
 # An investigation that has led to nothing for this long is closed.
 _UNDECIDED_S: Final = 60.0
-# Culprits have at least this part of the requests that were ahead of the first lost witness.
-_MIN_PART: Final = 0.25
+# Culprits run at least this part of what all others ran when the first witness was lost.
+_MIN_PART: Final = 0.2
 _SLOW: Final = 1.2
 # A cap begins at this part of the culprits' usual level.
 _FLOOR: Final = 1 / 3
@@ -52,6 +52,7 @@ class PoolTick(NamedTuple):
     running: Sequence[Span]
     ended: Sequence[Span]  # since the last tick
     stride: int  # each of the ``ended`` stands for so many
+    is_adaptive: bool  # the pool has an adaptive limit
     is_limited: bool  # the adaptive limit has a window
     is_held: bool  # that window, slow start or a lack of threads may keep a surge from running all that it wants to
 
@@ -82,6 +83,12 @@ class HiddenPlaces:
     @property
     def capped(self) -> frozenset[Occupant]:
         return frozenset(() if self.cap is None or self.investigation is None else self.investigation.suspects)
+
+    @property
+    def is_for_long_requests(self) -> bool:
+        """Whether the cap is for long requests, and not for errors or an overlooked flood."""
+        case = self.investigation
+        return case is not None and not self.are_errors and bool(case.without_short_requests())
 
     @property
     def spared(self) -> frozenset[Occupant]:
@@ -191,20 +198,26 @@ class HiddenPlaces:
             return []
 
         self._held_up_since = min(self._held_up_since, tick.now)
-        is_overlooked = not tick.is_limited and tick.now - self._held_up_since > RECENT_S
-        applies_to_all = case.loss.are_errors or is_overlooked
-        suspects = case.suspects if applies_to_all else case.without_short_requests()
+        is_overlooked = tick.is_adaptive and not tick.is_limited and tick.now - self._held_up_since > RECENT_S
+        if case.loss.are_errors or is_overlooked:
+            suspects = list(case.suspects)
+        else:
+            suspects = case.without_short_requests() if case.has_long_request() else []
         return [one for one in suspects if case.is_before_loss(case.suspects[one])]
 
     def _begin_cap(self, now: float, case: Investigation, culprits: list[Occupant], present: Sequence[Span]) -> None:
         are_errors = case.loss.are_errors
         own = _count(present, culprits)
-        in_line = [span for span in present if are_errors or span.began_at <= case.loss.since]
-        ahead = _count(in_line, culprits)
+        in_line = [span for span in present if are_errors or span.began_at <= case.loss.seen_at]
         others = sum(span.route in case.past.ordinary and not span.occupant_in(culprits) for span in in_line)
-        if own < 2 or max(ahead, own / 2) < _MIN_PART * (ahead + others):
+        if own < _MIN_PART * others:
+            self._close(case)
+            return
+        # No cap could reduce a single request.
+        if own < 2:
             return
 
+        ahead = _count([span for span in present if span.began_at <= case.loss.since], culprits)
         case.keep_only(culprits)
         # Witnesses on other routes need nothing of what the culprits hold, and would always look well.
         self._harmed_routes = case.witnesses.since(case.began_at).slow_routes(_SLOW) or set(case.past.routes)

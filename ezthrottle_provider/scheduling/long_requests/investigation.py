@@ -17,7 +17,7 @@ from typing import Final
 
 from ezthrottle_provider.scheduling.adaptive.harm import Harm
 
-from .occupants import Occupant, Span
+from .occupants import MIN_LONG_S, Occupant, Span
 from .usual_levels import chance_peak
 from .witnesses import Loss, Past, slower
 
@@ -44,20 +44,24 @@ _OWN_REQUESTS: Final = 32
 
 
 class _OwnLatency:
-    """The suspects' first and latest requests. Those that are merely costly are slow from the first."""
+    """The first and latest requests of the newest suspects. Those that are merely costly are slow from the first."""
 
-    def __init__(self, first_until: float) -> None:
+    def __init__(self, suspects: Collection[Occupant], first_until: float) -> None:
+        self._suspects = suspects
         self._first_until = first_until
         self._first: list[Span] = []
         self._latest: deque[Span] = deque(maxlen=_OWN_REQUESTS)
 
     def add(self, ended: Span) -> None:
+        if not ended.occupant_in(self._suspects):
+            return
         if ended.began_at > self._first_until:
             self._latest.append(ended)
         elif len(self._first) < _OWN_REQUESTS:
             self._first.append(ended)
 
     def slower(self, running: Sequence[Span]) -> float:
+        running = [span for span in running if span.occupant_in(self._suspects)]
         first = [*self._first, *(span for span in running if span.began_at <= self._first_until)]
         since = min((span.began_at for span in self._latest), default=self._first_until)
         latest = [*self._latest, *(span for span in running if span.began_at > since)]
@@ -79,7 +83,7 @@ class Investigation:
         self.ended_witnesses: deque[Span] = deque(maxlen=_MAX_WITNESSES)
         self.witnesses = past.witnesses(())
 
-        self._own = _OwnLatency(now)
+        self._own = _OwnLatency((), now)
         self._came_together = False
         self._served_since = -inf  # when the suspects' latest successful request began
         self._with_short_requests: set[Occupant | None] = set()
@@ -94,7 +98,7 @@ class Investigation:
         self.suspects.update(islice(suspects.items(), _MAX_SUSPECTS - len(self.suspects)))
         self.free_since = max(self.free_since, *suspects.values())
         starts = sorted(span.began_at for span in requests if span.occupant_in(suspects))
-        self._own = _OwnLatency(starts[:_FIRST_REQUESTS][-1])
+        self._own = _OwnLatency(suspects, starts[:_FIRST_REQUESTS][-1])
         self._came_together = len(starts) >= _MIN_BURST and starts[-1] - starts[-_MIN_BURST] < _TICK_S
 
     def keep_only(self, suspects: Collection[Occupant]) -> None:
@@ -177,13 +181,15 @@ class Investigation:
         are_most = 2 * sum(span.occupant_in(found) is not None for span in self.running) >= len(self.running)
         return found if are_most else []
 
-    def has_long_request(self, within_s: float) -> bool:
+    def has_long_request(self, within_s: float = inf) -> bool:
         """Return whether a suspect's request has run for long, even if only the last seconds count."""
-        return any(min(span.seconds, within_s) > self.past.short_s(span.route) for span in self.running)
+        long_s = {route: max(MIN_LONG_S, self.past.short_s(route)) for _, route in self.suspects}
+        return any(min(span.seconds, within_s) > long_s[span.route] for span in self.running)
 
     def _of_others(self, spans: Sequence[Span]) -> list[Span]:
+        """A customer is no witness against itself. The members of a group are, on other routes."""
         owners = {owner for owner, _ in self.suspects}
-        return [span for span in spans if span.customer not in owners and span.group not in owners]
+        return [span for span in spans if span.customer not in owners and not span.occupant_in(self.suspects)]
 
     def _note_served(self, span: Span) -> None:
         self._served_since = max(self._served_since, span.began_at)
