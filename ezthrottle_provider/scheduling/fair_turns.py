@@ -17,7 +17,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
-from itertools import count, islice
+from itertools import count
 from typing import Final
 
 from .callers import Caller
@@ -76,10 +76,16 @@ class _Waiters:
     # are removed when they reach the top.
     claims: list[tuple[bool, float, int, PlaceClaim]] = field(default_factory=list)
     privileged: int = 0  # the claims at or below it that may use the reserve
-    # The members that hold nothing, those with a privileged claim apart; and those that hold something.
+    # The members that hold nothing, and those that hold something. The former have a line for those with a privileged
+    # claim, and one for those whose long request has had to let short ones pass.
     idle_privileged: OrderedDict[Holder, None] = field(default_factory=OrderedDict)
+    idle_long: OrderedDict[Holder, None] = field(default_factory=OrderedDict)
     idle: OrderedDict[Holder, None] = field(default_factory=OrderedDict)
     holding: OrderedDict[Holder, None] = field(default_factory=OrderedDict)
+
+    @property
+    def lines(self) -> tuple[OrderedDict[Holder, None], ...]:
+        return self.idle_privileged, self.idle_long, self.idle, self.holding
 
 
 class FairTurns:
@@ -202,7 +208,7 @@ class FairTurns:
             claim = self._first_claim(holder)
             return claim if self._admits(now, claim) else None
 
-        for member in self._members_in_turn(waiters):
+        for member in self._members_in_turn(now, waiters):
             if (found := self._next_claim(now, member)) is not None:
                 return found
         return None
@@ -213,21 +219,35 @@ class FairTurns:
             heappop(claims)
         return claims[0][-1]
 
-    def _members_in_turn(self, waiters: _Waiters) -> Iterator[Holder]:
-        # The reserve treats all members alike that hold nothing, so the first stands for the rest. But one may have
-        # adopted places since it was filed.
-        for idle in (waiters.idle_privileged, waiters.idle):
-            while idle and (first := next(iter(idle))).held:
-                self._file(first)
-            yield from tuple(islice(idle, 1))
+    def _members_in_turn(self, now: float, waiters: _Waiters) -> Iterator[Holder]:
+        # The reserve treats the members of one line alike, so the first stands for the rest.
+        for line in (waiters.idle_privileged, waiters.idle_long, waiters.idle):
+            while line:
+                first = next(iter(line))
+                if first.held:
+                    # It has adopted places since it was filed.
+                    self._file(first)
+                elif line is waiters.idle and self._waits_with_long_request(now, first):
+                    waiters.idle_long[first] = line.pop(first)
+                else:
+                    yield first
+                    break
         yield from sorted(waiters.holding, key=lambda member: member.held / self._weight_of(member, waiters))
+
+    def _waits_with_long_request(self, now: float, holder: Holder) -> bool:
+        """Return whether a holder must let short requests pass. A group must if it has nothing else to run."""
+        if not self._waiters[holder].claims:
+            return self._next_claim(now, holder) is None and bool(self._waiters[holder].idle_long)
+        claim = self._first_claim(holder)
+        is_long = self.headroom.has_too_many_long(now, holder, claim.route, self.size)
+        return is_long and not self._admits(now, claim)
 
     def _weight_of(self, member: Holder, beside: _Waiters) -> float:
         if not member.is_unverified_group:
             return member.limits.weight
 
         addresses = self._waiters[member]
-        weight = float(len(addresses.idle_privileged) + len(addresses.idle) + len(addresses.holding))
+        weight = float(sum(map(len, addresses.lines)))
         verified = sum(other.limits.weight for other in beside.holding if other is not member)
         share = self.unverified_share
         return min(weight, share / (1.0 - share) * verified) if verified and share < 1.0 else weight
@@ -269,7 +289,7 @@ class FairTurns:
             waiters = self._waiters.get(parent)
             if waiters is not None:
                 wanted = self._line_for(member, waiters)
-                for line in (waiters.idle_privileged, waiters.idle, waiters.holding):
+                for line in waiters.lines:
                     if line is wanted:
                         line[member] = None
                     else:
@@ -281,4 +301,6 @@ class FairTurns:
             return None
         if member.held:
             return waiters.holding
-        return waiters.idle_privileged if self._waiters[member].privileged else waiters.idle
+        if self._waiters[member].privileged:
+            return waiters.idle_privileged
+        return waiters.idle_long if member in waiters.idle_long else waiters.idle

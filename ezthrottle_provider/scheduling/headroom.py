@@ -13,6 +13,8 @@ A place that is taken cannot be taken back, so the room must be there before it 
 5. A customer that has been alone for a minute gets every place. A group that is alone is judged member by member.
 6. A group counts as one customer. But one credential must not shut out the others of its address, which could then
    never be named. So those that hold one place each count as one more customer. Invented keys are all of that kind.
+7. In a pool that does not lend, however small, requests that are known to be long together leave what the short ones
+   need. This goes before rule 2, under which several customers with one export each would take every place.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ QUICK_S: Final = 0.5
 """A place that is held for longer is held *long*. Behind shorter ones, a turn comes soon enough."""
 
 MIN_PLACES: Final = 4
-"""A smaller pool has no reserve, which would take a third of it or more."""
+"""In a smaller pool, only rule 7 keeps a reserve, since that takes a third of it or more."""
 
 CONTESTED_PART: Final = 0.5
 """Until this part of the places is in use, anybody may take one."""
@@ -40,8 +42,10 @@ _SAFETY: Final = 2.0
 # The reserve is at least this part of the pool; until the others' load has been measured, the larger one.
 _MIN_PART: Final = 0.1
 _INITIAL_PART: Final = 0.25
-# Under rule 4, a slow route may use the reserve beside places that are held this many times as long.
+# A slow route may use the reserve beside places that are held this many times as long.
 _MUCH_LONGER: Final = 4.0
+# Under rule 7, a long request takes this many times the upper quartile of all.
+_LONG_FACTOR: Final = 4.0
 
 
 def places_for(load: float, places: int, safety: float = 1.25) -> int:
@@ -77,10 +81,14 @@ class Headroom:
     def admits(self, now: float, leaf: Holder, route: str, size: int) -> bool:
         """Return whether a holder may take a place for a route. Whether one is free is for the caller to check."""
         used = self._holders.root.held
-        if used < size * CONTESTED_PART or size < MIN_PLACES:
+        if used < size * CONTESTED_PART:
             return True
         rival = _competing(now, leaf)
         if rival is None:
+            return True
+        if not self._lends and self.has_too_many_long(now, leaf, route, size):
+            return False
+        if size < MIN_PLACES:
             return True
 
         free = size - used
@@ -94,6 +102,30 @@ class Headroom:
         if free + self._count_quick(now) > self._headroom(reserve, size) and rival.held < size - reserve:
             return True
         return self._may_use_reserve(now, rival, use, free=free)
+
+    def has_too_many_long(self, now: float, leaf: Holder, route: str, size: int) -> bool:
+        """Return whether a request would be long, while long ones already hold all that rule 7 allows."""
+        holders = self._holders
+        expected_s = _expected_s(now, leaf.routes.get(route))
+        if expected_s <= QUICK_S or not holders.holdings:
+            return False
+        # Otherwise places that never come back would shut a slow customer out for good.
+        if _MUCH_LONGER * expected_s < now - next(iter(holders.holdings)).taken_at:
+            return False
+
+        latest = [(at, held_s) for at, held_s in holders.returned if now - at < ALONE_S]
+        if not latest:
+            return False
+        durations_s = sorted(held_s for _, held_s in latest)
+        long_s = max(QUICK_S, _LONG_FACTOR * durations_s[3 * (len(latest) - 1) // 4])
+        if expected_s <= long_s:
+            return False
+
+        short_s = sum(held_s for _, held_s in latest if held_s <= long_s)
+        since, _ = latest[0]
+        reserve = places_for(short_s / max(QUICK_S, now - since), size, _SAFETY)
+        long = sum(_expected_s(now, one.holder.routes[one.route]) > long_s for one in holders.holdings)
+        return long >= size - reserve
 
     def _may_use_reserve(self, now: float, rival: Holder, use: RouteUse | None, *, free: int) -> bool:
         """Apply the rules 2 to 4."""
@@ -145,6 +177,15 @@ def _competing(now: float, leaf: Holder) -> Holder | None:
             found = holder
         holder = holder.parent
     return found
+
+
+def _expected_s(now: float, use: RouteUse | None) -> float:
+    """Return for how long a holder's places on a route are known to be held."""
+    if use is None:
+        return 0.0
+    oldest_s = now - next(iter(use.holdings)).taken_at if use.holdings else 0.0
+    # One slow request after a quick one may have met a cold cache.
+    return max(oldest_s, min(use.last_held_s or 0.0, use.previous_held_s))
 
 
 def _is_quick(now: float, use: RouteUse) -> bool:

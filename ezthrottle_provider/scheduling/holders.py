@@ -7,7 +7,7 @@ the leaves take places; every other holder counts those of its members.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from itertools import islice
 from math import exp, inf
@@ -24,6 +24,7 @@ _UNVERIFIED: Final = "unverified"
 _MAX_HOLDERS: Final = 1024
 _MAX_ROUTES_PER_HOLDER: Final = 32
 _EVICTION_STEPS: Final = 4
+_MAX_RETURNED: Final = 64
 
 
 @dataclass(slots=True)
@@ -107,6 +108,8 @@ class Holders:
         self.outside = Holder(self.root)  # takes the places that count for no customer
         self.holdings: dict[Holding, None] = {}  # the oldest first
         self.load = RecentLoad()  # of all holders
+        # The latest places that came back: when, and after how many seconds.
+        self.returned: deque[tuple[float, float]] = deque(maxlen=_MAX_RETURNED)
         self.first_seen_at = inf
         self.trusts_first = trusts_first
         self._table: OrderedDict[object, Holder] = OrderedDict()  # the most recently seen last
@@ -233,6 +236,7 @@ class Holders:
 
     def measure(self, now: float, leaf: Holder, route: str, held_s: float, *, places: int) -> None:
         """Record that a place has come back. For the loads it stands for so many ``places``, which may be 0."""
+        self.returned.append((now, held_s))
         if places:
             self.load.add(now, places * held_s)
 

@@ -188,8 +188,49 @@ def test_a_customer_that_has_been_alone_for_a_minute_gets_every_place():
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_a_tiny_pool_has_no_reserve(size):
+def test_a_tiny_pool_keeps_no_reserve_from_unknown_requests(size):
     assert size == granted(Places(size).ask_many(HEAVY, 10))
+
+
+def after_exports(size, exporters, *, has_quick_requests=True):
+    """Return a pool at which each of the exporters has had two exports of 4 s."""
+    places = Places(size)
+    for exporter in exporters * 2:
+        claim = places.ask(exporter, route="GET /export")
+        places.now += 4.0
+        places.end(claim)
+    if has_quick_requests:
+        places.run_steadily([QUIET], load=0.2)
+    return places
+
+
+@pytest.mark.parametrize("size", [2, 3, 4, 8])
+@pytest.mark.parametrize("kind", [customer, member, lambda number: credential("-", f"192.0.2.{number}")])
+def test_customers_with_one_export_each_leave_a_place_to_quick_requests(kind, size):
+    exporters = [kind(number) for number in range(size + 1)]
+    places = after_exports(size, exporters)
+    exports = [places.ask(exporter, route="GET /export") for exporter in exporters]
+    running = granted(exports)
+    assert size - 1 == running
+
+    quick = places.ask(QUIET)
+    assert not quick.is_waiting
+    assert [] == places.end(quick)
+    assert [exports[running]] == places.end(exports[0])
+
+
+def test_control_where_all_requests_are_long_they_get_every_place():
+    exporters = [customer(number) for number in range(5)]
+    places = after_exports(4, exporters, has_quick_requests=False)
+    assert 4 == granted([places.ask(exporter, route="GET /export") for exporter in exporters])
+
+
+def test_an_export_does_not_wait_for_ever_behind_places_that_never_come_back():
+    exporters = [customer(number) for number in range(2)]
+    places = after_exports(2, exporters)
+    _, waiting = (places.ask(exporter, route="GET /export") for exporter in exporters)
+    places.now += 17.0
+    assert [waiting] == places.turns.dispatch(places.now)
 
 
 def test_code_outside_requests_may_use_the_reserve():
