@@ -136,7 +136,7 @@ class Occupancy:
         is_limited = adaptive is not None and adaptive.is_limited
         is_held = is_full or (adaptive is not None and adaptive.holds_back)
         elapsed_s = min(elapsed_s, _MAX_INTERVAL_S)
-        tick = PoolTick(now, elapsed_s, running, ended, stride, adaptive is not None, is_limited, is_held)
+        tick = PoolTick(now, elapsed_s, running, ended, stride, is_limited, is_held)
         hidden.update(tick, may_cap=may_cap)
         if adaptive is None:
             return

@@ -34,10 +34,8 @@ from .probes import DEEP_PROBE_FRACTION, PROBE_FRACTION, ProbeSchedule
 from .route_loads import RouteLoads
 from .slow_start import MIN_SURGE, SlowStart, UsualConcurrency
 from .surges import MEMORY_S, WARM_UP_S, SurgeDetector, TokenBucket
-from .window import CONFIRM_AFTER_S, GAIN, ConcurrencyWindow, Slowdown
+from .window import CONFIRM_AFTER_S, GAIN, OVERDRAFT_FACTOR, ConcurrencyWindow, Slowdown
 
-# A customer with nothing running is admitted until this many times the window is in use.
-_OVERDRAFT_FACTOR: Final = 2.0
 # During probes, a baseline is the mean of this many requests, which is about two probes' worth.
 _PROBE_SPAN: Final = 18
 # On the fast path, a route is sampled this often. More samples would only cost time.
@@ -167,7 +165,7 @@ class AdaptiveLimit:
             return has_room
         if not is_excess:
             has_room = limited.running - limited.excess < GAIN * size
-        may_overdraw = not own_running and limited.running < _OVERDRAFT_FACTOR * size
+        may_overdraw = not own_running and limited.running < OVERDRAFT_FACTOR * size
         if has_room or may_overdraw:
             return True
         window.has_delayed = True
@@ -187,7 +185,7 @@ class AdaptiveLimit:
         # Neither throttled requests nor a flood raise their customer's usual rate.
         is_overloaded = self.loads.is_slow or self.state is not _OPEN
         is_throttled = has_backlog and is_overloaded
-        is_flood = is_excess and (route.is_limited or self._is_flooded_by_one)
+        is_flood = is_excess and (route.is_limited or self.harm is Harm.SHOWN or self._is_flooded_by_one)
         learn = not (is_throttled or is_flood)
         self.surges.take(bucket, 1.0, learn=learn, is_slow=self.loads.is_slow)
 
@@ -301,7 +299,7 @@ class AdaptiveLimit:
         self._grow_slow_start(now, elapsed_s, short)
         self._update_limited_routes(now, slow)
         if self.probes.is_step_over(now + self.epoch_s):
-            self._end_step(now)
+            self._end_step()
             self._begin_step(now, short, has_backlog=has_backlog)
 
     def _update_suspicion(self, elapsed_s: float) -> None:
@@ -330,6 +328,7 @@ class AdaptiveLimit:
                 latency_s=_usual_latency_s(short),
                 running_excess=self.loads.unlimited.excess,
                 usual_peak=self.usual.peak,
+                does_harm=self.harm is Harm.SHOWN,
             )
         self._slow_start.allow_at_least(self.minimum)
 
@@ -338,11 +337,17 @@ class AdaptiveLimit:
         has_signs = has_signs or self.surges.age_s <= WARM_UP_S
         self._slow_start.review(now, self.loads.unlimited.excess, has_signs_of_harm=has_signs)
 
-    def _update_limited_routes(self, now: float, slow: list[RouteLatency]) -> None:
-        affected = {route for route in self.routes.values() if route.is_limited or route.is_affected}
+    def _affected_routes(self) -> set[RouteLatency]:
         if self.surges.single_tenant:
-            affected.clear()
+            return set()
+        affected = {route for route in self.routes.values() if route.is_limited or route.is_affected}
+        # A route that came with the flood looks no slower than its baseline, which was measured in the flood.
+        if self.harm is Harm.SHOWN:
+            affected.update(route for route in self.routes.values() if route.is_short and route.excess >= MIN_SURGE)
+        return affected
 
+    def _update_limited_routes(self, now: float, slow: list[RouteLatency]) -> None:
+        affected = self._affected_routes()
         may_limit = self.harm is Harm.NO_SUSPECT or self.harm is Harm.SHOWN
         if self.state is not _OPEN:
             self._limit_routes({route for route in affected if may_limit or route.is_limited})
@@ -374,7 +379,7 @@ class AdaptiveLimit:
     def _resize_window(self, size: float) -> None:
         self.window.size = min(self.maximum, max(self.minimum, self.usual.peak, size))
 
-    def _end_step(self, now: float) -> None:
+    def _end_step(self) -> None:
         """Fit the window to what the step has measured, or remove it if nothing had to wait."""
         if self.state is _PROBING:
             return
@@ -383,7 +388,7 @@ class AdaptiveLimit:
             if not self.window.has_delayed and self.loads.limited.running < self.window.size:
                 self._limit_routes(set())
             elif measured:
-                self._resize_window(self.window.next_size(now, measured, self.usual.running))
+                self._resize_window(self.window.next_size(measured))
 
         for route in self.routes.values():
             route.end_step()
@@ -414,7 +419,8 @@ class AdaptiveLimit:
         if experiment is None:
             elapsed_s = min(now - self.ticked_at, _MAX_TICK_S)
             # A window that holds a long queue back must stay free to reject. Its probes are experiments enough.
-            is_contained = self.is_limited and waiting > len(runs) / 2
+            has_long_queue = waiting > len(runs) / 2
+            is_contained = self.is_limited and (has_long_queue or self.window.is_draining(len(runs)))
             if self.suspicion.is_due(now, elapsed_s, self.epoch_s) and not is_contained:
                 running = Counter(run.customer for run in runs if may_be_flooded(run.route))
                 self._experiment = self.suspicion.begin(now, running, processes)

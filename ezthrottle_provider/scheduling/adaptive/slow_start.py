@@ -15,6 +15,8 @@ _PEAK_FACTOR: Final = 2.0
 # A doubling takes long enough to show its effect, but harmless slow requests must start before max_wait.
 _DOUBLING_LATENCIES: Final = 3.0
 _MAX_DOUBLING_S: Final = 3.0
+# Harm shows in running requests, long before enough have ended to size a window. Meanwhile the flood must not get in.
+_SLOWER_AFTER_HARM: Final = 4.0
 # Without a sign of harm, slow start ends when this part of the first wave has ended, but not before this time.
 _ENDED_PART: Final = 0.9
 _MIN_HOLD_S: Final = 0.5
@@ -95,8 +97,12 @@ class SlowStart:
         self._held_since = now
         self._awaited = _ENDED_PART * running_excess
 
-    def grow(self, elapsed_s: float, *, latency_s: float, running_excess: int, usual_peak: float) -> None:
+    def grow(
+        self, elapsed_s: float, *, latency_s: float, running_excess: int, usual_peak: float, does_harm: bool
+    ) -> None:
         doubling_s = max(SLOW_START_TICK_S, min(_DOUBLING_LATENCIES * latency_s, _MAX_DOUBLING_S))
+        if does_harm:
+            doubling_s *= _SLOWER_AFTER_HARM
         grown = self.allowed * 2.0 ** (elapsed_s / doubling_s)
         # An allowance that is not used proves nothing.
         grown = min(grown, 2.0 * running_excess)

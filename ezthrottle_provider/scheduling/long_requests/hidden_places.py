@@ -52,7 +52,6 @@ class PoolTick(NamedTuple):
     running: Sequence[Span]
     ended: Sequence[Span]  # since the last tick
     stride: int  # each of the ``ended`` stands for so many
-    is_adaptive: bool  # the pool has an adaptive limit
     is_limited: bool  # the adaptive limit has a window
     is_held: bool  # that window, slow start or a lack of threads may keep a surge from running all that it wants to
 
@@ -73,7 +72,6 @@ class HiddenPlaces:
         self._reviewed_at = -inf
         self._spared_until: dict[Occupant, float] = {}
         self._grown_at = -inf  # when the suspects were last seen above their usual level
-        self._held_up_since = inf
         self._harmed_routes: set[str] = set()
 
     @property
@@ -86,7 +84,7 @@ class HiddenPlaces:
 
     @property
     def is_for_long_requests(self) -> bool:
-        """Whether the cap is for long requests, and not for errors or an overlooked flood."""
+        """Whether the cap is for long requests, and not for errors."""
         case = self.investigation
         return case is not None and not self.are_errors and bool(case.without_short_requests())
 
@@ -122,6 +120,8 @@ class HiddenPlaces:
             self._grown_at = now
         if tick.is_held or self.cap is not None or self._grown_at < now:
             case.note_held(now)
+        if tick.is_limited or self.cap is not None:
+            case.note_limited()
 
         # A window has the flood in hand.
         if self.cap is None and tick.is_limited and case.harm is Harm.SHOWN and not is_review:
@@ -132,7 +132,12 @@ class HiddenPlaces:
             self._update_cap(tick, case, self.cap)
             return
         case.judge()
-        if may_cap and (culprits := self._find_culprits(tick, case)):
+        if not tick.is_held and case.are_bystanders(tick.running):
+            self._spare(now, case)
+            self._accept(case, present)
+            # The service itself has become slower, so the next suspects are compared with how it is now.
+            self._usual = deque(case.ended_witnesses, maxlen=_PAST_REQUESTS)
+        elif may_cap and (culprits := self._find_culprits(tick, case)):
             self._begin_cap(now, case, culprits, present)
         else:
             self._close_if_harmless(tick, case, present)
@@ -178,11 +183,19 @@ class HiddenPlaces:
             return
 
         are_cleared = case.are_cleared(now)
-        if are_cleared and case.harm is not Harm.SHOWN and len(self._spared_until) < _MAX_SPARED:
-            self._spared_until |= dict.fromkeys(case.suspects, now + _SPARED_S)
+        if are_cleared and case.harm is not Harm.SHOWN:
+            self._spare(now, case)
         if are_cleared or (now - case.free_since > _UNDECIDED_S and case.witnesses.since(now - RECENT_S).answered):
-            self._levels.accept([span for span in present if span.occupant_in(case.suspects)])
-            self._close(case)
+            self._accept(case, present)
+
+    def _spare(self, now: float, case: Investigation) -> None:
+        if len(self._spared_until) < _MAX_SPARED:
+            self._spared_until |= dict.fromkeys(case.suspects, now + _SPARED_S)
+
+    def _accept(self, case: Investigation, present: Sequence[Span]) -> None:
+        """Take the suspects' present level as usual."""
+        self._levels.accept([span for span in present if span.occupant_in(case.suspects)])
+        self._close(case)
 
     def _close(self, case: Investigation) -> None:
         self._usual.extend(case.ended_witnesses)
@@ -192,14 +205,11 @@ class HiddenPlaces:
     # -- the cap -------------------------------------------------------------------------------------------------
 
     def _find_culprits(self, tick: PoolTick, case: Investigation) -> list[Occupant]:
-        """Return the suspects that do harm which the adaptive limit cannot contain, or has overlooked."""
+        """Return the suspects that do harm which the adaptive limit cannot contain."""
         if self._grown_at < tick.now or not case.are_witnesses_held_up():
-            self._held_up_since = inf
             return []
 
-        self._held_up_since = min(self._held_up_since, tick.now)
-        is_overlooked = tick.is_adaptive and not tick.is_limited and tick.now - self._held_up_since > RECENT_S
-        if case.loss.are_errors or is_overlooked:
+        if case.loss.are_errors:
             suspects = list(case.suspects)
         else:
             suspects = case.without_short_requests() if case.has_long_request() else []
@@ -251,7 +261,6 @@ class HiddenPlaces:
     def _lift_cap(self) -> None:
         self.cap = None
         self.has_long_requests = False
-        self._held_up_since = inf
 
 
 def _count(spans: Sequence[Span], occupants: Collection[Occupant]) -> int:

@@ -5,6 +5,7 @@
 2. A loss says nothing if it began before the growth. Nor do errors while the suspects' requests all fail too: that
    backend is down, not full.
 3. The suspects are cleared if the witnesses are well while nothing holds the suspects back.
+4. They are also cleared as *bystanders* of a slowdown: the others' requests pile up, while their own are no slower.
 """
 
 from __future__ import annotations
@@ -60,6 +61,10 @@ class _OwnLatency:
         elif len(self._first) < _OWN_REQUESTS:
             self._first.append(ended)
 
+    @property
+    def is_measured(self) -> bool:
+        return len(self._latest) >= _FIRST_REQUESTS
+
     def slower(self, running: Sequence[Span]) -> float:
         running = [span for span in running if span.occupant_in(self._suspects)]
         first = [*self._first, *(span for span in running if span.began_at <= self._first_until)]
@@ -85,6 +90,7 @@ class Investigation:
 
         self._own = _OwnLatency((), now)
         self._came_together = False
+        self._were_limited = False
         self._served_since = -inf  # when the suspects' latest successful request began
         self._with_short_requests: set[Occupant | None] = set()
         self._came_in_trouble = False  # witnesses were lost before the growth, and have not recovered since
@@ -127,6 +133,10 @@ class Investigation:
         """Record that the suspects are not running as many requests as they would like to, or no more than usual."""
         self.free_since = now
 
+    def note_limited(self) -> None:
+        """Record a window or a cap, after which the suspects' requests are no longer what they would have been."""
+        self._were_limited = True
+
     def judge(self) -> None:
         """Update ``loss`` and ``harm``. Harm that has been shown stays so."""
         if self._came_in_trouble and not self.witnesses.latest(_MIN_WITNESSES).loss().surprise:
@@ -165,6 +175,16 @@ class Investigation:
             # The first answers may all be on a route that needs nothing of what the suspects hold.
             are_well = free.slower(_SLOWDOWN) < -_LIKELY and free.cover_busy_routes(self.past)
         return is_settled and are_well and self._own.slower(self.running) < _LIKELY
+
+    def are_bystanders(self, running: Sequence[Span]) -> bool:
+        """Return whether the witnesses are slow for another reason. ``running`` has everybody's requests."""
+        if self.harm is Harm.UNPROVEN or self._were_limited or not self._own.is_measured:
+            return False
+        # Long requests, and those that make others fail, do harm without getting slower.
+        if self.loss.are_errors or self.without_short_requests():
+            return False
+        others = sum(span.route in self.past.ordinary for span in self._of_others(running))
+        return len(self.running) < others and self._own.slower(self.running) < -_LIKELY
 
     def are_witnesses_held_up(self) -> bool:
         """Return whether the suspects do much harm at present."""

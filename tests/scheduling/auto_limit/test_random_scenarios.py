@@ -23,6 +23,22 @@ def test_small_scenarios_meet_their_targets(kind, caplog):
     assert [] == [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
 
 
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    [
+        pytest.param("flood", 132, id="slow requests, whose harm shows before they end"),
+        pytest.param("flood", 29, id="a flood of a route that nobody used before"),
+        pytest.param("flood", 96, id="a flood that the threads keep small"),
+        pytest.param("small", 5, id="few places, a drifting speed and pauses"),
+        pytest.param("surge", 247, id="quick calls beside a slow upstream"),
+        pytest.param("surge", 157, id="quick calls after a slow deploy"),
+        pytest.param("pool-exports", 11, id="as many exporters as connections"),
+    ],
+)
+def test_hard_scenarios_meet_their_targets(kind, seed):
+    assert [] == failures(kind, [seed])
+
+
 @pytest.mark.parametrize("kind", ["flood", "crowd"])
 def test_control_overload_scenarios_fail_without_the_queue(kind):
     assert failures(kind, SMALL[kind][:1], None)
