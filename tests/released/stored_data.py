@@ -206,20 +206,20 @@ def save(kept: Mapping[str, bytes], recorded: Mapping[str, Any], target: Path) -
     target.mkdir(parents=True, exist_ok=True)
     for path in target.iterdir():
         path.unlink()
-    for name, data in kept.items():
+    facts = json.dumps(recorded, indent=1, sort_keys=True).encode()
+    for name, data in {**kept, "recorded.json": facts}.items():
         (target / f"{name}.gz").write_bytes(gzip.compress(data, mtime=0))
-    (target / "recorded.json").write_text(json.dumps(recorded, indent=1, sort_keys=True) + "\n")
 
 
 def load(source: Path, folder: Path, *, api: str, server: str) -> tuple[Place, dict[str, Any]]:
     """Put the files from ``save`` back, a minute after that; returns their place and the recorded facts."""
-    recorded = json.loads((source / "recorded.json").read_text())
-    for path in source.glob("*.gz"):
-        data = gzip.decompress(path.read_bytes())
-        if path.stem == "redis.json":
+    files = {path.stem: gzip.decompress(path.read_bytes()) for path in source.glob("*.gz")}
+    recorded = json.loads(files.pop("recorded.json"))
+    for name, data in files.items():
+        if name == "redis.json":
             _write(redis.Redis.from_url(server), json.loads(data))
         else:
-            (folder / path.stem).write_bytes(data)
+            (folder / name).write_bytes(data)
     behind_s = time.time() - recorded["written_at"] - 60.0
     return Place.make(folder, source.name, api=api, server=server, behind_s=behind_s), recorded
 

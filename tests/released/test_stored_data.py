@@ -29,7 +29,7 @@ from testsupport.outbound.fake_api import API, api
 from testsupport.releases import FIRST, LATEST
 
 HERE = Path(__file__).parent
-FOLDERS = sorted(path.parent for path in HERE.glob("*/*/recorded.json"))
+FOLDERS = sorted(path.parent for path in HERE.glob("*/*/recorded.json.gz"))
 
 
 def name_of(folder: Path) -> str:
