@@ -26,6 +26,7 @@ class App:
     def __init__(self, setup):
         self.setup = setup
         self.runs = 0
+        self.during_work = lambda: None
         self.provider = None
         self._get = None
 
@@ -47,6 +48,7 @@ class App:
 
     def _work(self, request):
         self.runs += 1
+        self.during_work()
         return int(request.headers["x-status"])
 
     @contextmanager

@@ -15,7 +15,7 @@ from ezthrottle_provider.testing import FakeClock
 from testsupport.marks import extended_except
 
 from .apps import App
-from .model import CUSTOMERS, FRAMEWORKS, LIMITED, Model, Request, draw_request, draw_setup
+from .model import CUSTOMERS, FAILURE, FRAMEWORKS, LIMITED, Model, Request, draw_request, draw_setup
 
 REQUESTS = 16
 
@@ -67,6 +67,29 @@ def test_runs_statuses_headers_metrics_log_and_usage_agree_with_the_model(framew
         if setup.has_names and not setup.is_on_a_route:
             for name in CUSTOMERS:
                 assert [model.used[name]] == [quota.used for quota in app.provider.usage(app.customer(name))], setup
+
+
+@pytest.mark.parametrize("seed", extended_except(range(40), *range(4)))
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_request_that_outlasts_its_period_neither_blocks_nor_enlarges_the_next(framework, seed):
+    setup = draw_setup(framework, Random(f"{framework} {seed}"))
+    place = "route" if setup.place == "hidden route" else setup.place
+    setup = replace(setup, place=place, amount=3, unit="requests", redis=False)
+    clock = FakeClock(100.0)
+    request = Request("anna", LIMITED, FAILURE)
+
+    with App(setup).serve(clock=clock) as app:
+        app.send(request)
+        app.send(request)
+        # A sliding window still counts a part of the hour before.
+        app.during_work = lambda: clock.advance(2 * 3600.0)
+        assert FAILURE == app.send(request).status, setup
+
+        app.during_work = lambda: None
+        served = [app.send(request).status for _ in range(5)].count(FAILURE)
+        # If only its response can tell whether a request counts, or for whom, it may count in the new period.
+        is_counted_late = setup.failures_only or setup.identity == "address"
+        assert served == 3 or (served == 2 and is_counted_late), setup
 
 
 @pytest.mark.parametrize("seed", extended_except(range(30), *range(4)))
