@@ -5,6 +5,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
+BY_FILE := --numprocesses auto --dist loadfile --no-loadscope-reorder
 VERSIONS := tests/packaging/test_versions.py
 MANUAL := *.md docs examples loadtests/*.md loadtests/bench_*.py loadtests/chaos_*.py loadtests/noisy_neighbour.py ezthrottle_provider/outbound/ratelimit/apis.toml
 
@@ -12,7 +13,7 @@ MANUAL := *.md docs examples loadtests/*.md loadtests/bench_*.py loadtests/chaos
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-extended promises versions lint format docs bench chaos soak soak-inbound soak-jobs loadtest clean
+.PHONY: help demo test test-system test-extended promises versions lint format docs bench chaos soak soak-inbound soak-jobs loadtest clean
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -23,8 +24,11 @@ help: ## show this list
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
 
-test: $(VENV)/.dev ## the quick tests, with real servers, on all cores (about ten minutes on two)
-	@$(BIN)/python -m pytest -m "not extended and not timed" --numprocesses auto --dist loadfile --no-loadscope-reorder $(ARGS)
+test: $(VENV)/.dev ## the quick tests, with real servers, Redis and pools (under three minutes on two cores)
+	@$(BIN)/python -m pytest --stage quick $(BY_FILE) $(ARGS)
+
+test-system: $(VENV)/.dev ## the tests that start processes or simulate services (about ten minutes on two cores)
+	@$(BIN)/python -m pytest --stage system $(BY_FILE) $(ARGS)
 
 promises: test-extended # its earlier name
 

@@ -1,4 +1,4 @@
-"""Divides the parameters of a test between ``make test`` and ``make test-extended``."""
+"""Divides the parameters of a test between the runs for each change and ``make test-extended``."""
 
 from __future__ import annotations
 

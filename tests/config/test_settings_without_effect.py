@@ -32,6 +32,7 @@ def is_hidden(*routes, **options):
     return "W016" in [warning.id for warning in examine(routes=entries, **options).warnings]
 
 
+@pytest.mark.slow
 def test_route_is_reported_exactly_if_no_path_reaches_it():
     patterns = ["/*", "/a", "/a*", "/a/*", "/a/b", "/a/b/", "/a/{id}", "/a/:id/b", "/*/b", "/a/<path:rest>", "/{x}/b"]
     paths = ["/" + "/".join(parts) for n in (1, 2, 3) for parts in product(["a", "b", "ab", ""], repeat=n)]

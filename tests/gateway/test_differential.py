@@ -79,10 +79,12 @@ def with_fault(app: Any, fault: Any) -> Any:
     return faulty
 
 
+@pytest.mark.slow
 async def test_generated_exchanges_differ_only_in_the_listed_headers(harness: GatewayHarness) -> None:
     assert {} == await differences(harness, range(200))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [100, pytest.param(3000, marks=pytest.mark.extended)])
 def test_the_same_holds_on_the_event_loop_of_the_command(count: int, tmp_path: Path, monkeypatch) -> None:
     async def run() -> dict[str, list[int]]:

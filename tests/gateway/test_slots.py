@@ -105,6 +105,7 @@ async def test_control_other_servers_have_one_pool_for_all_names(harness: Gatewa
     await soon(lambda: (server.held, client.waiting) == (1, 1))
 
 
+@pytest.mark.slow
 async def test_only_installed_models_get_a_pool_up_to_a_bound(harness: GatewayHarness) -> None:
     names = [f"m{number}" for number in range(MAX_MODELS + 2)]
     server = await serve(harness, ollama())

@@ -53,6 +53,7 @@ async def test_an_unanswered_handshake_gives_504(harness: GatewayHarness) -> Non
     assert (await gateway.raw(HANDSHAKE)).startswith(b"HTTP/1.1 504")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", ["client", "upstream"])
 async def test_both_directions_have_the_same_size_limit(harness: GatewayHarness, sender: str) -> None:
     async def handler(request: web.BaseRequest) -> web.StreamResponse:

@@ -231,6 +231,7 @@ def test_changes_from_a_script_that_serves_no_request_reach_the_workers(store_se
         until(lambda: ({"id:anna"}, ["ben"]) == (worker.paused, list(worker.limit_overrides)))
 
 
+@pytest.mark.slow
 def test_a_refund_from_a_script_is_sent_before_it_exits(store_server):
     options = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace(), "secret": "s" * 32}
     options["tiers"] = {"default": {"quota": "10/day"}}

@@ -89,6 +89,7 @@ def run_python(*command: str, folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, *command], cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", extended_except(SCRIPTS, "a response that was read in part", "requests in an event loop")
 )

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 # Django can be configured only once, so the checks run in a process of their own.
 CHECKS = """
 import asyncio
@@ -45,6 +47,7 @@ if django.VERSION >= (5, 0):
 """
 
 
+@pytest.mark.slow
 def test_django_user_is_found_once_it_is_loaded_and_is_never_loaded_early():
     result = subprocess.run([sys.executable, "-c", CHECKS], capture_output=True, text=True, check=False)
 

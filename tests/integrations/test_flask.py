@@ -167,6 +167,7 @@ def test_error_in_a_view_releases_the_slot(raised):
     assert 0 == harness.in_flight
 
 
+@pytest.mark.slow
 def test_failing_or_unread_body_releases_its_slot():
     harness = AppHarness(max_concurrent=4)
     harness.app.add_url_rule("/half", view_func=lambda: Response(x for x in ("some", fail)), endpoint="half")

@@ -148,6 +148,7 @@ def test_stream_releases_its_slot_as_the_views_hold_specifies():
     assert 0 == provider.streams.total()
 
 
+@pytest.mark.slow
 def test_unknown_paths_and_methods_are_not_cached():
     harness = AppHarness()
     harness.app.add_url_rule("/", view_func=lambda: "", endpoint="plain")

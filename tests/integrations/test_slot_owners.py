@@ -280,6 +280,7 @@ def test_the_garbage_collector_is_the_last_resort_and_warns(caplog):
         assert (0, True) == (in_use(own), "W059" in caplog.text)
 
 
+@pytest.mark.slow
 def test_a_test_client_that_reads_no_body_causes_no_warning(caplog):
     with flask_app("a stream") as (app, own):
         assert 200 == app.test_client().get("/").status_code

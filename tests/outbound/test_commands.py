@@ -38,6 +38,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     return run
 
 
+@pytest.mark.slow
 def test_jobs_from_a_file_are_submitted_run_and_listed(run: Run, destination: API) -> None:
     destination.responses.append(web.Response(status=500))
     urls = [f"{destination.url}/{number}?key=secret" for number in range(3)]
@@ -66,6 +67,7 @@ def test_jobs_from_a_file_are_submitted_run_and_listed(run: Run, destination: AP
     assert run("jobs", "cancel", dead).stdout == "1 job cancelled\n"
 
 
+@pytest.mark.slow
 def test_job_commands_explain_errors_and_work_beside_an_engine(run: Run, destination: API, tmp_path: Path) -> None:
     for command in (("list",), ("cancel", "0" * 32), ("retry", "0" * 32), ("release",)):
         assert "no job was submitted yet" in run("jobs", *command).stderr, "and none of them makes a store"

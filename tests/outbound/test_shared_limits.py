@@ -211,6 +211,7 @@ def test_control_processes_that_share_nothing_break_every_limit() -> None:
     assert LIMITS.keys() == broken_limits("httpx", "healthy", databases=(0, 1, 2)).keys()
 
 
+@pytest.mark.slow
 @stores("redis")
 def test_jobs_wait_for_their_budget_while_redis_is_slow_and_then_share_it_again(
     clients: Clients,

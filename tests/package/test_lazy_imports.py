@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 SERVE_ONE_REQUEST = """
 import sys
 from ezthrottle_provider import WSGIFairQueue
@@ -32,10 +34,12 @@ def modules_after_a_request(options, folder):
     return set(subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout.split())
 
 
+@pytest.mark.slow
 def test_default_configuration_loads_no_optional_module(tmp_path):
     assert set() == modules_after_a_request("", tmp_path) & {*OPTIONAL, *NEVER}
 
 
+@pytest.mark.slow
 def test_control_each_optional_module_is_loaded_when_it_is_used(tmp_path):
     (tmp_path / "ezthrottle.toml").write_text("[inbound]\n")
     assert set(OPTIONAL) <= modules_after_a_request(", ".join(OPTIONAL.values()), tmp_path)

@@ -384,6 +384,7 @@ def test_past_cost_decays_so_that_an_old_flooder_loses_its_series():
     assert {"today", "other"} == customers_shown(hook)
 
 
+@pytest.mark.slow
 def test_no_counter_ever_goes_back_or_jumps_while_customers_come_and_go():
     hook = PrometheusHook(top_customers=4)
     rng = random.Random(11)

@@ -26,6 +26,7 @@ def values_of(app: MetricsApp) -> dict[str, float]:
     return values
 
 
+@pytest.mark.slow
 def test_any_worker_reports_all_of_its_namespace_and_counts_outlive_a_worker(tmp_path: Path) -> None:
     simulations = [
         MonitorSimulation(slots=1, state_dir=str(tmp_path), namespace=name) for name in ("shop", "shop", "blog")

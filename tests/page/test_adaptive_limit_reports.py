@@ -40,6 +40,7 @@ def flooded(capacity: float, *, seconds: float, connections: int = 60) -> tuple[
     return simulation, found
 
 
+@pytest.mark.slow
 def test_an_adaptive_limit_is_logged_within_seconds_with_customers_and_evidence(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -75,6 +76,7 @@ def overview_text(simulation: MonitorSimulation) -> str:
     return " ".join(re.sub(r"<[^>]+>", " ", simulation.provider.page().respond(request).body.decode()).split())
 
 
+@pytest.mark.slow
 def test_the_dashboard_shows_the_adaptive_limit_and_its_evidence() -> None:
     text = overview_text(flooded(8.0, seconds=20.0)[0])
     limit = r"Concurrency is limited to about (8|9|10)\. "
@@ -94,6 +96,7 @@ def test_the_limit_of_several_processes_has_a_sentence_for_each_fact(limiting: i
     assert f"limited to about 8. That is the total for {total}. One process found that a request took long." in html
 
 
+@pytest.mark.slow
 def test_no_limit_is_reported_while_the_service_has_spare_capacity() -> None:
     simulation, events = flooded(1000.0, seconds=20.0, connections=12)
     [pool] = simulation.provider.snapshot().pools

@@ -33,6 +33,7 @@ def blamed_on_one_thread(simulation: MonitorSimulation, wait_s: float = 1.0) -> 
     return [finding.text for finding in diagnose(samples) if finding.kind == "occupied"]
 
 
+@pytest.mark.slow
 def test_an_occupant_has_one_message_and_a_reason_to_wait_until_it_stops() -> None:
     simulation = service(slots=8, export_s=3.0, connections=40)
     assert [("occupied", "id:acme")] == [(one.kind, one.customer) for one in simulation.findings]

@@ -33,6 +33,7 @@ def test_the_percentages_of_customers_that_are_mostly_idle_add_up(customers: int
     assert 100 == sum(map(int, re.findall(r"fair share is (\d+) %", body)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("long_s", [3.0, 1000.0])
 def test_use_counts_running_requests_and_more_quick_ones_than_leave_a_record(long_s: float) -> None:
     simulation = MonitorSimulation(slots=None)

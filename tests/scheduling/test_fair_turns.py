@@ -106,6 +106,7 @@ def test_a_shared_queue_counts_as_one_customer_whose_members_take_turns():
     assert max(had.values()) - min(had.values()) <= 5
 
 
+@pytest.mark.slow
 def test_unverified_callers_together_get_their_share_however_many_they_are():
     places = Places(40)
     crowd = [claim for number in range(50) for claim in places.ask_many(credential("-", f"192.0.2.{number}"), 3)]

@@ -772,6 +772,7 @@ print("unharmed")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here")
 def test_forked_child_does_not_disturb_the_parents_connections(own_server: OwnServer) -> None:
     before = int(own_server.info("stats")["total_connections_received"])

@@ -87,6 +87,7 @@ def drive(limits=EQUAL, **options):
     return traffic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

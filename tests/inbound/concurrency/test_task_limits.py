@@ -114,6 +114,7 @@ def test_plan_bounds_running_tasks_but_not_their_requests(key, enforce, expected
     assert (expected < PLACES) == (max(app.seconds("pro-quiet", READ)) < 0.05)
 
 
+@pytest.mark.slow
 def test_full_backlog_refuses_further_submissions_and_drops_no_task(caplog):
     schedule = calls("small-a", SUBMIT, start=0, gap=0.0001, count=MAX_BACKLOG + 20)
     app = Imports([*schedule, (0.2, "small-a", POLL)], task_s=0.5, max_wait=0.1)

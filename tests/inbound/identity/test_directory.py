@@ -271,6 +271,7 @@ def test_latest_resolve_result_applies_to_all_requests_of_a_customer():
     assert 9 == waiting.limits.weight
 
 
+@pytest.mark.slow
 def test_customer_limits_are_freed_with_their_callers():
     accounts = FakeResolve(**{f"k{number}": Customer(f"c{number}", weight=5) for number in range(100)})
     directory = make_directory(resolve=accounts)

@@ -124,6 +124,7 @@ def serving(command: list[str], *, trusted: str) -> Iterator[RunningServer]:
             process.wait(20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", extended_except(UNIX_SOCKET_COMMANDS, "uvicorn"))
 def test_callers_behind_a_proxy_on_a_unix_socket_are_distinguished(server: str) -> None:
     with serving(UNIX_SOCKET_COMMANDS[server], trusted="unix") as site:
@@ -131,6 +132,7 @@ def test_callers_behind_a_proxy_on_a_unix_socket_are_distinguished(server: str) 
         assert "W010" not in site.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", extended_except(["uvicorn", "waitress"], "waitress"))
 def test_a_unix_socket_that_is_not_trusted_is_named_in_the_log(server: str) -> None:
     with serving(UNIX_SOCKET_COMMANDS[server], trusted="127.0.0.1") as site:

@@ -67,6 +67,7 @@ def test_app_exception_propagates_and_releases_the_slot():
     assert 0 == harness.in_flight
 
 
+@pytest.mark.slow
 def test_failing_or_unread_body_releases_its_slot():
     def app(environ, start_response):
         start_response("200 OK", [])

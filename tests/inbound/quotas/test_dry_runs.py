@@ -47,6 +47,7 @@ def rejected_requests(strategy, through, *, enforce):
     return reported, rejected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fixed-window", "moving-window"])
 @pytest.mark.parametrize("through", extended_except(["resolve", "set_customer"], "set_customer"))
 def test_a_dry_run_reports_exactly_the_rejections_of_enforcement(through, strategy):
@@ -56,6 +57,7 @@ def test_a_dry_run_reports_exactly_the_rejections_of_enforcement(through, strate
     assert (rejected, []) == rejected_requests(strategy, through, enforce=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", extended_except(["trust_keys", "set_customer", "user"], "set_customer"))
 async def test_rollout_percentage_selects_the_same_customers_after_a_restart(through):
     async def app(scope, receive, send):

@@ -523,6 +523,7 @@ def test_two_processes_on_one_file_count_separately_and_report_together(tmp_path
     assert "0" == run(SERVE + "\n    print(serve(requests))", path, 60)  # a third one knows of both
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_forked_worker_starts_from_the_file_and_counts_nothing_twice(tmp_path):
     path = tmp_path / "usage.db"

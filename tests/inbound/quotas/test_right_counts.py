@@ -41,6 +41,7 @@ def report_and_credit(provider):
     provider.credit("key", {"tokens": 80})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refund", [take_and_report, report_and_credit])
 @pytest.mark.parametrize("period", ["year", "3 hours"])
 def test_a_refund_does_not_count_in_other_workers(providers, tmp_path, refund, period):

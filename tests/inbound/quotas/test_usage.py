@@ -284,6 +284,7 @@ def test_unusable_file_logs_once_and_loses_no_count(tmp_path, monkeypatch, caplo
     assert [[]] == restored
 
 
+@pytest.mark.slow
 def test_full_disk_loses_no_count(tmp_path):
     path = tmp_path / "usage.db"
     fill = """
@@ -345,6 +346,7 @@ def test_foreign_file_is_distinguished_from_an_empty_usage_file(tmp_path):
         read_usage(tmp_path / "other.db")
 
 
+@pytest.mark.slow
 def test_a_report_can_be_read_after_its_writer_crashed_in_a_transaction(tmp_path):
     path = tmp_path / "usage.db"
     count_requests(UsageWriter(str(path), clock=FakeClock(MARCH_9))).close()

@@ -124,6 +124,7 @@ def shared(url, **options):
     return Provider(redis_url=url, secret=SECRET, resolve=Customer, tiers=tiers, **options)
 
 
+@pytest.mark.slow
 def test_more_customers_than_fit_a_message_are_all_sent(store_server):
     namespace = store_server.fresh_namespace()
     customers = [f"customer-{number}" for number in range(1_200)]

@@ -44,6 +44,7 @@ def last_worker(path, customer):
     return reserve
 
 
+@pytest.mark.slow
 def test_the_last_worker_is_kept_for_others_until_an_exporting_one_is_killed(tmp_path, start_exporting):
     path = table_path(str(tmp_path), "shop")
     first, _ = start_exporting(path), start_exporting(path)
@@ -60,6 +61,7 @@ def test_the_last_worker_is_kept_for_others_until_an_exporting_one_is_killed(tmp
     assert [0, 1, 2] == sorted(reserve.table.live_rows())
 
 
+@pytest.mark.slow
 def test_a_lone_customer_gets_the_last_worker(tmp_path, start_exporting):
     path = table_path(str(tmp_path), "shop")
     for _ in range(2):
@@ -67,6 +69,7 @@ def test_a_lone_customer_gets_the_last_worker(tmp_path, start_exporting):
     assert 0 == last_worker(path, "id:noisy").wait_s(103.0, EXPORT)
 
 
+@pytest.mark.slow
 def test_only_the_tables_of_ended_servers_are_deleted(tmp_path, start_exporting):
     own = table_path(str(tmp_path), "shop")
     ended, running = (own.with_stem(f"ezthrottle-app-{name}-0") for name in ("ended", "running"))

@@ -315,6 +315,7 @@ async def test_the_snapshot_the_metrics_the_dashboard_and_the_log_say_who_holds_
     assert "(6 of 8 places in use, 1 waiting): heavy holds 6 on GET /hold, for up to" in caplog.text
 
 
+@pytest.mark.slow
 @kinds("FairSemaphore")
 async def test_status_adds_up_the_pools_of_all_processes(serve, store_server):
     namespace = store_server.fresh_namespace()
@@ -380,26 +381,32 @@ def run_program(name, *arguments):
     return done
 
 
+@pytest.mark.slow
 def test_an_app_without_these_libraries_imports_none_of_them():
     assert "[]" == run_program("imported_libraries").stdout.strip()
 
 
+@pytest.mark.slow
 def test_a_library_that_is_imported_after_the_middleware_is_served(tmp_path):
     assert "SQLAlchemy pool 15" == run_program("late_import", tmp_path).stdout.strip()
 
 
+@pytest.mark.slow
 def test_a_connection_that_was_taken_before_the_middleware_is_no_place_until_it_is_back(tmp_path):
     assert ["13", "15"] == run_program("early_connections", tmp_path).stdout.split()
 
 
+@pytest.mark.slow
 def test_a_library_whose_internals_differ_stays_untouched_and_the_log_says_so_once(tmp_path):
     done = run_program("unknown_version", tmp_path)
     assert ("untouched", 1) == (done.stdout.strip(), done.stderr.count("W057"))
 
 
+@pytest.mark.slow
 def test_the_setting_leaves_all_libraries_untouched():
     assert "untouched" == run_program("turned_off").stdout.strip()
 
 
+@pytest.mark.slow
 def test_greenlets_take_turns(tmp_path):
     assert "quiet is served beside 6" == run_program("under_gevent", tmp_path).stdout.strip()

@@ -25,6 +25,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize(("seed", "rounds", "is_async"), [(0, 2, False), *LONG_RUNS])
 def test_a_client_keeps_the_contract(

@@ -15,6 +15,7 @@ from testsupport.outbound.fixtures import Clients
 KEYS = 300
 
 
+@pytest.mark.slow
 def test_keys_that_wait_for_a_slot_and_for_the_store_are_checked_only_in_their_turn(
     clients: Clients, destination: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,6 +73,7 @@ def jobs(destination: API, number: int) -> list[dict[str, Any]]:
     return [{"url": f"{destination.url}/{n}", "headers": AUTH_HEADERS, "user_id": str(n % 3)} for n in range(number)]
 
 
+@pytest.mark.slow
 def test_short_requests_are_pipelined_within_the_concurrency_limit(
     clients: Clients, destination: API, meter: ConcurrencyMeter
 ) -> None:

@@ -169,6 +169,7 @@ def test_a_response_truncated_at_any_byte_gives_connection_lost(clients: Clients
     assert client._backend.engine._jobs._running == {}
 
 
+@pytest.mark.slow
 @stores("sqlite")
 @pytest.mark.parametrize("encoding", [pytest.param("gzip", marks=pytest.mark.extended), "br"])
 def test_a_decompression_bomb_takes_little_memory(run_job: RunJob, encoding: str) -> None:

@@ -120,6 +120,7 @@ def parsed(fields: dict[str, Any]) -> Job | None:
     return None
 
 
+@pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(jobs)
 @example({"url": "http://api.test/", "execute_before": 10**5000})

@@ -62,6 +62,7 @@ def test_control_polling_limiter_exceeds_or_underuses_the_rate(destination: API)
         assert limit.refused or rate_utilization(limit.served, 200) < 0.98 * baseline()
 
 
+@pytest.mark.slow
 def test_response_header_changes_the_rate_immediately(clients: Clients, destination: API) -> None:
     destination.responses.append(web.Response(headers={"X-EZTHROTTLE-RPS": "100", "X-EZTHROTTLE-MAX-CONCURRENT": "4"}))
     client = clients(rps=2)

@@ -131,6 +131,7 @@ def name_of(pending: PendingJob) -> str:
     return pending.job.url.rpartition("/")[2] or "limit"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_timeout", [False, True], ids=["on_error", "on_timeout"])
 def test_store_matches_the_model_for_every_order_of_events(tmp_path: Path, on_timeout: bool) -> None:
     store = SQLiteStore(tmp_path / "jobs.db")

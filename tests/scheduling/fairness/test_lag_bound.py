@@ -30,6 +30,7 @@ def total(make: Callable[[int], Policy], *, seeds: range, grants: int) -> Lag:
     return lag
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", extended_except([1, 10], 1))
 def test_the_lag_bound_holds_in_long_runs_and_in_cold_starts(size: int) -> None:
     lag = total(unbounded, seeds=range(size), grants=5000) + total(unbounded, seeds=range(10 * size), grants=500)

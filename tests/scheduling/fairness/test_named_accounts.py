@@ -118,6 +118,7 @@ def times_of(enforce):
     return found
 
 
+@pytest.mark.slow
 def test_five_percent_rollout_does_not_delay_customers_within_their_share():
     bare = times_of(None)
     assert bare == times_of("5%")

@@ -43,6 +43,7 @@ ONE_TO_FIVE = (
 )
 
 
+@pytest.mark.slow
 def test_weights_of_four_to_one_get_slot_seconds_of_four_to_one() -> None:
     four, one = slot_seconds(Scheduler(slots=8), FOUR_TO_ONE)
     assert 4.0 == pytest.approx(four / one, rel=0.02)
@@ -53,6 +54,7 @@ def test_control_shared_queue_ignores_weights() -> None:
     assert 1.0 == pytest.approx(four / one, rel=0.05)
 
 
+@pytest.mark.slow
 def test_service_times_of_one_to_five_get_equal_slot_seconds() -> None:
     quick, slow = slot_seconds(Scheduler(slots=8), ONE_TO_FIVE)
     assert 1.0 == pytest.approx(quick / slow, rel=0.03)
@@ -138,6 +140,7 @@ def test_oracle_detects_known_scheduler_defects(defect: Callable[..., Policy], c
     assert judge(_BY_NAME[caught_by], lambda slots: defect(slots=slots)).error > 2.0 * LIMIT
 
 
+@pytest.mark.slow
 def test_no_slot_is_idle_while_a_request_waits() -> None:
     scenario = _BY_NAME["unknown costs"]
     simulator = Simulator(unbounded(scenario.slots), slots=scenario.slots, seed=3)

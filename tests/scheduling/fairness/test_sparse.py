@@ -67,6 +67,7 @@ def test_a_quiet_customer_is_never_rejected_because_others_flood(max_queue_total
     assert sum(rejected.values()) > 10_000
 
 
+@pytest.mark.slow
 def test_control_quiet_customer_is_rejected_by_a_full_shared_queue() -> None:
     rejected = rejections_by_customer(SharedFifo(slots=SLOTS, max_queue=300))
     assert all(rejected[f"quiet{number}"] > 16 for number in range(5))  # half of what they send

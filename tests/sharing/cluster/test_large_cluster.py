@@ -61,6 +61,7 @@ def test_idle_processes_release_scarce_slots(client):
     assert waits_s[len(waits_s) * 95 // 100] < 0.05
 
 
+@pytest.mark.slow
 def test_the_total_holds_while_processes_die_until_few_are_left(client):
     cluster = LargeCluster(client, 40, 12, customers=own_customer)
     cluster.run(2)
@@ -116,6 +117,7 @@ def sent_among(processes):
     return syncs / 3, accounts / syncs
 
 
+@pytest.mark.slow
 def test_larger_clusters_sync_less_often_and_then_send_fewer_accounts():
     few, some, many = map(sent_among, (8, 100, 1000))
     assert few == sent_among(1)

@@ -1,0 +1,21 @@
+"""The tables of the stages and of the planted faults name things that exist."""
+
+import pytest
+
+from tests.faults import FAULTS, applies
+from tests.stages import HERE, SAMPLES, SYSTEM
+from testsupport.helpers import ROOT
+
+
+def test_each_path_of_the_second_stage_exists():
+    assert [] == [name for name in SYSTEM if not (HERE / name).exists()]
+
+
+@pytest.mark.parametrize("file", SAMPLES)
+def test_each_sample_names_a_test(file):
+    source = (HERE / file).read_text(encoding="utf-8")
+    assert [] == [name for name in SAMPLES[file] if f"def {name.partition('[')[0]}" not in source]
+
+
+def test_each_planted_fault_still_applies():
+    assert [] == [fault.name for fault in FAULTS if not applies(fault, ROOT)]

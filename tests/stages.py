@@ -1,0 +1,148 @@
+"""The two stages of the tests that run for each change: ``--stage quick`` and ``--stage system``.
+
+A test belongs to the second stage if it is marked ``slow``: it starts a Python, simulates a service, or needs more than
+about a quarter of a second of CPU time. All tests below ``SYSTEM`` are slow, and the first stage does not import them.
+But it does run the ``SAMPLES``, so that it sees the main job on real servers and finds each fault of ``faults.py``.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+
+# Each entry is the beginning of a path below ``tests/``.
+SYSTEM = (
+    "benchmarks/",
+    "docs/",
+    "inbound/attack/",
+    "inbound/identity/test_anonymous_share.py",
+    "inbound/parity/",
+    "integrations/app_pools/test_django_pool.py",
+    "integrations/combinations/",
+    "integrations/fair_worker/",
+    "integrations/test_django_servers.py",
+    "integrations/test_flask_servers.py",
+    "integrations/test_lockouts.py",
+    "integrations/test_shedding.py",
+    "monitor/test_diagnosis.py",
+    "monitor/test_situations.py",
+    "monitor/test_truth.py",
+    "outbound/engine/test_cooldowns.py",
+    "outbound/engine/test_redis_workers.py",
+    "outbound/engine/test_resting.py",
+    "outbound/http/test_hostile_peers.py",
+    "outbound/test_redirect_rates.py",
+    "package/test_branches.py",
+    "package/test_import_rules.py",
+    "packaging/",
+    "page/test_behind_a_proxy.py",
+    "page/test_cluster.py",
+    "released/",
+    "replay/test_blind_spots.py",
+    "replay/test_command.py",
+    "scheduling/auto_limit/",
+    "scheduling/shedding/",
+    "scheduling/test_adaptive_limit.py",
+    "scheduling/test_decision_cost.py",
+    "scheduling/test_hidden_places.py",
+    "scheduling/test_lasting_floods.py",
+    "scheduling/test_long_requests.py",
+    "server/test_shared_keys.py",
+    "sharing/test_process_crashes.py",
+    "sharing/test_shared_queue.py",
+    "sharing/test_two_workers.py",
+    "testing/test_isolation.py",
+    "testing/test_servers.py",
+)
+
+# For each file, the beginnings of the names of some tests.
+SAMPLES = {
+    "docs/test_links.py": ("test_",),
+    "inbound/servers/test_stops.py": ("test_the_usage_equals_the_responses[uvicorn-file-TERM]",),
+    "integrations/fair_worker/test_turns.py": (
+        "test_a_quiet_customer_overtakes_a_flood[workers-",
+        "test_control_gunicorns_own_worker",
+    ),
+    "integrations/test_django_servers.py": ("test_requests_above_max_concurrent_wait",),
+    "integrations/test_flask_servers.py": ("test_requests_above_max_concurrent_wait",),
+    "monitor/test_situations.py": ("test_the_status_is_correct", "test_a_long_incident"),
+    "released/test_surface.py": ("test_everything_that_a_release_documents",),
+    "replay/test_command.py": ("test_an_inconclusive_log",),
+    "scheduling/auto_limit/test_random_scenarios.py": ("test_small_scenarios",),
+    "scheduling/fairness/test_shares.py": ("test_weights_of_four_to_one",),
+    "scheduling/test_hidden_places.py": ("test_a_flood_of_a_backend", "test_streams_are_judged"),
+    "sharing/cluster/test_large_cluster.py": ("test_the_total_holds", "test_all_processes_together"),
+    "sharing/test_redis_setups.py": ("test_log_status_and_doctor_report_a_missing_channel",),
+}
+
+# This is far above what a quick test needs, because the first one to import a large SDK pays for that.
+_MAX_CPU_S = 5.0
+_started_pythons: list[str] = []
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--stage", choices=["quick", "system"], help="the tests of `make test`, or of `make test-system`")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("stage") == "quick":
+        sys.addaudithook(_note_python)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("stage") != "quick" or not collection_path.is_file():
+        return None
+    name = _name_of(collection_path)
+    return True if name.startswith(SYSTEM) and name not in SAMPLES else None
+
+
+@pytest.hookimpl(tryfirst=True)  # so that ``-m`` sees the marks
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        if _name_of(item.path).startswith(SYSTEM):
+            item.add_marker("slow")
+
+    if stage := config.getoption("stage"):
+        config.hook.pytest_deselected(items=[item for item in items if _stage_of(item) != stage])
+        items[:] = [item for item in items if _stage_of(item) == stage]
+
+
+@pytest.fixture(autouse=True)
+def _stays_quick(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a test of the first stage that belongs to the second."""
+    began_s = time.thread_time()
+    yield
+    # The list also has those that a fixture of the test's module has started.
+    started = _started_pythons.copy()
+    _started_pythons.clear()
+    if request.config.getoption("stage") == "quick" and not _is_sample(request.node):
+        assert not started, "this test starts a Python: mark it `slow`"
+        assert time.thread_time() - began_s < _MAX_CPU_S, "this test computes for long: mark it `slow`"
+
+
+def _note_python(event: str, details: tuple) -> None:
+    if event == "subprocess.Popen":
+        program, arguments, *_ = details
+        # Without its site packages, as for the supervisor of a Redis, Python starts at once.
+        if Path(program).parent == Path(sys.executable).parent and "-S" not in arguments:
+            _started_pythons.append(str(arguments))
+
+
+def _stage_of(item: pytest.Item) -> str | None:
+    if item.get_closest_marker("extended") or item.get_closest_marker("timed"):
+        return None
+    return "system" if item.get_closest_marker("slow") and not _is_sample(item) else "quick"
+
+
+def _is_sample(item: pytest.Item) -> bool:
+    return item.name.startswith(SAMPLES.get(_name_of(item.path), ()))
+
+
+def _name_of(path: Path) -> str:
+    return path.as_posix().removeprefix(f"{HERE.as_posix()}/")
