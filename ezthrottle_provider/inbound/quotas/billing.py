@@ -122,7 +122,7 @@ class Billing:
         self._refund_fixed(caller, fixed, may_defer=is_serving or not self._has_store)
         for balance, amount in refunds.items():
             if balance.quota.is_rolling:
-                self._quotas.release_hits(caller, [balance.quota] * min(amount, balance.used))
+                self._quotas.rolling.release_hits(caller, [balance.quota] * min(amount, balance.used))
                 # Reading the window sends the releases first.
                 self._rolling_balance(caller, balance.quota)
         return [balance.window.label for balance in refunds if not balance.quota.is_zone_guard]
@@ -199,8 +199,8 @@ class Billing:
         return [found[quota] for quota in windows]
 
     def _rolling_balance(self, caller: Caller, quota: Quota) -> _Balance:
-        standing = self._quotas.rolling.peek(caller.account, quota.rate)
-        if self._shared is not None and not self._quotas.rolling.may_block:
+        standing = self._quotas.rolling.windows.peek(caller.account, quota.rate)
+        if self._shared is not None and not self._quotas.rolling.windows.may_block:
             raise ConnectionError(_NO_ROLLING_WINDOWS)
 
         used = quota.amount - standing.remaining
