@@ -3,8 +3,8 @@
 The engine has learnt the limits of 10,000 API keys, has sent events to 10,000 receivers, and stores 1 GB of results, in
 SQLite or in Redis. The CPU time is that of this process and of Redis, and the reads are this process's, cached or not.
 Redis commands are counted as by INFO, with those inside scripts. The control is the same engine while it works.
-A receiver's rate is deleted from Redis a minute after its last job. The first count of commands includes some of those
-deletions, and the second begins when they have ended. Needs Linux.
+A receiver's rate is deleted from Redis a minute after its last job. That happens once, so its commands are shown, and
+those of idling are counted when it has ended. Needs Linux.
 
     python -m loadtests.bench_idle [--quick]
 """
@@ -94,11 +94,10 @@ def _measure(plan: Plan, report: Report, url: str, store: str, redis: RedisServe
         report.below(f"{name}: idle, % of a core", idle_percent, bound, goal=1.0, control=100 * busy)
         report.below(f"{name}: idle, MB read", (_bytes_read() - read) / 1e6, 1.0)
         if redis:
-            rate = _idle_commands_per_s(plan, redis)
-            report.at_most("Redis commands a second of an idle job worker", rate, 2.0, goal=2, control=busy_commands)
+            report.figure("Redis commands a second while the rates are deleted", _idle_commands_per_s(plan, redis))
             _wait_for_deletion(redis)
             rate = _idle_commands_per_s(plan, redis)
-            report.at_most("The same once the receivers' rates are deleted", rate, 2.0, goal=2, control=busy_commands)
+            report.at_most("Redis commands a second of an idle job worker", rate, 2.0, goal=2, control=busy_commands)
 
 
 def _wait_for_deletion(redis: RedisServer) -> None:
