@@ -2,7 +2,7 @@
 
 ``scenario`` lists the acts: the quiet customers alone, then a flood and slow requests, each without fair queues and
 with them. The ``display``, the ``api`` and the ``load`` generator are separate ``processes`` on 127.0.0.1, so that none
-slows another. ``verdict`` judges the run. Needs the extra ``demo`` (Starlette, uvicorn).
+slows another. ``verdict`` judges the run. Needs the extra ``demo`` (Starlette, uvicorn, SQLAlchemy).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _INTRODUCTION: Final = f"""\
 One customer floods an API, or sends slow requests. How do the others fare?
 
 A real uvicorn server on {HOST} serves an API with a simulated database: a query takes 10-30 ms while {SLOTS} or \
-fewer run at once, and longer when there are more.
+fewer run at once, and longer when there are more. For the exports, it uses a real SQLAlchemy pool instead.
 
   anna (free), ben (free), carla (pro): quiet customers, {QUIET_RPS} requests/s each
   scraper (free): a script out of control, {SCRAPER.connections} connections without a pause
@@ -60,7 +60,8 @@ def run(*, serve: bool = False, port: int = 8000, seconds: float = 30.0, plain: 
     is_plain = plain or not sys.stdout.isatty()
     console = Console(highlight=False, markup=False, force_terminal=False if is_plain else None)
     try:
-        if missing := [name for name in ("starlette", "uvicorn") if importlib.util.find_spec(name) is None]:
+        needed = ("starlette", "uvicorn") if serve else ("starlette", "uvicorn", "sqlalchemy")
+        if missing := [name for name in needed if importlib.util.find_spec(name) is None]:
             raise DemoError(f"The demo needs {' and '.join(missing)}. {install_hint('demo')}")
         if serve:
             return serve_until_stopped(port)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import socket
 import sys
 import time
@@ -13,14 +12,15 @@ from typing import Any
 
 from ezthrottle_provider.customers import Customer
 
-from .scenario import EXPORT_S, ROLES, SLOTS, TIERS, Act
+from .scenario import EXPORT_S, ROLES, SLOTS, TIERS, Act, report_s
 
 
 def run_api(act: Act, limits: Mapping[str, Any], listener: socket.socket) -> None:
     """Serve two routes backed by a simulated database with 8 cores. ``limits`` are config keys for the middleware.
 
     The query of a report takes 10 to 30 ms, and that of an export ``EXPORT_S``. Beyond 8 concurrent queries the cores
-    are shared, and every 8 additional queries add 3 % of overhead to each query.
+    are shared, and every 8 additional queries add 3 % of overhead to each query. An act that ``has_pool`` gets the
+    same routes from ``pooled.py`` instead.
     """
     import uvicorn
     from starlette.applications import Starlette
@@ -32,7 +32,7 @@ def run_api(act: Act, limits: Mapping[str, Any], listener: socket.socket) -> Non
     # Logged rejections would garble the live table.
     logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)
     running = 0
-    slots = asyncio.Semaphore(SLOTS if act.has_pool else sys.maxsize)
+    slots = asyncio.Semaphore(SLOTS if act.has_semaphore else sys.maxsize)
     customers = {f"demo-{role.name}": Customer(role.name, tier=role.tier) for role in ROLES}
 
     async def query(work_s: float) -> float:
@@ -52,8 +52,7 @@ def run_api(act: Act, limits: Mapping[str, Any], listener: socket.socket) -> Non
         return round((time.perf_counter() - started_at) * 1e3, 1)
 
     async def report(request: object) -> JSONResponse:
-        work_s = random.uniform(0.010, 0.030)  # noqa: S311 - no secret
-        return JSONResponse({"report": "42 rows", "database_ms": await query(work_s)})
+        return JSONResponse({"report": "42 rows", "database_ms": await query(report_s())})
 
     async def export(request: object) -> JSONResponse:
         return JSONResponse({"export": "42,000 rows", "database_ms": await query(EXPORT_S)})
@@ -61,7 +60,12 @@ def run_api(act: Act, limits: Mapping[str, Any], listener: socket.socket) -> Non
     async def customer_of(key: str) -> Customer | None:
         return customers.get(key)
 
-    app = Starlette(routes=[Route("/report", report), Route("/export", export), Route("/health", JSONResponse("ok"))])
+    routes = [Route("/report", report), Route("/export", export)]
+    if act.has_pool:
+        from .pooled import pooled_routes
+
+        routes = pooled_routes()
+    app = Starlette(routes=[*routes, Route("/health", JSONResponse("ok"))])
     if act.has_middleware:
         app.add_middleware(FairQueueMiddleware, identify="header:x-api-key", resolve=customer_of, tiers=TIERS, **limits)
 

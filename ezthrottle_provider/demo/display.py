@@ -47,15 +47,13 @@ def flood_summary(results: Mapping[Act, ActResult]) -> str:
 
 
 def slow_summary(results: Mapping[Act, ActResult]) -> str:
-    """Return the figures of the slow requests, with what fair queues cannot prevent and what they cost."""
-    baseline, no_limiter, fair = (f"{results[act].percentile(0.5):.0f} ms" for act in SLOW_REQUESTS.acts)
+    """Return the figures of the slow requests, and what fair queues cost their sender."""
+    baseline, no_limiter, fair = (f"{results[act].percentile(0.95):.0f} ms" for act in SLOW_REQUESTS.acts)
     before, after = (results[act].served_per_s(EXPORTER) for act in (SLOW_NO_LIMITER, SLOW_FAIR))
     return (
-        f"Half of the requests of the quiet customers completed within {baseline} alone, {no_limiter} without a "
-        f"limiter and {fair} with fair queues. That leaves out the first {SLOW_FAIR.first_wave_s:.0f} s of exports: "
-        f"one that has begun cannot be taken back, so even with fair queues a quiet request then took up to "
-        f"{results[SLOW_FAIR].first_wave_ms:.0f} ms. The exporter got {before:.1f} exports a second without a limiter, "
-        f"and {after:.1f} with fair queues."
+        f"From the first export on, 95 of 100 requests of the quiet customers completed within {no_limiter} without "
+        f"a limiter and {fair} with fair queues, against {baseline} alone. The exporter got {before:.1f} exports a "
+        f"second without a limiter, and {after:.1f} with fair queues."
     )
 
 

@@ -16,13 +16,13 @@ HOST: Final = "127.0.0.1"
 def run_load(port: int, act: Act, seconds: float, pipe: Connection) -> None:
     """Simulate the customers, and send an ``ActResult`` every 250 ms.
 
-    The act's calm and its first wave come before ``seconds``. Without a first wave, up to 1 s of them is warm-up.
+    The act's calm comes before ``seconds``. Up to 1 s of them is warm-up, but a pool is judged from the first request.
     """
     clock = time.perf_counter
     begin = clock()
     calm_end = begin + act.calm_s
-    warm_up_end = calm_end + (act.first_wave_s or min(1.0, seconds / 5))
-    end = calm_end + act.first_wave_s + seconds
+    warm_up_end = calm_end + (0.0 if act.has_pool else min(1.0, seconds / 5))
+    end = calm_end + seconds
     result = ActResult(end - warm_up_end)
     idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []  # keep-alive connections
 
@@ -50,7 +50,7 @@ def run_load(port: int, act: Act, seconds: float, pipe: Connection) -> None:
             if warm_up_end <= counted_at < end:
                 result.record(role, status, latency_ms)
             elif role in QUIET and calm_end <= due < warm_up_end:
-                result.record_first_wave(role, status, latency_ms)
+                result.record_warm_up(role, status)
         return wait_s
 
     async def flood(role: Role, wait_s: float) -> None:

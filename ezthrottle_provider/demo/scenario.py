@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -24,10 +25,10 @@ class Act(NamedTuple):
     text: str
     time_share: float  # of the whole demo
     noisy: tuple[Role, ...] = ()  # the customers beside the quiet ones
-    has_pool: bool = False  # the app lets only ``SLOTS`` queries run, and the others wait in one queue
+    has_pool: bool = False  # the queries need one of ``SLOTS`` connections of SQLAlchemy
+    has_semaphore: bool = False  # the app lets only ``SLOTS`` queries run, and the others wait in one queue
     has_middleware: bool = False
     calm_s: float = 0.0  # the noisy customers start late, so that the middleware sees the normal latency first
-    first_wave_s: float = 0.0  # the time from their start that is reported apart from the rest
 
 
 class Scene(NamedTuple):
@@ -67,7 +68,7 @@ SHARED: Final = Act(
     f"Act 2 of 5: asyncio.Semaphore({SLOTS}). All customers wait in one queue, behind the flood.",
     0.14,
     noisy=(IMPORTER, SCRAPER),
-    has_pool=True,
+    has_semaphore=True,
 )
 FAIR: Final = Act(
     "Fair queues",
@@ -79,11 +80,10 @@ FAIR: Final = Act(
 )
 SLOW_NO_LIMITER: Final = Act(
     "No limiter",
-    f"Act 4 of 5: a few slow exports take all {SLOTS} connections of the database's pool.",
+    f"Act 4 of 5: a few slow exports take all {SLOTS} connections of a SQLAlchemy pool.",
     0.14,
     noisy=(EXPORTER,),
     has_pool=True,
-    first_wave_s=EXPORT_S,
 )
 SLOW_FAIR: Final = Act(
     "Fair queues",
@@ -93,15 +93,17 @@ SLOW_FAIR: Final = Act(
     has_pool=True,
     has_middleware=True,
     calm_s=2.0,
-    first_wave_s=3 * EXPORT_S,
 )
 ACTS: Final = (BASELINE, NO_LIMITER, SHARED, FAIR, SLOW_NO_LIMITER, SLOW_FAIR)
 
 FLOOD: Final = Scene("A flood", (BASELINE, NO_LIMITER, SHARED, FAIR), 0.99)
-# The middleware tries out how many exports the pool can take. A try that fails delays a few requests by design, so the
-# median is judged.
-SLOW_REQUESTS: Final = Scene("Slow requests", (BASELINE, SLOW_NO_LIMITER, SLOW_FAIR), 0.5)
+SLOW_REQUESTS: Final = Scene("Slow requests", (BASELINE, SLOW_NO_LIMITER, SLOW_FAIR), 0.95)
 SCENES: Final = (FLOOD, SLOW_REQUESTS)
+
+
+def report_s() -> float:
+    """Draw the duration of an ordinary query."""
+    return random.uniform(0.010, 0.030)  # noqa: S311 - no secret
 
 
 @dataclass(slots=True)
@@ -112,7 +114,6 @@ class ActResult:
     measured_s: float = 0.0  # the duration so far
     lag_ms: float = 0.0  # how far the load generator fell behind its schedule
     cpu_wait_share: float = 0.0  # the largest part of a second in which the API was ready to run, but had no core
-    first_wave_ms: float = 0.0  # the longest latency of a quiet customer during the warm-up
     latencies_ms: defaultdict[Role, list[float]] = field(default_factory=lambda: defaultdict(list))
     served: Counter[Role] = field(default_factory=Counter)
     rejected: Counter[Role] = field(default_factory=Counter)
@@ -126,9 +127,8 @@ class ActResult:
         if status in (0, 200):
             self.latencies_ms[role].append(latency_ms)
 
-    def record_first_wave(self, role: Role, status: int, latency_ms: float) -> None:
+    def record_warm_up(self, role: Role, status: int) -> None:
         """Count a quiet customer's request of the warm-up. It is in no percentile, but it must not fail."""
-        self.first_wave_ms = max(self.first_wave_ms, latency_ms)
         if status != 200:
             self.rejected[role] += 1
 

@@ -124,11 +124,10 @@ def test_the_flood_hurts_in_one_shared_queue_and_not_in_fair_queues(played: tupl
 @pytest.mark.timed
 def test_slow_requests_hurt_without_a_limiter_and_not_in_fair_queues(played: tuple[dict[Act, ActResult], str]) -> None:
     results, _ = played
-    baseline, no_limiter, fair = (results[act].percentile(0.5) for act in (BASELINE, SLOW_NO_LIMITER, SLOW_FAIR))
+    baseline, no_limiter, fair = (results[act].percentile(0.95) for act in (BASELINE, SLOW_NO_LIMITER, SLOW_FAIR))
     assert fair < MAX_SLOWDOWN * baseline < no_limiter
     assert 0 == sum(results[SLOW_FAIR].rejected[role] for role in QUIET)
     assert results[SLOW_FAIR].served[EXPORTER] > 0
-    assert results[SLOW_FAIR].first_wave_ms > MAX_SLOWDOWN * baseline
 
 
 @pytest.mark.timed
@@ -187,10 +186,9 @@ def test_a_passing_run_is_summarized_with_its_measurements() -> None:
         assert number in flood_summary(acts())
 
 
-def test_the_summary_of_slow_requests_includes_the_first_wave_and_the_cost() -> None:
+def test_the_summary_of_slow_requests_includes_their_cost() -> None:
     results = acts()
-    results[SLOW_FAIR].record_first_wave(QUIET[0], 200, 987.0)
-    for number in ("30 ms", "1100 ms", "35 ms", "987 ms", "8.0 exports", "5.0 with"):
+    for number in ("30 ms", "1100 ms", "35 ms", "8.0 exports", "5.0 with"):
         assert number in slow_summary(results)
 
 
@@ -214,10 +212,10 @@ def test_one_rejected_or_lost_quiet_request_fails_the_run(status: int) -> None:
     assert "1 requests of quiet customers were rejected or got no response" in failure_reason(results)
 
 
-def test_a_quiet_request_that_is_rejected_in_the_first_wave_fails_the_run() -> None:
+def test_a_quiet_request_that_is_rejected_in_the_warm_up_fails_the_run() -> None:
     results = acts()
-    results[SLOW_FAIR].record_first_wave(QUIET[0], 429, 1.0)
-    assert "Slow requests: 1 requests of quiet customers were rejected" in failure_reason(results)
+    results[FAIR].record_warm_up(QUIET[0], 429)
+    assert "A flood: 1 requests of quiet customers were rejected" in failure_reason(results)
 
 
 def test_a_run_without_measurements_fails() -> None:

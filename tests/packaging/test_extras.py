@@ -39,7 +39,7 @@ USES = {
     "metrics": "import ezthrottle_provider.metrics",
     "otel": "import ezthrottle_provider.otel",
     "redis": "from ezthrottle_provider.sharing.connection.errors import load_redis_py; load_redis_py()",
-    "demo": "import ezthrottle_provider.demo, starlette_ezthrottle, uvicorn",
+    "demo": "import ezthrottle_provider.demo.pooled, starlette_ezthrottle, uvicorn",
     "starlette": "import starlette_ezthrottle",
     "django": "import django_ezthrottle.middleware",
     "flask": "import flask_ezthrottle",

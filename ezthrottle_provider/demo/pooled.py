@@ -1,0 +1,37 @@
+"""The demo's routes on a real SQLAlchemy pool. The database is SQLite in memory, so it needs no server."""
+
+from __future__ import annotations
+
+import time
+from sqlite3 import Connection
+
+from sqlalchemy import QueuePool, create_engine, event, func, select
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+from .scenario import EXPORT_S, SLOTS, report_s
+
+
+def pooled_routes() -> list[Route]:
+    """Return routes whose requests each hold one of ``SLOTS`` connections for their query."""
+    engine = create_engine(
+        "sqlite://", poolclass=QueuePool, pool_size=SLOTS, max_overflow=0, connect_args={"check_same_thread": False}
+    )
+
+    @event.listens_for(engine, "connect")
+    def add_sleep(connection: Connection, record: object) -> None:
+        connection.create_function("sleep", 1, time.sleep)
+
+    def query(seconds: float) -> None:
+        with engine.connect() as connection:
+            connection.execute(select(func.sleep(seconds)))
+
+    def report(request: object) -> JSONResponse:
+        query(report_s())
+        return JSONResponse({"report": "42 rows"})
+
+    def export(request: object) -> JSONResponse:
+        query(EXPORT_S)
+        return JSONResponse({"export": "42,000 rows"})
+
+    return [Route("/report", report), Route("/export", export)]
