@@ -25,7 +25,9 @@ nav:
   - Contents: docs/README.md
   - Protect your API:
       - docs/provider-guide.md
+      - docs/checklist.md
       - docs/frameworks.md
+      - docs/rest-framework.md
       - docs/customers.md
       - docs/plans.md
       - docs/production.md

@@ -13,7 +13,9 @@ if TYPE_CHECKING:
 Quotas: TypeAlias = "str | RateLimitItem | Sequence[str | RateLimitItem]"
 Strategy = Literal["fixed-window", "moving-window", "sliding-window-counter"]
 
-EXPECTED: Final = 'a number per second, minute, hour, day, month or year, such as "1000000/month" or "5000 tokens/day"'
+EXPECTED: Final = (
+    'a number per second, minute, hour, day, week, month or year, such as "1000000/month" or "5000 tokens/day"'
+)
 UNIT: Final = r"[a-z][a-z0-9_-]{0,31}"
 # These units count requests, unless the app reports a unit of that name.
 _REQUEST_WORD: Final = re.compile(r"(?:(?:api|http)[_-]?)?(?:(?:call|hit|req|request|attempt)s?|r|times|query|queries)")

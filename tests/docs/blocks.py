@@ -183,6 +183,7 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("README.md", "make demo"): Run(given=DRY_MAKE),
     ("README.md", "make loadtest"): Run(given=DRY_MAKE),
     ("README.md", "curl -i"): Run(given=RECORDED_CURL, then="grep x-ezthrottle-rps responses"),
+    ("README.md", "curl -sZ"): Run(given=RECORDED_CURL, then="grep 'id:anna\"} in' responses"),
     ("README.md", "FairQueueMiddleware"): Run(file="app.py"),
     ("docs/client-guide.md", "def get("): Run(then="assert get('https://api.example.com/items', 'key').ok"),
     ("docs/customers.md", "def authenticate"): Run(given=PLANS, then=PLAN_APPLIES),
@@ -236,6 +237,7 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/provider-guide.md", "curl -i"): Run(given=RECORDED_CURL, then="grep 'q=1000;w=86400' responses"),
     ("docs/provider-guide.md", "for attempt"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429'"),
     ("docs/reference/redis.md", "import Sentinel"): Run(then="provider.close()"),
+    ("docs/rest-framework.md", "for user"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429 200'"),
     ("docs/testing.md", "FakeClock"): Run(then="test_daily_quota()"),
 }
 
