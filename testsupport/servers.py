@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import sys
 import time
@@ -13,7 +12,8 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from testsupport.helpers import until, unused_port
+from testsupport.helpers import unused_port
+from testsupport.launcher import Launched
 
 EZTHROTTLE: Final = (sys.executable, "-c", "from ezthrottle_provider.cli import main; main()")
 
@@ -37,20 +37,9 @@ class Listening(NamedTuple):
 @contextmanager
 def listening(folder: Path, port: int, *command: object) -> Iterator[Listening]:
     """Run a server until the block ends."""
-
-    def is_listening() -> bool:
-        assert process.poll() is None, (folder / f"{port}.log").read_text()
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    with (folder / f"{port}.log").open("w") as log:
-        process = subprocess.Popen(list(map(str, command)), cwd=folder, stdout=log, stderr=log)
-    try:
-        until(is_listening)
+    with Launched(command, cwd=folder, log=folder / f"{port}.log") as process:
+        process.wait_for_port(port)
         yield Listening(f"http://127.0.0.1:{port}", psutil.Process(process.pid))
-    finally:
-        process.kill()
-        process.wait()
 
 
 def gateway(folder: Path, *arguments: object) -> AbstractContextManager[Listening]:

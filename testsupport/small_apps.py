@@ -41,9 +41,4 @@ def write_app(file: Path, name: str) -> None:
 def serving(folder: Path, command: str) -> Iterator[Listening]:
     port = unused_port()
     with listening(folder, port, sys.executable, "-m", *command.format(port=port).split()) as server:
-        try:
-            yield server
-        finally:
-            # A killed server would leave its workers behind.
-            server.process.terminate()
-            server.process.wait()
+        yield server

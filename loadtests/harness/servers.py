@@ -10,13 +10,12 @@ import importlib.util
 import json
 import logging
 import os
-import signal
 import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import TracebackType
@@ -25,6 +24,7 @@ from typing import Any, ClassVar, Final, Literal, Protocol
 import uvicorn
 
 from testsupport.helpers import raise_open_files
+from testsupport.launcher import Launched
 
 from .apps import build
 
@@ -115,22 +115,20 @@ class Server:
             self.port = self.ports[0]
             fds = [listener.fileno() for listener in listeners]
             order = {**asdict(serve), "fds": fds, "core": placement.server_core}
-            self._process = subprocess.Popen(
+            self._process = Launched(
                 [sys.executable, "-m", serve.launcher, json.dumps(order)],
                 cwd=_ROOT,
                 stdin=subprocess.PIPE,  # its end tells the servers to end, also when this process is killed
                 pass_fds=fds,
-                start_new_session=True,  # so that all of them can be ended together
+                stdout=None,
+                stderr=None,
             )
 
     def __enter__(self) -> Server:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        # Killed, as nothing in it is worth the second that a graceful end takes. When nobody is left of the group Linux
-        # says the first of these errors, and macOS the second.
-        with self._process, suppress(ProcessLookupError, PermissionError):  # waits, and closes its stdin
-            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.close()
 
 
 def stack() -> str:

@@ -19,11 +19,11 @@ import pytest
 
 from ezthrottle_provider.config import examine
 from ezthrottle_provider.testing import RedisServer
+from testsupport.launcher import Launched
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 ACME = {"x-api-key": "e66bf550d9593ce6ae363b3b6148b8ab"}
 ZOE = {"x-api-key": "76e1bc8fc714fb1f54cf19ca65492e26"}
-START_S = 20.0
 FLOOD_S = 2.5
 THREADS = 24  # three for each of the eight slots
 
@@ -37,27 +37,11 @@ pytestmark = pytest.mark.skipif(not EXAMPLES.is_dir(), reason="the examples are 
 def served(example: str, port: int, *, by: str = UVICORN) -> Iterator[http.client.HTTPConnection]:
     """A connection to an example that runs as its docstring says."""
     command = [sys.executable, "-m", *by.format(folder=EXAMPLES / example, port=port).split()]
-    server = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    try:
-        with contextlib.closing(connect(server, port)) as connection:
+    with Launched(command, grace_s=10.0) as server:
+        server.wait_for_port(port)
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
             yield connection
-    finally:
-        server.terminate()
-        output, _ = server.communicate(timeout=10)
-    assert "Traceback" not in output, output
-
-
-def connect(server: subprocess.Popen[str], port: int) -> http.client.HTTPConnection:
-    give_up_at = time.monotonic() + START_S
-    while True:
-        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
-        try:
-            connection.connect()
-            return connection
-        except ConnectionRefusedError:
-            assert server.poll() is None, server.communicate()[0]
-            assert time.monotonic() < give_up_at
-            time.sleep(0.05)
+    assert "Traceback" not in server.output, server.output
 
 
 def ask(

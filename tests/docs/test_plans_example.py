@@ -9,6 +9,7 @@ import pytest
 
 from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import ROOT, until, unused_port
+from testsupport.launcher import Launched
 
 EXAMPLE = ROOT / "examples" / "plans"
 pytestmark = pytest.mark.skipif(not EXAMPLE.is_dir(), reason="the examples are in the checkout, not in the wheel")
@@ -27,12 +28,10 @@ def two_workers():
         with suppress(httpx.TransportError):
             return get("/usage").is_success
 
-    with httpx.Client() as client, subprocess.Popen([sys.executable, "-m", "uvicorn", *options, "shop:app"]) as server:
-        try:
-            until(is_ready, within_s=60)
-            yield get
-        finally:
-            server.terminate()
+    command = [sys.executable, "-m", "uvicorn", *options, "shop:app"]
+    with httpx.Client() as client, Launched(command, grace_s=30.0) as server:
+        server.wait_until(is_ready)
+        yield get
 
 
 def run(script, *arguments):

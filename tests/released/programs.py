@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import ezthrottle_provider
+from testsupport.launcher import Launched
 from testsupport.releases import environment_of
 
 __all__ = ["LISTENS", "TIMEOUT_S", "TODAY", "Client", "Program", "Programs"]
@@ -35,16 +36,13 @@ class Program:
 
     def __init__(self, source: Path, folder: Path, log: Path, *arguments: str, **pipes: Any) -> None:
         self.source = source
-        self._log = log
         environment = {**environment_of(source), "PYTHONUNBUFFERED": "1"}
-        with log.open("wb") as output:
-            options = {"stdout": output, "stderr": output, **pipes}
-            self.process = subprocess.Popen([sys.executable, *arguments], cwd=folder, env=environment, **options)
+        self.process = Launched([sys.executable, *arguments], cwd=folder, env=environment, log=log, **pipes)
 
     @property
     def output(self) -> str:
         """What it has printed."""
-        return self._log.read_text(errors="replace")
+        return self.process.output
 
     @property
     def runs(self) -> bool:
@@ -63,9 +61,7 @@ class Program:
 
     def close(self) -> None:
         """End it, if it still runs."""
-        if self.runs:
-            self.process.kill()
-        self.process.wait()
+        self.process.close()
 
 
 class Client(Program):
@@ -88,11 +84,6 @@ class Client(Program):
         """Let it close its client, and end."""
         self.process.stdin.close()
         assert self.process.wait(TIMEOUT_S) == 0, self.output
-
-    def close(self) -> None:
-        super().close()
-        self.process.stdin.close()
-        self.process.stdout.close()
 
     def _answer(self) -> Any:
         line = self.process.stdout.readline()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import socket
-import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ import httpx
 from aiohttp import web
 
 from tests.released.engine import field_names, wait_for
+from testsupport.launcher import Launched
 from testsupport.outbound.fake_api import API, api, closed_port
 
 __all__ = ["describe_server", "serving", "wait_until_ready"]
@@ -41,14 +41,11 @@ def serving(folder: Path) -> Iterator[httpx.Client]:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     options = ["--port", str(port), "--store", f"sqlite:///{folder}/server.db", "--allow-private"]
-    with (folder / "server.log").open("wb") as log:
-        server = subprocess.Popen([sys.executable, "-c", _SERVE, "serve", *options], cwd=folder, stdout=log, stderr=log)
-    try:
-        with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=100) as client:
-            yield client
-    finally:
-        server.terminate()
-        server.wait()
+    with (
+        Launched([sys.executable, "-c", _SERVE, "serve", *options], cwd=folder, log=folder / "server.log"),
+        httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=100) as client,
+    ):
+        yield client
 
 
 def wait_until_ready(server: httpx.Client) -> None:

@@ -23,6 +23,7 @@ import redis
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
+from testsupport.launcher import Launched
 from testsupport.outbound.fake_api import API, Handler
 
 __all__ = [
@@ -113,18 +114,10 @@ class Place(NamedTuple):
         """Run ``ezthrottle serve`` until the block ends; yields its URL."""
         command = self._command("serve", "--port", "0")
         environment = {**os.environ, "EZTHROTTLE_API_KEY": OPERATOR}
-        with subprocess.Popen(
-            command, cwd=self.folder, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
-        ) as process:
-            assert process.stderr is not None
-            try:
-                addresses = (re.search(r"http://127\.0\.0\.1:\d+", line) for line in process.stderr)
-                found = next(filter(None, addresses), None)
-                assert found, "the server did not start"
-                yield found[0]
-            finally:
-                process.terminate()
-                process.communicate(timeout=30)
+        address = re.compile(r"(http://127\.0\.0\.1:\d+)\D")
+        with Launched(command, cwd=self.folder, env=environment, grace_s=30.0) as process:
+            process.wait_until(lambda: address.search(process.output))
+            yield address.findall(process.output)[0]
 
     def client(self) -> EZThrottle:
         """Open the store without making calls, so that nothing ages."""

@@ -8,12 +8,12 @@ import json
 import os
 import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
 
 from testsupport.helpers import ROOT
+from testsupport.launcher import Launched
 
 TIMEOUT_S = 60.0
 PATIENCE_S = 0.05
@@ -23,7 +23,7 @@ IDLE = {"in_flight": 0, "waiting": 0}
 class Server:
     """One process of the project behind a server, or several."""
 
-    def __init__(self, process: subprocess.Popen[str], port: int) -> None:
+    def __init__(self, process: Launched, port: int) -> None:
         self.process = process
         self.port = port
 
@@ -69,28 +69,9 @@ class Server:
 @contextlib.contextmanager
 def served(command: list[str], port: int, **environment: str) -> Iterator[Server]:
     command = [sys.executable, "-W", "error", "-m", *(part.format(port=port) for part in command)]
-    process = subprocess.Popen(
-        command,
-        cwd=ROOT,
-        env={**os.environ, **environment},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-    server = Server(process, port)
-    try:
-        deadline = time.monotonic() + TIMEOUT_S
-        while True:
-            try:
-                server.request("/state")
-                break
-            except OSError:
-                assert process.poll() is None, process.communicate()[0]
-                assert time.monotonic() < deadline
-                time.sleep(0.05)
+    with Launched(command, cwd=ROOT, env={**os.environ, **environment}, grace_s=TIMEOUT_S) as process:
+        server = Server(process, port)
+        process.wait_until(lambda: server.request("/state"))
         yield server
-    finally:
-        process.send_signal(signal.SIGTERM)
-        output, _ = process.communicate(timeout=TIMEOUT_S)
-    unexpected = output.replace("LookupError: expected failure", "")
-    assert "Error:" not in unexpected, output
+    assert process.returncode != -signal.SIGKILL, "the server did not stop"
+    assert "Error:" not in process.output.replace("LookupError: expected failure", ""), process.output

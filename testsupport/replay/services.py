@@ -9,17 +9,16 @@ import asyncio
 import hashlib
 import os
 import queue
-import socket
-import subprocess
 import time
 from base64 import b64encode
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
 import aiohttp
 
 from ezthrottle_provider import ASGIFairQueue, WSGIFairQueue
+from testsupport.launcher import Launched
 
 CONNECTIONS = 8
 _pool = queue.Queue()
@@ -86,16 +85,10 @@ def asynchronous():
 def running(command, port, **variables):
     """Run a server that listens on ``port``, in a session of its own: Apache ends its whole process group."""
     root = Path(__file__).parents[2]
-    with subprocess.Popen(command, env=os.environ | variables, cwd=root, start_new_session=True) as process:
-        try:
-            for _ in range(200):
-                with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-                    break
-                time.sleep(0.1)
-            time.sleep(1.0)
-            yield
-        finally:
-            process.terminate()
+    with Launched(command, env=os.environ | variables, cwd=root, grace_s=30.0) as process:
+        process.wait_for_port(port)
+        time.sleep(1.0)
+        yield
 
 
 async def flood(url, per_s, addresses=None, *, calm_s=15.0, seed=0):

@@ -5,21 +5,18 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import signal
 import socket
-import subprocess
 import sys
-import tempfile
 import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from testsupport.helpers import unused_port
+from testsupport.launcher import Launched
 
 __all__ = ["SERVERS", "Server"]
 
 _FOLDER = Path(__file__).resolve().parents[3]
-_STARTS_WITHIN_S = 20.0
 _ENDS_WITHIN_S = 5.0
 
 SERVERS = {
@@ -47,47 +44,21 @@ class Server:
         self._app = f"tests.inbound.attack.apps:{app}"
 
     def __enter__(self):
-        self._output = tempfile.TemporaryFile()
-        self._process = subprocess.Popen(
+        self._process = Launched(
             [sys.executable, "-m", *(part.format(app=self._app, port=self.port) for part in SERVERS[self.kind])],
             cwd=_FOLDER,  # "python -m" finds the app there
             env={**os.environ, "PYTHONPATH": os.pathsep.join([str(_FOLDER), *filter(None, sys.path)])},
-            stdin=subprocess.DEVNULL,
-            stdout=self._output,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
+            grace_s=_ENDS_WITHIN_S,
         )
         try:
-            self._await_start()
+            self._process.wait_until(self.state)
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *details):
-        for number, timeout_s in ((signal.SIGTERM, _ENDS_WITHIN_S), (signal.SIGKILL, None)):
-            try:
-                os.killpg(self._process.pid, number)
-                self._process.wait(timeout_s)
-                break
-            except subprocess.TimeoutExpired:
-                continue
-            except ProcessLookupError:
-                self._process.wait()
-                break
-        self._output.close()
-
-    def _await_start(self):
-        deadline = time.monotonic() + _STARTS_WITHIN_S
-        while True:
-            try:
-                self.state()
-                return
-            except OSError:
-                if self._process.poll() is not None or time.monotonic() > deadline:
-                    self._output.seek(0)
-                    raise AssertionError(f"{self.kind} did not start: {self._output.read().decode()}") from None
-                time.sleep(0.02)
+        self._process.close()
 
     def state(self):
         """What requests hold inside the server, by ``apps.held``."""

@@ -5,16 +5,15 @@ from __future__ import annotations
 import http.client
 import os
 import socket
-import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from testsupport.launcher import Launched
 from testsupport.marks import extended_except
 
 APP = """
@@ -99,29 +98,9 @@ def serving(command: list[str], *, trusted: str) -> Iterator[RunningServer]:
         folder = Path(name)
         (folder / "site_app.py").write_text(APP)
         environ = {**os.environ, "TRUSTED": trusted, "PYTHONPATH": os.pathsep.join([name, *filter(None, sys.path)])}
-        with (folder / "log").open("wb") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-m", *command],
-                cwd=folder,
-                env=environ,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
-        try:
-            site, until = RunningServer(folder), time.monotonic() + 30
-            while True:
-                try:
-                    with socket.socket(socket.AF_UNIX) as probe:
-                        probe.connect(str(folder / "app.sock"))
-                    break
-                except OSError:
-                    assert process.poll() is None and time.monotonic() < until, site.log
-                    time.sleep(0.05)
-            yield site
-        finally:
-            process.terminate()
-            process.wait(20)
+        with Launched([sys.executable, "-m", *command], cwd=folder, env=environ, log=folder / "log") as process:
+            process.wait_for_socket(folder / "app.sock")
+            yield RunningServer(folder)
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import sqlite3
-import subprocess
 import sys
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -17,6 +16,7 @@ from werkzeug.test import Client
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_customer
 from testsupport.helpers import until
+from testsupport.launcher import Launched
 
 SECRET = "0123456789abcdef" * 4
 APP = """
@@ -108,13 +108,11 @@ def test_stored_counts_survive_worker_recycling(store, period, flags, tmp_path):
     (tmp_path / "app.py").write_text(APP.format(options=options))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = f"gunicorn --chdir {tmp_path} --bind fd://{listener.fileno()} --max-requests 4".split()
-        server = subprocess.Popen([sys.executable, "-m", *command, *flags, "app:app"], pass_fds=[listener.fileno()])
-        try:
-            with httpx.Client(base_url=f"http://127.0.0.1:{listener.getsockname()[1]}", timeout=30) as client:
-                responses = [client.get("/") for _ in range(20)]
-        finally:
-            server.terminate()
-            server.wait(30)
+        with (
+            Launched([sys.executable, "-m", *command, *flags, "app:app"], pass_fds=[listener.fileno()], grace_s=30.0),
+            httpx.Client(base_url=f"http://127.0.0.1:{listener.getsockname()[1]}", timeout=30) as client,
+        ):
+            responses = [client.get("/") for _ in range(20)]
     workers = [response.headers["x-worker"] for response in responses if response.status_code == 200]
     assert len(set(workers)) >= 3
     if "redis_url" in store:  # a new worker admits requests until its first sync with Redis

@@ -6,13 +6,14 @@ import http.client
 import os
 import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import product
 from pathlib import Path
+
+from testsupport.launcher import Launched
 
 CONFIG = """
 [inbound]
@@ -71,22 +72,12 @@ class Server:
 
     def start(self) -> None:
         path = os.pathsep.join([str(Path(__file__).parent), *filter(None, sys.path)])
-        with (self.folder / "log").open("wb") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", *self._command.split()],
-                cwd=self.folder,
-                env={**os.environ, "PYTHONPATH": path},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        command = [sys.executable, "-m", *self._command.split()]
+        self.process = Launched(command, cwd=self.folder, env={**os.environ, "PYTHONPATH": path})
         self.wait_for(lambda: self.ended or self.accepts)
 
     def kill(self) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
+        self.process.close()
         for connection in self._connections:
             connection.close()
 
@@ -127,7 +118,7 @@ class Server:
 
     @property
     def log(self) -> str:
-        return (self.folder / "log").read_text(errors="replace")
+        return self.process.output
 
     def wait_for(self, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + TIMEOUT_S

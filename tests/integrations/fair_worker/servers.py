@@ -4,13 +4,13 @@ import contextlib
 import json
 import os
 import socket
-import subprocess
 import sys
 from typing import NamedTuple
 
 import psutil
 
 from testsupport.helpers import ROOT, until, unused_port
+from testsupport.launcher import Launched
 
 FAIR = "gunicorn_ezthrottle.FairWorker"
 SITE = "tests.integrations.fair_worker.site"
@@ -57,21 +57,16 @@ class Gunicorn:
         paths = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
         env = {**os.environ, "PYTHONPATH": paths, "HOME": str(folder), "OPTIONS": json.dumps(options), **(env or {})}
         command = ["gunicorn", f"{site}:{app}()", "-b", f"127.0.0.1:{self.port}", "-k", worker, *arguments]
-        with (folder / "log").open("w") as log:
-            self.master = subprocess.Popen(
-                [*wrapper, sys.executable, "-m", *map(str, command)],
-                cwd=folder,
-                env=env,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        until(lambda: "Booting worker" in self.log or self.master.poll() is not None)
-        assert self.master.poll() is None, self.log
+        self.master = Launched([*wrapper, sys.executable, "-m", *command], cwd=folder, env=env, log=folder / "log")
+        try:
+            self.master.wait_until(lambda: "Booting worker" in self.log)
+        except AssertionError:
+            self.stop()
+            raise
 
     @property
     def log(self):
-        return (self.folder / "log").read_text()
+        return self.master.output
 
     def lines(self, file):
         path = self.folder / file
@@ -132,5 +127,4 @@ class Gunicorn:
         for process in self.processes():
             with contextlib.suppress(psutil.Error):
                 process.kill()
-        self.master.kill()
-        self.master.wait()
+        self.master.close()
