@@ -55,8 +55,8 @@ _CONTROL_SEEDS: Final = 6
 # The goals pull against each other: any tuning that passed more floods also throttled more harmless surges.
 _KINDS: Final = {
     "calm": Group("normal traffic", goal=0.98, bound=0.98),
-    "surge": Group("harmless surge", goal=0.96, bound=0.85),
-    "flood": Group("flood", goal=0.8, bound=0.765),
+    "surge": Group("harmless surge", goal=0.96, bound=0.95),
+    "flood": Group("flood", goal=0.8, bound=0.805),
     "small": Group("flood of few places, drifting or pausing", goal=0.8, bound=0.7),
     "refusals": Group("flood of a backend that fails at once", goal=0.8, bound=0.45),
     "errors": Group("harmless surge beside errors", goal=0.96, bound=0.9),
@@ -75,8 +75,8 @@ _KINDS: Final = {
     "stuck": Group("stuck requests that fill the service", goal=0.8, bound=0.35),
     "pool-exports": Group("exports that fill a counted pool", goal=0.95, bound=0.6),
     "pool-stuck": Group("stuck requests that fill a counted pool", goal=0.95, bound=0.6),
-    "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.87),
-    "streams": Group("streams beside a slowdown", goal=0.95, bound=0.93),
+    "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.91),
+    "streams": Group("streams beside a slowdown", goal=0.95, bound=0.95),
 }
 _SLOW_FLOODS: Final = Group("flood, requests over 0.5 s", goal=0.7, bound=0.7)
 _FOUR_PROCESSES: Final = Group("flood, four processes", goal=0.7, bound=0.64)
