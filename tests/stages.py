@@ -64,6 +64,7 @@ SYSTEM = (
 # For each file, the beginnings of the names of some tests.
 SAMPLES = {
     "docs/test_links.py": ("test_",),
+    "inbound/quotas/test_right_counts.py": ("test_a_refund_does_not_count_in_other_workers",),
     "inbound/servers/test_stops.py": ("test_the_usage_equals_the_responses[uvicorn-file-TERM]",),
     "integrations/fair_worker/test_turns.py": (
         "test_a_quiet_customer_overtakes_a_flood[workers-",
