@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import socket
@@ -524,6 +525,16 @@ def test_proxy_forwards_and_counts_bytes(proxy: Proxy) -> None:
         ping(connection)
         ping(connection)
     assert (2 * len(PING), 2 * len(PONG)) == (proxy.bytes_in, proxy.bytes_out)
+
+
+@pytest.mark.parametrize("refuses", [False, True])
+def test_proxy_leaks_no_connection_that_arrives_as_it_stops_listening(store_server, refuses: bool) -> None:
+    for _ in range(100):
+        with socket.socket() as client, Proxy(*store_server.address) as closing_proxy:
+            client.connect(closing_proxy.address)
+            if refuses:
+                closing_proxy.refuse()
+    gc.collect()  # a leak warns, which fails the test
 
 
 def test_proxy_forwards_large_messages(proxy: Proxy) -> None:
