@@ -12,6 +12,7 @@ import struct
 import sys
 from asyncio import Queue
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -73,9 +74,15 @@ def wsgi_hang_up(environ: Mapping[str, Any]) -> Callable[[], object] | None:
     """Return a function that shuts down a request's connection, which unblocks a thread that waits for the client."""
     for key in _SOCKET_KEYS:
         if key in environ:
-            # Call the base class: ``SSLSocket.shutdown`` drops TLS, and remaining data would be sent in plain text.
-            return partial(socket.socket.shutdown, environ[key], socket.SHUT_RDWR)
+            return partial(_hang_up, environ[key])
     return None
+
+
+def _hang_up(connection: socket.socket) -> None:
+    # The client may have reset the connection meanwhile, or the request's thread may have closed it.
+    with suppress(OSError):
+        # Call the base class: ``SSLSocket.shutdown`` drops TLS, and remaining data would be sent in plain text.
+        socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
 
 def wsgi_seconds_since_arrival(environ: Mapping[str, Any]) -> float | None:

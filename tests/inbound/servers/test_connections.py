@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from ezthrottle_provider.inbound.servers.connections import wsgi_disconnect_check
+from ezthrottle_provider.inbound.servers.connections import wsgi_disconnect_check, wsgi_hang_up
 
 WAIT_S = 0.05  # of a client before it leaves; the kernel's clock cannot be replaced
 
@@ -100,3 +100,12 @@ def test_disconnect_is_detected_through_tls(connection: tuple[socket.socket, soc
 
 def test_unknown_server_has_no_disconnect_check() -> None:
     assert wsgi_disconnect_check({"wsgi.input": None}) is None
+
+
+def test_hanging_up_on_a_connection_that_has_ended_is_no_error():
+    server, client = socket.socketpair()
+    hang_up = wsgi_hang_up({"gunicorn.socket": server})
+    with server, client:
+        hang_up()
+        assert b"" == client.recv(1)
+    hang_up()
