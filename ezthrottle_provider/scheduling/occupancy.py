@@ -82,7 +82,7 @@ class Occupancy:
 
     def occupations(self) -> Sequence[Occupation]:
         """Return who is known to occupy the pool. An idle server with threads has no ticks to end that."""
-        return self._occupations if any(one.running for one in self._pool.bulkheads) else ()
+        return self._occupations if any(one.running for one in self._pool.containment.bulkheads) else ()
 
     def causes_of_errors(self) -> frozenset[Occupant]:
         """Return those who are capped because other customers' requests have begun to fail beside theirs."""
@@ -91,7 +91,7 @@ class Occupancy:
     def spans_of_occupants(self, now: float) -> list[Span]:
         """Return the running and the latest requests of those whom a bulkhead caps."""
         spans = [*self._sample_running(now).values(), *self._history]
-        return [span for span in spans if any(bulkhead.contains(span) for bulkhead in self._pool.bulkheads)]
+        return [span for span in spans if any(bulkhead.contains(span) for bulkhead in self._pool.containment.bulkheads)]
 
     def update(self, now: float, *, threads: float, may_cap: bool, may_shed: bool) -> None:
         """Judge the pool's surges, and set its bulkheads if it ``may_cap``.
@@ -111,7 +111,7 @@ class Occupancy:
         has_long = any(span.seconds > MIN_LONG_S for span in running[:1])
         spans = [*running, *self._history]
         bulkheads: tuple[Bulkhead, ...] = ()
-        if may_cap and (has_long or pool.bulkheads or self._hidden.cap is not None):
+        if may_cap and (has_long or pool.containment.bulkheads or self._hidden.cap is not None):
             hidden = self._hidden_bulkhead(now, spans, threads)
             counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
             bulkheads = tuple(filter(None, (hidden, counted)))
@@ -120,7 +120,7 @@ class Occupancy:
         cap = self._hidden.cap
         is_outage = cap is not None and cap.is_confirmed and cap.is_draining
         if is_outage or any(one.may_reject and len(one.running) > one.cap for one in bulkheads):
-            pool.spare_others(now + _AFTERMATH_S)
+            pool.containment.spare_others(now + _AFTERMATH_S)
         self._occupations = _blame(now, spans, self._for_long_requests(bulkheads))
 
     def _for_long_requests(self, bulkheads: Sequence[Bulkhead]) -> list[Bulkhead]:
@@ -150,7 +150,7 @@ class Occupancy:
         pool = self._pool
         pool.charge_pending()
         tickets = dict.fromkeys((*islice(pool.running, _MAX_RUNNING), *islice(reversed(pool.running), _MAX_RUNNING)))
-        for bulkhead in pool.bulkheads:
+        for bulkhead in pool.containment.bulkheads:
             tickets |= bulkhead.running
         return {
             one: self._span_of(one.caller, one.request_class.route, one.granted_at, now, one.answer, is_running=True)
@@ -201,7 +201,7 @@ class Occupancy:
         self, now: float, spans: Sequence[Span], threads: float, *, may_shed: bool
     ) -> Bulkhead | None:
         pool = self._pool
-        places = pool.limit if pool.lease is None else min(pool.limit, pool.lease.limit)
+        places = pool.limit if pool.peers.lease is None else min(pool.limit, pool.peers.lease.limit)
         # Far below the limit, a bulkhead would only close the fast path.
         if 2 * (pool.in_flight + 1) < places and not self._reserved:
             return None
@@ -214,7 +214,7 @@ class Occupancy:
         if places >= threads:
             if would_block(reserve.long, places):
                 self._blocked_at = now
-            if not may_shed or now - max(self._blocked_at, pool.shed_at) > PRESENCE_S:
+            if not may_shed or now - max(self._blocked_at, pool.containment.shed_at) > PRESENCE_S:
                 return None
 
         return Bulkhead(

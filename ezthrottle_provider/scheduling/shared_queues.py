@@ -35,7 +35,7 @@ def queue_of(pool: PoolState, caller: Caller) -> Flow:
         return queue
 
     members: RoundRobin[Flow] = RoundRobin(pool.quantum)
-    members.unsynced = pool.unsynced
+    members.unsynced = pool.peers.unsynced
     level = pool.root if caller.verified else pool.unverified
     queue = Flow(name, limits, caller.verified, key="", parent=level, sublevel=members, is_group=True)
     queue.pool = pool

@@ -125,7 +125,7 @@ class WaitingRoom(FlowTable):
         # Places are reserved only where threads bound the backlog anyway.
         if self.reserved_places and is_victim(ticket):
             return True
-        if pool.bulkheads and pool.is_capped_occupant(ticket):
+        if pool.containment.bulkheads and pool.containment.is_capped_occupant(ticket):
             return False
         return self._may_use_reserve(now, ticket.flow.customer) or self._evict_for(now, ticket.flow)
 
@@ -133,7 +133,7 @@ class WaitingRoom(FlowTable):
         """Return the per-customer queue limit that a new request would exceed, or ""."""
         leaf = ticket.flow
         limits = leaf.customer.limits
-        if pool.bulkheads and pool.full_bulkheads_of(ticket):
+        if pool.containment.bulkheads and pool.containment.full_bulkheads_of(ticket):
             return self._occupant_rejection_reason(now, ticket, pool)
         # While no lasting overload has been found, more requests may be allowed to run soon.
         may_run_soon = pool.adaptive is not None and not pool.adaptive.may_reject and pool.in_flight < pool.limit
@@ -158,7 +158,7 @@ class WaitingRoom(FlowTable):
         if is_on_trial(ticket, pool):
             return ""
         if lacks_thread(ticket, pool):
-            pool.note_shed(now)
+            pool.containment.note_shed(now)
             return "fair_share"
         return "max_queue" if ticket.flow.waiting >= self.max_queue else ""
 
@@ -221,7 +221,7 @@ class WaitingRoom(FlowTable):
             service_s = pool.costs.held_s
 
         wait_s = predict_wait(leaf, leaf.waiting + 1, service_s)
-        for bulkhead in pool.full_bulkheads_of(ticket) if pool.bulkheads else ():
+        for bulkhead in pool.containment.full_bulkheads_of(ticket) if pool.containment.bulkheads else ():
             wait_s = max(wait_s, bulkhead.wait_s(leaf.customer.waiting))
         ticket.predicted_s = min(wait_s, max(_MAX_RETRY_AFTER_S, _MAX_RETRY_AFTER_WAITS * self.max_wait))
         ticket.reason = reason
@@ -247,15 +247,15 @@ class WaitingRoom(FlowTable):
 
 def lacks_thread(ticket: Ticket, pool: Pool) -> bool:
     """Return whether an occupant's request would wait on a thread that other customers need."""
-    return any(len(one.running) + pool.waiting >= one.max_present for one in pool.full_bulkheads_of(ticket))
+    return any(len(one.running) + pool.waiting >= one.max_present for one in pool.containment.full_bulkheads_of(ticket))
 
 
 def is_on_trial(ticket: Ticket, pool: PoolState) -> bool:
     """Return whether no bulkhead that holds a request back has evidence enough to reject it."""
-    return not any(bulkhead.may_reject for bulkhead in pool.full_bulkheads_of(ticket))
+    return not any(bulkhead.may_reject for bulkhead in pool.containment.full_bulkheads_of(ticket))
 
 
 def is_victim(ticket: Ticket) -> bool:
     """Return whether a request came while other customers' long requests held the service up."""
-    pool = ticket.pool
-    return ticket.submitted_at < pool.spares_others_until and not pool.is_capped_occupant(ticket)
+    containment = ticket.pool.containment
+    return ticket.submitted_at < containment.spares_others_until and not containment.is_capped_occupant(ticket)

@@ -34,7 +34,7 @@ LAYERS = """
     inbound.concurrency inbound.identity inbound.app_pools
     inbound.servers inbound.refusals inbound.cost inbound.rollout
     inbound.route_table
-    inbound.routes inbound.scope
+    inbound.routes inbound.scope inbound.request_context
     inbound.route_names
     inbound
     page

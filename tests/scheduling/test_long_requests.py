@@ -177,7 +177,7 @@ def test_the_culprit_is_named_while_it_lasts(server, caplog):
     simulation.run(ENDS_S + 15)
     assert [] == provider.long_requests.occupations(provider.gate.clock())
     simulation.run(ENDS_S + 60)
-    assert () == provider.gate.scheduler.pools["default"].bulkheads
+    assert () == provider.gate.scheduler.pools["default"].containment.bulkheads
 
 
 @pytest.mark.parametrize("incident", [exports, stuck])

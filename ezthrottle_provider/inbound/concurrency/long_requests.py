@@ -143,7 +143,7 @@ class LongRequests:
         """Return whether a waiting request may be able to start."""
         scheduler = self._gate.scheduler
         threads = self._hosting.max_requests(config) or inf
-        held_back = [pool for pool in scheduler.pools.values() if pool.bulkheads]
+        held_back = [pool for pool in scheduler.pools.values() if pool.containment.bulkheads]
         for name, pool in scheduler.pools.items():
             # All requests to a model server are long, and its pool keeps a slot free by a rule of its own.
             is_watched = pool.servers is None and name != UNENFORCED_POOL and threads > 1

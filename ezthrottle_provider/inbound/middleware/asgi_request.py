@@ -121,7 +121,7 @@ class AsgiRequest(Admission):
         self.release()
         if ticket is not None:
             # Break a reference cycle: ``app_values`` may be a scope that holds the ticket.
-            ticket.app_values = None
+            ticket.context.app_values = None
 
         if upload is None:
             return False

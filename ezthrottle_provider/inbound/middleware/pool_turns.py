@@ -133,7 +133,7 @@ def _caller_of(request: Admission, borrower: RequestBorrower) -> Caller | None:
         return borrower.caller
 
     queued_as = ticket.caller
-    reported = None if ticket.app_values is None else ticket.app_values.get(CUSTOMER)
+    reported = None if ticket.context.app_values is None else ticket.context.app_values.get(CUSTOMER)
     if reported is None and queued_as.key == NO_KEY:
         if borrower.caller is None:
             borrower.caller = provider.directory.with_credential(queued_as, request.scope)

@@ -6,4 +6,6 @@
 * ``usual_levels`` finds who runs far more requests than usual.
 * ``witnesses`` tells how other customers' requests fare, and ``investigation`` whether that is the suspects' doing.
 * ``occupant_cap`` searches for the cap.
+
+``containment`` holds the result for the queue.
 """

@@ -254,7 +254,7 @@ class FairQueue:
         """Grant the next request before a slot is free, unless a limit of the config is what it waits for."""
         _, capacity = self._applied
         pool = self.provider.gate.scheduler.pools["default"]
-        if pool.lease is None and pool.limit >= capacity.places > 0:
+        if pool.peers.lease is None and pool.limit >= capacity.places > 0:
             self.provider.gate.grant_ahead(pool)
 
     def reject_if_overdue(self, now: float, request: Request) -> bool:

@@ -1,0 +1,18 @@
+"""What the middleware knows about a request beyond its place in the queue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, MutableMapping, Sequence
+from typing import Any
+
+
+class RequestContext:
+    """The ``Ticket.context`` of a request. The gate creates one for each, so it has defaults and no constructor."""
+
+    # A weak reference to the ``Provider`` that has admitted the request.
+    provider: Callable[[], Any]
+    # The ``Meter`` that charges the request's quotas, if it has any, and a ``Charge`` for each of them.
+    meter: Any = None
+    charges: Sequence[Any] = ()
+    # What the app gave ``set_cost`` and ``set_customer``. It is kept here because ASGI scopes get copied.
+    app_values: MutableMapping[str, Any] | None = None

@@ -1,0 +1,40 @@
+"""What a pool knows about the pools of the same name in other processes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from .allowances import Lease
+
+F = TypeVar("F")  # a flow
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterTotals:
+    """The totals of a pool across all processes, including this one."""
+
+    slots: int
+    verified: float  # the summed weights of verified customers with demand
+    unverified: float  # the summed weights of unverified callers with demand
+    processes: int = 1
+
+
+@dataclass(slots=True, eq=False)
+class Peers(Generic[F]):
+    """The defaults describe a process that is alone."""
+
+    processes: int = 1  # the workers of this server, each of which has such a pool
+    # Its requests have queued in another process, which shares their charges and shows them on the dashboard.
+    is_dispatched: bool = False
+
+    cluster: ClusterTotals | None = None  # None: Redis is not configured, or unavailable
+    lease: Lease | None = None  # this process's part of ``max_concurrent_total``
+    # Flows with charges that are not yet sent to Redis. None if limits are not shared.
+    unsynced: dict[F, None] | None = None
+
+    def slots_in_all(self, own: int) -> int:
+        """Return the slots of all processes together, given those of this one."""
+        in_all = own * self.processes if self.cluster is None else self.cluster.slots
+        slots = max(own, in_all)
+        return slots if self.lease is None else min(slots, self.lease.limit)
