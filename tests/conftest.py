@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import gc
-import logging
 import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from weakref import WeakSet
 
 import certifi
 import pytest
 from hypothesis import HealthCheck, settings
 
+from ezthrottle_provider.inbound.provider import ON_NEW_PROVIDER, Provider
 from ezthrottle_provider.testing import (
     OwnServer,
     RedisServer,
@@ -40,11 +41,6 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # an app would log that it may have other pods
-
-
-def pytest_unconfigure() -> None:
-    """An app that is still open at exit logs its last rejections, and then no test captures them."""
-    logging.disable()
 
 
 def pytest_collection(session: pytest.Session) -> None:
@@ -99,6 +95,20 @@ def no_failed_tick(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     yield
     messages = [record.getMessage() for record in caplog.get_records("call") if record.levelname == "ERROR"]
     assert [] == [message for message in messages if "a periodic task of the limiter failed" in message]
+
+
+@pytest.fixture(autouse=True)
+def _stops_providers() -> Iterator[None]:
+    """Stop the providers that a test has left running, so that their threads and their last log lines reach no other.
+
+    They are not closed, since an app that several tests share builds its provider in the first of them.
+    """
+    made: WeakSet[Provider] = WeakSet()
+    ON_NEW_PROVIDER.append(made.add)
+    yield
+    ON_NEW_PROVIDER.remove(made.add)
+    for provider in made:
+        provider._flush()
 
 
 @pytest.fixture

@@ -73,6 +73,7 @@ SAMPLES = {
     "integrations/test_django_servers.py": ("test_requests_above_max_concurrent_wait",),
     "integrations/test_flask_servers.py": ("test_requests_above_max_concurrent_wait",),
     "monitor/test_situations.py": ("test_the_status_is_correct", "test_a_long_incident"),
+    "outbound/pacer/test_distant_redis.py": ("test_no_limit_is_broken_when_a_near_redis_becomes_slow[{'rps':",),
     "released/test_surface.py": ("test_everything_that_a_release_documents",),
     "replay/test_command.py": ("test_an_inconclusive_log",),
     "scheduling/auto_limit/test_random_scenarios.py": ("test_small_scenarios",),
