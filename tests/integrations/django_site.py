@@ -27,6 +27,7 @@ settings.configure(
     MIDDLEWARE=["django_ezthrottle.middleware.FairQueueMiddleware", "django.middleware.common.CommonMiddleware"],
     ROOT_URLCONF=__name__,
 )
+served: list[None] = []  # one for each request that reached ``work``
 released = threading.Event()
 released.set()
 
@@ -38,11 +39,13 @@ def switch(request: HttpRequest) -> HttpResponse:
 
 
 def work(request: HttpRequest) -> HttpResponse:
+    served.append(None)
     released.wait()
     return HttpResponse("done\n")
 
 
 async def work_async(request: HttpRequest) -> HttpResponse:
+    served.append(None)
     await asyncio.to_thread(released.wait)
     return HttpResponse("done\n")
 
@@ -73,8 +76,9 @@ def broken(request: HttpRequest) -> HttpResponse:
 def state(request: HttpRequest) -> HttpResponse:
     one = provider()
     (pool,) = one.snapshot().pools
-    threads = one.hosting.threads(one.config)
-    return JsonResponse({"in_flight": pool.in_flight, "waiting": pool.waiting, "threads": threads})
+    server = one.hosting.server
+    slots = {"in_flight": pool.in_flight, "waiting": pool.waiting}
+    return JsonResponse({**slots, "server": server and [server.name, server.threads], "served": len(served)})
 
 
 urlpatterns = [path("broken", broken), path("state", state), path("hold", switch), path("release", switch)]

@@ -1,4 +1,4 @@
-"""The app that ``test_wsgi_servers`` starts in each WSGI server; its config is the file beside it.
+"""The app that ``test_lifecycles`` starts in each WSGI server; its config is the file beside it.
 
 The file ``arrived`` gets a byte for each request, and ``/slow`` ends when there is a file ``released``.
 """

@@ -1,4 +1,4 @@
-"""Flask in the servers that people use: nothing that a client, a view or a reload does leaks a slot."""
+"""Flask and Django in the servers that people use: nothing that a client, a view or a reload does leaks a slot."""
 
 from __future__ import annotations
 
@@ -22,20 +22,35 @@ from testsupport.frameworks.site_servers import IDLE, TIMEOUT_S, Server, served
 from testsupport.helpers import ROOT
 from testsupport.marks import extended_except
 
-SITE = "tests.integrations.flask_site"
-GUNICORN = ["gunicorn", "--bind", "127.0.0.1:{port}", f"{SITE}:app"]
+FLASK = "tests.integrations.flask_site"
+DJANGO = "tests.integrations.django_site"
+GUNICORN = ["gunicorn", "--bind", "127.0.0.1:{port}"]
 SERVERS = {
-    "gunicorn (gthread)": ([*GUNICORN, "--threads", "16"], 16),
-    "gunicorn (gevent)": ([*GUNICORN, "--worker-class", "gevent"], None),
-    "waitress": (["waitress", "--listen", "127.0.0.1:{port}", "--threads", "16", f"{SITE}:app"], 16),
+    "flask-gthread": [*GUNICORN, "--threads", "16", f"{FLASK}:app"],
+    "flask-gevent": [*GUNICORN, "--worker-class", "gevent", f"{FLASK}:app"],
+    "flask-waitress": ["waitress", "--listen", "127.0.0.1:{port}", "--threads", "16", f"{FLASK}:app"],
+    "django-gthread": [*GUNICORN, "--threads", "16", f"{DJANGO}:wsgi()"],
+    "django-uvicorn": ["uvicorn", "--port", "{port}", "--factory", f"{DJANGO}:asgi"],
+}
+# The server's name and its threads, as the provider finds them.
+DETECTED = {
+    "gthread": ["gunicorn (gthread)", 16],
+    "gevent": ["gunicorn (gevent)", None],
+    "waitress": ["waitress", 16],
+    "uvicorn": ["uvicorn", None],
+}
+# The arguments of Python that run a framework's own command line.
+COMMAND_LINES = {
+    "flask": ["-m", "flask", "--app", FLASK],
+    "django": ["-c", f"import {DJANGO}; from django.core import management; management.execute_from_command_line()"],
 }
 
 
-@pytest.fixture(scope="module", params=extended_except(SERVERS, "gunicorn (gthread)"))
+@pytest.fixture(scope="module", params=extended_except(SERVERS, "flask-gthread", "django-uvicorn"))
 def server(request: pytest.FixtureRequest, shared_port: int) -> Iterator[Server]:
-    command, threads = SERVERS[request.param]
-    with served(command, shared_port) as server:
-        assert [request.param, threads] == full_state(server)["server"]
+    _, _, kind = request.param.partition("-")
+    with served(SERVERS[request.param], shared_port) as server:
+        assert DETECTED[kind] == full_state(server)["server"]
         yield server
 
 
@@ -59,7 +74,8 @@ def test_streams_files_and_errors_release_their_slot(server: Server) -> None:
             stack.enter_context(server.open("/stream")).recv(1_000)
             assert 1 == server.state()["in_flight"]
         assert IDLE == server.wait_for_state(**IDLE)
-    assert b'"""A Flask app' == server.request("/file")[2][:14]
+    if f"{FLASK}:app" in server.process.args:
+        assert server.request("/file")[2].startswith(b'"""A Flask app')
     status, headers, _ = server.request("/broken")
     assert 500 == status
     assert "x-ezthrottle-rps" in headers
@@ -94,7 +110,7 @@ def test_client_that_disconnects_while_waiting_is_not_served(server: Server) -> 
 
 @pytest.mark.extended
 def test_reload_starts_a_worker_with_an_empty_queue(free_port: int) -> None:
-    with served([*GUNICORN, "--threads", "16", "--graceful-timeout", "1"], free_port) as server:
+    with served([*SERVERS["flask-gthread"], "--graceful-timeout", "1"], free_port) as server:
         before = full_state(server)["process"]
         server.request("/hold")
         connections = [server.open("/work") for _ in range(6)]
@@ -110,26 +126,29 @@ def test_reload_starts_a_worker_with_an_empty_queue(free_port: int) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.slow
-def test_forked_workers_share_redis_and_appear_in_status(free_port: int, store_server: RedisServer) -> None:
+@pytest.mark.parametrize("framework", COMMAND_LINES)
+def test_forked_workers_share_redis_and_appear_in_status(
+    framework: str, free_port: int, store_server: RedisServer
+) -> None:
     shared = {
         "EZTHROTTLE_REDIS_URL": store_server.url,
         "EZTHROTTLE_SECRET": "s" * 32,
         "EZTHROTTLE_NAMESPACE": store_server.fresh_namespace(),
     }
-    with served([*GUNICORN, "--threads", "16", "--preload", "--workers", "2"], free_port, **shared) as server:
+    with served([*SERVERS[f"{framework}-gthread"], "--preload", "--workers", "2"], free_port, **shared) as server:
+        assert DETECTED["gthread"] == full_state(server)["server"]
         deadline = time.monotonic() + TIMEOUT_S
         processes: list[object] = []
         while len(processes) < 2 and time.monotonic() < deadline:
             for _ in range(10):
                 server.request("/work")
-            processes = status(shared)["processes"]
+            processes = status(framework, shared)["processes"]
         assert 2 == len(processes)
 
 
-def status(environment: dict[str, str]) -> dict[str, list[object]]:
-    """What ``flask ezthrottle status --json`` prints."""
-    command = [sys.executable, "-m", "flask", "--app", SITE, "ezthrottle", "status", "--json"]
+def status(framework: str, environment: dict[str, str]) -> dict[str, list[object]]:
+    """What a framework's ``ezthrottle status --json`` prints."""
+    command = [sys.executable, *COMMAND_LINES[framework], "ezthrottle", "status", "--json"]
     run = subprocess.run(command, cwd=ROOT, env={**os.environ, **environment}, capture_output=True, text=True)
     assert run.returncode in (0, 1), run.stderr
     found: dict[str, list[object]] = json.loads(run.stdout)
