@@ -31,7 +31,7 @@ from typing import Any, Final
 import psutil
 
 from ezthrottle_provider.testing import redis_server
-from loadtests.harness.flood_clients import running
+from loadtests.harness.commands import running
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.helpers import unused_port

@@ -23,6 +23,11 @@ in Redis. It allows each customer 120 requests a second. That is three quarters 
 work, with room for the quiet customers. Ours has no Redis. On gunicorn it runs a second time, with
 ``FairWorker``. That must contain all incidents but one, and reject nothing in ``script``, ``fleet`` and ``cron``.
 
+``script`` also runs on further servers: gevent, waitress, uWSGI, gunicorn behind nginx on a Unix socket, with recycled
+workers, with a reload every 10 s, and with a handler that blocks the event loop. There the quiet median must stay
+within 250 ms, with no quiet request rejected, at 0.85 of the work that is done without the middleware. nginx and uWSGI
+are left out if they are not installed.
+
     python -m loadtests.bench_incidents [--incidents exports stuck] [--servers sync-workers]
 """
 
@@ -37,7 +42,7 @@ from itertools import product, starmap
 from typing import Final
 
 from loadtests.harness.incidents.traffic import INCIDENTS
-from loadtests.harness.incidents.trials import LIMITERS, SERVERS, Outcome, Setup, run_trial
+from loadtests.harness.incidents.trials import LIMITERS, OTHER_SERVERS, SERVERS, Outcome, Setup, run_trial
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 
@@ -46,6 +51,9 @@ __all__ = ["FULL", "QUICK", "Plan", "measure", "report_of"]
 _MAX_LAG_S: Final = 0.05  # a fifth of the latency that is allowed
 # A rejection in these would break an ordinary client.
 _ONLY_QUEUED: Final = ("script", "fleet", "cron")
+_MAX_MEDIAN_MS: Final = 250  # five times an ordinary request
+_MIN_RELATIVE_WORK: Final = 0.85
+_ALL_SERVERS: Final = (*SERVERS, *OTHER_SERVERS)
 _COLUMNS: Final = ("Contained", "Quiet median", "Quiet p95", "Quiet rejected", "Work", "Noisy served", "Noisy 429")
 
 
@@ -54,7 +62,7 @@ class Plan:
     """What to compare, and how many trials run at once. A trial takes about a minute."""
 
     incidents: tuple[str, ...] = field(default=tuple(INCIDENTS), metadata={"choices": list(INCIDENTS)})
-    servers: tuple[str, ...] = field(default=tuple(SERVERS), metadata={"choices": list(SERVERS)})
+    servers: tuple[str, ...] = field(default=_ALL_SERVERS, metadata={"choices": list(_ALL_SERVERS)})
     rate: str = "120/second"  # for each customer, in the usual limiters
     slow_at_once: int = 10  # slow requests need little CPU
     floods_at_once: int = 3
@@ -67,7 +75,7 @@ QUICK = Plan(incidents=("exports", "stuck"))
 def measure(plan: Plan) -> Report:
     """Run each incident on each server with each limiter."""
     setups = list(starmap(Setup, product(plan.incidents, plan.servers, LIMITERS)))
-    setups = [setup for setup in setups if setup.limiter != "worker" or setup.program == "gunicorn"]
+    setups = [setup for setup in setups if _is_compared(setup)]
     slow = [setup for setup in setups if INCIDENTS[setup.incident].is_slow]
     floods = [setup for setup in setups if setup not in slow]
     # Different floods run side by side, because several of the heaviest kind would need more than two cores.
@@ -81,14 +89,23 @@ def measure(plan: Plan) -> Report:
     return report
 
 
+def _is_compared(setup: Setup) -> bool:
+    if setup.server in OTHER_SERVERS:
+        return setup.incident == "script" and setup.limiter in ("none", "ours") and setup.is_installed
+    return setup.limiter != "worker" or setup.program == "gunicorn"
+
+
 def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
     """List the trials, and check how many of them were contained."""
     report = Report("Incidents, times in ms", "Incident", "Server", "Limiter", *_COLUMNS)
     contained: defaultdict[str, defaultdict[str, list[bool]]] = defaultdict(lambda: defaultdict(list))
     for setup, outcome in outcomes.items():
         report.row(setup.incident, setup.server, setup.limiter_name, *_cells(outcome))
-        group = setup.incident if INCIDENTS[setup.incident].is_slow else f"quick floods on {setup.program}"
-        contained[group][setup.limiter].append(outcome.is_contained)
+        if setup.server in SERVERS:
+            group = setup.incident if INCIDENTS[setup.incident].is_slow else f"quick floods on {setup.program}"
+            contained[group][setup.limiter].append(outcome.is_contained)
+        elif setup.limiter == "ours":
+            _check_other_server(report, setup.server, outcome, outcomes[setup._replace(limiter="none")])
 
     for group, by_limiter in contained.items():
         name = f"{group}: trials contained"
@@ -106,6 +123,13 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
     if lag_s > _MAX_LAG_S:
         report.invalid = f"the load generator itself was late (p95 {1000 * lag_s:.0f} ms)"
     return report
+
+
+def _check_other_server(report: Report, server: str, ours: Outcome, bare: Outcome) -> None:
+    control_ms = 1000 * bare.quiet_median_s
+    report.at_most(f"{server}: quiet median, ms", 1000 * ours.quiet_median_s, _MAX_MEDIAN_MS, control=control_ms)
+    report.at_most(f"{server}: quiet requests rejected", ours.quiet_rejected, 0)
+    report.at_least(f"{server}: work ÷ without", ours.work / bare.work, _MIN_RELATIVE_WORK)
 
 
 def _check_worker(report: Report, outcomes: Mapping[Setup, Outcome]) -> None:

@@ -7,7 +7,6 @@ The exit code is 0 if every script passed or was skipped, 1 if not, and 2 if non
 from __future__ import annotations
 
 import argparse
-import ast
 import os
 import signal
 import subprocess
@@ -19,13 +18,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from loadtests.harness.reports import INVALID, REPORT_HEADING, SKIPPED, missed_goals
+from loadtests.harness.reports import INVALID, REPORT_HEADING, SKIPPED
 from loadtests.harness.results import (
     FILE_NAME,
     Result,
     Status,
     current_commit,
     describe_machine,
+    missed_rows,
     read_results,
     write_results,
 )
@@ -114,13 +114,16 @@ def main(argv: Sequence[str] | None = None, *, folder: Path = HERE) -> int:
             seconds=round(time.monotonic() - started),
             commit=commit,
             machine=machine,
-            body=f"{_claim(script)}\n\n{report.removeprefix(REPORT_HEADING).strip()}",
+            missed=missed_rows(report),
         )
+        _save_report(script, report)
         write_results(path, results.values())
     selected = [results[script.stem] for script in scripts]
     print("", *(f"{one.status:8} {one.seconds:4} s  {one.name}" for one in selected), sep="\n")
-    print(f"Missed goals: {sum(len(missed_goals(one.body)) for one in selected)}")
-    print(f"{sum(one.seconds for one in selected) / 60:.1f} minutes in all; see {folder.name}/{FILE_NAME}")
+    print(f"Missed goals: {sum(len(one.missed) for one in selected)}")
+    print(
+        f"{sum(one.seconds for one in selected) / 60:.1f} minutes; see {folder.name}/{FILE_NAME} and build/results/"
+    )
     return 0 if all(one.status in ("passed", "skipped") for one in selected) else 1
 
 
@@ -130,11 +133,10 @@ def _is_final(result: Result, commit: str, machine: str) -> bool:
     return is_current and result.status in ("passed", "failed")
 
 
-def _claim(script: Path) -> str:
-    """Return the first line of a script's docstring, and a link to the rest, which is the method."""
-    docstring = ast.get_docstring(ast.parse(script.read_text(encoding="utf-8"))) or ""
-    claim, _, _ = docstring.replace("``", "`").partition("\n")
-    return f"{claim} [Method]({script.name})".strip()
+def _save_report(script: Path, report: str) -> None:
+    folder = script.parent.parent / "build" / "results"
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / f"{script.stem}.md").write_text(f"{report}\n", encoding="utf-8")
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -1,10 +1,10 @@
 """What the benchmarks and fault runs share.
 
 * Running: ``runner`` is a script's command line, ``reports`` its verdict, and ``results`` the file of all verdicts.
-* Servers: ``servers`` starts uvicorn with ``apps``, and ``deployments`` other servers with ``sites`` or ``pools``;
+* Servers: ``servers`` starts uvicorn with ``apps``, and ``deployments`` other servers with ``sites``;
   ``fleets`` waits until they respond. ``redis_limiter`` is a control, ``dashboard_app`` has a dashboard, ``stores``
   leads to Redis. ``limiters`` has the apps in which other limiters are compared, and ``incidents`` the apps and
-  the traffic of ``bench_incidents``.
+  the traffic of ``bench_incidents``. ``commands`` starts their servers.
 * Load: ``testsupport.load_generator`` sends the traffic of ``sources`` and ``timeout_clients`` from one thread, and
   ``trials`` measures a period of it. ``calls`` calls apps without a server.
 * Outbound: ``limited_api``, ``account_api``, ``real_apis`` and ``token_api`` are other people's APIs, each in an

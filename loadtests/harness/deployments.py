@@ -51,8 +51,6 @@ _OTHER_COMMANDS: Final[Mapping[str, str]] = {
     "fair-django": f"{_GUNICORN} --workers 4 -k gunicorn_ezthrottle.FairWorker {_SITES}:django_wsgi()",
     "sync-flask": f"{_GUNICORN} --workers 4 {_SITES}:flask()",
     "sync-django": f"{_GUNICORN} --workers 4 {_SITES}:django_wsgi()",
-    "uvicorn-pool": f"{_UVICORN} loadtests.harness.pools:asgi",
-    "gthread-pool": f"{_GUNICORN} --worker-class gthread --threads {{threads}} loadtests.harness.pools:wsgi()",
 }
 
 

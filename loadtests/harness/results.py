@@ -1,101 +1,100 @@
-"""``RESULTS.md``: one section for each script. The file is also the state from which a stopped run continues.
-
-Each section begins with an HTML comment that holds its ``Result`` as JSON. All else but its body is rendered from
-these.
-"""
+"""``RESULTS.md``: the missed goals, and each script's verdict. A stopped run continues from this file."""
 
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import platform
 import re
 import subprocess
-from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
 from .reports import missed_goals
 
-__all__ = ["FILE_NAME", "Result", "Status", "current_commit", "describe_machine", "read_results", "write_results"]
+__all__ = [
+    "FILE_NAME",
+    "Result",
+    "Status",
+    "current_commit",
+    "describe_machine",
+    "missed_rows",
+    "read_results",
+    "write_results",
+]
 
 Status = Literal["passed", "failed", "invalid", "skipped"]
 
 FILE_NAME: Final = "RESULTS.md"
-_SECTION: Final = re.compile(r"^<!-- (\{.*?\}) -->\n## .*?\n\n.*?\n\n(.*?)(?=^<!-- \{|\Z)", re.MULTILINE | re.DOTALL)
-_HEADER: Final = """\
+_TEMPLATE: Final = """\
 # Results
 
-`make bench` and `make chaos` write this file; [README.md](README.md) explains its terms.
-
-* Commit: `{commit}`
-* Hardware: {machine}
+`make bench` and `make chaos` write this file, and each script's whole report to `build/results/`.
+[README.md](README.md) explains the terms.
 
 ## Missed goals
 
+| Script | Check | Result | Goal | Bound |
+|---|---|---|---|---|
 {missed}
 
 ## Scripts
 
 A script passes if its figures keep their regression bounds, even where they miss a goal.
 
-| Script | Status | Seconds |
-|---|---|---|
+| Script | Status | Seconds | Commit | Hardware |
+|---|---|---|---|---|
+{scripts}
 """
+_ROW: Final = re.compile(r"^\| \[(\w+)\]\(\S+\) \| (.*) \|$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """One run of a script. ``body`` is Markdown: the claim, and the script's report."""
+    """One run of a script. ``missed`` has the cells of a table's row for each missed goal."""
 
     name: str
     status: Status
     seconds: int
     commit: str
     machine: str
-    body: str
+    missed: tuple[str, ...]
+
+
+def missed_rows(report: str) -> tuple[str, ...]:
+    """Return ``Result.missed`` for a script's report."""
+    return tuple(f"{one['Check']} | {one['Result']} | {one['Goal']} | {one['Bound']}" for one in missed_goals(report))
 
 
 def read_results(path: Path) -> dict[str, Result]:
     """Return the results in a file by the name of their script; none if the file does not exist."""
     text = path.read_text(encoding="utf-8") if path.exists() else ""
-    results = (Result(**json.loads(fields), body=body.strip()) for fields, body in _SECTION.findall(text))
-    return {result.name: result for result in results}
+    goals, _, scripts = text.partition("## Scripts")
+    results = {}
+    for name, cells in _ROW.findall(scripts):
+        status, seconds, commit, machine = cells.split(" | ")
+        missed = tuple(row for script, row in _ROW.findall(goals) if script == name)
+        results[name] = Result(
+            name=name, status=status, seconds=int(seconds), commit=commit, machine=machine, missed=missed
+        )
+    return results
 
 
 def write_results(path: Path, results: Iterable[Result]) -> None:
-    """Replace the file atomically. Its header names the commit and the machine of most results."""
-    ordered = sorted(results, key=lambda result: result.name)
-    [((commit, machine), _)] = Counter((result.commit, result.machine) for result in ordered).most_common(1)
-    text = _HEADER.format(commit=commit, machine=machine, missed=_list_missed_goals(ordered))
-    text += "".join(f"| [{one.name}](#{one.name}) | {one.status} | {one.seconds} |\n" for one in ordered)
-    for result in ordered:
-        fields = json.dumps({name: value for name, value in asdict(result).items() if name != "body"})
-        summary = f"**{result.status.capitalize()}**, {result.seconds} s."
-        summary += f" Commit: `{result.commit}`." if result.commit != commit else ""
-        summary += f" Hardware: {result.machine}." if result.machine != machine else ""
-        text += f"\n<!-- {fields} -->\n## {result.name}\n\n{summary}\n\n{result.body}\n"
+    """Replace the file atomically."""
+    missed = []
+    scripts = []
+    for one in sorted(results, key=lambda result: result.name):
+        link = f"[{one.name}]({one.name}.py)"
+        missed += [f"| {link} | {row} |" for row in one.missed]
+        scripts.append(f"| {link} | {one.status} | {one.seconds} | {one.commit} | {one.machine} |")
+
     draft = path.with_suffix(".tmp")
-    draft.write_text(text, encoding="utf-8")
+    draft.write_text(_TEMPLATE.format(missed="\n".join(missed), scripts="\n".join(scripts)), encoding="utf-8")
     draft.replace(path)
-
-
-def _list_missed_goals(results: Iterable[Result]) -> str:
-    rows = []
-    for result in results:
-        script = f"[{result.name}](#{result.name})"
-        if result.status != "passed":
-            script += f" ({result.status})"
-        for check in missed_goals(result.body):
-            cells = [script, check["Check"], check["Result"], check["Goal"], check["Bound"]]
-            rows.append(f"| {' | '.join(cells)} |")
-    if not rows:
-        return "No report below has a missed goal."
-    return "\n".join(["| Script | Check | Result | Goal | Bound |", "|---|---|---|---|---|", *rows])
 
 
 def current_commit(folder: Path) -> str:

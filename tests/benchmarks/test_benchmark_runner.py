@@ -76,15 +76,15 @@ def test_a_server_that_a_script_forgot_does_not_keep_the_run_waiting(folder: Pat
     assert "passed" == run_script(forgetful)[0]
 
 
-def test_one_failure_fails_the_run_and_the_file_has_commit_claim_and_report(folder: Path) -> None:
-    script(folder, "bench_good", f'"""The ``claim``.\n\nThe method.\n"""\n{REPORTS}')
+def test_one_failure_fails_the_run_and_commit_and_report_are_kept(folder: Path) -> None:
+    script(folder, "bench_good", REPORTS)
     script(folder, "bench_bad", "raise SystemExit(1)")
     head = commit(folder)
     assert 1 == main(["bench"], folder=folder)
     results = read_results(folder / FILE_NAME)
     assert {"bench_bad": "failed", "bench_good": "passed"} == {name: one.status for name, one in results.items()}
-    assert "The `claim`. [Method](bench_good.py)\n\n| ratio | 1.125 |" == results["bench_good"].body
-    assert re.search(rf"\* Commit: `{head}`\n\* Hardware: \d+ cores", (folder / FILE_NAME).read_text())
+    assert head == results["bench_good"].commit
+    assert "| ratio | 1.125 |" in (folder.parent / "build/results/bench_good.md").read_text()
 
 
 def test_a_run_continues_with_what_has_no_verdict_on_this_code(
@@ -104,7 +104,7 @@ def test_a_run_continues_with_what_has_no_verdict_on_this_code(
     assert everything == started(capsys)
 
 
-def test_only_replaces_its_own_section_which_then_names_its_commit(folder: Path) -> None:
+def test_only_replaces_its_own_row_which_then_names_its_commit(folder: Path) -> None:
     for name in ("bench_one", "bench_two", "chaos_one"):
         script(folder, name, REPORTS)
     old = commit(folder)
@@ -114,7 +114,7 @@ def test_only_replaces_its_own_section_which_then_names_its_commit(folder: Path)
     assert 0 == main(["bench", "--only", "one"], folder=folder)
     after = read_results(folder / FILE_NAME)
     assert {**before, "bench_one": after["bench_one"]} == after
-    assert [old, new] == re.findall(r"Commit: `(\w+)`", (folder / FILE_NAME).read_text())
+    assert [old, new] == [after["bench_two"].commit, after["bench_one"].commit]
 
 
 def test_a_run_that_finds_nothing_is_not_a_success(folder: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.harness.reports import FAILED, Report, missed_goals
-from loadtests.harness.results import FILE_NAME, Result, read_results, write_results
+from loadtests.harness.results import FILE_NAME, Result, missed_rows, read_results, write_results
 
 
 @pytest.mark.parametrize(
@@ -45,13 +45,13 @@ def test_the_results_begin_with_the_missed_goals(tmp_path: Path, capsys: pytest.
     report.at_most("reached", 0.8, 1.3, goal=0.9)
     report.at_most("a | b", 1.13, 1.3, goal=0.9)
     report.show()
-    body = capsys.readouterr().out.strip()
-    result = Result(name="bench_one", status="passed", seconds=1, commit="abc", machine="two cores", body=body)
+    missed = missed_rows(capsys.readouterr().out)
+    result = Result(name="bench_one", status="passed", seconds=1, commit="abc", machine="two cores", missed=missed)
 
     path = tmp_path / FILE_NAME
     write_results(path, [result])
 
     top = path.read_text(encoding="utf-8").partition("## Scripts")[0]
-    assert "| [bench_one](#bench_one) | a \\| b | 1.13 | ≤ 0.9 | ≤ 1.3 |" in top
+    assert "| [bench_one](bench_one.py) | a \\| b | 1.13 | ≤ 0.9 | ≤ 1.3 |" in top
     assert "reached" not in top
     assert {"bench_one": result} == read_results(path)

@@ -53,3 +53,10 @@ def test_the_worker_class_may_miss_one_incident_and_rejects_no_script(missed: in
             outcome(), is_contained=number >= missed, noisy_rejected=rejected
         )
     assert is_ok == report_of(outcomes).ok
+
+
+@pytest.mark.parametrize("fault", [{}, {"latency_s": 0.26}, {"first_status": 429}, {"exports": 5}])
+def test_a_further_server_is_judged_against_itself_without_the_middleware(fault: dict) -> None:
+    ours = Setup("script", "waitress", "ours")
+    outcomes = {ours: outcome(**fault), ours._replace(limiter="none"): outcome(latency_s=2.0)}
+    assert (not fault) == report_of(outcomes).ok

@@ -44,6 +44,16 @@ def fastapi_def() -> Any:
     return _fastapi_app(view)
 
 
+def fastapi_blocks() -> Any:
+    from fastapi import Request
+
+    async def view(request: Request, s: float) -> None:
+        # Only one request runs at a time, so this gives the service its usual capacity.
+        _query(s / PLACES)
+
+    return _fastapi_app(view)
+
+
 def flask() -> Any:
     from flask import Flask, request
     from flask_limiter import Limiter

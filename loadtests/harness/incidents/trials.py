@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
+import shutil
+import signal
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from http import HTTPStatus
+from pathlib import Path
 from statistics import quantiles
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.testing import redis_server
-from loadtests.harness.flood_clients import running
-from testsupport.helpers import raise_open_files, unused_port
+from loadtests.harness.commands import SEARCH_PATH, running
+from testsupport.helpers import nginx_user, raise_open_files, unused_port
+from testsupport.launcher import Launched
 
 from .traffic import INCIDENTS, NO_RESPONSE, NOISY, PLACES, Incident, Response, Traffic
 
@@ -30,6 +34,34 @@ SERVERS: Final = {
     "fastapi-awaits": f"{_UVICORN} {_APPS}:fastapi_awaits",
     "fastapi-def": f"{_UVICORN} {_APPS}:fastapi_def",
 }
+# These only get one flood, with the middleware and without it.
+OTHER_SERVERS: Final = {
+    "blocked-loop": f"{_UVICORN} {_APPS}:fastapi_blocks",
+    "gevent": f"gunicorn --bind 127.0.0.1:{{port}} --no-control-socket --worker-class gevent {_APPS}:flask()",
+    "recycled": f"{_GUNICORN} --workers 8 --max-requests 1000 {_APPS}:flask()",
+    "reloaded": f"{_GUNICORN} --worker-class uvicorn_worker.UvicornWorker {_APPS}:fastapi_awaits()",
+    "nginx": f"gunicorn --bind unix:app.sock --no-control-socket --preload --workers 8 {_APPS}:flask()",
+    "uwsgi": (
+        "uwsgi --http-socket 127.0.0.1:{port} --add-header Connection:close --disable-logging --master --processes 8 "
+        f"--module {_APPS}:flask()"
+    ),
+    "waitress": f"waitress-serve --listen 127.0.0.1:{{port}} --threads 8 --call {_APPS}:flask",
+}
+_RELOAD_EVERY_S: Final = 10.0
+_NGINX_CONFIG: Final = """
+daemon off;
+master_process off;
+pid pid;
+events {{}}
+http {{
+    access_log off;
+    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
+    server {{
+        listen 127.0.0.1:{port};
+        location / {{ proxy_pass http://unix:{folder}/app.sock; }}
+    }}
+}}
+"""
 # "worker" is ours with its worker class, which only gunicorn has.
 LIMITERS: Final = ("none", "peer", "ours", "worker")
 
@@ -42,9 +74,17 @@ class Setup(NamedTuple):
     limiter: str
 
     @property
+    def command(self) -> str:
+        return (SERVERS | OTHER_SERVERS)[self.server]
+
+    @property
     def program(self) -> str:
-        """Either "gunicorn" or "uvicorn"."""
-        return SERVERS[self.server].split()[0]
+        return self.command.split()[0]
+
+    @property
+    def is_installed(self) -> bool:
+        program = "nginx" if self.server == "nginx" else self.program
+        return shutil.which(program, path=SEARCH_PATH) is not None
 
     @property
     def limiter_name(self) -> str:
@@ -78,7 +118,7 @@ def run_trial(setup: Setup, *, rate: str) -> Outcome:
     """Start a server, and send it the incident. Call it in a process of its own, whose environment it changes."""
     isolate_process()
     port = unused_port()
-    command = [sys.executable, "-m", *SERVERS[setup.server].format(port=port).split()]
+    command = setup.command.format(port=port).split()
     limiter = setup.limiter
     if limiter == "worker":
         limiter = "ours"
@@ -90,14 +130,28 @@ def run_trial(setup: Setup, *, rate: str) -> Outcome:
         redis_url = ""
         if setup.limiter == "peer":
             redis_url = stack.enter_context(redis_server(own=True)).url
+        if setup.server == "nginx":
+            stack.enter_context(_start_nginx(port, folder))
         with running(command, folder, APP_LIMITER=limiter, APP_RATE=rate, APP_REDIS_URL=redis_url) as server:
-            responses = asyncio.run(traffic.run())
+            reloads = partial(_reload_twice, server) if setup.server == "reloaded" else None
+            responses = asyncio.run(traffic.run(at_start=reloads))
             # Refused connections are quick, so they would pass for a low latency.
             if server.poll() is not None:
                 raise RuntimeError(f"the server has exited during {setup}")
 
     lag_s = quantiles(traffic.lags_s, n=20)[-1]
     return replace(judge(incident, responses), lag_s=lag_s)
+
+
+def _start_nginx(port: int, folder: str) -> Launched:
+    Path(folder, "nginx.conf").write_text(_NGINX_CONFIG.format(port=port, folder=folder), encoding="utf-8")
+    return running(["nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr", "-g", nginx_user(folder)], folder)
+
+
+async def _reload_twice(server: Launched) -> None:
+    for _ in range(2):
+        await asyncio.sleep(_RELOAD_EVERY_S)
+        server.send_signal(signal.SIGHUP)
 
 
 def judge(incident: Incident, responses: Sequence[Response]) -> Outcome:

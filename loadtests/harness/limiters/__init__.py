@@ -1,7 +1,7 @@
 """The comparison with each framework's usual rate limiter.
 
-``setups`` starts a server with one of the ``apps``. ``cost`` measures CPU time and Redis commands, ``flood`` latency
-and throughput. ``packages`` installs what only this comparison needs.
+``setups`` starts a server with one of the ``apps``. ``cost`` measures CPU time and Redis commands.
+``packages`` installs what only this comparison needs.
 """
 
 from __future__ import annotations

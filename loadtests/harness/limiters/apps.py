@@ -4,10 +4,7 @@ Each public function is a factory for a server's command line. ``setups.serving`
 Annotations are not postponed, because FastAPI could not look up the names that are imported in a function.
 """
 
-import asyncio
 import os
-import threading
-import time
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -17,10 +14,6 @@ _IS_OURS: Final = os.environ["APP_LIMITER"] == "ours"
 _IS_PEER: Final = os.environ["APP_LIMITER"] == "peer"
 _QUOTA: Final = os.environ["APP_QUOTA"]
 _REDIS_URL: Final = os.environ["APP_REDIS_URL"]
-_QUERY_S: Final = float(os.environ["APP_QUERY_S"])
-_CONNECTIONS: Final = 4
-
-_database = threading.Semaphore(_CONNECTIONS)
 
 
 def fastapi() -> Any:
@@ -31,13 +24,9 @@ def fastapi() -> Any:
     from starlette_ezthrottle import FairQueueMiddleware
 
     app = FastAPI()
-    database = asyncio.Semaphore(_CONNECTIONS)
 
     async def view(request: Request) -> str:
         _authenticate(request)
-        if _QUERY_S:
-            async with database:
-                await asyncio.sleep(_QUERY_S)
         return "done"
 
     if _IS_OURS:
@@ -62,7 +51,6 @@ def flask() -> Any:
     @app.get("/")
     def view() -> str:
         _authenticate(request)
-        _query()
         return "done"
 
     if _IS_OURS:
@@ -83,7 +71,6 @@ def django() -> Any:
         if _IS_PEER and request.limited:
             return HttpResponse(status=429)
         _authenticate(request)
-        _query()
         return HttpResponse("done")
 
     if _IS_PEER:
@@ -112,7 +99,6 @@ def rest_framework() -> Any:
         throttle_classes = (UserRateThrottle,) if _IS_PEER else ()
 
         def get(self, request: Any) -> Response:
-            _query()
             return Response("done")
 
     return _django_app(View.as_view())
@@ -126,12 +112,6 @@ def _authenticate(request: Any) -> None:
     customer = _customer(request)
     if _IS_OURS:
         set_customer(request, customer)
-
-
-def _query() -> None:
-    if _QUERY_S:
-        with _database:
-            time.sleep(_QUERY_S)
 
 
 def _our_config() -> dict[str, Any]:

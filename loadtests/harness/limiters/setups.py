@@ -12,7 +12,7 @@ from typing import Final, Literal
 import psutil
 
 from ezthrottle_provider.testing import RedisServer, redis_server
-from loadtests.harness.flood_clients import running
+from loadtests.harness.commands import running
 from testsupport.helpers import ROOT, unused_port
 
 from . import packages
@@ -72,10 +72,10 @@ def setups_of(framework: Framework) -> list[Setup]:
 
 
 @contextmanager
-def serving(setup: Setup, *, quota: str, query_s: float = 0.0) -> Iterator[Server]:
-    """Run a setup with a quota for each customer. Its handler makes a query of ``query_s``, or none."""
+def serving(setup: Setup, *, quota: str) -> Iterator[Server]:
+    """Run a setup with a quota for each customer."""
     with TemporaryDirectory() as folder, ExitStack() as stack:
-        variables = {"APP_LIMITER": setup.limiter, "APP_QUOTA": quota, "APP_QUERY_S": str(query_s), "APP_REDIS_URL": ""}
+        variables = {"APP_LIMITER": setup.limiter, "APP_QUOTA": quota, "APP_REDIS_URL": ""}
         redis = None
         if setup.store == "Redis":
             redis = stack.enter_context(redis_server(own=True))

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import asyncpg
 
 from ezthrottle_provider.testing import redis_server
-from loadtests.harness.flood_clients import running
+from loadtests.harness.commands import running
 from loadtests.harness.incidents.traffic import NOISY, Background, Incident, Response, Traffic
 from loadtests.harness.incidents.trials import isolate_process, work_done
 from testsupport.helpers import unused_port
