@@ -17,7 +17,8 @@ from ezthrottle_provider import ASGIFairQueue as FairQueueMiddleware
 from ezthrottle_provider.inbound.middleware.openapi import document_before_startup
 
 from .policies import policy
+from .refusals import refusal_of
 
-__all__ = ["FairQueueMiddleware", "policy"]
+__all__ = ["FairQueueMiddleware", "policy", "refusal_of"]
 
 document_before_startup(FairQueueMiddleware)

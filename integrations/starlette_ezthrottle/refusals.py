@@ -1,0 +1,11 @@
+"""Tells the queue's rejections from an app's own exceptions, which reach the same handlers."""
+
+from __future__ import annotations
+
+from ezthrottle_provider.errors import Refusal
+
+
+def refusal_of(exception: BaseException) -> Refusal | None:
+    """Return the rejection that an exception handler has been called for; None if the exception is the app's own."""
+    refusal = getattr(exception, "refusal", None)
+    return refusal if isinstance(refusal, Refusal) else None
