@@ -29,7 +29,6 @@ nav:
       - docs/frameworks.md
       - docs/rest-framework.md
       - docs/customers.md
-      - docs/plans.md
       - docs/production.md
       - docs/limits.md
       - docs/app-pools.md
@@ -39,7 +38,6 @@ nav:
       - docs/testing.md
       - Load testing: docs/load-testing.md
       - Migrating: docs/migrating.md
-      - docs/replay.md
       - For your customers: docs/client-guide.md
       - docs/how-it-works.md
   - Call other APIs:
@@ -61,9 +59,9 @@ nav:
   - Project:
       - docs/benchmarks.md
       - Running benchmarks: loadtests/README.md
-      - Full results: loadtests/RESULTS.md
+      - Results: loadtests/RESULTS.md
       - examples/README.md
       - CHANGELOG.md
       - CONTRIBUTING.md
-      - docs/architecture.md
+      - ARCHITECTURE.md
       - SECURITY.md

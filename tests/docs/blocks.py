@@ -19,7 +19,6 @@ PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "REA
 SERVER_PAGES: Final = (
     "README.md",
     "docs/provider-guide.md",
-    "docs/plans.md",
     "docs/load-testing.md",
     "docs/production.md",
     "docs/outbound/operations.md",
@@ -143,16 +142,15 @@ now = int(time.time())
 signed = {"X-EZThrottle-Signature": f"t={now},v1={hmac.digest(secret.encode(), b'%d.{}' % now, 'sha256').hex()}"}
 assert [True, False] == [is_genuine(body, signed) for body in (b"{}", b"[]")]
 """
-ANNA_IS_SERVED_AND_BEN_IS_NOT: Final = """
-grep '"tea"' responses
-grep '"limit": *"quota"' responses
-until curl -H "x-api-key: key-of-anna" http://localhost:8000/usage | grep '"used":1,"left":999'; do sleep 0.2; done
+ANNAS_EXPORTS_COUNT: Final = """
+until curl -H "x-api-key: key-of-anna" http://localhost:8000/usage | grep '"used":2,"left":998'; do sleep 0.2; done
 """
 # The deadline is far below the minute after which the workers would read the new plan anyway.
-BEN_IS_SERVED: Final = """
+BEN_IS_UPGRADED: Final = """
 import httpx, time
 deadline = time.monotonic() + 20
-while httpx.get("http://localhost:8000/items", headers={"x-api-key": "key-of-ben"}).status_code != 200:
+ben = {"x-api-key": "key-of-ben"}
+while "q=5000" not in httpx.get("http://localhost:8000/items", headers=ben).headers["ratelimit-policy"]:
     assert time.monotonic() < deadline
 """
 
@@ -199,6 +197,7 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/frameworks.md", "WSGIFairQueue"): Run(
         given=f"{FASTAPI}\nasgi_app = app\n{FLASK}\nwsgi_app = app", then="verifies(asgi_app)\nverifies(wsgi_app)"
     ),
+    ("docs/limits.md", "LoginView"): Run(given=f"{DJANGO}\nserve(globals())"),
     ("docs/limits.md", "def export"): Run(then=EXPORTS_DEPEND_ON_THE_PLAN),
     ("docs/limits.md", "def summarize"): Run(then=UNITS_ARE_CHARGED),
     ("docs/load-testing.md", "make loadtest"): Run(given=DRY_MAKE),
@@ -225,10 +224,6 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/outbound/jobs.md", "on_commit"): Run(given=f"{DJANGO}\nserve(globals())", then=ONLY_A_COMMIT_SUBMITS),
     ("docs/outbound/webhooks.md", "def is_genuine"): Run(then=SIGNATURE_IS_CHECKED),
     ("docs/outbound/workflows.md", "fallback_job="): Run(then="assert client.wait(job['job_id'], 30).ok"),
-    ("docs/plans.md", "def customer_of"): Run(file="accounts.py"),
-    ("docs/plans.md", "FairQueueMiddleware"): Run(file="app.py"),
-    ("docs/plans.md", "sleep 1"): Run(given=RECORDED_CURL, then=ANNA_IS_SERVED_AND_BEN_IS_NOT),
-    ("docs/plans.md", "UPDATE accounts"): Run(then=BEN_IS_SERVED, alone=True),
     ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
     ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
     ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
@@ -236,6 +231,8 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/provider-guide.md", "FairQueueMiddleware"): Run(file="app.py"),
     ("docs/provider-guide.md", "curl -i"): Run(given=RECORDED_CURL, then="grep 'q=1000;w=86400' responses"),
     ("docs/provider-guide.md", "for attempt"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429'"),
+    ("docs/provider-guide.md", "sleep 1"): Run(then=ANNAS_EXPORTS_COUNT),
+    ("docs/provider-guide.md", "UPDATE accounts"): Run(then=BEN_IS_UPGRADED, alone=True),
     ("docs/reference/redis.md", "import Sentinel"): Run(then="provider.close()"),
     ("docs/rest-framework.md", "for user"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429 200'"),
     ("docs/testing.md", "FakeClock"): Run(then="test_daily_quota()"),

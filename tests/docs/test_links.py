@@ -10,7 +10,15 @@ from testsupport.helpers import ROOT
 
 from .blocks import PAGES
 
-ALL_PAGES = [*PAGES, "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "examples/README.md", "loadtests/README.md"]
+ALL_PAGES = [
+    *PAGES,
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
+    "CHANGELOG.md",
+    "examples/README.md",
+    "loadtests/README.md",
+]
 
 
 def text_of(page: str) -> str:
@@ -49,7 +57,7 @@ def test_the_table_of_contents_leads_to_every_page() -> None:
 
 
 def test_architecture_names_only_existing_modules():
-    page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+    page = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
     paths = re.findall(r"\w+/[\w/]+\.(?:py|lua|toml)", page)
     folders = (ROOT / "ezthrottle_provider", ROOT)
     assert paths

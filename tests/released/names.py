@@ -23,6 +23,8 @@ DOCUMENTED: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "ezthrottle_provider": ALL,
         "ezthrottle_provider.errors": ALL,
         "ezthrottle_provider.config": ("PROBLEMS", "examine", "load"),
+        "ezthrottle_provider.aiohttp": ALL,
+        "ezthrottle_provider.botocore": ALL,
         "ezthrottle_provider.httpx": ALL,
         "ezthrottle_provider.requests": ALL,
         "ezthrottle_provider.instrumentation": ALL,

@@ -117,7 +117,7 @@ def test_the_report_names_the_cause_and_a_setting_on_one_screen(flood, caplog):
 
 @pytest.mark.skipif(not EXAMPLE.exists(), reason="the examples are not part of the wheel")
 def test_the_example_output_matches_the_manual():
-    manual = (EXAMPLE.parents[1] / "docs" / "replay.md").read_text(encoding="utf-8")
+    manual = (EXAMPLE.parents[1] / "docs" / "reference" / "cli.md").read_text(encoding="utf-8")
     assert replay(EXAMPLE).output in manual
 
 
