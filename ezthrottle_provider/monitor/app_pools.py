@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
+from ezthrottle_provider.scheduling.occupancy import Occupation
 
 from .formatting import display_name, seconds
 
@@ -14,6 +15,7 @@ OUTSIDE_REQUESTS: Final = "code outside requests"
 
 _MAX_HOLDERS: Final = 10
 _MAX_NAMED_HOLDERS: Final = 3
+_LONG_HOLD_S: Final = 1.0
 
 
 def largest_holders(rows: Iterable[PlacesHeld]) -> tuple[PlacesHeld, ...]:
@@ -48,6 +50,17 @@ def merge_app_pools(pools: Iterable[AppPoolSnapshot]) -> tuple[AppPoolSnapshot, 
         )
         for name, same in sorted(by_name.items())
     )
+
+
+def occupations_at(pools: Iterable[AppPoolSnapshot], name_of: Callable[[str], str]) -> list[Occupation]:
+    """Return who holds half a pool with long requests, and is kept from its free places; the longest first."""
+    found = []
+    for pool in pools:
+        for row in pool.holders:
+            is_held_back = row.waiting and pool.in_use < pool.size
+            if is_held_back and 2 * row.held >= pool.size and row.longest_s >= _LONG_HOLD_S:
+                found.append(Occupation(row.customer, row.route, row.held, row.longest_s, name_of(row.customer)))
+    return sorted(found, key=lambda one: -one.longest_s)
 
 
 def describe_app_pool(pool: AppPoolSnapshot, name_of: Callable[[str], str]) -> str:

@@ -43,6 +43,10 @@ class Borrower:
     since: float  # the lower, the sooner its turn among the requests of its customer
     connections: int = 0  # that it holds, in all semaphores that count such
 
+    def named_account(self) -> str:
+        """Return the account that the app has named for the request by now, or "". It is only shown."""
+        return ""
+
 
 class PlaceClaim(Holding):
     """One wish for a place.

@@ -134,7 +134,7 @@ def test_django_example_passes_its_checks() -> None:
     assert (0, "System check identified no issues (0 silenced).\n") == (checked.returncode, checked.stdout)
     status = manage("ezthrottle", "status")
     assert 2 == status.returncode
-    assert "share nothing" in status.stderr
+    assert "redis_url is not set" in status.stderr
 
 
 @pytest.mark.extended

@@ -120,7 +120,7 @@ def test_status_command_fails_without_redis():
     with override_settings(EZTHROTTLE={"max_concurrent": 8}), pytest.raises(CommandError) as caught:
         call_command("ezthrottle", "status")
     assert 2 == caught.value.returncode
-    assert "share nothing" in str(caught.value)
+    assert "redis_url is not set" in str(caught.value)
     assert 1 == str(caught.value).count(".")
 
 

@@ -263,7 +263,7 @@ def check(seed):
             count += len(findings)
             for finding in findings:
                 text = re.sub(r"key:\w+", lambda match, names=names: names[match[0]], finding.text)
-                past = text.removeprefix("a moment ago, ")
+                past = text.removeprefix("a moment ago: ")
                 if not any(truths[at].is_true(past) for at in truths if now - at <= (0.0 if past == text else 4.0)):
                     false.append(f"{seed} at {now:.0f} s: {text}")
                 elif finding.kind == "calm" and truth.small_customers_suffer(usual_s):

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
 from ezthrottle_provider.monitor.app_pools import largest_holders
 from ezthrottle_provider.scheduling import Caller
+from ezthrottle_provider.scheduling.callers import NO_KEY
+from ezthrottle_provider.scheduling.fair_turns import PlaceClaim
 from ezthrottle_provider.scheduling.holders import Holding
 
 from .counted_pool import CountedPool
@@ -48,14 +51,11 @@ class PoolUsage:
 def snapshot_of_pool(pool: CountedPool, current_caller: CurrentCaller) -> AppPoolSnapshot:
     held, waiting = pool.holdings()
     now = pool.clock()
+    customer_of = partial(_customer_of, _accounts_by_key(held), current_caller)
     rows = [
-        PlacesHeld(customer=_customer_of(one, current_caller), route=one.route, held=1, longest_s=now - one.taken_at)
-        for one in held
+        PlacesHeld(customer=customer_of(one), route=one.route, held=1, longest_s=now - one.taken_at) for one in held
     ]
-    rows += [
-        PlacesHeld(customer=_customer_of(claim, current_caller), route=claim.route, waiting=number)
-        for claim, number in waiting
-    ]
+    rows += [PlacesHeld(customer=customer_of(claim), route=claim.route, waiting=number) for claim, number in waiting]
 
     turns = pool.turns
     # Code outside requests that waits in the library's own pool is counted as if it had its place.
@@ -68,8 +68,26 @@ def snapshot_of_pool(pool: CountedPool, current_caller: CurrentCaller) -> AppPoo
     )
 
 
-def _customer_of(holding: Holding, current_caller: CurrentCaller) -> str:
+def _named_account(holding: Holding) -> str:
+    return holding.borrower.named_account() if isinstance(holding, PlaceClaim) else ""
+
+
+def _accounts_by_key(held: Iterable[Holding]) -> dict[str, str]:
+    """Return whom the app has named for new keys. The directory learns that only from their responses."""
+    accounts = {}
+    for holding in held:
+        caller = holding.caller
+        if caller is not None and caller.is_unnamed and (account := _named_account(holding)):
+            accounts[caller.key] = account
+    accounts.pop(NO_KEY, None)
+    return accounts
+
+
+def _customer_of(accounts_by_key: Mapping[str, str], current_caller: CurrentCaller, holding: Holding) -> str:
     caller = holding.caller
     if caller is None:
         return ""
-    return (current_caller(caller, holding.route) if caller.is_unnamed else caller).account
+    if not caller.is_unnamed:
+        return caller.account
+    named = _named_account(holding) or accounts_by_key.get(caller.key)
+    return named or current_caller(caller, holding.route).account

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Any, Final, Self
+from weakref import ref
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
 from ezthrottle_provider.inbound.app_pools.usage import snapshot_of_pool
@@ -34,20 +35,25 @@ _REPORT_EVERY_S: Final = 60.0
 class RequestBorrower(Borrower):
     """What the pools know of a request.
 
-    It must not refer to the request: a pool would then keep the request's session alive, and with it a leaked
+    It refers to the request only weakly: a pool would otherwise keep the request's session alive, and with it a leaked
     connection that the garbage collector is to return.
     """
 
+    request: ref[Admission] | None = None
     caller: Caller | None = None  # presumed or named, where that is not the caller of its ticket
     reported: Any = None  # what the app had named when ``caller`` was found
     thread_calls: int = 0
     has_passed: bool = False  # the gate has been told that it has got a place
 
+    def named_account(self) -> str:
+        request = None if self.request is None else self.request()
+        return "" if request is None else request.named_account()
+
 
 def borrower_of(request: Admission) -> RequestBorrower:
     borrower: RequestBorrower | None = request.borrower
     if borrower is None:
-        borrower = request.borrower = RequestBorrower(request.provider.gate.clock())
+        borrower = request.borrower = RequestBorrower(request.provider.gate.clock(), request=ref(request))
     return borrower
 
 
