@@ -299,7 +299,7 @@ class AdaptiveLimit:
         self._grow_slow_start(now, elapsed_s, short)
         self._update_limited_routes(now, slow)
         if self.probes.is_step_over(now + self.epoch_s):
-            self._end_step()
+            self._end_step(now)
             self._begin_step(now, short, has_backlog=has_backlog)
 
     def _update_suspicion(self, elapsed_s: float) -> None:
@@ -379,7 +379,7 @@ class AdaptiveLimit:
     def _resize_window(self, size: float) -> None:
         self.window.size = min(self.maximum, max(self.minimum, self.usual.peak, size))
 
-    def _end_step(self) -> None:
+    def _end_step(self, now: float) -> None:
         """Fit the window to what the step has measured, or remove it if nothing had to wait."""
         if self.state is _PROBING:
             return
@@ -388,7 +388,7 @@ class AdaptiveLimit:
             if not self.window.has_delayed and self.loads.limited.running < self.window.size:
                 self._limit_routes(set())
             elif measured:
-                self._resize_window(self.window.next_size(measured))
+                self._resize_window(self.window.next_size(now, measured, self.usual.running))
 
         for route in self.routes.values():
             route.end_step()

@@ -9,14 +9,16 @@ from __future__ import annotations
 from math import ceil, log2
 from typing import Final
 
+STEP_LATENCIES: Final = 2.0
+"""The shortest step, so that requests begin and end in it."""
+
 PROBE_FRACTION: Final = 0.5
 """The part of the window that is open in a probe: below the capacity, at a bearable cost."""
 
 DEEP_PROBE_FRACTION: Final = 0.3
 """The same in a new worker, which may have measured its baselines during a flood."""
 
-# A step lasts for this many latencies, so that requests begin and end in it, and until this many have ended.
-_STEP_LATENCIES: Final = 2.0
+# A step is long enough for this many requests to end.
 _STEP_REQUESTS: Final = 5
 _MIN_STEP_S: Final = 0.25  # the usual interval between two ticks
 _PROBE_EVERY: Final = 4
@@ -44,7 +46,7 @@ class ProbeSchedule:
         return self.is_interrupted or int(wall_time // self.step_s) != self.number
 
     def fit_length(self, latency_s: float, concurrency: float) -> None:
-        needed_s = max(_STEP_LATENCIES, _STEP_REQUESTS / concurrency) * latency_s
+        needed_s = max(STEP_LATENCIES, _STEP_REQUESTS / concurrency) * latency_s
         self.step_s = 2.0 ** ceil(log2(max(_MIN_STEP_S, needed_s)))
 
     def interrupt(self) -> None:

@@ -12,6 +12,7 @@ from math import exp, inf, log
 from typing import Final
 
 from .latency_baseline import BASELINE_REQUESTS, MIN_SLOWDOWN, LogMean, RouteLatency
+from .probes import STEP_LATENCIES
 
 GAIN: Final = 1.2
 """The window divided by the capacity, so that the service always has work."""
@@ -53,7 +54,7 @@ class ConcurrencyWindow:
         """Return whether more requests run than this window would ever have let in."""
         return running > OVERDRAFT_FACTOR * self.size + 1
 
-    def next_size(self, routes: Sequence[RouteLatency]) -> float:
+    def next_size(self, now: float, routes: Sequence[RouteLatency], usual_running: float) -> float:
         """Return the size that fits the route of lowest capacity. After a futile decrease, reset the baselines."""
         worst = min(routes, key=lambda route: route.capacity)
         self._track_peak(worst)
@@ -61,13 +62,16 @@ class ConcurrencyWindow:
         # A cut cannot be judged before it has taken effect.
         if self.is_draining(sum(route.running for route in routes)):
             return self.size
-        if worst.recent.concurrency >= self._peak_concurrency - _FUTILE_CUT:
+        before_cut = self._peak_concurrency
+        if self._has_service_slowed(now, worst, usual_running):
+            before_cut = max(before_cut, self.evidence.loaded.concurrency)
+        if worst.recent.concurrency >= before_cut - _FUTILE_CUT:
             return max(self.size / _MAX_CHANGE, min(GAIN * worst.capacity, self.size * _MAX_CHANGE))
 
         for route in routes:
             if route.is_slower():
                 route.baseline = replace(route.recent, weight=min(route.baseline.weight, BASELINE_REQUESTS))
-        return exp(self._peak_concurrency)
+        return exp(before_cut)
 
     def _track_peak(self, route: RouteLatency) -> None:
         has_recovered = not route.is_slower() or route.slowdown < self._peak_slowdown - MIN_SLOWDOWN
@@ -76,3 +80,13 @@ class ConcurrencyWindow:
             self._peak_concurrency = 0.0
         self._peak_slowdown = max(self._peak_slowdown, route.slowdown)
         self._peak_concurrency = max(self._peak_concurrency, route.recent.concurrency)
+
+    def _has_service_slowed(self, now: float, route: RouteLatency, usual_running: float) -> bool:
+        """Return whether the first window did not help, and the usual load alone fills the service.
+
+        The peak misses this: the slowest old requests finish last and raise it, so later ones look like a recovery.
+        """
+        loaded = self.evidence.loaded
+        is_new = now - self.since < CONFIRM_AFTER_S + STEP_LATENCIES * exp(loaded.latency)
+        is_still_slow = route.recent.latency > loaded.latency - MIN_SLOWDOWN
+        return is_new and is_still_slow and route.capacity < GAIN * usual_running

@@ -52,3 +52,8 @@ def test_futile_cut_is_mostly_undone_before_any_rejection():
     summaries = [Summary.of(app.run({}, seed).requests) for app in SUSPICIOUS.values() for seed in (FIRST, *OTHERS)]
     assert sum(one.served == one.total for one in summaries) >= 2 / 3 * len(summaries)
     assert sum(one.served for one in summaries) >= 0.97 * sum(one.total for one in summaries)
+
+
+def test_retries_during_a_slow_upstream_are_not_taken_for_a_lasting_flood():
+    summary = Summary.of(SUSPICIOUS["8 calls a second, 0.8 s"].run({}, 302).requests)
+    assert summary.total == summary.served
