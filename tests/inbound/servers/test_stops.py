@@ -33,8 +33,9 @@ def gunicorn(app, options):
 
 
 def uvicorn(app):
-    # By default it gives up on a new worker that a busy machine takes five seconds to start.
-    workers = "--workers 2 --timeout-worker-healthcheck 60"
+    # By default it gives up on a new worker that a busy machine takes five seconds to start. But it also waits out
+    # this time for each worker that exits during a check.
+    workers = "--workers 2 --timeout-worker-healthcheck 20"
     return Kind(app, "uvicorn billing_site:app --uds web", f"{workers} --limit-max-requests 7", workers)
 
 
