@@ -221,6 +221,9 @@ def _read(server: Any) -> list[list[str]]:
     """Return the commands that write all keys of a server, in Latin-1: those of DUMP are for one version only."""
     commands = []
     for key in sorted(server.keys()):
+        # This one only keeps idle clients from repeating a warning.
+        if key.endswith(b":warned"):
+            continue
         assert -1 == server.ttl(key), "a store has no keys that expire"
         kind = server.type(key)
         if kind == b"hash":
