@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from ezthrottle_provider.errors import Refusal
 
+__all__ = ["refusal_of"]
+
 
 def refusal_of(exception: BaseException) -> Refusal | None:
     """Return the rejection that an exception handler has been called for; None if the exception is the app's own."""

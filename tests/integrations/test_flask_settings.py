@@ -229,8 +229,8 @@ def test_status_command_fails_without_redis():
     app = make()
     FairQueue(app)
     done = app.test_cli_runner().invoke(args=["ezthrottle", "status"])
-    assert (2, "Error: redis_url is not set.") == (done.exit_code, done.output.splitlines()[0])
-    assert "dashboard" in done.output
+    assert 2 == done.exit_code
+    assert "Error: redis_url is not set, so only the app's dashboard can show its state.\n" == done.output
 
 
 def test_sighup_reloads_the_file_after_a_first_request_in_another_thread(tmp_path):
