@@ -57,7 +57,7 @@ _KINDS: Final = {
     "calm": Group("normal traffic", goal=0.98, bound=0.98),
     "surge": Group("harmless surge", goal=0.96, bound=0.95),
     "flood": Group("flood", goal=0.8, bound=0.805),
-    "small": Group("flood of few places, drifting or pausing", goal=0.8, bound=0.7),
+    "small": Group("flood of few places, drifting or pausing", goal=0.8, bound=0.915),
     "refusals": Group("flood of a backend that fails at once", goal=0.8, bound=0.45),
     "errors": Group("harmless surge beside errors", goal=0.96, bound=0.9),
     "model-flood": Group("flood of model streams", goal=0.8, bound=0.8),
@@ -73,8 +73,8 @@ _KINDS: Final = {
     # These two bounds lie below the shares of 100 seeds by at most two standard errors.
     "exports": Group("exports that fill the service", goal=0.8, bound=0.27),
     "stuck": Group("stuck requests that fill the service", goal=0.8, bound=0.35),
-    "pool-exports": Group("exports that fill a counted pool", goal=0.95, bound=0.6),
-    "pool-stuck": Group("stuck requests that fill a counted pool", goal=0.95, bound=0.6),
+    "pool-exports": Group("exports that fill a counted pool", goal=0.95, bound=0.645),
+    "pool-stuck": Group("stuck requests that fill a counted pool", goal=0.95, bound=0.69),
     "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.91),
     "streams": Group("streams beside a slowdown", goal=0.95, bound=0.95),
 }
