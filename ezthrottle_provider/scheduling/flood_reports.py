@@ -71,7 +71,7 @@ def describe_flood(pool: Pool) -> FloodReport | None:
         flooders=[name for name, _ in flooders.most_common(MAX_FLOODERS)],
         routes={_digest(name): _baseline_of(adaptive.routes[name]) for name in limited[:MAX_ROUTES]},
         window=adaptive.window.size,
-        usual_running=adaptive.usual.running,
+        usual_running=adaptive.usual_in_window,
         evidence=adaptive.window.evidence,
     )
 

@@ -152,6 +152,7 @@ def test_a_slow_flood_is_found_beside_harmless_calls_that_outnumber_it():
     calls = ClosedLoop(customer="caller", number=200, away_s=lognormal(3.5), path="/call", since_s=5.0)
     simulation = Simulation(DATABASE, [*USUAL_FLOODS["slowly"], calls], queue=NOTHING_SET)
     assert quiet_slowdown(simulation, 280.0) < 2.5
+    assert {} == Summary.of(simulation.select(customer="caller")).rejected
 
 
 @pytest.mark.parametrize(("later_s", "expected"), [(0.2, ExperimentResult.FLOOD), (1.0, ExperimentResult.FUTILE)])

@@ -34,7 +34,7 @@ from .probes import DEEP_PROBE_FRACTION, PROBE_FRACTION, ProbeSchedule
 from .route_loads import RouteLoads
 from .slow_start import MIN_SURGE, SlowStart, UsualConcurrency
 from .surges import MEMORY_S, WARM_UP_S, SurgeDetector, TokenBucket
-from .window import CONFIRM_AFTER_S, GAIN, OVERDRAFT_FACTOR, ConcurrencyWindow, Slowdown
+from .window import CONFIRM_AFTER_S, GAIN, OVERDRAFT_FACTOR, ConcurrencyWindow, Slowdown, fits_window
 
 # During probes, a baseline is the mean of this many requests, which is about two probes' worth.
 _PROBE_SPAN: Final = 18
@@ -125,6 +125,11 @@ class AdaptiveLimit:
     def capacity(self) -> float:
         """The number of requests that the service can work on; infinite without a window."""
         return max(1.0, self.window.size / GAIN)
+
+    @property
+    def usual_in_window(self) -> float:
+        """How many requests usually run on the routes that the window applies to."""
+        return self.usual.running * self.usual.limited_part
 
     @property
     def fast_path_budget(self) -> float:
@@ -224,7 +229,10 @@ class AdaptiveLimit:
         if is_bound_by_pool and now - run.bucket.surged_at <= WARM_UP_S:
             return
 
-        concurrency = (run.concurrency + (self._concurrency() or 1)) / 2
+        at_start: float = run.concurrency
+        if self.state is not _OPEN and run.began_at < self.window.since:
+            at_start *= self.window.first_part
+        concurrency = (at_start + (self._concurrency() or 1)) / 2
         self._measure(now, run, latency_s, concurrency)
 
     def observe(
@@ -317,7 +325,7 @@ class AdaptiveLimit:
         # During a slowdown, it is learned as slowly as the baselines.
         if self.loads.is_slow:
             weight /= BASELINE_REQUESTS
-        self.usual.learn(sum(route.running - route.excess for route in short), elapsed_s, weight)
+        self.usual.learn(short, elapsed_s, weight)
 
     def _grow_slow_start(self, now: float, elapsed_s: float, short: list[RouteLatency]) -> None:
         # A new worker first waits briefly for its baselines.
@@ -350,20 +358,34 @@ class AdaptiveLimit:
         affected = self._affected_routes()
         may_limit = self.harm is Harm.NO_SUSPECT or self.harm is Harm.SHOWN
         if self.state is not _OPEN:
-            self._limit_routes({route for route in affected if may_limit or route.is_limited})
+            limited = {route for route in affected if route.is_limited}
+            joining = {route for route in affected - limited if may_limit and fits_window(route, self.window.size)}
+            self._limit_routes(limited | joining)
+            if joining:
+                self._resize_window(self.window.size)
         elif slow and may_limit and sum(route.excess for route in affected) >= MIN_SURGE:
-            slowest = min(slow, key=lambda route: route.capacity)
-            # Routes with a part of the running requests get that part of the capacity.
-            kept = min(1.0, GAIN * slowest.capacity / max(1, self._concurrency()))
-            size = kept * sum(route.running for route in affected)
-            self._start_limiting(now, affected, size, Slowdown(replace(slowest.recent), replace(slowest.baseline)))
+            self._limit_surge(now, affected, min(slow, key=lambda route: route.capacity))
+
+    def _limit_surge(self, now: float, routes: set[RouteLatency], slowest: RouteLatency) -> None:
+        # So far, the concurrency was that of all routes. From now on it is that of these, which is no cut in itself.
+        running = sum(route.running for route in routes)
+        part = running / max(1, self._concurrency())
+        for route in self.routes.values():
+            route.recent.concurrency += log(part)
+        elsewhere = max(0, self._concurrency() - running)
+        unloaded = replace(slowest.baseline, concurrency=log(max(1.0, exp(slowest.baseline.concurrency) - elsewhere)))
+
+        size = min(running, GAIN * slowest.capacity)
+        self._start_limiting(now, routes, size, Slowdown(replace(slowest.recent), unloaded))
+        self.window.first_part = part
 
     def _start_limiting(self, since: float, routes: set[RouteLatency], size: float, evidence: Slowdown) -> None:
         self.state = _LIMITED
         self.window = ConcurrencyWindow(since, evidence)
         self.probes.interrupt()
-        self._resize_window(size)
         self._limit_routes(routes)
+        if routes:
+            self._resize_window(size)
 
     def remove_window(self) -> None:
         """Stop limiting, because the slowdown has turned out to have another cause. A flood brings the window back."""
@@ -377,7 +399,9 @@ class AdaptiveLimit:
             self.window.size = inf
 
     def _resize_window(self, size: float) -> None:
-        self.window.size = min(self.maximum, max(self.minimum, self.usual.peak, size))
+        """Leave room for the usual requests, but not for those on other routes: a flood would get that room."""
+        usual_peak = self.usual.peak * self.usual.limited_part
+        self.window.size = min(self.maximum, max(self.minimum, usual_peak, size))
 
     def _end_step(self, now: float) -> None:
         """Fit the window to what the step has measured, or remove it if nothing had to wait."""
@@ -388,7 +412,7 @@ class AdaptiveLimit:
             if not self.window.has_delayed and self.loads.limited.running < self.window.size:
                 self._limit_routes(set())
             elif measured:
-                self._resize_window(self.window.next_size(now, measured, self.usual.running))
+                self._resize_window(self.window.next_size(now, measured, self.usual_in_window))
 
         for route in self.routes.values():
             route.end_step()
@@ -441,20 +465,20 @@ class AdaptiveLimit:
 
     def _limit_suspects(self, now: float, experiment: Experiment, runs: list[RunningRequest]) -> None:
         concurrency = log(max(1, len(runs)))
-        baselines = experiment.baselines(concurrency)
+        size = GAIN * min(experiment.running_before / exp(experiment.gain), len(runs))
+        flood = [run for run in runs if run.customer in experiment.caps]
+        flooded = {run.route for run in flood}
+        baselines = {
+            route: baseline
+            for route, baseline in experiment.baselines(concurrency).items()
+            if route in flooded or fits_window(route, size)
+        }
         for route, baseline in baselines.items():
             route.baseline = baseline
 
         loaded = LogMean(1.0, experiment.latency_before, log(experiment.running_before))
         unloaded = LogMean(1.0, loaded.latency - experiment.gain, concurrency)
-        self.impose(
-            now,
-            [run for run in runs if run.customer in experiment.caps],
-            set(baselines),
-            size=GAIN * min(experiment.running_before / exp(experiment.gain), len(runs)),
-            usual_running=0.0,
-            evidence=Slowdown(loaded, unloaded),
-        )
+        self.impose(now, flood, set(baselines), size=size, usual_running=0.0, evidence=Slowdown(loaded, unloaded))
 
     def impose(
         self,

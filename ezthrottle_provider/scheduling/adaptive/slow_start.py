@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from math import exp, inf, log
 from typing import Final
+
+from .latency_baseline import RouteLatency
 
 SLOW_START_TICK_S: Final = 0.1
 """The tick interval while requests wait in slow start, and the shortest doubling time."""
@@ -34,6 +37,7 @@ class UsualConcurrency:
         self.busy_s = 0.0  # the summed latencies since the last tick
         self._log_seen = log(1 + running)
         self._mean = running
+        self._by_route: dict[RouteLatency, float] = {}
 
     @property
     def running(self) -> float:
@@ -41,14 +45,25 @@ class UsualConcurrency:
 
     @property
     def peak(self) -> float:
-        """What it reaches by chance. No limit falls below this."""
+        """What it reaches by chance."""
         return _PEAK_FACTOR * self.running
+
+    @property
+    def limited_part(self) -> float:
+        """The part of it on the routes that the window applies to; 1 if that is unknown."""
+        total = sum(self._by_route.values())
+        limited = sum(mean for route, mean in self._by_route.items() if route.is_limited)
+        return limited / total if total else 1.0
 
     def end_tick(self) -> None:
         self.busy_s = 0.0
 
-    def learn(self, running: int, elapsed_s: float, weight: float) -> None:
-        self._log_seen += (log(1 + running) - self._log_seen) * weight
+    def learn(self, routes: Iterable[RouteLatency], elapsed_s: float, weight: float) -> None:
+        running = {route: route.running - route.excess for route in routes}
+        before = self._by_route
+        self._by_route = {route: (1 - weight) * before.get(route, 0.0) + weight * running[route] for route in running}
+
+        self._log_seen += (log(1 + sum(running.values())) - self._log_seen) * weight
         if elapsed_s:
             self._mean += (self.busy_s / elapsed_s - self._mean) * weight
 

@@ -37,6 +37,14 @@ class Slowdown:
     unloaded: LogMean
 
 
+def fits_window(route: RouteLatency, size: float) -> bool:
+    """Return whether a route's usual requests would find room in a window that was sized for other routes.
+
+    If not, they are more than the bottleneck can work on, so they mostly wait for something else, such as an upstream.
+    """
+    return route.running - route.excess <= OVERDRAFT_FACTOR * size
+
+
 class ConcurrencyWindow:
     """One period of limiting. Its ``size`` is infinite once that has ended."""
 
@@ -45,6 +53,7 @@ class ConcurrencyWindow:
         self.open_fraction = 1.0  # less during a probe
         self.since = since
         self.evidence = evidence
+        self.first_part = 1.0  # the part of all running requests that its routes had when it was set
         self.has_delayed = False  # whether a request had to wait in this step
         # The highest logarithms since the latency last fell.
         self._peak_slowdown = 0.0

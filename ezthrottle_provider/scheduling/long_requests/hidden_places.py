@@ -183,7 +183,7 @@ class HiddenPlaces:
             return
 
         are_cleared = case.are_cleared(now)
-        if are_cleared and case.harm is not Harm.SHOWN:
+        if are_cleared and not case.is_harm_confirmed:
             self._spare(now, case)
         if are_cleared or (now - case.free_since > _UNDECIDED_S and case.witnesses.since(now - RECENT_S).answered):
             self._accept(case, present)

@@ -1,7 +1,8 @@
 """Finds out whether some *suspects*, who have grown (``usual_levels``), do harm.
 
 1. Harm is shown if the witnesses become slower than they were before, or are lost. It is also shown if the suspects'
-   own requests become slower as they become more: then they are queueing for something.
+   own requests become slower as they become more: then they are queueing for something. But their first requests
+   may have been quick by chance, so this alone counts only for the time of a probation.
 2. A loss says nothing if it began before the growth. Nor do errors while the suspects' requests all fail too: that
    backend is down, not full.
 3. The suspects are cleared if the witnesses are well while nothing holds the suspects back.
@@ -91,6 +92,7 @@ class Investigation:
         self._own = _OwnLatency((), now)
         self._came_together = False
         self._were_limited = False
+        self._were_witnesses_harmed = False
         self._served_since = -inf  # when the suspects' latest successful request began
         self._with_short_requests: set[Occupant | None] = set()
         self._came_in_trouble = False  # witnesses were lost before the growth, and have not recovered since
@@ -98,6 +100,11 @@ class Investigation:
     @property
     def began_at(self) -> float:
         return min(self.suspects.values())
+
+    @property
+    def is_harm_confirmed(self) -> bool:
+        """Whether more than the suspects' own latency has shown harm."""
+        return self.harm is Harm.SHOWN and (self._were_witnesses_harmed or self._were_limited)
 
     def add(self, suspects: Mapping[Occupant, float], requests: Sequence[Span]) -> None:
         """Add suspects with the times at which they have grown. ``requests`` has all of this tick."""
@@ -145,12 +152,15 @@ class Investigation:
             return
 
         self.loss = self._loss_to_blame()
+        if self.is_harm_confirmed:
+            return
+
+        of_witnesses = -inf if self._came_in_trouble else self.witnesses.since(self.began_at).slower(_SLOWDOWN)
+        self._were_witnesses_harmed = of_witnesses > _SURE or bool(self.loss.surprise)
         if self.harm is Harm.SHOWN:
             return
 
-        deviations = self._own.slower(self.running)
-        if not self._came_in_trouble:
-            deviations = max(deviations, self.witnesses.since(self.began_at).slower(_SLOWDOWN))
+        deviations = max(of_witnesses, self._own.slower(self.running))
         if deviations > _SURE or self.loss.surprise:
             self.harm = Harm.SHOWN
         elif deviations > _LIKELY or self._came_in_trouble:
@@ -174,7 +184,10 @@ class Investigation:
         else:
             # The first answers may all be on a route that needs nothing of what the suspects hold.
             are_well = free.slower(_SLOWDOWN) < -_LIKELY and free.cover_busy_routes(self.past)
-        return is_settled and are_well and self._own.slower(self.running) < _LIKELY
+        if not (is_settled and are_well):
+            return False
+        has_passed_probation = free_s > _LONG_PROBATION_S and not self.is_harm_confirmed
+        return has_passed_probation or self._own.slower(self.running) < _LIKELY
 
     def are_bystanders(self, running: Sequence[Span]) -> bool:
         """Return whether the witnesses are slow for another reason. ``running`` has everybody's requests."""
