@@ -49,6 +49,7 @@ lint: $(VENV)/.dev ## style, formatting and strict types
 	@echo "==> ruff check" && $(BIN)/ruff check .
 	@echo "==> ruff format --check" && $(BIN)/ruff format --check .
 	@echo "==> mypy --strict" && $(BIN)/mypy --strict
+	@echo "==> the types of the manual's code" && $(BIN)/python -m pytest --quiet tests/docs/test_types.py
 
 format: $(VENV)/.dev ## format the code, and fix what ruff can
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .

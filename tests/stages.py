@@ -69,6 +69,9 @@ SYSTEM = (
     "testing/test_servers.py",
 )
 
+# ``make lint`` runs this file.
+LINT = "docs/test_types.py"
+
 # For each file, the beginnings of the names of some tests.
 SAMPLES = {
     "docs/test_links.py": ("test_",),
@@ -147,7 +150,7 @@ def _note_python(event: str, details: tuple) -> None:
 
 
 def _stage_of(item: pytest.Item) -> str | None:
-    if item.get_closest_marker("extended") or item.get_closest_marker("timed"):
+    if item.get_closest_marker("extended") or item.get_closest_marker("timed") or _name_of(item.path) == LINT:
         return None
     return "system" if item.get_closest_marker("slow") and not _is_sample(item) else "quick"
 
