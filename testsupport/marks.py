@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from itertools import cycle, islice, product
 
 import pytest
 
@@ -12,3 +13,9 @@ def extended_except(values: Iterable[object], *quick: object) -> list[object]:
     values = list(values)
     assert all(one in values for one in quick)
     return [one if one in quick else pytest.param(one, marks=pytest.mark.extended) for one in values]
+
+
+def each_value_once(*axes: Collection[object]) -> list[object]:
+    """Return all combinations as parameters. All are marked ``extended``, except for a few that have each value."""
+    quick = list(islice(zip(*map(cycle, axes), strict=True), max(map(len, axes))))
+    return [one if one in quick else pytest.param(*one, marks=pytest.mark.extended) for one in product(*axes)]

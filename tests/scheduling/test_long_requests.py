@@ -9,7 +9,7 @@ from ezthrottle_provider.config import load
 from ezthrottle_provider.monitor.sampler import wait_cause
 from ezthrottle_provider.scheduling.long_requests.occupants import Span
 from ezthrottle_provider.scheduling.long_requests.reserve import is_in_burst
-from testsupport.marks import extended_except
+from testsupport.marks import each_value_once, extended_except
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, uniform
 
 SERVERS = {
@@ -70,8 +70,7 @@ def test_quiet_customers_stay_quick_and_the_service_stays_busy(server, incident)
     assert simulation.useful_s(JUDGED_S, ENDS_S) > 0.5 * SERVICE.capacity * (ENDS_S - JUDGED_S)
 
 
-@pytest.mark.parametrize("incident", [exports, stuck])
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize(("server", "incident"), each_value_once(SERVERS, [exports, stuck]))
 def test_control_without_the_reserve_they_wait(server, incident):
     assert of_quiet(run([quiet(), *incident()], server, reserve=False), JUDGED_S).p95_s > 0.5
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from ezthrottle_provider import ASGIFairQueue, Customer, set_customer
-from testsupport.marks import extended_except
+from testsupport.marks import each_value_once, extended_except
 from testsupport.virtual_time import VirtualLoop
 
 WORK_S = 0.1
@@ -100,8 +100,7 @@ SCRAPERS = {
 }
 
 
-@pytest.mark.parametrize("limit", [CAPACITY, "auto"])
-@pytest.mark.parametrize("scraper", SCRAPERS)
+@pytest.mark.parametrize(("scraper", "limit"), each_value_once(SCRAPERS, [CAPACITY, "auto"]))
 def test_a_scraper_with_many_addresses_leaves_customers_their_share(scraper, limit):
     simulation = Simulation(**SCRAPERS[scraper], customer_connections=16).run(max_concurrent=limit)
     assert 0.1 < simulation.scraper_share < 0.25

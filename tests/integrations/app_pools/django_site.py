@@ -32,6 +32,7 @@ def items(request):
 
 def hold(request):
     response = items(request)
+    Path("holding").touch()
     while not Path("release").exists():
         time.sleep(0.01)
     return response

@@ -29,7 +29,7 @@ def django(postgres_url, tmp_path):
 
 
 def state_of(server):
-    return server.get("/state").json()
+    return server.get("/state", connection="close").json()
 
 
 @pytest.mark.parametrize("name", SERVERS)
@@ -45,7 +45,7 @@ def test_the_very_first_requests_leave_room_and_further_ones_wait_in_the_queue(d
     flood += [server.send("/hold", "heavy") for _ in range(10)]
     until(lambda: state_of(server)["queued"] >= 8)
 
-    assert 200 == server.get("/items", "quiet").status
+    assert 200 == server.get("/items", "quiet", connection="close").status
     [holder, *_] = state_of(server)["pool"]["holders"]
     assert ("GET /hold", True) == (holder["route"], 4 <= holder["held"] < 8)
     server.release()
@@ -60,7 +60,7 @@ def test_a_connection_that_earlier_middleware_takes_counts_for_the_customer(djan
     # Counted as its address at first, the flood would have two shares, and the quiet customer would be in one of them.
     assert "ip:127.0.0.1" not in str(state_of(server)["pool"]["holders"])
 
-    assert 200 == server.get("/items", "quiet").status
+    assert 200 == server.get("/items", "quiet", connection="close").status
     server.release()
     assert [200] * len(flood) == statuses(flood)
 
@@ -79,7 +79,8 @@ def test_a_queued_request_gives_its_connection_back_unless_it_has_changed_the_se
 ):
     server = django(name, first_query, max_concurrent=1)
     holder = server.send("/hold", "heavy")
-    until(lambda: any(row["route"] == "GET /hold" for row in state_of(server)["pool"].get("holders", ())))
+    # It has a connection even before it has the only slot.
+    until((server.folder / "holding").exists)
     queued = [server.send("/items", f"customer {number}") for number in range(3)]
     until(lambda: state_of(server)["queued"] == 3 and state_of(server)["pool"]["in_use"] == in_use)
 
