@@ -372,8 +372,8 @@ class AdaptiveLimit:
         part = running / max(1, self._concurrency())
         for route in self.routes.values():
             route.recent.concurrency += log(part)
-        elsewhere = max(0, self._concurrency() - running)
-        unloaded = replace(slowest.baseline, concurrency=log(max(1.0, exp(slowest.baseline.concurrency) - elsewhere)))
+        unloaded_running = max(1.0, exp(slowest.baseline.concurrency) * self.usual.part_on(routes))
+        unloaded = replace(slowest.baseline, concurrency=log(unloaded_running))
 
         size = min(running, GAIN * slowest.capacity)
         self._start_limiting(now, routes, size, Slowdown(replace(slowest.recent), unloaded))

@@ -50,10 +50,13 @@ class UsualConcurrency:
 
     @property
     def limited_part(self) -> float:
-        """The part of it on the routes that the window applies to; 1 if that is unknown."""
+        """The part of it on the routes that the window applies to."""
+        return self.part_on(route for route in self._by_route if route.is_limited)
+
+    def part_on(self, routes: Iterable[RouteLatency]) -> float:
+        """Return the part of it on some routes; 1 if that is unknown."""
         total = sum(self._by_route.values())
-        limited = sum(mean for route, mean in self._by_route.items() if route.is_limited)
-        return limited / total if total else 1.0
+        return sum(self._by_route.get(route, 0.0) for route in routes) / total if total else 1.0
 
     def end_tick(self) -> None:
         self.busy_s = 0.0
