@@ -115,15 +115,15 @@ class Truth:
     def _(self):
         return not any(one.queued_s > self.now - 3.0 for one in self.lately)
 
-    @claim(r"([\w, ]+?) (?:sends|each send) far more than (?:its|their) share \((\d+) requests wait\)")
-    def _(self, names, waiting):
+    @claim(r"([\w, ]+?) (?:sends|each send) far more than (?:its|their) share")
+    def _(self, names):
         self.flooders = names_in(names)
         own = [one for one in self.lately if one.ended_s >= self.now - 2.5 and one.customer in self.flooders]
         counts = [
             sum(one.queued_s <= self.now - ago_s <= one.ended_s for one in own) for ago_s in (0.0, 1.0, 1.25, 2.0, 2.5)
         ]
-        # These requests wait, unless they have one of the slots.
-        return is_between(int(waiting), min(counts) - max(self.slots), max(counts))
+        share = min(self.slots) * len(self.flooders) / len({one.customer for one in self.lately})
+        return max(counts) >= 2 * share
 
     @claim(r"others wait less than ([\d.]+) s for a slot")
     def _(self, bound_s):
