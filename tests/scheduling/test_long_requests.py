@@ -10,7 +10,7 @@ from ezthrottle_provider.monitor.sampler import wait_cause
 from ezthrottle_provider.scheduling.long_requests.occupants import Span
 from ezthrottle_provider.scheduling.long_requests.reserve import is_in_burst
 from testsupport.marks import each_value_once, extended_except
-from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, uniform
+from testsupport.simulation.traffic import Arrivals, ClosedLoop, SentRequest, Service, Simulation, Summary, uniform
 
 SERVERS = {
     "hidden pool": ({}, {}),
@@ -88,6 +88,15 @@ def test_several_culprits_a_shared_queue_and_a_crowd_are_held_together(pattern, 
 def test_a_customer_who_always_exports_a_little_is_held_when_it_takes_everything(server):
     usual = ClosedLoop(customer="noisy", number=1, work_s=about(3.0), path="/export", until_s=ENDS_S)
     assert of_quiet(run([quiet(), usual, *exports()], server), JUDGED_S).p95_s < 0.25
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_exports_that_wait_behind_a_victim_are_not_taken_for_places(seed):
+    [script] = exports()
+    victim = SentRequest(BEGINS_S + 0.01, "quiet 0", 0.05, path="/items")
+    traffic = [quiet(), replace(script, number=10), [victim], replace(script, number=2, since_s=BEGINS_S + 0.02)]
+    later = run(traffic, seed=seed).select(path="/items", since_s=BEGINS_S + 6.0)
+    assert max(one.ended_s - one.sent.at_s for one in later) < 0.3
 
 
 @pytest.mark.parametrize("seed", extended_except(range(3), 0))

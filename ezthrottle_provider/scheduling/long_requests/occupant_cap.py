@@ -81,12 +81,16 @@ class OccupantCap:
 
     def _watch_first_place(self, own: Sequence[Span], witnesses: Witnesses) -> None:
         """The first blocked witness to be answered has had the first free place. One more request was too many."""
-        answered_at = witnesses.since(median(span.began_at for span in own)).first_late_answer_at()
-        if answered_at < inf:
-            self._awaits_first_place = False
-            beside = sum(span.ended_at >= answered_at for span in own)
-            self._harmful = max(self.size + 1, min(self._harmful, beside + 1))
-            self.is_confirmed = self.is_confirmed or beside < self._running_at_harm
+        first = witnesses.since(median(span.began_at for span in own)).first_unblocked()
+        if first is None:
+            return
+
+        self._awaits_first_place = False
+        unfinished = [span for span in own if span.ended_at >= first.began_at + first.headers_s]
+        # Those that came after the witness were still waiting behind it, and had no place.
+        ahead = sum(span.began_at <= first.began_at for span in unfinished)
+        self._harmful = max(self.size + 1, min(self._harmful, ahead + 1))
+        self.is_confirmed = self.is_confirmed or len(unfinished) < self._running_at_harm
 
     def _drain(self, now: float, running: int, witnesses: Witnesses) -> None:
         since_harm = witnesses.since(self._harmed_at)

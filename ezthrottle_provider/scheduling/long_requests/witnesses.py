@@ -147,12 +147,13 @@ class Witnesses:
         """The time for which the unanswered ones have run, in all."""
         return sum(one.span.seconds for one in self._all if not one.is_answered)
 
-    def first_late_answer_at(self) -> float:
-        """Return when a witness that was blocked was first answered; infinite if none has been."""
+    def first_unblocked(self) -> Span | None:
+        """Return the first witness that was answered after it had been blocked."""
         late = (
             one.span for one in self._all if one.overdue_at < inf and one.span.seconds > _BLOCKED * one.usual.mean_s
         )
-        return min((span.began_at + span.headers_s for span in late), default=inf)
+        answered = (span for span in late if span.headers_s < inf)
+        return min(answered, key=lambda span: span.began_at + span.headers_s, default=None)
 
     def are_in_time(self) -> bool:
         """Return whether none of the last two witnesses of any route is lost."""
