@@ -42,7 +42,9 @@ def fits_window(route: RouteLatency, size: float) -> bool:
 
     If not, they are more than the bottleneck can work on, so they mostly wait for something else, such as an upstream.
     """
-    return route.running - route.excess <= OVERDRAFT_FACTOR * size
+    # A victim's requests have piled up by as much as they have slowed down.
+    unloaded = (route.running - route.excess) / exp(max(0.0, route.slowdown))
+    return unloaded <= OVERDRAFT_FACTOR * size
 
 
 class ConcurrencyWindow:
