@@ -13,7 +13,7 @@ import certifi
 import pytest
 from hypothesis import HealthCheck, settings
 
-from ezthrottle_provider.inbound.provider import ON_NEW_PROVIDER, Provider
+from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS, ON_NEW_PROVIDER, Provider
 from ezthrottle_provider.testing import (
     OwnServer,
     RedisServer,
@@ -41,6 +41,11 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # an app would log that it may have other pods
+
+
+def pytest_unconfigure() -> None:
+    """Keep the tests' providers from sending their counts at exit: their Redis is gone, and they would warn of that."""
+    LIVE_PROVIDERS.clear()
 
 
 def pytest_collection(session: pytest.Session) -> None:
