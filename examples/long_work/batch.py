@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 import time
+from urllib.parse import urlsplit
 
 from rich.progress import MofNCompleteColumn, Progress, TimeRemainingColumn
 
@@ -19,8 +20,10 @@ BATCH = 1_000
 
 
 def main(url: str, records: int) -> None:
+    # A kill repeats the calls in flight. Without max_concurrent, a slow API would get up to 500 at once.
+    destinations = {urlsplit(url).netloc: {"rps": 2_000, "max_concurrent": 100}}
     with (
-        EZThrottle(store="sqlite:///batch.db", allow_private=True, rps=2_000) as client,
+        EZThrottle(store="sqlite:///batch.db", allow_private=True, destinations=destinations) as client,
         Progress(*Progress.get_default_columns()[:2], MofNCompleteColumn(), TimeRemainingColumn()) as progress,
     ):
         accepted = progress.add_task("accepted", total=records)

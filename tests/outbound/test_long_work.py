@@ -16,7 +16,7 @@ from testsupport.outbound.fake_api import API
 
 FOLDER = Path(__file__).resolve().parents[2] / "examples" / "long_work"
 RECORDS = 3_000
-MAX_REPEATS = 200  # a destination gets at most 100 calls at once, and as many results may wait for the disk
+MAX_REPEATS = 200  # the example makes at most 100 calls at once, and as many results may wait for the disk
 
 
 def start(name: str, folder: Path, *arguments: str) -> subprocess.Popen[str]:
@@ -75,5 +75,11 @@ def killed_batch(destination: API, folder: Path, records: int) -> int:
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_killed_batch_resumes_with_few_repeats(destination: API, tmp_path: Path) -> None:
+@pytest.mark.parametrize("latency_s", [0.0, 0.3])
+def test_killed_batch_resumes_with_few_repeats(destination: API, tmp_path: Path, latency_s: float) -> None:
+    async def respond(request: web.Request) -> web.Response:
+        await asyncio.sleep(latency_s)
+        return web.Response()
+
+    destination.always = respond
     assert killed_batch(destination, tmp_path, RECORDS) <= MAX_REPEATS
