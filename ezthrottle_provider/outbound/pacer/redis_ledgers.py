@@ -26,6 +26,7 @@ from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 
 from .ledgers import MAX_TOTALS
+from .redis_link import REJOIN_S
 from .scripts import TOTAL
 
 _log = logging.getLogger(__name__)
@@ -58,6 +59,7 @@ class _Share:
     processes: float = 1.0
     spent: Sequence[float] = ()  # by budget
     seen_at: float = 0.0
+    due_at: float = -inf  # when the share of the rate allows the next request
     ledger: Ledger | None = None
     unreported: dict[str, float] = field(default_factory=dict)
 
@@ -78,7 +80,18 @@ class _Share:
             return answer._replace(at=min(answer.at, now + _RECHECK_S), earliest_at=now)
         for unit in {quota.unit for quota in budgets}:
             self.unreported[unit] = self.unreported.get(unit, 0.0) + ask.cost.get(unit, 0.0)
+        self.record_turn(total, answer.at)
         return answer._replace(stamp=_FALLBACK_STAMP)
+
+    def record_turn(self, total: Total, at: float) -> None:
+        self.due_at = max(self.due_at, at) + total.interval_s * self.processes
+
+    def record_reply(self, now: float, processes: float, spent: Sequence[float], *, is_rejoining: bool) -> None:
+        # A Redis that has lost its data knows only the processes that are back.
+        self.processes = max(self.processes, processes) if is_rejoining else processes
+        self.spent = spent
+        self.seen_at = now
+        self.ledger = None
 
 
 class RedisLedgers:
@@ -96,6 +109,7 @@ class RedisLedgers:
         # Only the thread uses these.
         self._shares: OrderedDict[str, _Share] = OrderedDict()
         self._breaker = CircuitBreaker()
+        self._rejoined_at = -inf  # until then, a request needs both a turn from Redis and room in the share
         self._offset_s = inf  # the monotonic clock minus that of Redis
         self._offset_at = 0.0
 
@@ -163,6 +177,9 @@ class RedisLedgers:
         shares = {call.total: self._share(call.total) for call in calls}
         reports = [_Call("charge", to, Ask("", 0.0, one.unreported)) for to, one in shares.items() if one.unreported]
         sent_at = time.monotonic()
+        is_rejoining = sent_at < self._rejoined_at
+        if is_rejoining:
+            calls = [self._within_share(sent_at, call) for call in calls]
         replies = client.call([self._encode(call) for call in reports + calls])
         now = time.monotonic()
         for share in shares.values():
@@ -173,9 +190,18 @@ class RedisLedgers:
                 continue
             redis_now, at, stamp, earliest_at, expected_at, processes, *spent = map(float, reply)
             offset_s = self._update_offset(sent_at, now, redis_now)
-            self._shares[call.total.name] = _Share(processes, spent, now)
+            shares[call.total].record_reply(now, processes, spent, is_rejoining=is_rejoining)
+            if is_rejoining and stamp and not call.ask.missed:
+                shares[call.total].record_turn(call.total, at + offset_s)
             call.answered.set_result(Answer(at + offset_s, stamp, earliest_at + offset_s, expected_at + offset_s))
         self._breaker.record_success()
+        self._rejoined_at = min(self._rejoined_at, now + REJOIN_S)
+
+    def _within_share(self, now: float, call: _Call) -> _Call:
+        """Delay a request until the process's share allows it, or until all processes are back."""
+        ready_at = min(self._share(call.total).due_at, self._rejoined_at, now + REJOIN_S)
+        delay_s = max(call.ask.delay_s, ready_at - now)
+        return call._replace(ask=call.ask._replace(delay_s=delay_s))
 
     def _encode(self, call: _Call) -> ScriptCall:
         total = call.total
@@ -197,6 +223,8 @@ class RedisLedgers:
             cause = error.advice if isinstance(error, RedisUnavailableError) else type(error).__name__
             _log.warning("Redis is unavailable, so %s rps_total and budget_total: %s", effect, cause)
         self._breaker.record_failure(time.monotonic())
+        if self._falls_back:
+            self._rejoined_at = inf
 
     def _answer_without_redis(self, call: _Call) -> Answer:
         now = time.monotonic()

@@ -46,7 +46,7 @@ REDIS_TIMEOUT_S: Final = 3.0
 # If a request fails while a reply has been due for this long, its error says so.
 _SLOW_REPLY_S: Final = 0.1
 # After an outage, a process also keeps to its share for this long, until the others have noticed that Redis is back.
-_REJOIN_S: Final = 1.5
+REJOIN_S: Final = 1.5
 # At high rates, a reserved time may be used this late.
 _SEND_TOLERANCE_S: Final = 0.005
 _MAX_KEYS_PER_SYNC: Final = 500
@@ -312,7 +312,7 @@ class RedisLink:
     def _record_success_locked(self, now: float) -> None:
         if not self._breaker.is_closed:
             _log.info("Redis is available again: the limits are shared between processes")
-            self._rejoined_at = now + _REJOIN_S
+            self._rejoined_at = now + REJOIN_S
         self._breaker.record_success()
         self.is_sharing = True
 

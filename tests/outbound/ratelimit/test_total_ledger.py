@@ -145,3 +145,39 @@ def test_spending_during_an_outage_is_reported_once_when_redis_is_back(store_ser
 
     with closing(RedisLedgers(redis_connector(store_server.url), falls_back=False)) as other:
         assert 3 == sum(bool(ask(other, total, key).stamp) for key in "cdefg")
+
+
+@pytest.mark.parametrize("keys", [1, 8])
+@pytest.mark.parametrize("has_lost_data", [False, True])
+def test_first_process_back_keeps_to_its_share_while_the_others_may_still_use_theirs(
+    own_server: OwnServer, keys: int, has_lost_data: bool
+) -> None:
+    total = Total(uuid4().hex, 1 / 30, ())
+    for key in "ab":
+        with closing(RedisLedgers(redis_connector(own_server.url), falls_back=True)) as other:
+            ask(other, total, key)
+            other.leave(total, key)
+
+    send_times = []
+
+    def take_turns() -> None:
+        asked = [first.ask(total, Ask(str(key), 0.0, {})) for key in range(keys)]
+        answers = [future.result(30) for future in asked]
+        send_times.extend(answer.at for answer in answers if answer.stamp > 0)
+
+    with Proxy(*own_server.address) as proxy:
+        connect = redis_connector("redis://{}:{}".format(*proxy.address))
+        with closing(RedisLedgers(connect, falls_back=True)) as first:
+            take_turns()
+            proxy.refuse()
+            take_turns()
+            if has_lost_data:
+                own_server.flush()
+
+            send_times.clear()
+            proxy.pass_through()
+            back_at = time.monotonic()
+            until(lambda: time.monotonic() > back_at + 1.25 and send_times, take_turns)
+
+    # The others probe Redis once a second. The share is 10 a second, and one round trip can give four turns.
+    assert sum(at < back_at + 1.25 for at in send_times) <= 13 + 4
