@@ -78,8 +78,6 @@ class BlockingAdmission(Admission):
             if isinstance(result, Refusal):
                 return result
 
-            if result.state is _WAITING and self.before_wait is not None:
-                self.before_wait()
             # With no more threads than slots, requests wait in the server for a thread, and the client may have left.
             queues_in_server = provider.hosting.queues_in_server or self._watched_since is not None
             if result.state is _WAITING or (queues_in_server and provider.enforce and self._may_have_waited):

@@ -49,9 +49,15 @@ def state(request):
 urlpatterns = [path("items", items), path("hold", hold), path("state", state)]
 
 
+def reset(returned):
+    """The next request must not find the settings of an earlier one by chance."""
+    returned.execute("RESET ALL")
+
+
 def configure():
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres", "HOST": "127.0.0.1"}
-    database |= {"PORT": urlsplit(os.environ["DATABASE_URL"]).port, "OPTIONS": {"pool": {"min_size": 8}}}
+    pool = {"min_size": 8, "reset": reset}
+    database |= {"PORT": urlsplit(os.environ["DATABASE_URL"]).port, "OPTIONS": {"pool": pool}}
     options = {"state_dir": str(Path.cwd()), "exempt": ["/state"], "trust_keys": True, "max_wait": 120}
     settings.configure(
         SECRET_KEY="s" * 50,

@@ -67,22 +67,19 @@ def test_a_connection_that_earlier_middleware_takes_counts_for_the_customer(djan
 
 @pytest.mark.parametrize("name", ["ASGI", "threads"])
 @pytest.mark.parametrize(
-    ("first_query", "in_use", "body"),
+    "first_query",
     [
-        ("SELECT 1", 1, b""),
-        ("SET application_name = 'acme'", 4, b"acme"),
-        ("SELECT set_config('application_name', 'acme', false)", 4, b"acme"),
+        "SET application_name = 'acme'",
+        "RESET application_name; SET application_name = 'acme'",
+        "/* tenant */ SELECT 1, set_config('application_name', 'acme', false)",
     ],
 )
-def test_a_queued_request_gives_its_connection_back_unless_it_has_changed_the_session(
-    django, name, first_query, in_use, body
-):
+def test_a_queued_request_keeps_what_earlier_middleware_has_set_on_its_connection(django, name, first_query):
     server = django(name, first_query, max_concurrent=1)
     holder = server.send("/hold", "heavy")
-    # It has a connection even before it has the only slot.
     until((server.folder / "holding").exists)
     queued = [server.send("/items", f"customer {number}") for number in range(3)]
-    until(lambda: state_of(server)["queued"] == 3 and state_of(server)["pool"]["in_use"] == in_use)
+    until(lambda: state_of(server)["queued"] == 3)
 
     server.release()
-    assert [body] * 4 == [response_of(client).body for client in (holder, *queued)]
+    assert [b"acme"] * 4 == [response_of(client).body for client in (holder, *queued)]
