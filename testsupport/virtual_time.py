@@ -2,6 +2,8 @@
 
 import asyncio
 import selectors
+import time
+from contextlib import contextmanager
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
@@ -10,12 +12,28 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self):
         self.now = 0.0
         selector = selectors.DefaultSelector()
+        self._select = selector.select
+        self._is_real = False
         selector.select = self.skip
         super().__init__(selector)
 
     def skip(self, timeout):
-        self.now += timeout + 1e-6
-        return []
+        if not self._is_real:
+            self.now += timeout + 1e-6
+            return []
+        began_at = time.monotonic()
+        events = self._select(timeout)
+        self.now += time.monotonic() - began_at
+        return events
 
     def time(self):
         return self.now
+
+    @contextmanager
+    def real_time(self):
+        """Wait for sockets and threads during the block, as any event loop does."""
+        self._is_real = True
+        try:
+            yield
+        finally:
+            self._is_real = False

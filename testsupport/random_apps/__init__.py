@@ -1,0 +1,1 @@
+"""Seeded random apps, each run without the middleware and with it. Start with ``verdicts.py``."""
