@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from http import HTTPStatus
+from typing import Any
 
-from flask import Flask, Response, after_this_request, current_app
+from flask import Flask, Response, after_this_request, current_app, request
 from werkzeug.exceptions import HTTPException, ServiceUnavailable, TooManyRequests
 
+from ezthrottle_provider.errors import QuotaExceededError
+from ezthrottle_provider.inbound.middleware.error_trackers import hidden_from_sentry
 from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED, Refusal
 
-__all__ = ["QueueFull", "ServiceFull", "has_error_handler", "to_exception", "to_response"]
+__all__ = ["ErrorHandlers", "QueueFull", "ServiceFull", "to_exception", "to_response"]
 
 
 class QueueFull(TooManyRequests):
@@ -29,18 +33,62 @@ class ServiceFull(ServiceUnavailable):
     refusal: Refusal
 
 
-def has_error_handler(app: Flask, refusal: Refusal) -> bool:
-    """Return whether the app or any of its blueprints has an error handler that may apply to a refusal."""
-    for by_status in tuple(app.error_handler_spec.values()):
-        if by_status.get(refusal.status) or any(issubclass(HTTPException, kind) for kind in by_status.get(None, ())):
-            return True
+class ErrorHandlers:
+    """Passes rejections to an app's error handlers, without letting them count as errors.
 
-    # Subclasses, and extensions such as Flask-RESTful, replace these methods.
-    for name in ("handle_user_exception", "handle_http_exception"):
-        method = getattr(app, name)
-        if getattr(method, "__func__", None) is not getattr(Flask, name):
-            return True
-    return False
+    Extensions such as Flask-RESTX replace ``handle_user_exception``. They log an exception that they do not know, and
+    respond with a 500. So this must come before them, and is installed by the first request.
+    """
+
+    def __init__(self, app: Flask) -> None:
+        self._app = app
+        self._handle_user_exception: Callable[[Exception], Any] = app.handle_user_exception
+        self._log_exception: Callable[[Any], None] = app.log_exception
+        app.handle_user_exception = self._handle  # type: ignore[assignment, method-assign]
+        app.log_exception = self._log  # type: ignore[method-assign]
+
+    def may_render(self, refusal: Refusal) -> bool:
+        """Return whether the app or any of its blueprints has an error handler that may apply to a refusal."""
+        # Nobody would read the page, and handlers may look the status up in ``http.HTTPStatus``, which has no 499.
+        if refusal is CLIENT_DISCONNECTED:
+            return False
+
+        for by_status in tuple(self._app.error_handler_spec.values()):
+            has_catch_all = any(issubclass(HTTPException, kind) for kind in by_status.get(None, ()))
+            if has_catch_all or by_status.get(refusal.status):
+                return True
+
+        # Subclasses and extensions replace these methods.
+        methods = (self._handle_user_exception, self._app.handle_http_exception)
+        functions = [getattr(method, "__func__", None) for method in methods]
+        return functions != [Flask.handle_user_exception, Flask.handle_http_exception]
+
+    def _handle(self, error: Exception) -> Any:
+        if isinstance(error, QuotaExceededError):
+            return self._app.ensure_sync(self._quota_handler())(error)
+        if not isinstance(error, QueueFull | ServiceFull):
+            return self._handle_user_exception(error)
+
+        try:
+            return self._handle_user_exception(error)
+        except (QueueFull, ServiceFull, QuotaExceededError):
+            # No handler has wanted it, and Flask would respond with a 500.
+            return error.get_response()
+
+    def _quota_handler(self) -> Callable[..., Any]:
+        """Return the handler of ``QuotaExceededError`` itself. Flask would prefer a blueprint's for ``Exception``."""
+        spec = self._app.error_handler_spec
+        for blueprint in request.blueprints:
+            by_class = spec.get(blueprint, {}).get(None, {})
+            if QuotaExceededError in by_class:
+                return by_class[QuotaExceededError]
+        # This is the extension's, unless the app has replaced it.
+        return spec[None][None][QuotaExceededError]
+
+    def _log(self, exc_info: Any) -> None:
+        """Log an exception. Flask-RESTX asks for that for each 503; the provider logs a few rejections a minute."""
+        if not (exc_info and isinstance(exc_info[1], ServiceFull)):
+            self._log_exception(exc_info)
 
 
 def to_response(refusal: Refusal) -> Response:
@@ -51,10 +99,6 @@ def to_response(refusal: Refusal) -> Response:
 def to_exception(refusal: Refusal) -> HTTPException:
     """Return the exception for a refusal. The app's own error page gets the refusal's headers too (Retry-After)."""
     response = to_response(refusal)
-    if refusal is CLIENT_DISCONNECTED:
-        # This exception has no status of its own, so no error handler is called.
-        return HTTPException(response=response)
-
     problem = json.loads(refusal.body)
     exception_class = ServiceFull if refusal.status == HTTPStatus.SERVICE_UNAVAILABLE else QueueFull
     error = exception_class(problem["detail"], response, problem["retry_after"])
@@ -69,4 +113,4 @@ def to_exception(refusal: Refusal) -> HTTPException:
                     rendered.headers.setdefault(name, value)
         return rendered
 
-    return error
+    return hidden_from_sentry(error)

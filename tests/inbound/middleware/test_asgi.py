@@ -378,13 +378,13 @@ async def test_failure_to_send_a_rejection_does_not_fail_open():
     rejected = Exchange("/s")
 
     async def send(message):
-        raise OSError("gone")
+        raise RuntimeError("gone")
 
     refusal = asyncio.ensure_future(service.app(rejected.scope, rejected.receive, send))
     await turns()
     latch.open()
     await task
-    with pytest.raises(OSError, match="gone"):
+    with pytest.raises(RuntimeError, match="gone"):
         await refusal
     assert 1 == len(latch.inside)
     assert [] == service.seen.of(LimiterFailed)
