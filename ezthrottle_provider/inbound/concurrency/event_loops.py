@@ -8,6 +8,7 @@ from math import inf
 from threading import RLock, get_ident
 from typing import TYPE_CHECKING, Final, Protocol
 
+from ezthrottle_provider.loops import running_loop
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Scheduler
 
 from .loop_turns import LoopTurns
@@ -70,13 +71,24 @@ class EventLoops:
         # While no loop ticks, threads do, and the next async request must call ``start``.
         self.is_ticking = False
         self.max_lag_s = 0.0  # the longest delay since ``take_max_lag_s``
+        self.is_server_stopping: Callable[[], bool] = lambda: False
+
+    def has_stopped_serving(self) -> bool:
+        """Return whether only the shutdown is left. A mounted app, or Django, gets no lifespan event that says so."""
+        if not self.is_server_stopping():
+            return False
+        scheduler = self._gate.scheduler
+        return not scheduler.backlog.count and not any(pool.in_flight for pool in tuple(scheduler.pools.values()))
 
     def start(self, loop: Loop) -> Ticker:
         """Return the running ticker of a loop; start it if need be."""
-        ticker = self.tickers.get(loop) or self._add(loop)
+        ticker = self.ticker_of(loop)
         ticker.start()
         self.is_ticking = True
         return ticker
+
+    def ticker_of(self, loop: Loop) -> Ticker:
+        return self.tickers.get(loop) or self._add(loop)
 
     def note_stopped(self) -> None:
         """Record that a loop has stopped ticking, because the gate is idle or the loop's app has ended."""
@@ -138,10 +150,33 @@ class EventLoops:
             turns.stop()
 
 
+class LifespanEvent:
+    """The startup or shutdown of one app. It may block the event loop, since no request waits for that."""
+
+    def __init__(self, loops: EventLoops) -> None:
+        self._loops = loops
+        self._ticker: Ticker | None = None  # set while the event is under way
+
+    def begin(self) -> None:
+        """Stop measuring the lag of the running loop."""
+        if self._ticker is None:
+            self._ticker = self._loops.ticker_of(running_loop())
+            self._ticker.lifespan_events += 1
+            self._ticker.serves_since = inf
+
+    def end(self) -> None:
+        """Measure it again from the next request on. Until then, outer apps or the server may still be starting."""
+        ticker, self._ticker = self._ticker, None
+        if ticker is not None:
+            ticker.lifespan_events -= 1
+            # This makes the next request call ``start``.
+            self._loops.note_stopped()
+
+
 class Ticker:
     """Calls ``Gate.tick`` in one event loop, only while there is something to do."""
 
-    __slots__ = ("_at", "_gate", "_handle", "_loop", "_loops", "_thread", "_turns")
+    __slots__ = ("_at", "_gate", "_handle", "_loop", "_loops", "_thread", "_turns", "lifespan_events", "serves_since")
 
     def __init__(self, gate: TickedGate, loops: EventLoops, loop: Loop) -> None:
         self._gate = gate
@@ -151,6 +186,8 @@ class Ticker:
         self._handle: Timer | None = None
         self._at = 0.0  # when the next tick is scheduled
         self._turns = LoopTurns(loop, gate.clock, loops.allow_starts)
+        self.lifespan_events = 0  # the startups and shutdowns that are under way in the loop
+        self.serves_since = inf  # the first request after the last of those
 
     def overdue_s(self, now: float) -> float:
         """Return by how much the next tick is late; 0 if none is scheduled, or the loop has ended."""
@@ -159,9 +196,17 @@ class Ticker:
         is_running = getattr(self._loop, "is_running", None)
         if is_running is not None and not is_running():
             return 0.0
-        return max(0.0, now - self._at)
+        return self._lag_s(now)
+
+    def _lag_s(self, now: float) -> float:
+        """Return for how much of a tick's delay the loop has been serving requests."""
+        if self._loops.has_stopped_serving():
+            return 0.0
+        return max(0.0, now - max(self._at, self.serves_since))
 
     def start(self) -> None:
+        if not self.lifespan_events:
+            self.serves_since = min(self.serves_since, self._gate.clock())
         if self._handle is None:
             self._schedule(self._gate.clock() + TICK_S)
 
@@ -188,7 +233,7 @@ class Ticker:
 
     def _tick(self) -> None:
         self._handle = None
-        lag_s = self._gate.clock() - self._at
+        lag_s = self._lag_s(self._gate.clock())
         self._loops.note_lag(lag_s)
 
         # The tick itself may schedule the next one.
