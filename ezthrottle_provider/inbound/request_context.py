@@ -16,3 +16,5 @@ class RequestContext:
     charges: Sequence[Any] = ()
     # What the app gave ``set_cost`` and ``set_customer``. It is kept here because ASGI scopes get copied.
     app_values: MutableMapping[str, Any] | None = None
+    # It has queued under its address, and has turned out to be a customer's (``identity/address_passes.py``).
+    has_customer: bool = False

@@ -174,6 +174,10 @@ class Link:
         if self.current.turn is not None:
             self.current.turn.on_finish(ticket, cost)
 
+    def note_customer(self, ticket: Ticket, account: str) -> None:
+        if self.current.turn is not None:
+            self.current.turn.note_customer(ticket, account)
+
     def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
         if self.current.turn is not None:
             self.current.turn.note_pool_wait(ticket, routes)

@@ -6,12 +6,13 @@ A worker has one *control* channel, and one channel for each *place*: a thread t
               dispatcher: Ready, and then Notes at any time
               either: Question, which the other follows with its Answer
     place     dispatcher: Job or Leave
-              worker: after a Job perhaps Routed, AtPool, PastPool, Mounted, Released or Missed, and then always Report
+              worker: after a Job perhaps Routed, NAMED, AtPool, PastPool, Mounted, Released or Missed,
+              and then always Report
 """
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ezthrottle_provider.errors import Refusal
 from ezthrottle_provider.inbound.route_table import RouteTable
@@ -20,6 +21,7 @@ from ezthrottle_provider.inbound.servers.dispatcher import FairRate
 from ezthrottle_provider.instrumentation import Event, Refused
 
 __all__ = [
+    "NAMED",
     "Answer",
     "AtPool",
     "Hello",
@@ -41,6 +43,12 @@ __all__ = [
     "Stop",
     "route_of",
 ]
+
+NAMED: Final = "named"
+"""``(NAMED, account)``: the request has queued under its address, and is this customer's.
+
+It is a plain tuple, because after an upgrade and a reload the dispatcher is an older one, and cannot load a new class.
+"""
 
 
 class Hello(NamedTuple):

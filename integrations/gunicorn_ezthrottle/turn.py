@@ -16,7 +16,7 @@ from ezthrottle_provider.instrumentation import Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
 
 from .channel import Channel
-from .messages import AtPool, Job, Missed, Mounted, PastPool, Released, Report, Routed, route_of
+from .messages import NAMED, AtPool, Job, Missed, Mounted, PastPool, Released, Report, Routed, route_of
 
 __all__ = ["JobTurn", "plain_customer"]
 
@@ -69,6 +69,7 @@ class JobTurn:
         self._ticket = ticket
         if ticket.caller.verified and not ticket.caller.is_anonymous:
             self._account = ticket.caller.account
+            self.note_customer(ticket, self._account)
         return None if self._provider.dispatcher is None else self._job.rate
 
     def on_response(self, scope: Scope, status: int) -> None:
@@ -91,6 +92,11 @@ class JobTurn:
         self._cost = cost
         if self._releases_early:
             self._send(Released(cost))
+
+    def note_customer(self, ticket: Ticket, account: str) -> None:
+        """Tell the dispatcher at once, since other requests of the address may wait for this one."""
+        if ticket is self._ticket and self._job.account.startswith("ip:"):
+            self._send((NAMED, account))
 
     def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
         if self._is_introduced and ticket is self._ticket:

@@ -66,6 +66,9 @@ class DispatcherLink(Protocol):
     def on_finish(self, ticket: Ticket, cost: float | None) -> None:
         """Record that the current request has released its slot."""
 
+    def note_customer(self, ticket: Ticket, account: str) -> None:
+        """Record that the current request, which may have queued under its address, is a customer's."""
+
     def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
         """Record that the current request waits at a pool of the app, which ``routes`` use."""
 

@@ -24,6 +24,7 @@ from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenfo
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, FairRate
 from ezthrottle_provider.scheduling import SLOW_START_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
+from gunicorn_ezthrottle import messages
 from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Released, Report, Routed, Routes, Settings
 
 from .callers import AskWorker, Callers, identity_settings
@@ -33,7 +34,7 @@ from .routing import Routing
 __all__ = ["Capacity", "FairQueue", "Request", "slots_of_server"]
 
 # The workers give these warnings themselves, or they are about the threads and the CPU of an app's own process.
-_MUTED_HINTS: Final = frozenset({"W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W048"})
+_MUTED_HINTS: Final = frozenset({"W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W038", "W048"})
 # These exempt paths are probes, the metrics and the dashboard. Other views of the app may be slow, or not thread-safe.
 _MONITORING_PATH: Final = re.compile(
     r"/-/queue(/|\Z)|/_*(health\w*|live\w*|ready|readyz|readiness|ping|up|metrics)(/|\Z)"
@@ -306,6 +307,8 @@ class FairQueue:
                 self._routing.prefix = prefix
             case Missed():
                 self._routing.note_missed(request.scope)
+            case (messages.NAMED, str(account)) if ticket is not None:
+                self.provider.note_customer(ticket, account)
             case AtPool(routes) if ticket is not None:
                 self.provider.gate.note_pool_wait(ticket, routes)
             case PastPool() if ticket is not None:

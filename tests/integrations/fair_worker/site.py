@@ -45,7 +45,8 @@ def note(file, text):
 def respond(environ, provider):
     """Return the body for a request."""
     query = {name: value for name, [value] in parse_qs(environ["QUERY_STRING"]).items()}
-    if os.environ.get("NAMES") and (customer := customer_of(environ.get("HTTP_X_API_KEY"))):
+    key = environ.get("HTTP_X_API_KEY") or environ.get("HTTP_X_USER")
+    if os.environ.get("NAMES") and (customer := customer_of(key)):
         set_customer(environ, customer)
 
     if environ["PATH_INFO"] == "/hold" or "hold" in query:
