@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from django.core.handlers.base import BaseHandler
+from collections.abc import Callable
+
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 
@@ -11,30 +12,27 @@ from ezthrottle_provider.inbound.scope import REFUSAL
 
 from .conf import provider
 
-__all__ = ["reject_early_in"]
+__all__ = ["repeat_or_get_response"]
 
 
-def reject_early_in(handler: BaseHandler) -> None:
-    """Wrap the method with which a handler passes a request to its middleware."""
-    get_response = handler.get_response
+def repeat_or_get_response(
+    request: HttpRequest, get_response: Callable[[HttpRequest], HttpResponseBase]
+) -> HttpResponseBase:
+    """Return the rejection that the app has lately rendered for such a request, or else pass the request on."""
+    current = provider()
+    if not current.server_queue.shedder.is_watching and REFUSAL not in request.META:
+        return get_response(request)
 
-    def repeat_or_get_response(request: HttpRequest) -> HttpResponseBase:
-        current = provider()
-        if not current.server_queue.shedder.is_watching and REFUSAL not in request.META:
-            return get_response(request)
+    try:
+        early = EarlyRejection(current, request.META)
+        repeated = early.repeat()
+    except Exception as error:  # a bug in the limiter must never take the API down
+        current.reporter.report_failure("enter", error)
+        return get_response(request)
+    if repeated is not None:
+        return HttpResponse(repeated.body, status=repeated.status, headers=dict(repeated.headers))
 
-        try:
-            early = EarlyRejection(current, request.META)
-            repeated = early.repeat()
-        except Exception as error:  # a bug in the limiter must never take the API down
-            current.reporter.report_failure("enter", error)
-            return get_response(request)
-        if repeated is not None:
-            return HttpResponse(repeated.body, status=repeated.status, headers=dict(repeated.headers))
-
-        response = get_response(request)
-        if early.is_rejected and isinstance(response, HttpResponse):
-            early.keep(response.status_code, response.items(), response.content)
-        return response
-
-    handler.get_response = repeat_or_get_response  # type: ignore[method-assign]
+    response = get_response(request)
+    if early.is_rejected and isinstance(response, HttpResponse):
+        early.keep(response.status_code, response.items(), response.content)
+    return response
