@@ -36,11 +36,12 @@ _WAITING: Final = State.WAITING
 class BlockingAdmission(Admission):
     """Waits for its slot by blocking its thread."""
 
-    __slots__ = ("_in_table", "_may_have_waited", "_outer", "_watched_since")
+    __slots__ = ("_has_left_server", "_in_table", "_may_have_waited", "_outer", "_watched_since")
 
     def __init__(self, provider: Provider, scope: Scope, policy: RoutePolicy | None = None) -> None:
         super().__init__(provider, scope, policy)
         self._may_have_waited = True  # for long enough that its client may have left
+        self._has_left_server = False  # an ``EarlyAdmission`` has measured its wait there
         self._watched_since: float | None = None  # when it left the server's queue, if that queue is being watched
         self._in_table: tuple[WorkerReserve, bytes] | None = None  # on a sync worker, with its names there
         self._outer: Admission | None = None  # the request for which the thread ran before this one
@@ -57,6 +58,14 @@ class BlockingAdmission(Admission):
             self.borrower = outer.borrower
         if is_stand_in or outer.is_running:
             self._outer = outer
+
+    def continue_from(self, early: EarlyAdmission) -> None:
+        """Take over what an early admission knows of the server. The wait in our queue must not count as one there."""
+        self._has_left_server = True
+        self._may_have_waited = early._may_have_waited
+        self.is_disconnected = early.is_disconnected
+        self._watched_since = early._watched_since
+        early._watched_since = None
 
     def acquire(self, environ: Mapping[str, Any]) -> Refusal | None:
         """Block until the request has a slot. If a ``Refusal`` is returned, send it instead of running the app.
@@ -104,6 +113,8 @@ class BlockingAdmission(Admission):
         """Identify the caller of a WSGI request and ``enter``, unless the request is shed as part of a flood."""
         if self._turn is not None:
             return self._enter_in_turn(self._turn)
+        if self._has_left_server:
+            return self.enter(self._identify_on_route())
 
         provider = self.provider
         queue = provider.server_queue
@@ -121,7 +132,7 @@ class BlockingAdmission(Admission):
         else:
             self._may_have_waited = False
 
-        caller = provider.identify(self.scope) or provider.resolve_blocking(self.scope)
+        caller = self.caller or provider.identify(self.scope) or provider.resolve_blocking(self.scope)
         queue.shedder.history.append((now, caller))
         return self._enter_worker(now, caller) if provider.hosting.is_sync_worker else self.enter(caller)
 
@@ -175,7 +186,7 @@ class BlockingAdmission(Admission):
 
     def _identify_on_route(self) -> Caller:
         provider = self.provider
-        caller = provider.identify(self.scope) or provider.resolve_blocking(self.scope)
+        caller = self.caller or provider.identify(self.scope) or provider.resolve_blocking(self.scope)
         return provider.directory.caller_on_route(caller, self.policy.route)
 
     def watch_upload(self, stream: Any, environ: Mapping[str, Any]) -> Any:
@@ -201,3 +212,25 @@ class BlockingAdmission(Admission):
         if RUNNING_REQUEST.get() is self:
             RUNNING_REQUEST.set(self._outer)
         super().release()
+
+
+class EarlyAdmission(BlockingAdmission):
+    """Only waits for a slot, for a given caller. A later admission takes over its ticket, and does all the rest.
+
+    So the app sees no ticket meanwhile, nothing is charged to a quota, and a rejected ticket is not reported yet.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, provider: Provider, scope: Scope, policy: RoutePolicy, caller: Caller) -> None:
+        super().__init__(provider, scope, policy)
+        self.caller = caller
+
+    def make_current(self) -> None:
+        """Do nothing: the app's pools count the request as they do one that has not queued yet."""
+
+    def _check_limits(self, now: float, caller: Caller) -> None:
+        return None
+
+    def after_wait(self) -> None:
+        return None
