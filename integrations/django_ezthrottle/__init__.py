@@ -10,7 +10,7 @@
 
 ``conf`` reads the setting and creates the ``provider``. ``middleware`` queues requests, with the settings from
 ``decorators``. ``checks`` is for ``manage.py check``; ``throttling`` is for Django REST framework.
-``internals`` has the private attributes of Django that the middleware uses.
+``hooks`` wraps Django's handler, and ``internals`` has the private attributes of Django that the middleware uses.
 """
 
 from __future__ import annotations

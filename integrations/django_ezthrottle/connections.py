@@ -1,20 +1,48 @@
-"""Closes the database connections of ``resolve``, the user's function that looks up the customer of an API key.
+"""Tells whether a request holds a database connection, and closes the connections of ``resolve``.
 
-Django closes a thread's old connections at the end of each request, but ``resolve`` runs outside of any request.
+``resolve`` is the user's function that looks up the customer of an API key. Django closes a thread's old connections at
+the end of each request, but ``resolve`` runs outside of any request.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import wraps
-from typing import Any
+from typing import Any, Final
+from weakref import ref
 
 from asgiref.sync import sync_to_async
 from django.db import connections
+from django.db.backends.signals import connection_created
 
 from ezthrottle_provider.customers import is_async
 
-__all__ = ["closing_connections"]
+__all__ = ["closing_connections", "holds_connection", "watch_connections"]
+
+# An event loop cannot see the connections of a request's thread, but asgiref carries context variables back to it.
+_LATEST: Final[ContextVar[ref[Any] | None]] = ContextVar("ezthrottle_connection", default=None)
+
+
+def watch_connections() -> None:
+    """From now on, record each connection that is opened, or taken from a pool."""
+    connection_created.connect(_on_connect, dispatch_uid=__name__)
+
+
+def _on_connect(*, connection: Any, **details: Any) -> None:
+    # SQLite has no server whose connections could run out.
+    if connection.vendor != "sqlite":
+        _LATEST.set(ref(connection))
+
+
+def holds_connection(*, is_asgi: bool) -> bool:
+    """Return whether a connection to a database server is open only because of the current request."""
+    latest = _LATEST.get()
+    connection = None if latest is None else latest()
+    if connection is None or connection.connection is None:
+        return False
+    # The thread of a WSGI server keeps a persistent connection between requests too.
+    return is_asgi or connection.settings_dict["CONN_MAX_AGE"] == 0
 
 
 def closing_connections(resolve: Callable[[str], Any]) -> Callable[[str], Any]:

@@ -5,7 +5,7 @@ Method                          Wrapped
 ==============================  ===================================================================================
 ``WSGIHandler.__call__``        in the class, when a WSGI handler loads the middleware
 ``handler.get_response_async``  when an ASGI handler loads the middleware
-``handler.get_response``        at the first rejection
+``handler.get_response``        at the first rejection, or when a request first reaches its view with a connection
 ==============================  ===================================================================================
 
 If a database has a pool, both methods of the handler are wrapped from the start.
@@ -24,9 +24,11 @@ from django.core.handlers.wsgi import WSGIHandler
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
+from .connections import holds_connection, watch_connections
 from .early_rejection import repeat_or_get_response
 from .ownership import release_unsent, release_with_task
 from .stand_in import has_pool, standing_in
+from .waiting import Lobby
 
 __all__ = ["HandlerHooks"]
 
@@ -39,14 +41,20 @@ class HandlerHooks:
 
     def __init__(self, handler: BaseHandler | None) -> None:
         self._handler = handler
+        self._is_asgi = isinstance(handler, ASGIHandler)
         self._has_pool = has_pool()
         self._repeats_rejections = False
+        self._lobby: Lobby | None = None  # set once a request has reached its view with a connection
         self._lock = threading.Lock()
         self._is_wrapped = False  # ``get_response``: until a request needs that, none pays for it
 
+        # The handlers of Django's test clients have no server.
+        self._may_need_lobby = isinstance(handler, ASGIHandler | WSGIHandler)
+        if self._may_need_lobby:
+            watch_connections()
         if isinstance(handler, WSGIHandler):
             _wrap_wsgi_call()
-        if isinstance(handler, ASGIHandler) or self._has_pool:
+        if self._is_asgi or self._has_pool:
             self._wrap_get_response_async()
         if self._has_pool:
             self._wrap_get_response()
@@ -55,6 +63,14 @@ class HandlerHooks:
         """From now on, repeat the rejections of a flood without running the app's middleware."""
         self._repeats_rejections = True
         self._wrap_get_response()
+
+    def watch_for_connection(self) -> None:
+        """Call this before a view. If the request holds a connection, later ones may wait before the middleware."""
+        if self._may_need_lobby and holds_connection(is_asgi=self._is_asgi):
+            self._may_need_lobby = False
+            self._lobby = Lobby()
+            if not self._is_asgi:
+                self._wrap_get_response()
 
     def _wrap_get_response(self) -> None:
         with self._lock:
@@ -70,8 +86,18 @@ class HandlerHooks:
 
     def _respond(self, request: HttpRequest) -> HttpResponseBase:
         if self._repeats_rejections:
-            return repeat_or_get_response(request, self._run_middleware)
-        return self._run_middleware(request)
+            return repeat_or_get_response(request, self._wait_and_run)
+        return self._wait_and_run(request)
+
+    def _wait_and_run(self, request: HttpRequest) -> HttpResponseBase:
+        arrival = None if self._lobby is None else self._lobby.receive(request)
+        if arrival is None:
+            return self._run_middleware(request)
+        with arrival:
+            arrival.wait()
+            response = self._run_middleware(request)
+            arrival.on_response(response.status_code)
+            return response
 
     def _run_middleware(self, request: HttpRequest) -> HttpResponseBase:
         if not self._has_pool:
@@ -80,15 +106,25 @@ class HandlerHooks:
             return self._get_response(request)
 
     async def _respond_async(self, request: HttpRequest) -> HttpResponseBase:
+        arrival = None if self._lobby is None else self._lobby.receive(request)
         try:
-            if not self._has_pool:
-                return await self._get_response_async(request)
-            with standing_in(request):
-                return await self._get_response_async(request)
+            if arrival is None:
+                return await self._run_middleware_async(request)
+            with arrival:
+                await arrival.wait_async()
+                response = await self._run_middleware_async(request)
+                arrival.on_response(response.status_code)
+                return response
         finally:
             # Behind sync middleware, ours runs in a task that ends early. An ASGI handler runs in the one that sends.
-            if isinstance(self._handler, ASGIHandler):
+            if self._is_asgi:
                 release_with_task(request)
+
+    async def _run_middleware_async(self, request: HttpRequest) -> HttpResponseBase:
+        if not self._has_pool:
+            return await self._get_response_async(request)
+        with standing_in(request):
+            return await self._get_response_async(request)
 
 
 @cache

@@ -12,7 +12,15 @@ from typing import Any, Final
 
 from django.core.handlers.base import BaseHandler
 
-__all__ = ["BODY_STREAM", "HEADER_STORE", "call_on_close", "hand_over_resources", "loading_handler", "skip_logging"]
+__all__ = [
+    "BODY_STREAM",
+    "HEADER_STORE",
+    "call_on_close",
+    "hand_over_resources",
+    "is_cache_miss",
+    "loading_handler",
+    "skip_logging",
+]
 
 BODY_STREAM: Final = "_stream"
 """A request's wrapper of ``wsgi.input``. Without it, a slow upload keeps its slot."""
@@ -37,6 +45,11 @@ def hand_over_resources(response: Any, replacement: Any) -> None:
     # ``response.close`` is only the fallback, because it sends the signal ``request_finished`` a second time.
     for close in getattr(response, "_resource_closers", [response.close]):
         call_on_close(replacement, close)
+
+
+def is_cache_miss(request: Any) -> bool:
+    """Return whether Django's cache middleware may answer the next such request. Without this, its first hit tells."""
+    return bool(getattr(request, "_cache_update_cache", False))
 
 
 def loading_handler() -> BaseHandler | None:
