@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from functools import partial
 from http import HTTPStatus
-from typing import Any
+from typing import Any, Final
 
 from flask import Flask, Response, after_this_request, current_app, request
 from werkzeug.exceptions import HTTPException, ServiceUnavailable, TooManyRequests
@@ -15,6 +16,9 @@ from ezthrottle_provider.inbound.middleware.error_trackers import hidden_from_se
 from ezthrottle_provider.inbound.refusals import CLIENT_DISCONNECTED, Refusal
 
 __all__ = ["ErrorHandlers", "QueueFull", "ServiceFull", "to_exception", "to_response"]
+
+# ``QuotaExceededError`` and its bases, other than Python's own.
+_OUR_CLASSES: Final = tuple(kind for kind in QuotaExceededError.__mro__ if kind.__module__ != "builtins")
 
 
 class QueueFull(TooManyRequests):
@@ -64,7 +68,7 @@ class ErrorHandlers:
         return functions != [Flask.handle_user_exception, Flask.handle_http_exception]
 
     def _handle(self, error: Exception) -> Any:
-        if isinstance(error, QuotaExceededError):
+        if isinstance(error, QuotaExceededError) and not _has_own_quota_handler(self._handle_user_exception):
             return self._app.ensure_sync(self._quota_handler())(error)
         if not isinstance(error, QueueFull | ServiceFull):
             return self._handle_user_exception(error)
@@ -76,12 +80,13 @@ class ErrorHandlers:
             return error.get_response()
 
     def _quota_handler(self) -> Callable[..., Any]:
-        """Return the handler of ``QuotaExceededError`` itself. Flask would prefer a blueprint's for ``Exception``."""
+        """Return the handler that is meant for our errors. Flask would prefer a blueprint's for ``Exception``."""
         spec = self._app.error_handler_spec
         for blueprint in request.blueprints:
             by_class = spec.get(blueprint, {}).get(None, {})
-            if QuotaExceededError in by_class:
-                return by_class[QuotaExceededError]
+            for kind in _OUR_CLASSES:
+                if kind in by_class:
+                    return by_class[kind]
         # This is the extension's, unless the app has replaced it.
         return spec[None][None][QuotaExceededError]
 
@@ -89,6 +94,17 @@ class ErrorHandlers:
         """Log an exception. Flask-RESTX asks for that for each 503; the provider logs a few rejections a minute."""
         if not (exc_info and isinstance(exc_info[1], ServiceFull)):
             self._log_exception(exc_info)
+
+
+def _has_own_quota_handler(handle_user_exception: Any) -> bool:
+    """Return whether Flask-RESTX has a handler of the app for our errors. Each ``Api`` wraps the method before."""
+    while isinstance(handle_user_exception, partial):
+        api = getattr(handle_user_exception.func, "__self__", None)
+        for part in (api, *getattr(api, "namespaces", ())):
+            if any(kind in _OUR_CLASSES for kind in getattr(part, "error_handlers", ())):
+                return True
+        handle_user_exception = next(iter(handle_user_exception.args), None)
+    return False
 
 
 def to_response(refusal: Refusal) -> Response:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from http import HTTPStatus
 
 import pytest
@@ -85,6 +86,26 @@ def flask_app(extend, **options):
 
 
 each_app = pytest.mark.parametrize("extend", [like_restx, catch_all, trapping])
+
+
+class ApiLikeRestx:
+    """It has a handler of the app's own for used-up quotas."""
+
+    def __init__(self, app):
+        self.error_handlers = {QuotaExceededError: lambda error: ({"upgrade": "/pricing"}, 402)}
+        app.handle_user_exception = partial(self.route_error, app.handle_user_exception)
+
+    def route_error(self, original, error):
+        return self.error_handlers.get(type(error), original)(error)
+
+
+def test_an_api_extensions_own_handler_for_used_up_quotas_is_called():
+    app = Flask(__name__)
+    FairQueue(app, tiers=ONE_A_DAY)
+    app.post("/")(lambda: set_customer(request, "acme") or "hello")
+    ApiLikeRestx(app)
+    _, second = (app.test_client().post("/", headers={"x-api-key": key}, buffered=True) for key in "ab")
+    assert {"upgrade": "/pricing"} == second.json
 
 
 @each_app
