@@ -6,9 +6,9 @@ import asyncio
 import logging
 from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate, count
-from math import inf, nan
+from math import nan
 from random import Random
 
 import anyio.to_thread
@@ -24,21 +24,23 @@ from .shapes import App, Route
 FLOODER = "flooder"
 LONG_S = 0.5  # a place that is held for longer is held long
 
-# Without us, the traffic lasts until so many places have been taken, within these bounds.
-_PLACES = 4_000
-_MIN_S = 2.0
+# Without us, the traffic lasts for so many places in all and so many requests a client, within these bounds.
+_PLACES = 2_000
+_REQUESTS = 15
+_MIN_S = 1.0
 _MAX_S = 150.0
 _DRAIN_S = 600.0  # what has not ended this long after the traffic never will
 _BEGIN_AT = 1_000.0
 _STATUS_ROUTE = Route(kind="query", weight=0, query_s=0.001, width=0, chance=0.0)
+_CRON_ROUTE = replace(_STATUS_ROUTE, query_s=0.2)
 
 
 @dataclass(slots=True, kw_only=True)
 class Run:
     """What became of the requests, other than those of a flooder. A task that outlives its request counts as one."""
 
-    traffic_s: float = inf
-    completed: int = 0  # while the traffic lasted
+    requests: dict[str, int] = field(default_factory=dict)  # that each client has sent
+    clients_s: float = 0.0  # the time that all clients together have needed for them
     failed: int = 0
     stuck: int = 0
     slowest_s: float = 0.0  # until a response
@@ -47,12 +49,11 @@ class Run:
     warnings: list[str] = field(default_factory=list)
 
 
-def run_app(app: App, database_url: str, *, traffic_s: float | None = None, **options) -> Run:
-    """Run an app without the middleware. Given the ``traffic_s`` of that run, run it with the middleware."""
-    has_middleware = traffic_s is not None
-    adapters = nullcontext() if has_middleware else without_adapters()
+def run_app(app: App, database_url: str, bare: Run | None = None, **options) -> Run:
+    """Run an app without the middleware. Given that ``bare`` run, send the same requests through the middleware."""
+    adapters = without_adapters() if bare is None else nullcontext()
     with adapters, tasks_for_threads(), asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        return runner.run(_Site(app, traffic_s, options).run(database_url))
+        return runner.run(_Site(app, bare, options).run(database_url))
 
 
 class _Pool:
@@ -123,12 +124,15 @@ class _Warnings(logging.Handler):
 class _Site:
     """An app with its pools and its clients."""
 
-    def __init__(self, app, traffic_s, options):
+    def __init__(self, app, bare, options):
         self.app = app
-        self.has_middleware = traffic_s is not None
+        self.has_middleware = bare is not None
         self._options = options
-        self._run = Run(traffic_s=traffic_s or _MAX_S)
+        self._bare = bare
+        self._run = Run()
+        self._clients = app.customers * app.clients  # that still send
         self._places = 0
+        self._sent = 0
         self._open = 0
 
     def clock(self):
@@ -136,8 +140,6 @@ class _Site:
 
     def count_place(self):
         self._places += 1
-        if self._places == _PLACES and not self.has_middleware:
-            self._run.traffic_s = min(_MAX_S, max(_MIN_S, self.clock()))
 
     async def run(self, database_url):
         self._loop = asyncio.get_running_loop()
@@ -203,7 +205,7 @@ class _Site:
         if app.has_monitor:
             senders.append(self._every(2.0, lambda: self._send(None, "/status", _STATUS_ROUTE, 0)))
         if app.has_cron_job:
-            senders.append(self._every(1.0, lambda: self._count(Request(self, None, app.routes[0], 0).query())))
+            senders.append(self._every(1.0, lambda: self._count(Request(self, None, _CRON_ROUTE, 0).query())))
 
         tasks = [asyncio.create_task(sender) for sender in senders]
         _, unfinished = await asyncio.wait(tasks, timeout=_MAX_S + _DRAIN_S)
@@ -214,10 +216,12 @@ class _Site:
             if isinstance(result, Exception):
                 raise result
 
-    async def _every(self, pause_s, action):
-        while self.clock() < self._run.traffic_s:
-            await action()
-            await asyncio.sleep(pause_s)
+    async def _every(self, interval_s, action):
+        """Like a scheduler, it does not wait for the action before."""
+        async with asyncio.TaskGroup() as tasks:
+            while self._clients:
+                tasks.create_task(action())
+                await asyncio.sleep(interval_s)
 
     async def _client(self, customer, number):
         """Send one request after the other. A second import waits until the first has ended."""
@@ -233,9 +237,10 @@ class _Site:
             route = app.routes[index]
             if outliving is not None and route.kind == "outliving_task":
                 await outliving
-            if self.clock() >= self._run.traffic_s:
+            if self._is_done(customer, name, serial):
                 break
 
+            self._sent += customer != FLOODER
             request = await self._send(customer, f"/{route.kind}/{'abcde'[index]}", route, f"{name} {serial}")
             if request.task is not None:
                 outliving = asyncio.create_task(self._count(request.task, customer))
@@ -243,6 +248,19 @@ class _Site:
             await asyncio.sleep(0.001 + app.think_s * random.expovariate(1.0))
         if outliving is not None:
             await outliving
+
+        if customer != FLOODER:
+            self._clients -= 1
+            self._run.requests[name] = serial
+            self._run.clients_s += self.clock()
+
+    def _is_done(self, customer, client, sent):
+        if customer == FLOODER:
+            return not self._clients
+        if self._bare is not None and client in self._bare.requests:
+            return sent >= self._bare.requests[client]
+        is_enough = self._places >= _PLACES and self._sent >= _REQUESTS * self.app.customers * self.app.clients
+        return self.clock() >= (_MIN_S if is_enough else _MAX_S)
 
     async def _send(self, customer, path, route, seed):
         request = Request(self, customer, route, seed)
@@ -275,7 +293,6 @@ class _Site:
             return False
         finally:
             self._open -= is_counted
-        self._run.completed += is_counted and self.clock() <= self._run.traffic_s
         return True
 
 

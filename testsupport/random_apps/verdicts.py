@@ -4,7 +4,7 @@ An app *works* if none of its requests fails or stays unanswered. With the middl
 
 1. Every request still ends, and no more threads run than the app has allowed.
 2. No request fails. A flooder's own requests do not count.
-3. Without a flood, 0.95 of the requests complete in the same time.
+3. Without a flood, the throughput is at least 0.95: the clients need little more time to send the same requests.
 4. Without a flood, no response takes longer than twice the slowest did, plus 0.25 s.
 
 An app in which one customer's long requests want more than three quarters of a pool *fills* it. The reserve may delay
@@ -38,7 +38,7 @@ class Verdict:
 
     @property
     def throughput(self) -> float:
-        return self.ours.completed / max(1, self.bare.completed)
+        return self.bare.clients_s / self.ours.clients_s if self.ours.clients_s else 0.0
 
     @property
     def failures(self) -> list[str]:
@@ -56,8 +56,8 @@ class Verdict:
     def delays(self) -> list[str]:
         """What goes against the rules 3 and 4."""
         found = []
-        if self.ours.completed < MIN_THROUGHPUT * self.bare.completed:
-            found.append(f"{self.ours.completed} requests complete, and {self.bare.completed} without us")
+        if self.throughput < MIN_THROUGHPUT:
+            found.append(f"the throughput is {self.throughput:.2f}")
         if self.ours.slowest_s > 2 * self.bare.slowest_s + 0.25:
             found.append(f"the slowest takes {self.ours.slowest_s:.2f} s, and {self.bare.slowest_s:.2f} s without us")
         return found
@@ -75,5 +75,5 @@ def judge(app: App | int, database_url: str, **options) -> Verdict:
     if isinstance(app, int):
         app = draw_app(app)
     bare = run_app(app, database_url)
-    ours = run_app(app, database_url, traffic_s=bare.traffic_s, **options)
+    ours = run_app(app, database_url, bare, **options)
     return Verdict(app, bare, ours)
