@@ -27,6 +27,7 @@ SYSTEM = (
     "inbound/identity/test_anonymous_share.py",
     "inbound/parity/",
     "integrations/app_pools/test_django_pool.py",
+    "integrations/app_pools/test_random_apps.py",
     "integrations/combinations/",
     "integrations/fair_worker/",
     "integrations/test_lockouts.py",
@@ -77,6 +78,7 @@ SAMPLES = {
     "docs/test_links.py": ("test_",),
     "inbound/quotas/test_right_counts.py": ("test_a_refund_does_not_count_in_other_workers",),
     "inbound/servers/test_stops.py": ("test_the_usage_equals_the_responses[uvicorn-file-TERM]",),
+    "integrations/app_pools/test_random_apps.py": ("test_a_random_app_is_not_harmed[quick", "test_second_sessions"),
     "integrations/fair_worker/test_like_own_workers.py": ("test_a_thread_that_a_view_starts",),
     "integrations/fair_worker/test_turns.py": (
         "test_a_quiet_customer_overtakes_a_flood[workers-",

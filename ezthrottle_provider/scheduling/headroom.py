@@ -1,20 +1,19 @@
-"""The *reserve*: the last free places of a pool, which heavy customers leave to others from the first request on.
+"""The *reserve*: the last free slots of a limit, which heavy customers leave to others from the first request on.
 
-A place that is taken cannot be taken back, so the room must be there before it is needed.
+A place that is taken cannot be taken back, so the room must be there before it is needed. The app's own pools have
+a reserve too, which holds back less (``semaphore/reserve.py``): unlike a limit, nobody has asked for that one.
 
 1. The reserve is what the other customers have recently needed, with a margin for chance (``places_for``). A customer
    may hold the rest. Several heavy customers together still leave a few places free, the *headroom*. That is the
    dynamic threshold of shared switch buffers (Choudhury and Hahne, 1998). The margin is twice as wide beside a
    customer whose places have stopped coming back, because they may never do so.
-2. A customer that holds nothing may use the reserve.
+2. A customer that holds nothing may use the reserve, unless its route is known to be slow.
 3. So may one that holds little, for a route on which its places come back quickly.
-4. If the pool *lends* its reserve, so may a heavy customer, while its places are seen to come back quickly. In return,
-   rule 2 does not cover a route that is known to be slow. Places that are about to come back count as headroom.
+4. So may a heavy customer, while its places are seen to come back quickly. Places that are about to come back count
+   as headroom.
 5. A customer that has been alone for a minute gets every place. A group that is alone is judged member by member.
 6. A group counts as one customer. But one credential must not shut out the others of its address, which could then
    never be named. So those that hold one place each count as one more customer. Invented keys are all of that kind.
-7. In a pool that does not lend, however small, requests that are known to be long together leave what the short ones
-   need. This goes before rule 2, under which several customers with one export each would take every place.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ from collections import OrderedDict
 from math import ceil, inf, sqrt
 from typing import Final
 
-from .holders import LOAD_MEMORY_S, Holder, Holders, Holding, RouteUse
+from .holders import LOAD_MEMORY_S, Holder, Holders, Holding, StepUse
 
 QUICK_S: Final = 0.5
 """A place that is held for longer is held *long*. Behind shorter ones, a turn comes soon enough."""
 
 MIN_PLACES: Final = 4
-"""In a smaller pool, only rule 7 keeps a reserve, since that takes a third of it or more."""
+"""A smaller pool has no reserve, since that would take a third of it or more."""
 
 CONTESTED_PART: Final = 0.5
 """Until this part of the places is in use, anybody may take one."""
@@ -44,8 +43,6 @@ _MIN_PART: Final = 0.1
 _INITIAL_PART: Final = 0.25
 # A slow route may use the reserve beside places that are held this many times as long.
 _MUCH_LONGER: Final = 4.0
-# Under rule 7, a long request takes this many times the upper quartile of all.
-_LONG_FACTOR: Final = 4.0
 
 
 def places_for(load: float, places: int, safety: float = 1.25) -> int:
@@ -56,19 +53,23 @@ def places_for(load: float, places: int, safety: float = 1.25) -> int:
     return max(1, min(round(load + safety * sqrt(load)), places // 2))
 
 
-class Headroom:
-    """Decides who may take one of the last places of a pool."""
+def least_reserve(now: float, holders: Holders, size: int) -> int:
+    """Return the places that are kept for customers that have not been seen yet."""
+    is_measured = now - holders.first_seen_at >= LOAD_MEMORY_S
+    return ceil(size * (_MIN_PART if is_measured else _INITIAL_PART))
 
-    def __init__(self, holders: Holders, *, lends: bool) -> None:
+
+class Headroom:
+    """Decides who may take one of the last slots of a limit."""
+
+    def __init__(self, holders: Holders) -> None:
         self._holders = holders
-        self._lends = lends
         self._quick_at = -inf  # when a place last came back quickly
         self._quick: OrderedDict[Holding, None] = OrderedDict()  # the places that are expected back, the oldest first
 
     def note_taken(self, now: float, holding: Holding) -> None:
-        """A pool that lends its reserve calls this, and the next two methods."""
-        holder = _competing(now, holding.holder) or holding.holder
-        if _is_quick(now, holder.routes[holding.route]):
+        holder = competing(now, holding.holder) or holding.holder
+        if _is_quick(now, holder.steps[holding.step]):
             self._quick[holding] = None
 
     def note_given_back(self, holding: Holding) -> None:
@@ -83,12 +84,8 @@ class Headroom:
         used = self._holders.root.held
         if used < size * CONTESTED_PART:
             return True
-        rival = _competing(now, leaf)
+        rival = competing(now, leaf)
         if rival is None:
-            return True
-        if not self._lends and self.has_too_many_long(now, leaf, route, size):
-            return False
-        if size < MIN_PLACES:
             return True
 
         free = size - used
@@ -97,52 +94,26 @@ class Headroom:
             if free > min(rival.single_holders, headroom):
                 return True
 
-        use = rival.routes.get(route)
+        use = rival.steps.get(route)
         reserve = self._reserve(now, size, rival, is_stuck=use is not None and _is_stuck(now, use))
         if free + self._count_quick(now) > self._headroom(reserve, size) and rival.held < size - reserve:
             return True
         return self._may_use_reserve(now, rival, use, free=free)
 
-    def has_too_many_long(self, now: float, leaf: Holder, route: str, size: int) -> bool:
-        """Return whether a request would be long, while long ones already hold all that rule 7 allows."""
-        holders = self._holders
-        expected_s = _expected_s(now, leaf.routes.get(route))
-        if expected_s <= QUICK_S or not holders.holdings:
-            return False
-        # Otherwise places that never come back would shut a slow customer out for good.
-        if _MUCH_LONGER * expected_s < now - next(iter(holders.holdings)).taken_at:
-            return False
-
-        latest = [(at, held_s) for at, held_s in holders.returned if now - at < ALONE_S]
-        if not latest:
-            return False
-        durations_s = sorted(held_s for _, held_s in latest)
-        long_s = max(QUICK_S, _LONG_FACTOR * durations_s[3 * (len(latest) - 1) // 4])
-        if expected_s <= long_s:
-            return False
-
-        short_s = sum(held_s for _, held_s in latest if held_s <= long_s)
-        since, _ = latest[0]
-        reserve = places_for(short_s / max(QUICK_S, now - since), size, _SAFETY)
-        long = sum(_expected_s(now, one.holder.routes[one.route]) > long_s for one in holders.holdings)
-        return long >= size - reserve
-
-    def _may_use_reserve(self, now: float, rival: Holder, use: RouteUse | None, *, free: int) -> bool:
+    def _may_use_reserve(self, now: float, rival: Holder, use: StepUse | None, *, free: int) -> bool:
         """Apply the rules 2 to 4."""
         if not rival.held:
-            return not self._lends or not self._is_known_slow(now, use)
+            return not self._is_known_slow(now, use)
         if use is None or not _is_quick(now, use):
             return False
         holds_little = 2 * rival.held < self._holders.root.held and free > 1
-        return holds_little or (self._lends and _is_moving(now, use))
+        return holds_little or _is_moving(now, use)
 
     def _reserve(self, now: float, size: int, beside: Holder, *, is_stuck: bool = False) -> int:
         """Return the places that a holder must leave to all others."""
         holders = self._holders
-        others = max(0.0, holders.load.at(now) - beside.load.at(now))
-        is_measured = now - holders.first_seen_at >= LOAD_MEMORY_S
-        at_least = ceil(size * (_MIN_PART if is_measured else _INITIAL_PART))
-        return max(at_least, places_for(others, size, 2.0 * _SAFETY if is_stuck else _SAFETY))
+        needed = places_for(holders.load_beside(now, beside), size, 2.0 * _SAFETY if is_stuck else _SAFETY)
+        return max(least_reserve(now, holders, size), needed)
 
     def _count_quick(self, now: float) -> int:
         quick = self._quick
@@ -153,7 +124,7 @@ class Headroom:
     def _headroom(self, reserve: int, size: int) -> int:
         return min(reserve, ceil(size * _INITIAL_PART), ceil(sqrt(size)))
 
-    def _is_known_slow(self, now: float, use: RouteUse | None) -> bool:
+    def _is_known_slow(self, now: float, use: StepUse | None) -> bool:
         """Return whether a route is too slow for a reserve that quick requests need."""
         if use is None or use.last_held_s is None or now - self._quick_at > LOAD_MEMORY_S:
             return False
@@ -163,12 +134,7 @@ class Headroom:
         return min(use.last_held_s, use.previous_held_s) > max(QUICK_S, longest_s / _MUCH_LONGER)
 
 
-def is_alone(now: float, leaf: Holder) -> bool:
-    """Return whether nobody else has asked for a place for a minute."""
-    return _competing(now, leaf) is None
-
-
-def _competing(now: float, leaf: Holder) -> Holder | None:
+def competing(now: float, leaf: Holder) -> Holder | None:
     """Return the largest group of a leaf that has had a rival lately, or else the leaf if it has; otherwise None."""
     found = None
     holder = leaf
@@ -179,22 +145,13 @@ def _competing(now: float, leaf: Holder) -> Holder | None:
     return found
 
 
-def _expected_s(now: float, use: RouteUse | None) -> float:
-    """Return for how long a holder's places on a route are known to be held."""
-    if use is None:
-        return 0.0
-    oldest_s = now - next(iter(use.holdings)).taken_at if use.holdings else 0.0
-    # One slow request after a quick one may have met a cold cache.
-    return max(oldest_s, min(use.last_held_s or 0.0, use.previous_held_s))
-
-
-def _is_quick(now: float, use: RouteUse) -> bool:
+def _is_quick(now: float, use: StepUse) -> bool:
     if use.last_held_s is None or use.last_held_s > QUICK_S:
         return False
     return not use.holdings or now - next(iter(use.holdings)).taken_at <= QUICK_S
 
 
-def _is_stuck(now: float, use: RouteUse) -> bool:
+def _is_stuck(now: float, use: StepUse) -> bool:
     """Return whether a place has been held for long, and no other has come back since it became long."""
     if not use.holdings:
         return False
@@ -202,7 +159,7 @@ def _is_stuck(now: float, use: RouteUse) -> bool:
     return use.returned_at < long_from < now
 
 
-def _is_moving(now: float, use: RouteUse) -> bool:
+def _is_moving(now: float, use: StepUse) -> bool:
     """Return whether places come back now. A route that was quick a second ago may have met a lock since."""
     assert use.last_held_s is not None, "the route is quick"
     return not use.holdings or now - use.returned_at <= use.last_held_s

@@ -3,11 +3,14 @@
 Holders form a tree, like the scheduler's flows. A customer is a child of the root, or of its tier's shared queue. A
 caller that cannot be named yet is a credential under its address, and all unverified addresses form one group. Only
 the leaves take places; every other holder counts those of its members.
+
+Durations are kept by *step*: whatever tells places of like duration from others, such as their route.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from itertools import islice
 from math import exp, inf
@@ -22,49 +25,53 @@ _DECAY_STEP_S: Final = LOAD_MEMORY_S / 1000
 _UNVERIFIED: Final = "unverified"
 # Beyond these numbers, idle entries are forgotten. Each new entry looks at a few old ones.
 _MAX_HOLDERS: Final = 1024
-_MAX_ROUTES_PER_HOLDER: Final = 32
+_MAX_STEPS_PER_HOLDER: Final = 128
 _EVICTION_STEPS: Final = 4
-_MAX_RETURNED: Final = 64
+# The weight of the latest duration in their mean.
+_SMOOTHING: Final = 0.25
 
 
 @dataclass(slots=True)
 class RecentLoad:
     """The mean number of places in use: by Little's law, the seconds for which they were held, per second."""
 
-    _load: float = 0.0
+    _held_s: float = 0.0  # a sum that decays with LOAD_MEMORY_S
     _at: float = -inf
+    _decays_at: float = -inf
 
     def at(self, now: float) -> float:
-        return self._load * exp((self._at - now) / LOAD_MEMORY_S) if now > self._at else self._load
+        return self._held_s / LOAD_MEMORY_S * exp(min(0.0, self._at - now) / LOAD_MEMORY_S)
 
     def add(self, now: float, held_s: float) -> None:
         # Each checkout ends here, so the decay is applied only once it matters.
-        if now - self._at > _DECAY_STEP_S:
-            self._load = self.at(now)
+        if now > self._decays_at:
+            self._held_s = self.at(now) * LOAD_MEMORY_S
             self._at = now
-        self._load += held_s / LOAD_MEMORY_S if held_s < LOAD_MEMORY_S else 1.0
+            self._decays_at = now + _DECAY_STEP_S
+        self._held_s += held_s if held_s < LOAD_MEMORY_S else LOAD_MEMORY_S
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class RouteUse:
-    """The places that one holder takes for one route."""
+class StepUse:
+    """The places that one holder takes for one step."""
 
     holdings: dict[Holding, None] = field(default_factory=dict)  # the oldest first
     last_held_s: float | None = None  # of the place that came back last
     previous_held_s: float = 0.0  # of the one before
+    mean_held_s: float = inf  # of the latest ones; infinite until one has come back
     returned_at: float = -inf
 
 
-class _RouteUses(dict[str, RouteUse]):
-    """The records of one holder, by route. Indexing creates a missing one."""
+class _StepUses(dict[Hashable, StepUse]):
+    """The records of one holder, by step. Indexing creates a missing one."""
 
     __slots__ = ()
 
-    def __missing__(self, route: str) -> RouteUse:
-        if len(self) >= _MAX_ROUTES_PER_HOLDER:
+    def __missing__(self, step: Hashable) -> StepUse:
+        if len(self) >= _MAX_STEPS_PER_HOLDER:
             for idle in [name for name, use in self.items() if not use.holdings]:
                 del self[idle]
-        use = self[route] = RouteUse()
+        use = self[step] = StepUse()
         return use
 
 
@@ -81,7 +88,9 @@ class Holder:
     single_holders: int = 0  # the credentials below it that hold exactly one place
     waiting: int = 0
     load: RecentLoad = field(default_factory=RecentLoad)  # without the places that it took out of a backlog
-    routes: _RouteUses = field(default_factory=_RouteUses)
+    steps: _StepUses = field(default_factory=_StepUses)
+    light_from: float = -inf  # from then on it is a light customer again (``semaphore/reserve.py``)
+    overfilled_at: float = -inf  # when it last wanted more places than there are
 
     # The member that was seen last, its key, and when it followed another one.
     last_member: Holder | None = None
@@ -92,10 +101,11 @@ class Holder:
 class Holding:
     """One place, from ``Holders.take`` until ``Holders.give_back``."""
 
-    __slots__ = ("caller", "holder", "route", "taken_at")
+    __slots__ = ("caller", "holder", "route", "step", "taken_at")
 
     caller: Caller | None  # None: code outside requests
     route: str
+    step: Hashable
     holder: Holder
     taken_at: float
 
@@ -108,8 +118,6 @@ class Holders:
         self.outside = Holder(self.root)  # takes the places that count for no customer
         self.holdings: dict[Holding, None] = {}  # the oldest first
         self.load = RecentLoad()  # of all holders
-        # The latest places that came back: when, and after how many seconds.
-        self.returned: deque[tuple[float, float]] = deque(maxlen=_MAX_RETURNED)
         self.first_seen_at = inf
         self.trusts_first = trusts_first
         self._table: OrderedDict[object, Holder] = OrderedDict()  # the most recently seen last
@@ -199,7 +207,7 @@ class Holders:
         holder = leaf
         while holder.parent is not None:
             holder.held += 1
-            holder.routes[holding.route].holdings[holding] = None
+            holder.steps[holding.step].holdings[holding] = None
             holder = holder.parent
         self.root.held += 1
 
@@ -212,7 +220,7 @@ class Holders:
         holder = leaf
         while holder.parent is not None:
             holder.held -= 1
-            del holder.routes[holding.route].holdings[holding]
+            del holder.steps[holding.step].holdings[holding]
             holder = holder.parent
         self.root.held -= 1
 
@@ -234,16 +242,24 @@ class Holders:
         else:
             del self._of_credentials[key]
 
-    def measure(self, now: float, leaf: Holder, route: str, held_s: float, *, places: int) -> None:
+    def load_beside(self, now: float, holder: Holder) -> float:
+        """Return the mean number of places that all other holders have had in use lately."""
+        return max(0.0, self.load.at(now) - holder.load.at(now))
+
+    def measure(self, now: float, leaf: Holder, step: Hashable, held_s: float, places: int) -> None:
         """Record that a place has come back. For the loads it stands for so many ``places``, which may be 0."""
-        self.returned.append((now, held_s))
         if places:
             self.load.add(now, places * held_s)
 
         holder = leaf
         while holder.parent is not None:
-            use = holder.routes[route]
-            use.previous_held_s = use.last_held_s or 0.0
+            use = holder.steps[step]
+            last_held_s = use.last_held_s
+            if last_held_s is None:
+                use.mean_held_s = held_s
+            else:
+                use.mean_held_s += _SMOOTHING * (held_s - use.mean_held_s)
+                use.previous_held_s = last_held_s
             use.last_held_s = held_s
             use.returned_at = now
             if places:

@@ -189,11 +189,13 @@ class Occupancy:
         cap = self._hidden.cap
         if cap is None:
             return None
+        # Witnesses that wait at a counted pool of the app prove nothing about hidden places.
+        has_evidence = cap.is_confirmed and not self._pool.room.pool_waits.is_active
         return Bulkhead(
             occupants=self._hidden.capped,
             cap=cap.size,
             max_present=_max_present(cap.size, threads),
-            may_reject=cap.is_confirmed,
+            may_reject=has_evidence,
             request_s=_mean_s(now, spans, self._hidden.capped),
         )
 

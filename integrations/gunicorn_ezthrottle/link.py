@@ -11,7 +11,7 @@ import logging
 import os
 import select
 import threading
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Final
@@ -178,12 +178,16 @@ class Link:
         if self.current.turn is not None:
             self.current.turn.note_customer(ticket, account)
 
-    def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
+    def note_app_pool(self, ticket: Ticket) -> None:
         if self.current.turn is not None:
-            self.current.turn.note_pool_wait(ticket, routes)
+            self.current.turn.note_app_pool()
 
-    def note_pool_pass(self, ticket: Ticket, *, has_waited: bool) -> None:
-        if self.current.turn is not None and has_waited:
+    def note_pool_wait(self, ticket: Ticket) -> None:
+        if self.current.turn is not None:
+            self.current.turn.note_pool_wait(ticket)
+
+    def note_pool_pass(self, ticket: Ticket) -> None:
+        if self.current.turn is not None:
             self.current.turn.note_pool_pass(ticket)
 
     def app_pools(self) -> tuple[AppPoolSnapshot, ...]:

@@ -6,7 +6,7 @@ A worker has one *control* channel, and one channel for each *place*: a thread t
               dispatcher: Ready, and then Notes at any time
               either: Question, which the other follows with its Answer
     place     dispatcher: Job or Leave
-              worker: after a Job perhaps Routed, NAMED, AtPool, PastPool, Mounted, Released or Missed,
+              worker: after a Job perhaps Routed, NAMED, USES_POOL, AtPool, PastPool, Mounted, Released or Missed,
               and then always Report
 """
 
@@ -22,6 +22,7 @@ from ezthrottle_provider.instrumentation import Event, Refused
 
 __all__ = [
     "NAMED",
+    "USES_POOL",
     "Answer",
     "AtPool",
     "Hello",
@@ -49,6 +50,9 @@ NAMED: Final = "named"
 
 It is a plain tuple, because after an upgrade and a reload the dispatcher is an older one, and cannot load a new class.
 """
+
+USES_POOL: Final = "uses pool"
+"""``(USES_POOL,)``: the request is the first of its worker to take its turn at a pool of the app."""
 
 
 class Hello(NamedTuple):
@@ -149,7 +153,7 @@ class Missed(NamedTuple):
 class AtPool(NamedTuple):
     """The request waits at a pool of the app."""
 
-    routes: frozenset[str]  # those that use the pool
+    routes: frozenset[str] = frozenset()  # unused; the dispatcher and the workers of 0.6.0 expect the field
 
 
 class PastPool(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
 from typing import Any
@@ -16,7 +16,7 @@ from ezthrottle_provider.instrumentation import Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
 
 from .channel import Channel
-from .messages import NAMED, AtPool, Job, Missed, Mounted, PastPool, Released, Report, Routed, route_of
+from .messages import NAMED, USES_POOL, AtPool, Job, Missed, Mounted, PastPool, Released, Report, Routed, route_of
 
 __all__ = ["JobTurn", "plain_customer"]
 
@@ -98,9 +98,13 @@ class JobTurn:
         if ticket is self._ticket and self._job.account.startswith("ip:"):
             self._send((NAMED, account))
 
-    def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
+    def note_app_pool(self) -> None:
+        if self._is_introduced:
+            self._send((USES_POOL,))
+
+    def note_pool_wait(self, ticket: Ticket) -> None:
         if self._is_introduced and ticket is self._ticket:
-            self._send(AtPool(frozenset(routes)))
+            self._send(AtPool())
 
     def note_pool_pass(self, ticket: Ticket) -> None:
         if self._is_introduced and ticket is self._ticket:

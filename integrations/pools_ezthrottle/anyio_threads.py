@@ -1,37 +1,42 @@
 """Fair turns at AnyIO's default threads. Only its public interface is used; a call with its own limiter is untouched.
 
-A FastAPI request takes a thread for each ``def`` dependency, and keeps its connection in between. If all threads wait
-for a connection while its holders wait for a thread, nothing moves. We may not even see that pool. But the holders are
-then at another *step* of their route than the calls that block. So a call that has waited for a while gets a spare
-thread, if its request has had a thread before, and no thread is at that step. So does a health probe. FastAPI runs the
-cleanup of a dependency beyond the limit for the same reason.
+A FastAPI request takes a thread for each ``def`` dependency and each chunk of a stream, and keeps its connection in
+between. If all threads wait for a connection while its holders wait for a thread, nothing moves. So a request without a
+thread has an *urgent* call in these cases:
+
+1. It holds a connection.
+2. It has had a thread before, and no thread runs at the step that it has reached. It may hold what we cannot see.
+3. It is a probe, and no other such probe runs.
+
+An urgent call gets a spare thread, as FastAPI gives one to the cleanup of a dependency. If the app has set the number
+of threads, there are no spare ones. The call then goes ahead of the others, and in case 1 the last thread is kept.
 """
 
 from __future__ import annotations
 
 import sys
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial, wraps
+from itertools import islice
 from math import inf
 from typing import Any, Final
+from weakref import WeakSet
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place, borrower_of, wait_for_place_async
+from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
+from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
 from ezthrottle_provider.loops import running_loop
-from ezthrottle_provider.scheduling.fair_turns import PlaceClaim
-from ezthrottle_provider.scheduling.headroom import MIN_PLACES
+from ezthrottle_provider.scheduling.semaphore.claims import Borrower, PlaceClaim, VisitedPool
 
 from .internals import expect_parameters
 
 __all__ = ["connect"]
 
-# A request with more calls is a stream. It gets no spare thread, and its age gives it no lead.
-_MAX_STEPS: Final = 32
-
-_Step = tuple[str, int]  # a route, and how many calls its request has made before
+_DEFAULT_THREADS: Final = 40  # AnyIO's
+_MAX_SPARE_THREADS: Final = 20
 
 
 class _Threads:
@@ -39,17 +44,113 @@ class _Threads:
 
     def __init__(self, limiter: Any) -> None:
         self.limiter = limiter
-        self.counted = CountedPool("AnyIO threads", 0, are_connections=False)
-        self.running: Counter[_Step | None] = Counter()
-        self.spare: set[_Step | None] = set()  # the steps of the calls that have a spare thread
+        self.counted = CountedPool("AnyIO threads", 0, is_of_threads=True, keeps_last=self._keeps_last)
+        self._running: Counter[Hashable] = Counter()  # the calls that have a thread, by step and also by request
+        self._later_calls: dict[Hashable, OrderedDict[PlaceClaim, None]] = {}  # that wait, by step
+        self._spare: dict[Borrower, PlaceClaim] = {}  # the calls that have a spare thread
+        self._between_calls: WeakSet[Borrower] = WeakSet()  # requests that had a connection when a call ended
 
-    def take_spare(self, step: _Step, taken: list[_Step]) -> bool:
-        """Give a call that still waits a spare thread, if it is the only one at its step. Record that in ``taken``."""
-        if self.running[step] or step in self.spare or self.counted.turns.size < MIN_PLACES:
-            return False
-        self.spare.add(step)
-        taken.append(step)
-        return True
+    async def run_in_turn(self, run: Callable[..., Any]) -> Any:
+        counted = self.counted
+        if self.limiter.total_tokens != counted.state.size:
+            counted.resize(self.limiter.total_tokens)
+
+        request = RUNNING_REQUEST.get()
+        is_probe = request is not None and request.policy.exempt
+        claim = ask_for_place(counted, joins_line=request is not None)
+        try:
+            if claim.is_waiting:
+                await self._wait(claim, is_probe=is_probe)
+            return await self._run(claim, run)
+        finally:
+            if self._spare.get(claim.borrower) is claim:
+                del self._spare[claim.borrower]
+            self._give_back(claim)
+            if claim.visit.waiting and self._pools_held_by(claim.borrower):
+                # Another thread may grant a claim at any moment, so the first is copied in one step.
+                for following in tuple(islice(claim.visit.waiting, 1)):
+                    self._treat_as_urgent(following)
+            if self._later_calls:
+                self._keep_moving(claim.step)
+
+    async def _wait(self, claim: PlaceClaim, *, is_probe: bool) -> None:
+        if self._pools_held_by(claim.borrower):
+            self._treat_as_urgent(claim)
+        if not (is_probe or claim.visit.asked > 1):
+            await wait_for_place_async(self.counted, claim, None)
+            return
+
+        calls = self._later_calls.setdefault(claim.step, OrderedDict())
+        calls[claim] = None
+        try:
+            self._keep_moving(claim.step)
+            await wait_for_place_async(self.counted, claim, None)
+        finally:
+            del calls[claim]
+            if not calls:
+                del self._later_calls[claim.step]
+
+    async def _run(self, claim: PlaceClaim, run: Callable[..., Any]) -> Any:
+        is_spare = self._spare.get(claim.borrower) is claim
+        running = self._running
+        keys = (claim.step, claim.borrower)
+        for key in keys:
+            running[key] += 1
+        try:
+            return await run(limiter=sys.modules["anyio"].CapacityLimiter(1) if is_spare else self.limiter)
+        finally:
+            for key in keys:
+                running[key] -= 1
+                if not running[key]:
+                    del running[key]
+            if not self._has_spare_threads and self._pools_held_by(claim.borrower):
+                self._between_calls.add(claim.borrower)
+
+    def _keep_moving(self, step: Hashable) -> None:
+        """If no thread runs at a later step, its first call is urgent."""
+        calls = self._later_calls.get(step)
+        if calls and not self._running[step]:
+            self._treat_as_urgent(next(iter(calls)))
+
+    def _treat_as_urgent(self, claim: PlaceClaim) -> None:
+        has_thread = claim.borrower in self._running or claim.borrower in self._spare
+        if has_thread or not claim.is_waiting:
+            return
+        if self._has_spare_threads and len(self._spare) < _MAX_SPARE_THREADS:
+            # A spare thread is no place.
+            self._spare[claim.borrower] = claim
+            self.counted.withdraw(claim)
+        else:
+            self.counted.hurry(claim)
+
+    def _give_back(self, claim: PlaceClaim) -> None:
+        """Let a request ask for its next thread before this one goes to a request that has not begun."""
+        if self.counted.state.waiting and not claim.is_waiting:
+            # The garbage collector may close a coroutine outside its event loop.
+            with suppress(RuntimeError):
+                running_loop().call_soon(partial(self.counted.end, claim))
+                return
+        self.counted.end(claim)
+
+    @property
+    def _has_spare_threads(self) -> bool:
+        return self.counted.state.size == _DEFAULT_THREADS
+
+    def _keeps_last(self) -> bool:
+        """Return whether all threads might come to wait for a connection whose holder still needs one of them."""
+        threads = self.counted.state
+        for borrower in tuple(self._between_calls) if threads.size > 1 else ():
+            pools = self._pools_held_by(borrower)
+            if not pools:
+                self._between_calls.discard(borrower)
+            elif borrower not in self._running and any(2 * pool.in_use >= pool.size for pool in pools):
+                return True
+        return False
+
+    def _pools_held_by(self, borrower: Borrower) -> list[VisitedPool]:
+        """Return the other pools of which a request holds a place."""
+        visits = tuple(borrower.visits.items())
+        return [pool for pool, visit in visits if visit.held and pool is not self.counted.state]
 
 
 def connect(library: Any) -> None:
@@ -81,58 +182,6 @@ def connect(library: Any) -> None:
         has_own_limiter = limiter is not None and limiter is not threads.limiter
         if has_own_limiter or threads.limiter.total_tokens == inf:
             return await run(limiter=limiter)
-        return await _run_in_turn(threads, run)
+        return await threads.run_in_turn(run)
 
     library.run_sync = run_in_turn
-
-
-async def _run_in_turn(threads: _Threads, run: Callable[..., Any]) -> Any:
-    counted = threads.counted
-    if threads.limiter.total_tokens != counted.turns.size:
-        counted.resize(threads.limiter.total_tokens)
-
-    step, may_have_spare = _next_step()
-    spare: list[_Step] = []
-    claim = ask_for_place(counted, joins_line=may_have_spare)
-    try:
-        if claim.is_waiting:
-            take_spare = partial(threads.take_spare, step, spare) if step and may_have_spare else None
-            await wait_for_place_async(counted, claim, None, may_overdraw=take_spare)
-
-        threads.running[step] += 1
-        try:
-            return await run(limiter=sys.modules["anyio"].CapacityLimiter(1) if spare else threads.limiter)
-        finally:
-            threads.running[step] -= 1
-            if not threads.running[step]:
-                del threads.running[step]
-    finally:
-        threads.spare.difference_update(spare)
-        _give_back(counted, claim)
-
-
-def _give_back(counted: CountedPool, claim: PlaceClaim) -> None:
-    """Let a request ask for its next thread before this one goes to a request that has not begun."""
-    if counted.turns.waiting and not claim.is_waiting:
-        # The garbage collector may close a coroutine outside its event loop.
-        with suppress(RuntimeError):
-            running_loop().call_soon(partial(counted.end, claim))
-            return
-    counted.end(claim)
-
-
-def _next_step() -> tuple[_Step | None, bool]:
-    """Count a call of the running request. Return its step, and whether it may get a spare thread."""
-    request = RUNNING_REQUEST.get()
-    if request is None:
-        return None, False
-
-    borrower = borrower_of(request)
-    earlier_calls = borrower.thread_calls
-    borrower.thread_calls += 1
-    if earlier_calls >= _MAX_STEPS:
-        borrower.since = request.provider.gate.clock()
-        return None, False
-
-    may_hold_something = earlier_calls > 0 or borrower.connections > 0
-    return (request.policy.route, earlier_calls), may_hold_something or request.policy.exempt

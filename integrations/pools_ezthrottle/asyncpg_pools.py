@@ -11,8 +11,9 @@ from functools import wraps
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place, wait_for_place_async
-from ezthrottle_provider.scheduling.fair_turns import PlaceClaim
+from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
+from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
+from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .internals import expect_attributes, expect_parameters
 
@@ -32,7 +33,7 @@ class _Acquisitions:
 
     def follow_size(self, pool: Any) -> None:
         size = min(pool.get_max_size(), pool._queue.qsize() + len(self.claims))
-        if size > self.counted.turns.size:
+        if size > self.counted.state.size:
             self.counted.resize(size)
         self.has_all = size == pool.get_max_size()
 
@@ -65,7 +66,8 @@ def connect(library: Any) -> None:
         try:
             if claim.is_waiting:
                 async with asyncio.timeout(timeout):
-                    await wait_for_place_async(counted, claim, None)
+                    if not await wait_for_place_async(counted, claim, timeout):
+                        raise TimeoutError
                     connection = await acquire(self, timeout)
             else:
                 connection = await acquire(self, timeout)

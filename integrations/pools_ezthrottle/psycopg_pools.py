@@ -13,8 +13,9 @@ from functools import wraps
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place, wait_for_place, wait_for_place_async
-from ezthrottle_provider.scheduling.fair_turns import PlaceClaim
+from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
+from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place, wait_for_place_async
+from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .internals import expect_parameters
 
@@ -36,13 +37,15 @@ class _PoolCheckouts:
         """Take over the size of the pool. If it is closed or has no limit, let all waiters go on to it."""
         if pool.closed or not pool.max_size:
             self.counted.lift_limit()
-        elif pool.max_size != self.counted.turns.size:
+        elif pool.max_size != self.counted.state.size:
             self.counted.resize(pool.max_size)
 
     @contextmanager
     def waiting(self, pool: Any, timeout: float | None) -> Iterator[Callable[[], float]]:
         """Keep the books of a wait, first here and then in the pool. Yield a function that returns the time left."""
-        if pool.max_waiting and self.counted.turns.waiting > pool.max_waiting:
+        # Those that wait beside a free connection would not have waited in the plain pool.
+        state = self.counted.state
+        if pool.max_waiting and state.waiting - max(0, state.size - state.in_use) > pool.max_waiting:
             self.statistics.update(("requests_num", "requests_errors"))
             raise self._library.TooManyRequests(
                 f"the pool {pool.name!r} has already {pool.max_waiting} requests waiting"
@@ -187,7 +190,7 @@ def _checkouts_of(library: Any, pool: Any) -> _PoolCheckouts | None:
     checkouts: _PoolCheckouts | None = getattr(pool, _CHECKOUTS, None)
     if checkouts is None:
         checkouts = vars(pool).setdefault(_CHECKOUTS, _PoolCheckouts(library, pool.name))
-    if size != checkouts.counted.turns.size:
+    if size != checkouts.counted.state.size:
         checkouts.follow(pool)
     return checkouts
 
@@ -221,7 +224,7 @@ def _with_waits(method: Callable[[Any], dict[str, int]], *, resets: bool) -> Cal
         if checkouts is None:
             return statistics
 
-        ours = {**checkouts.statistics, "requests_waiting": checkouts.counted.turns.waiting}
+        ours = {**checkouts.statistics, "requests_waiting": checkouts.counted.state.waiting}
         if resets:
             checkouts.statistics.clear()
         return statistics | {name: statistics.get(name, 0) + value for name, value in ours.items()}

@@ -11,8 +11,9 @@ from functools import wraps
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place, wait_for_place, wait_for_place_async
-from ezthrottle_provider.scheduling.fair_turns import PlaceClaim
+from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
+from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place, wait_for_place_async
+from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .internals import expect_attributes, expect_parameters
 
@@ -34,7 +35,7 @@ class _Checkouts:
         if self.uncounted:
             self.uncounted = max(0, min(self.uncounted, pool.checkedout() - len(self.claims)))
         size = pool.size() + pool._max_overflow - self.uncounted
-        if size != self.counted.turns.size:
+        if size != self.counted.state.size:
             self.counted.resize(size)
 
 

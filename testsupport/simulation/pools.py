@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from contextvars import Context
+from math import inf
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
-from ezthrottle_provider.inbound.middleware.pool_turns import PoolWait, ask_for_place
+from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
+from ezthrottle_provider.inbound.middleware.pool_waits import PoolWait
 
 
 class SimulatedPool:
@@ -46,15 +48,20 @@ class SimulatedPool:
             return
 
         def step():
-            nonlocal wait
+            nonlocal wait, timer
             if wait is None:
                 return
-            if step_s := wait.next_step_s():
-                self._loop.at(self._loop.now + step_s, step)
-            else:
+            if timer is not None:
+                timer.cancel()
+            sleep_s = wait.next_sleep_s()
+            if not sleep_s:
                 ended, wait = wait, None
                 ended.__exit__()
                 then(request)
+            elif sleep_s < inf:
+                timer = self._loop.call_later(sleep_s, step)
 
-        wait = PoolWait(self._counted, claim, None, lambda: self._loop.at(self._loop.now, step))
+        timer = None
+        claim.wake = lambda: self._loop.at(self._loop.now, step)
+        wait = PoolWait(self._counted, claim, None, self._loop.time).__enter__()
         step()

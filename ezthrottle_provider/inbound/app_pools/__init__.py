@@ -1,6 +1,6 @@
 """The *app's pools*: its database connections, its threads, and whatever it guards with a ``FairSemaphore``.
 
-``counted_pool`` puts the semaphore of ``scheduling/fair_turns.py`` behind a lock. ``libraries`` connects the adapters
+``counted_pool`` puts the semaphore of ``scheduling/semaphore/`` behind a lock. ``libraries`` connects the adapters
 in ``integrations/pools_ezthrottle`` to the libraries that the app imports, and ``usage`` says who holds the places.
-How a request waits for one is in ``middleware/pool_turns.py``.
+How a request asks for one and waits is in ``middleware/pool_turns.py`` and ``pool_waits.py``.
 """

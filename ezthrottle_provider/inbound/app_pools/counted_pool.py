@@ -1,6 +1,6 @@
 """The places of one of the app's pools, for threads and event loops alike.
 
-One lock guards all pools, since a request's count of connections spans them. Under it the state changes; the waiters
+One lock guards all pools, since a request's visits span them. Under it the state changes; the waiters
 are woken afterwards. The garbage collector may return a leaked connection at any moment, on a thread that holds this
 lock or the gate's. So a place that comes back never waits for the lock: whoever holds that takes it back afterwards.
 """
@@ -18,10 +18,10 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from ezthrottle_provider.process_hooks import register_at_fork
-from ezthrottle_provider.scheduling.fair_turns import ClaimState, FairTurns, PlaceClaim
 from ezthrottle_provider.scheduling.holders import Holding
+from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
+from ezthrottle_provider.scheduling.semaphore.state import SemaphoreState
 
-_MAX_ROUTES: Final = 256
 _MAX_LISTED_WAITERS: Final = 100
 
 # ``_is_owned`` is private, but has no public equivalent. ``threading.Condition`` relies on it too.
@@ -37,44 +37,50 @@ class CountedPool:
     no customer then waits in that pool as it always did, unless customers are waiting here.
     """
 
-    def __init__(self, name: str, size: int, *, has_own_limit: bool = True, are_connections: bool = True) -> None:
+    def __init__(
+        self,
+        name: str,
+        size: int,
+        *,
+        has_own_limit: bool = True,
+        is_of_threads: bool = False,
+        keeps_last: Callable[[], bool] = lambda: False,
+    ) -> None:
         self.name = name
         self.has_own_limit = has_own_limit
-        self.turns = FairTurns(size, are_connections=are_connections)
-        self.routes: set[str] = set()  # whose requests have asked for a place
+        self.is_of_threads = is_of_threads  # it says nothing about what the app does with them
+        self.state = SemaphoreState(size, keeps_last)
         self.clock: Callable[[], float] = time.monotonic
-        self.listed_in: object = None  # the ``PoolUsage`` of the provider whose request came last
+        self.provider: Callable[[], Any] = lambda: None  # a weak reference to the one whose request came last
+        # The waiter of this claim keeps the pool's one timer. It is woken when it gets that job.
+        self.timekeeper: PlaceClaim | None = None
+        self.reviewed_at = -inf
         self.reported_at = -inf
-        self._are_connections = are_connections
         _pools.add(self)
 
-    def ask(self, claim: PlaceClaim, *, joins_line: bool = False) -> None:
+    def ask(self, claim: PlaceClaim, joins_line: bool = False) -> None:
         """Grant a claim, or let it wait: then set its ``wake``, and look at its ``state`` again. Always call ``end``.
 
         With ``joins_line`` it waits here even if it counts for no customer.
         """
-        claim.wake = None
         if _lock._is_owned():
             # A finalizer or a signal handler wants a place in the middle of a decision. It is not counted.
             claim.state = ClaimState.ENDED
             return
 
-        granted = None
+        to_wake = None
         with _lock:
             now = self.clock()
-            turns = self.turns
-            if claim.route not in self.routes and len(self.routes) < _MAX_ROUTES:
-                self.routes.add(claim.route)
-            if not turns.take_at_once(now, claim):
-                granted = self._enqueue_locked(now, claim, joins_line=joins_line)
-        if granted or _ending:
-            self._settle(granted or [])
+            if not self.state.take_at_once(now, claim):
+                to_wake = self._enqueue_locked(now, claim, joins_line=joins_line)
+        if to_wake or _ending:
+            self._settle(to_wake or [])
 
     def _enqueue_locked(self, now: float, claim: PlaceClaim, *, joins_line: bool) -> list[PlaceClaim]:
-        if self.has_own_limit and not (claim.is_limited or joins_line or self.turns.waiting):
-            self.turns.force(now, claim)
+        if self.has_own_limit and not (claim.is_limited or joins_line or self.state.waiting):
+            self.state.force(now, claim)
             return []
-        return self.turns.enqueue(now, claim)
+        return self._with_timekeeper_locked(self.state.enqueue(now, claim))
 
     def end(self, claim: PlaceClaim) -> None:
         """Give a place back, or leave the line. Repeats do nothing. Never blocks."""
@@ -84,56 +90,84 @@ class CountedPool:
             return
 
         try:
-            granted = self.turns.end(self.clock(), claim)
+            to_wake = self.state.end(self.clock(), claim)
+            if self.timekeeper is not None:
+                to_wake = self._with_timekeeper_locked(to_wake)
         finally:
             _lock.release()
-        if granted or _ending:
-            self._settle(granted)
+        if to_wake or _ending:
+            self._settle(to_wake)
 
     def overdraw(self, claim: PlaceClaim) -> None:
         """Grant a claim that waits, even if no place is free."""
-        with _lock:
-            self.turns.overdraw(self.clock(), claim)
-        self._settle([])
+        self._change(lambda now: self.state.overdraw(now, claim))
 
-    def privilege(self, claim: PlaceClaim) -> None:
-        """Let a claim that waits use the reserve."""
-        with _lock:
-            granted = self.turns.privilege(self.clock(), claim)
-        self._settle(granted)
+    def withdraw(self, claim: PlaceClaim) -> None:
+        """End a claim that waits, and wake its waiter."""
+        self._change(lambda now: [*self.state.end(now, claim), claim])
+
+    def hurry(self, claim: PlaceClaim) -> None:
+        """Let a claim that waits go ahead and use the reserve, since others wait for its request."""
+        self._change(lambda now: self.state.hurry(now, claim))
+
+    def open_reserve(self) -> None:
+        """Let all claims that wait use the reserve."""
+        self._change(self.state.open_reserve)
+
+    def review(self) -> None:
+        """Grant the claims that the passing of time allows."""
+        self._change(self.state.dispatch)
+
+    def resize(self, size: int) -> None:
+        self.state.size = size
+        self.review()
 
     def lift_limit(self) -> None:
         """Let all waiters go on to the library's pool, which has been closed or has forgotten its connections."""
         self.resize(sys.maxsize)
 
-    def review(self) -> None:
-        """Grant the claims that the passing of time allows."""
-        self.resize(self.turns.size)
-
-    def resize(self, size: int) -> None:
-        self.turns.size = size
-        if not _lock._is_owned():
-            with _lock:
-                granted = self.turns.dispatch(self.clock())
-            self._settle(granted)
+    def longest_wait_s(self) -> float:
+        with _lock:
+            longest_s = self.clock() - self.state.order.oldest.waits_since if self.state.waiting else 0.0
+        self._settle([])
+        return longest_s
 
     def holdings(self) -> tuple[list[Holding], list[tuple[PlaceClaim, int]]]:
         """Return the places in use, and one claim of each holder that waits, with the number of its claims."""
         # The status is written under the gate's lock, so this takes none.
-        return list(self.turns.holders.holdings), list(islice(self.turns.waiting_claims(), _MAX_LISTED_WAITERS))
+        return list(self.state.holders.holdings), list(islice(self.state.order.samples(), _MAX_LISTED_WAITERS))
 
     def forget_parent(self) -> None:
         """In a forked process, the threads and tasks that held the places or waited for them are gone."""
-        self.turns.abandon()
-        self.turns = FairTurns(self.turns.size, are_connections=self._are_connections)
+        self.state.abandon()
+        self.state = SemaphoreState(self.state.size, self.state.keeps_last)
+        self.timekeeper = None
 
-    def _settle(self, granted: list[PlaceClaim]) -> None:
-        """Wake the waiters of granted claims, and end the claims that are due. Follows each release of the lock."""
+    def _change(self, change: Callable[[float], list[PlaceClaim]]) -> None:
+        """Change the state. ``change`` gets the time, and returns the claims to wake."""
+        # In the middle of a decision, a finalizer leaves it to the timekeeper.
+        if not _lock._is_owned():
+            with _lock:
+                to_wake = self._with_timekeeper_locked(change(self.clock()))
+            self._settle(to_wake)
+
+    def _with_timekeeper_locked(self, granted: list[PlaceClaim]) -> list[PlaceClaim]:
+        """Return the granted claims, and a new timekeeper if one is needed. The newest claim stays longest."""
+        if self.timekeeper is not None and self.timekeeper.is_waiting:
+            return granted
+        if not self.state.waiting:
+            self.timekeeper = None
+            return granted
+        self.timekeeper = self.state.order.newest
+        return [*granted, self.timekeeper]
+
+    def _settle(self, to_wake: list[PlaceClaim]) -> None:
+        """Wake the waiters of some claims, and end the claims that are due. Follows each release of the lock."""
         pool = self
         while True:
-            for claim in granted:
+            for claim in to_wake:
                 # A waiter without ``wake`` has not begun to wait, and will look at the state first.
-                wake, claim.wake = claim.wake, None
+                wake = claim.wake
                 try:
                     if wake is not None:
                         wake()
@@ -144,10 +178,10 @@ class CountedPool:
             if not _ending or _lock._is_owned() or not _lock.acquire(blocking=False):
                 return
             try:
-                granted = []
+                to_wake = []
                 if _ending:
                     pool, claim = _ending.popleft()
-                    granted = pool.turns.end(pool.clock(), claim)
+                    to_wake = pool._with_timekeeper_locked(pool.state.end(pool.clock(), claim))
             finally:
                 _lock.release()
 

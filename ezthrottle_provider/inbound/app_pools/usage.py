@@ -13,8 +13,8 @@ from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
 from ezthrottle_provider.monitor.app_pools import largest_holders
 from ezthrottle_provider.scheduling import Caller
 from ezthrottle_provider.scheduling.callers import NO_KEY
-from ezthrottle_provider.scheduling.fair_turns import PlaceClaim
 from ezthrottle_provider.scheduling.holders import Holding
+from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .counted_pool import CountedPool
 
@@ -44,7 +44,7 @@ class PoolUsage:
                 number = namesakes[pool.name]
                 named[pool.name if number == 1 else f"{pool.name} #{number}"] = pool
 
-        busiest = sorted(named, key=lambda name: -named[name].turns.in_use)[:_MAX_SHOWN]
+        busiest = sorted(named, key=lambda name: -named[name].state.in_use)[:_MAX_SHOWN]
         return tuple(replace(snapshot_of_pool(named[name], current_caller), name=name) for name in sorted(busiest))
 
 
@@ -57,13 +57,13 @@ def snapshot_of_pool(pool: CountedPool, current_caller: CurrentCaller) -> AppPoo
     ]
     rows += [PlacesHeld(customer=customer_of(claim), route=claim.route, waiting=number) for claim, number in waiting]
 
-    turns = pool.turns
+    state = pool.state
     # Code outside requests that waits in the library's own pool is counted as if it had its place.
     return AppPoolSnapshot(
         name=pool.name,
-        size=turns.size,
-        in_use=min(len(held), turns.size),
-        waiting=turns.waiting,
+        size=state.size,
+        in_use=min(len(held), state.size),
+        waiting=state.waiting,
         holders=largest_holders(rows),
     )
 

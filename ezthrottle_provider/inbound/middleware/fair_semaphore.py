@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.scheduling.fair_turns import PlaceClaim
+from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .admission import RUNNING_REQUEST
-from .pool_turns import ask_for_place, wait_for_place, wait_for_place_async
+from .pool_turns import ask_for_place
+from .pool_waits import wait_for_place, wait_for_place_async
 
 
 class FairSemaphore:
@@ -31,8 +32,8 @@ class FairSemaphore:
         self._claims: dict[PlaceClaim, None] = {}  # of the blocks that are being run, the oldest first
 
     def __repr__(self) -> str:
-        turns = self._pool.turns
-        return f"<FairSemaphore {self._pool.name!r}: {turns.in_use} of {turns.size} in use, {turns.waiting} waiting>"
+        state = self._pool.state
+        return f"<FairSemaphore {self._pool.name!r}: {state.in_use} of {state.size} in use, {state.waiting} waiting>"
 
     def __enter__(self) -> None:
         with self._claim() as claim:

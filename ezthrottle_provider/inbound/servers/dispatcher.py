@@ -7,7 +7,7 @@ turn, so it does not queue again. The middleware still identifies it, charges it
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakMethod
 
@@ -69,10 +69,13 @@ class DispatcherLink(Protocol):
     def note_customer(self, ticket: Ticket, account: str) -> None:
         """Record that the current request, which may have queued under its address, is a customer's."""
 
-    def note_pool_wait(self, ticket: Ticket, routes: Collection[str]) -> None:
-        """Record that the current request waits at a pool of the app, which ``routes`` use."""
+    def note_app_pool(self, ticket: Ticket) -> None:
+        """Record that the current request takes its turn at a pool of the app."""
 
-    def note_pool_pass(self, ticket: Ticket, *, has_waited: bool) -> None:
+    def note_pool_wait(self, ticket: Ticket) -> None:
+        """Record that the current request waits at a pool of the app."""
+
+    def note_pool_pass(self, ticket: Ticket) -> None:
         """Record that the current request has got its place there, or has given up."""
 
     def app_pools(self) -> tuple[AppPoolSnapshot, ...]:

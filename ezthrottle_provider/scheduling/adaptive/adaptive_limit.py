@@ -15,7 +15,8 @@ PROBING  as LIMITED, with half the window     as LIMITED              LIMITED af
 
 The probes of a new worker are *deep*: they leave less of the window open, and delay usual requests too. A pool that has
 long had one customer (``single_tenant``) is not limited, and neither are those whom ``occupancy`` spares. A
-surge that waits at a counted pool of the app (``room``) skips slow start, and its own latency is no evidence.
+wait at a counted pool of the app is no evidence (``app_pool_waits``). A surge that waits there skips slow start, and
+its own latency is no evidence either.
 """
 
 from __future__ import annotations
@@ -143,6 +144,11 @@ class AdaptiveLimit:
         """Whether all that this worker has measured may have been a flood."""
         return self.surges.age_s <= MEMORY_S and self._imposed_at == -inf
 
+    def note_app_pool(self) -> None:
+        """A new worker cannot tell a flood from a busy customer. If the app has a counted pool, leave both to that."""
+        if self.state is _OPEN:
+            self.surges.stop_guessing()
+
     # -- requests ------------------------------------------------------------------------------------------------
 
     def admits(self, now: float, customer: str, route_name: str, own_running: int) -> bool:
@@ -225,7 +231,7 @@ class AdaptiveLimit:
 
         self.usual.busy_s += latency_s
         run.route.finished += 1.0
-        # A surge that waits for its turns at a pool is slow by design. If it does harm, other requests will show it.
+        # A surge that waits for its turns at a pool is held back already. If it does harm, other requests will show it.
         if is_bound_by_pool and now - run.bucket.surged_at <= WARM_UP_S:
             return
 

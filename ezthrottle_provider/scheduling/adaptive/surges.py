@@ -64,6 +64,7 @@ class SurgeDetector:
         self.history_s = _HEAD_START_S  # the time that ``TokenBucket.sent`` covers
         self.is_frozen = False  # the usual rates neither decay nor grow
         self._single_tenant_at_s = WARM_UP_S / 2  # the age at which ``single_tenant`` becomes true
+        self._guesses = True  # in the warm-up, that a dominant customer floods
         self._total = TokenBucket(0.0)
         self._buckets: OrderedDict[str, TokenBucket] = OrderedDict()
         self._last: TokenBucket | None = None  # of the customer seen last
@@ -104,12 +105,19 @@ class SurgeDetector:
 
     def check_dominance(self, bucket: TokenBucket, own_running: int, usual_running: int) -> None:
         """In the warm-up, empty a dominant customer's bucket. ``usual_running``: all running non-excess requests."""
-        if bucket.is_dominant or own_running < _DOMINANT_RUNNING:
+        if not self._guesses or bucket.is_dominant or own_running < _DOMINANT_RUNNING:
             return
         if own_running >= _DOMINANT_SHARE * usual_running:
             bucket.is_dominant = True
             bucket.tokens = 0.0
             bucket.sent = 0.0
+
+    def stop_guessing(self) -> None:
+        """Take no request for excess until the usual rates are known."""
+        self._guesses = False
+        self._unchanged_since = -inf
+        for bucket in self._buckets.values() if self.age_s < WARM_UP_S else ():
+            bucket.is_dominant = False
 
     def is_excess(self, bucket: TokenBucket) -> bool:
         """Return whether a customer's next request is excess."""

@@ -309,10 +309,12 @@ class FairQueue:
                 self._routing.note_missed(request.scope)
             case (messages.NAMED, str(account)) if ticket is not None:
                 self.provider.note_customer(ticket, account)
-            case AtPool(routes) if ticket is not None:
-                self.provider.gate.note_pool_wait(ticket, routes)
+            case (messages.USES_POOL,) if ticket is not None:
+                self.provider.gate.note_app_pool(ticket)
+            case AtPool() if ticket is not None:
+                self.provider.gate.note_pool_wait(ticket)
             case PastPool() if ticket is not None:
-                self.provider.gate.note_pool_pass(ticket, has_waited=True)
+                self.provider.gate.note_pool_pass(ticket)
             case Released(cost):
                 self.release(request, cost)
 

@@ -234,16 +234,9 @@ class Service:
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
     async def assert_no_place_is_lost(self):
-        """One request can take all places, since it then holds a connection."""
+        """Code outside requests can take all places."""
         await self.finish()
-        taken = []
-
-        async def take_all(scope, receive, send):
-            for _ in range(SIZE):
-                taken.append(await self.pool.take())  # noqa: PERF401
-            for connection in taken:
-                await self.pool.give_back(connection)
-            await hello(scope, receive, send)
-
-        await Exchange(key=b"last").through(ASGIFairQueue(take_all, provider=self.provider))
+        await self.get("/items", b"last")
+        for connection in [await self.pool.take() for _ in range(SIZE)]:
+            await self.pool.give_back(connection)
         assert (SIZE, 0, 0) == (self.counted.size, self.counted.in_use, self.counted.waiting)

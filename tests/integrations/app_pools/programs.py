@@ -71,6 +71,69 @@ def turned_off():
     print("untouched" if before == vars(QueuePool) else "changed")
 
 
+def replaced_methods(*options):
+    """Print the functions of other libraries' classes and modules that the middleware of each framework replaces."""
+    from importlib import import_module
+    from types import FunctionType
+
+    libraries = ("anyio", "asyncpg", "django", "fastapi", "flask", "psycopg_pool", "sqlalchemy", "starlette", "uvicorn")
+    for name in (*libraries, "anyio.to_thread", "django.core.wsgi", "django.core.asgi", "uvicorn.server"):
+        import_module(name)
+
+    def functions():
+        found = {}
+        for name, module in tuple(sys.modules.items()):
+            if name.partition(".")[0] not in libraries:
+                continue
+            for label, value in tuple(vars(module).items()):
+                # ``isinstance`` would evaluate Django's lazy objects.
+                if type(value) is FunctionType:
+                    found[f"{name.rpartition('.')[2]}.{label}", name] = value
+                elif issubclass(type(value), type) and value.__module__.startswith(libraries):
+                    own = [(method, one) for method, one in vars(value).items() if type(one) is FunctionType]
+                    found |= {(f"{value.__name__}.{method}", value.__module__): one for method, one in own}
+        return found
+
+    serve_without_middleware()
+    modules = set(sys.modules)
+    before = functions()
+    serve_each_framework(dict.fromkeys(options, False))
+    changed = [key for key, function in functions().items() if function is not before.get(key)]
+    print(*sorted(name for name, module in changed if module in modules))
+
+
+def serve_without_middleware():
+    """AnyIO loads most of its classes only when they are used."""
+    from fastapi import FastAPI
+    from fastapi.testclient import TestClient
+
+    with TestClient(FastAPI()) as client:
+        client.get("/")
+
+
+def serve_each_framework(options):
+    from django.conf import settings
+    from django.core.wsgi import get_wsgi_application
+    from fastapi import FastAPI
+    from fastapi.testclient import TestClient
+    from flask import Flask
+
+    from flask_ezthrottle import FairQueue
+    from starlette_ezthrottle import FairQueueMiddleware
+
+    settings.configure(MIDDLEWARE=["django_ezthrottle.middleware.FairQueueMiddleware"], EZTHROTTLE=options)
+    get_wsgi_application()
+
+    flask_app = Flask(__name__)
+    FairQueue(flask_app, **options)
+    flask_app.test_client().get("/").close()
+
+    fastapi_app = FastAPI()
+    fastapi_app.add_middleware(FairQueueMiddleware, **options)
+    with TestClient(fastapi_app) as client:
+        client.get("/")
+
+
 def under_gevent(folder):
     from gevent import monkey
 

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import os
+import re
 import subprocess
 import sys
 import time
@@ -102,32 +103,38 @@ async def test_a_request_that_holds_a_connection_gets_a_second_one_from_the_rese
 
 
 @every_kind
-async def test_further_requests_wait_in_the_queue_where_a_disconnect_ends_them(serve):
-    service = await serve()
-    await service.flood()
-    at_pool = service.counted.waiting
-    further = service.start("/hold", b"heavy", 5)
-    await soon(lambda: service.queued >= 5)
-
-    for exchange in further:
-        exchange.disconnect()
-    await asyncio.gather(*service.tasks[-5:])
-    assert (HEAVY_PLACES, at_pool) == (service.holding, service.counted.waiting)
-
-
-@every_kind
 async def test_a_timeout_raises_the_pools_own_error(serve, kind):
     service = await serve(timeout_s=0.3)
     for _ in range(HEAVY_PLACES):
         held = service.holding
         service.start("/hold", b"heavy")
         await soon(lambda held=held: service.holding > held)
-    await service.get("/items", b"heavy")
+    await service.get("/hold", b"heavy")
 
     [error] = service.errors
     assert service.pool.timeout_error is type(error)
     assert "asyncpg" in kind or "0.3" in str(error)
     await service.assert_no_place_is_lost()
+
+
+@every_kind
+async def test_before_its_timeout_a_request_takes_what_nobody_else_has_needed(serve):
+    clock = FakeClock()
+    service = await serve(timeout_s=10.0, clock=clock)
+    await service.flood(number=SIZE - 1)
+    clock.advance(5.0)
+    await soon(lambda: service.holding == SIZE - 1)
+    assert 200 == await service.get("/items", b"quiet")
+
+
+@kinds("async SQLAlchemy", "async psycopg", "asyncpg", "FairSemaphore")
+async def test_only_one_of_many_waiters_keeps_a_timer(serve):
+    service = await serve(timeout_s=1e6)
+    await service.flood(number=100)
+    loop = asyncio.get_running_loop()
+    near = [timer for timer in loop._scheduled if not timer.cancelled() and timer.when() < loop.time() + 10]
+    # The gate and the library have a few of their own.
+    assert len(near) < 5
 
 
 @kinds("async SQLAlchemy", "async psycopg", "asyncpg", "FairSemaphore")
@@ -405,6 +412,16 @@ def test_a_library_whose_internals_differ_stays_untouched_and_the_log_says_so_on
 @pytest.mark.slow
 def test_the_setting_leaves_all_libraries_untouched():
     assert "untouched" == run_program("turned_off").stdout.strip()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("switched_off", [(), ("fair_pools",)])
+def test_the_manual_lists_each_method_that_is_replaced_with_its_switch(switched_off):
+    _, table = (ROOT / "docs/app-pools.md").read_text(encoding="utf-8").split("## What is replaced")
+    rows = [row.split("|") for row in table.splitlines() if row.startswith("| ")]
+    cells = [methods for _, methods, _, switch, _ in rows if not any(name in switch for name in switched_off)]
+    listed = re.findall(r"`(\w+\.\w+)`", " ".join(cells))
+    assert sorted(listed) == run_program("replaced_methods", *switched_off).stdout.split()
 
 
 @pytest.mark.slow

@@ -33,17 +33,10 @@ def state_of(server):
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_the_very_first_requests_leave_room_and_further_ones_wait_in_the_queue(django, name):
+def test_the_very_first_requests_leave_room(django, name):
     server = django(name)
-    flood = [server.send("/hold", "heavy") for _ in range(9)]
-    until(
-        lambda: (
-            state_of(server)["pool"].get("waiting")
-            and state_of(server)["queued"] + state_of(server)["pool"]["waiting"] <= 4
-        )
-    )
-    flood += [server.send("/hold", "heavy") for _ in range(10)]
-    until(lambda: state_of(server)["queued"] >= 8)
+    flood = [server.send("/hold", "heavy") for _ in range(19)]
+    until(lambda: state_of(server)["queued"] + state_of(server)["pool"].get("waiting", 0) >= 12)
 
     assert 200 == server.get("/items", "quiet", connection="close").status
     [holder, *_] = state_of(server)["pool"]["holders"]

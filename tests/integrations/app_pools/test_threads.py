@@ -12,9 +12,10 @@ from fastapi import BackgroundTasks, Depends, FastAPI
 from ezthrottle_provider import ASGIFairQueue, FairSemaphore
 from ezthrottle_provider.testing import FakeClock
 from testsupport.helpers import soon
-from testsupport.inbound.asgi_calls import Exchange, hello
+from testsupport.inbound.asgi_calls import Exchange, hello, turns
 
 THREADS = 8
+DEFAULT_THREADS = 40
 
 
 class Site:
@@ -69,8 +70,8 @@ class Site:
 
 
 @asynccontextmanager
-async def running_site(connections=None, **options):
-    anyio.to_thread.current_default_thread_limiter().total_tokens = THREADS
+async def running_site(connections=None, threads=THREADS, **options):
+    anyio.to_thread.current_default_thread_limiter().total_tokens = threads
     site = Site(connections or threading.Semaphore(3), **options)
     try:
         yield site
@@ -95,26 +96,55 @@ async def test_control_without_fair_pools_it_takes_all():
         await soon(lambda: len(site.blocked) == THREADS)
 
 
-async def test_a_probe_gets_through_while_a_lone_customer_has_all_threads():
+async def test_a_probe_gets_a_spare_thread_while_a_lone_customer_has_all():
+    async with running_site(threads=DEFAULT_THREADS) as site:
+        await site.be_alone()
+        site.start("/hold", b"heavy", 60)
+        await soon(lambda: len(site.blocked) == DEFAULT_THREADS)
+        assert 200 == await site.get("/healthz")
+        assert DEFAULT_THREADS == len(site.blocked)
+
+
+async def test_there_is_no_spare_thread_beyond_a_limit_that_the_app_has_set():
     async with running_site() as site:
         await site.be_alone()
-        site.start("/hold", b"heavy", 30)
+        site.start("/hold", b"heavy", THREADS)
         await soon(lambda: len(site.blocked) == THREADS)
-        assert 200 == await site.get("/healthz")
-        assert THREADS == len(site.blocked)
+        site.start("/healthz", None, 1)
+        await soon(lambda: site.threads.waiting == 1)
+        await turns(100)
+        assert not site.tasks[-1].done()
 
 
-@pytest.mark.parametrize("pool", [threading.Semaphore, FairSemaphore], ids=["hidden pool", "counted pool"])
+@pytest.mark.parametrize(
+    ("pool", "threads"),
+    [(threading.Semaphore, DEFAULT_THREADS), (FairSemaphore, DEFAULT_THREADS), (FairSemaphore, THREADS)],
+    ids=["hidden pool", "counted pool", "counted pool and a limit of the app"],
+)
 @pytest.mark.parametrize("is_alone", [False, True])
-async def test_threads_and_connections_do_not_deadlock(pool, is_alone):
-    async with running_site(pool(3)) as site:
+async def test_threads_and_connections_do_not_deadlock(pool, threads, is_alone):
+    async with running_site(pool(3), threads) as site:
         if is_alone:
             await site.be_alone()
-        site.start("/orders", b"heavy", 40)
-        await soon(lambda: len(site.blocked) >= 6)
+        site.start("/orders", b"heavy", 80)
+        await soon(lambda: len(site.blocked) >= 0.75 * threads)
         site.release.set()
         done = await asyncio.wait_for(asyncio.gather(*site.tasks), 100)
-    assert [200] * 40 == [exchange.status for exchange in done]
+    assert [200] * 80 == [exchange.status for exchange in done]
+
+
+async def test_a_gather_of_a_request_with_a_connection_gets_neither_the_reserve_nor_spare_threads():
+    connections = FairSemaphore(4)
+    async with running_site(threads=DEFAULT_THREADS) as site:
+
+        async def app(scope, receive, send):
+            async with connections:
+                await asyncio.gather(*(anyio.to_thread.run_sync(site.block) for _ in range(100)))
+            await hello(scope, receive, send)
+
+        site.tasks.append(Exchange(key=b"heavy").start(ASGIFairQueue(app, provider=site.app.provider)))
+        await soon(lambda: len(site.blocked) >= 30 and site.threads.waiting == 70)
+        assert 200 == await site.get("/items", b"quiet")
 
 
 async def test_a_larger_limiter_is_followed_and_a_call_with_its_own_limiter_is_not_counted():

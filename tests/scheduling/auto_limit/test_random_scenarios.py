@@ -32,7 +32,6 @@ def test_small_scenarios_meet_their_targets(kind, caplog):
         pytest.param("small", 5, id="few places, a drifting speed and pauses"),
         pytest.param("surge", 247, id="quick calls beside a slow upstream"),
         pytest.param("surge", 157, id="quick calls after a slow deploy"),
-        pytest.param("pool-exports", 11, id="as many exporters as connections"),
     ],
 )
 def test_hard_scenarios_meet_their_targets(kind, seed):

@@ -1,0 +1,141 @@
+"""How a thread or a task waits for its place at one of the app's pools.
+
+A waiter sleeps until it is woken or its timeout ends. Only the pool's *timekeeper* also wakes at intervals, to do what
+depends on time. The gate is told of each wait, which is no sign of overload (``scheduling/app_pool_waits.py``).
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Final, Self
+
+from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
+from ezthrottle_provider.inbound.app_pools.usage import snapshot_of_pool
+from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.loops import Signal, is_in_loop, running_loop
+from ezthrottle_provider.monitor.app_pools import describe_app_pool
+from ezthrottle_provider.scheduling import Ticket
+from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
+
+from .admission import RUNNING_REQUEST
+from .pool_turns import takes_turns
+
+# A claim is overdue after half of its timeout, and at the latest after this long.
+_MAX_OVERDUE_S: Final = 10.0
+# So often, the timekeeper looks whether the reserve has shrunk, or the queue has been switched off.
+_REVIEW_S: Final = 0.25
+_REPORT_AFTER_S: Final = 1.0
+_REPORT_EVERY_S: Final = 60.0
+
+
+def wait_for_place(pool: CountedPool, claim: PlaceClaim, timeout_s: float | None) -> bool:
+    """Block until a claim is granted. Return False after the timeout."""
+    # The tasks that hold the places cannot return them while their event loop is blocked.
+    if is_in_loop() and (pool.has_own_limit or pool.state.in_use < pool.state.size):
+        pool.overdraw(claim)
+        return True
+
+    wakeup = threading.Lock()
+    wakeup.acquire()
+
+    def wake() -> None:
+        # It may have been woken already. Unlike an ``Event``, a lock can be released by a finalizer.
+        with suppress(RuntimeError):
+            wakeup.release()
+
+    claim.wake = wake
+    with PoolWait(pool, claim, timeout_s, time.monotonic) as wait:
+        while sleep_s := wait.next_sleep_s():
+            wakeup.acquire(timeout=sleep_s if sleep_s < threading.TIMEOUT_MAX else -1)
+    return claim.state is ClaimState.GRANTED
+
+
+async def wait_for_place_async(pool: CountedPool, claim: PlaceClaim, timeout_s: float | None) -> bool:
+    """Like ``wait_for_place``, in an event loop."""
+    with PoolWait(pool, claim, timeout_s, running_loop().time) as wait:
+        while True:
+            signal = Signal()
+            claim.wake = signal.wake
+            sleep_s = wait.next_sleep_s()
+            if not sleep_s:
+                return claim.state is ClaimState.GRANTED
+            await signal.wait(None if sleep_s == inf else sleep_s)
+
+
+class PoolWait:
+    """One wait for a place. Its timeout is measured by ``clock``. The gate knows of it until the block ends."""
+
+    def __init__(
+        self, pool: CountedPool, claim: PlaceClaim, timeout_s: float | None, clock: Callable[[], float]
+    ) -> None:
+        self._pool = pool
+        self._claim = claim
+        self._clock = clock
+        self._request = RUNNING_REQUEST.get()
+        self._ticket: Ticket | None = None  # set if the gate has been told
+
+        timeout_s = inf if timeout_s is None else timeout_s
+        self._ends_at = clock() + timeout_s
+        overdue_s = min(timeout_s / 2, _MAX_OVERDUE_S)
+        claim.overdue_at = pool.clock() + overdue_s
+        # With a very short timeout, the timekeeper's next review might come too late.
+        self._own_review_s = overdue_s / 2 if overdue_s < 2 * _REVIEW_S else inf
+
+    def __enter__(self) -> Self:
+        request = self._request
+        claim = self._claim
+        if request is None or not claim.is_limited or not claim.is_waiting:
+            return self
+
+        provider = request.provider
+        self._pool.state.order.unverified_share = provider.config.unverified_share
+        # The request that has made a nested call may hold a connection, and waits for this one.
+        if provider.is_nested_call(request.scope):
+            self._pool.hurry(claim)
+        elif request.ticket is not None:
+            self._ticket = request.ticket
+            provider.note_pool_wait(request.ticket)
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        self._claim.wake = None
+        if self._request is not None and self._ticket is not None:
+            self._request.provider.note_pool_pass(self._ticket)
+
+    def next_sleep_s(self) -> float:
+        """Return for how long to wait for the claim's ``wake``, which must be set by now; 0 if the wait is over."""
+        pool = self._pool
+        claim = self._claim
+        if self._own_review_s < inf:
+            pool.review()
+        is_timekeeper = pool.timekeeper is claim
+        if is_timekeeper and not 0.0 <= self._clock() - pool.reviewed_at < _REVIEW_S / 2:
+            pool.reviewed_at = self._clock()
+            _review(pool)
+        if not claim.is_waiting:
+            return 0.0
+
+        left_s = max(0.0, self._ends_at - self._clock())
+        return min(left_s, self._own_review_s, _REVIEW_S if is_timekeeper else inf)
+
+
+def _review(pool: CountedPool) -> None:
+    provider: Provider | None = pool.provider()
+    if provider is None or not takes_turns(provider):
+        pool.open_reserve()
+    else:
+        pool.review()
+    if provider is None:
+        return
+
+    # While all threads of a server wait here, no request ends that would make the gate tick.
+    provider.gate.tick_from_thread()
+    now = pool.clock()
+    if now - pool.reported_at >= _REPORT_EVERY_S and pool.longest_wait_s() >= _REPORT_AFTER_S:
+        pool.reported_at = now
+        snapshot = snapshot_of_pool(pool, provider.directory.reclassify)
+        provider.reporter.hint("W056", describe_app_pool(snapshot, provider.name_of))

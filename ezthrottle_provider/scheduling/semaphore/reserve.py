@@ -1,0 +1,175 @@
+"""The *reserve*: free places that are left to other customers, since a place that is taken cannot be taken back.
+
+A claim is *long* unless its step is known to be quick, and *very long* unless that is known to take at most a few times
+what light customers take. A customer is *heavy* while it wants more than half of the pool. It is *light* if, for a
+minute, it has neither been heavy nor held a place very long while it wanted another. Nobody is held back who holds
+nothing, or who has been alone for a minute.
+
+1. A heavy customer leaves what the others have needed lately. Its quick claims leave only what light customers need,
+   since their places come back in a moment.
+2. Its long claims also leave some places for newcomers, until they are overdue. If all that it wants would have fitted
+   into the plain pool, an overdue claim leaves only one place.
+3. Customers that each want several very long places together leave what light customers need. In a pool of two or
+   three places, only this rule applies.
+
+A group counts as one customer, unless it is alone. But one credential must not shut out the others of its address,
+which could then never be named. So a few credentials may take one place each. Invented keys gain no more than these.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from math import ceil, sqrt
+from typing import Final
+
+from ezthrottle_provider.scheduling.headroom import ALONE_S, MIN_PLACES, QUICK_S, competing, least_reserve
+from ezthrottle_provider.scheduling.holders import Holder, Holders, RecentLoad, StepUse
+
+from .claims import PlaceClaim
+
+# A load of n needs n + this × sqrt(n) places, so that about one in twenty of its claims finds them all in use.
+_SAFETY: Final = 2.5
+# It only matters whether there is any light customer, so the latest few are enough.
+_MAX_LIGHT: Final = 8
+_VERY_LONG_FACTOR: Final = 4.0
+# The weight of the latest duration in the mean of the light customers.
+_SMOOTHING: Final = 0.05
+
+
+class PoolReserve:
+    """Decides who may take one of the last places of a pool."""
+
+    def __init__(self, holders: Holders) -> None:
+        self._holders = holders
+        self._light: dict[Holder, float] = {}  # leaves, and when each last returned a place
+        self._light_load = RecentLoad()
+        self._light_held_s = 0.0  # their mean
+
+    def note_return(self, now: float, leaf: Holder, held_s: float) -> None:
+        """Record that a customer has returned a place."""
+        if held_s > QUICK_S and (leaf.held or leaf.waiting) and self._light and held_s > self._very_long_s:
+            self._note_not_light(now, leaf)
+        elif now >= leaf.light_from:
+            self._light_load.add(now, held_s)
+            self._light_held_s += (_SMOOTHING if self._light else 1.0) * (held_s - self._light_held_s)
+            self._light[leaf] = now
+            if len(self._light) > _MAX_LIGHT:
+                del self._light[next(iter(self._light))]
+
+    @property
+    def _very_long_s(self) -> float:
+        return max(QUICK_S, _VERY_LONG_FACTOR * self._light_held_s)
+
+    def rival_of(self, now: float, leaf: Holder) -> Holder | None:
+        """Return the leaf, or the group in which it competes with others; None if it is alone."""
+        # In a new process, others may be about to come.
+        is_new = now - self._holders.first_seen_at < ALONE_S
+        return competing(now, leaf) or (leaf if is_new else None)
+
+    def admits(self, now: float, claim: PlaceClaim, size: int) -> bool:
+        """Return whether a claim may take a free place."""
+        leaf = claim.holder
+        rival = self.rival_of(now, leaf)
+        if rival is None:
+            return True
+        self._note_demand(now, leaf, rival, size)
+        if not rival.held:
+            return True
+
+        free = size - self._holders.root.held
+        if leaf.is_credential and not leaf.held and free > min(rival.single_holders, ceil(sqrt(size))):
+            return True
+
+        use = rival.steps.get(claim.step)
+        leaves_room = size >= MIN_PLACES and is_heavy(rival, size)
+        if use is not None and _is_quick(now, use):
+            return not leaves_room or rival.held < size - self._kept_from_quick(now, rival, use, size)
+
+        long_places = _long_places(now, rival)
+        if leaves_room and long_places >= size - self._kept_from_long(now, rival, claim, size):
+            return False
+        is_very_long = use is None or not _is_quick(now, use, self._very_long_s)
+        return not (long_places and is_very_long and self._is_filled_by_several(now, rival, size))
+
+    def _note_demand(self, now: float, leaf: Holder, rival: Holder, size: int) -> None:
+        if is_heavy(leaf, size):
+            self._note_not_light(now, leaf)
+        if rival.held + rival.waiting > size:
+            rival.overfilled_at = now
+
+    def _note_not_light(self, now: float, leaf: Holder) -> None:
+        leaf.light_from = now + ALONE_S
+        self._light.pop(leaf, None)
+
+    def _kept_from_quick(self, now: float, rival: Holder, use: StepUse, size: int) -> int:
+        # Whatever holds up most of a customer's places, such as a lock, may hold up this one too.
+        if 2 * _long_places(now, rival) > rival.held:
+            return self._needed_by_others(now, rival, size)
+        if not self._has_light_customer(now):
+            return 0
+
+        # Unless its places come back right now, the step may have become slow since.
+        is_moving = now - use.returned_at <= use.mean_held_s
+        needed = min(_places_for(self._light_load.at(now)), ceil(size / 4))
+        return max(0 if is_moving else 1, needed)
+
+    def _kept_from_long(self, now: float, rival: Holder, claim: PlaceClaim, size: int) -> int:
+        needed = self._needed_by_others(now, rival, size)
+        if now < claim.overdue_at:
+            return max(needed, least_reserve(now, self._holders, size))
+
+        oldest_at = min(next(iter(use.holdings)).taken_at for use in rival.steps.values() if use.holdings)
+        has_fitted = rival.overfilled_at < oldest_at
+        return 1 if has_fitted else needed
+
+    def _is_filled_by_several(self, now: float, rival: Holder, size: int) -> bool:
+        """Return whether rule 3 stops a very long claim."""
+        needed = min(_places_for(self._light_load.at(now)), size // 2)
+        if self._holders.root.held < size - needed or not self._has_light_customer(now):
+            return False
+        peers = [one for one in self._holders_beside(rival) if one is rival or one.held + one.waiting > 1]
+        very_long = sum(_long_places(now, peer, self._very_long_s) for peer in peers)
+        # In a larger pool, the first two rules are for a single customer.
+        return (len(peers) > 1 or size < MIN_PLACES) and very_long >= size - needed
+
+    def _needed_by_others(self, now: float, rival: Holder, size: int) -> int:
+        """Return the places that all others have needed lately. Those that are not light compete for most of theirs."""
+        at_most = size // 2 if self._has_light_customer(now) else size // 4
+        return max(1, min(_places_for(self._holders.load_beside(now, rival)), at_most))
+
+    def _has_light_customer(self, now: float) -> bool:
+        return any(now - returned_at < ALONE_S for returned_at in self._light.values())
+
+    def _holders_beside(self, rival: Holder) -> set[Holder]:
+        """Return the members of a holder's group that hold a place."""
+        found = set()
+        for holding in self._holders.holdings:
+            holder = holding.holder
+            while holder.parent is not None and holder.parent is not rival.parent:
+                holder = holder.parent
+            if holder.parent is not None and holder is not self._holders.outside:
+                found.add(holder)
+        return found
+
+
+def is_heavy(holder: Holder, size: int) -> bool:
+    """Return whether a holder wants more than half of the places."""
+    # A claim that has just come is not counted as waiting yet.
+    return 2 * (holder.held + max(1, holder.waiting)) > size
+
+
+def _places_for(load: float) -> int:
+    """Return the places that a load needs, by the square-root staffing rule."""
+    return round(load + _SAFETY * sqrt(load))
+
+
+def _is_quick(now: float, use: StepUse, limit_s: float = QUICK_S) -> bool:
+    """Return whether the places of a step have come back quickly, and most of those in use still can."""
+    if use.mean_held_s > limit_s:
+        return False
+    median = next(islice(use.holdings, len(use.holdings) // 2, None), None)
+    return median is None or now - median.taken_at <= limit_s
+
+
+def _long_places(now: float, holder: Holder, limit_s: float = QUICK_S) -> int:
+    return sum(len(use.holdings) for use in holder.steps.values() if use.holdings and not _is_quick(now, use, limit_s))
