@@ -7,7 +7,7 @@ SQLAlchemy, psycopg_pool and asyncpg, and AnyIO's limiter. A query is a sleep, a
 An app is *harmed* if a request fails or never ends. An ordinary one is also harmed if its throughput is below 0.95, or
 if a response takes longer than twice the slowest did, plus 0.25 s (``testsupport/random_apps/verdicts.py``).
 
-    python -m loadtests.bench_random_apps [--first-seed 5000] [--seeds 500]
+    python -m loadtests.bench_random_apps [--first-seed 10000] [--seeds 500]
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _MAX_HARMED_PART: Final = 0.02
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    first_seed: int = 5_000
+    first_seed: int = 10_000
     seeds: int = 500
 
 
