@@ -433,6 +433,14 @@ def test_invented_keys_get_no_more_than_one_key():
     assert not places.ask(QUIET).is_waiting
 
 
+def test_a_customers_own_requests_from_before_it_was_named_are_no_light_customer():
+    places = Places(8)
+    places.end(places.ask(credential(HEAVY.key)))
+    places.end(places.ask(HEAVY))
+    places.now += 1.0
+    assert 8 == granted(places.ask_many(HEAVY, 20))
+
+
 def test_a_customer_that_is_named_late_gets_no_second_share():
     places = Places(16)
     places.ask_many(credential(HEAVY.key), 12)

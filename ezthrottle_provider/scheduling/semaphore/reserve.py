@@ -41,18 +41,20 @@ class PoolReserve:
 
     def __init__(self, holders: Holders) -> None:
         self._holders = holders
-        self._light: dict[Holder, float] = {}  # leaves, and when each last returned a place
+        # When each last returned a place. A credential stands here by its key, which its customer has too.
+        self._light: dict[Holder | str, float] = {}
         self._light_load = RecentLoad()
         self._light_held_s = 0.0  # their mean
 
-    def note_return(self, now: float, leaf: Holder, held_s: float) -> None:
+    def note_return(self, now: float, claim: PlaceClaim, held_s: float) -> None:
         """Record that a customer has returned a place."""
+        leaf = claim.holder
         if held_s > QUICK_S and (leaf.held or leaf.waiting) and self._light and held_s > self._very_long_s:
-            self._note_not_light(now, leaf)
+            self._note_not_light(now, claim)
         elif now >= leaf.light_from:
             self._light_load.add(now, held_s)
             self._light_held_s += (_SMOOTHING if self._light else 1.0) * (held_s - self._light_held_s)
-            self._light[leaf] = now
+            self._light[_key_of(claim) if leaf.is_credential else leaf] = now
             if len(self._light) > _MAX_LIGHT:
                 del self._light[next(iter(self._light))]
 
@@ -72,7 +74,7 @@ class PoolReserve:
         rival = self.rival_of(now, leaf)
         if rival is None:
             return True
-        self._note_demand(now, leaf, rival, size)
+        self._note_demand(now, claim, rival, size)
         if not rival.held:
             return True
 
@@ -91,15 +93,16 @@ class PoolReserve:
         is_very_long = use is None or not _is_quick(now, use, self._very_long_s)
         return not (long_places and is_very_long and self._is_filled_by_several(now, rival, size))
 
-    def _note_demand(self, now: float, leaf: Holder, rival: Holder, size: int) -> None:
-        if is_heavy(leaf, size):
-            self._note_not_light(now, leaf)
+    def _note_demand(self, now: float, claim: PlaceClaim, rival: Holder, size: int) -> None:
+        if is_heavy(claim.holder, size):
+            self._note_not_light(now, claim)
         if rival.held + rival.waiting > size:
             rival.overfilled_at = now
 
-    def _note_not_light(self, now: float, leaf: Holder) -> None:
-        leaf.light_from = now + ALONE_S
-        self._light.pop(leaf, None)
+    def _note_not_light(self, now: float, claim: PlaceClaim) -> None:
+        claim.holder.light_from = now + ALONE_S
+        self._light.pop(claim.holder, None)
+        self._light.pop(_key_of(claim), None)
 
     def _kept_from_quick(self, now: float, rival: Holder, use: StepUse, size: int) -> int:
         # Whatever holds up most of a customer's places, such as a lock, may hold up this one too.
@@ -156,6 +159,11 @@ def is_heavy(holder: Holder, size: int) -> bool:
     """Return whether a holder wants more than half of the places."""
     # A claim that has just come is not counted as waiting yet.
     return 2 * (holder.held + max(1, holder.waiting)) > size
+
+
+def _key_of(claim: PlaceClaim) -> str:
+    assert claim.caller is not None, "the claim counts for a customer"
+    return claim.caller.key
 
 
 def _places_for(load: float) -> int:

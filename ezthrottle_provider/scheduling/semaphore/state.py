@@ -133,7 +133,7 @@ class SemaphoreState:
             # A customer with a backlog takes what it gets, which says nothing about what it needs.
             holders.measure(now, leaf, claim.step, held_s, 0 if leaf.waiting else 1)
             if leaf is not holders.outside:
-                self._reserve.note_return(now, leaf, held_s)
+                self._reserve.note_return(now, claim, held_s)
             if self._nesting.records:
                 self._nesting.note_return(claim)
         else:
