@@ -189,13 +189,13 @@ class Occupancy:
         cap = self._hidden.cap
         if cap is None:
             return None
-        # Witnesses that wait at a counted pool of the app prove nothing about hidden places.
-        has_evidence = cap.is_confirmed and not self._pool.room.pool_waits.is_active
+        # A wait at a counted pool of the app proves nothing about hidden places, unless it holds one of few threads.
+        is_explained = self._pool.room.pool_waits.is_active and threads == inf
         return Bulkhead(
             occupants=self._hidden.capped,
             cap=cap.size,
             max_present=_max_present(cap.size, threads),
-            may_reject=has_evidence,
+            may_reject=cap.is_confirmed and not is_explained,
             request_s=_mean_s(now, spans, self._hidden.capped),
         )
 
