@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from hypothesis import strategies as st
 
 HERE = Path(__file__).parent
 
@@ -128,6 +129,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if stage := config.getoption("stage"):
         config.hook.pytest_deselected(items=[item for item in items if _stage_of(item) != stage])
         items[:] = [item for item in items if _stage_of(item) == stage]
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _has_unicode_tables() -> None:
+    """In a fresh clone, hypothesis builds its tables of characters for seconds. That is not the time of any test."""
+    st.text().validate()
 
 
 @pytest.fixture(autouse=True)
