@@ -7,6 +7,8 @@ or for a worker, and runs none of the app's code.
 ``server``       joins the parts below
 ``crew``         the workers and their places
 ``fair_queue``   takes a request through the provider's gate
+``streams``      the places that requests with a ``hold`` may take
+``slots``        lowers the limits by the places that are taken without a slot
 ``callers``      who has sent a request, as far as the workers have told
 ``routing``      its route, and whether it will reach the middleware
 ``notes``        passes log lines and events to a worker

@@ -9,9 +9,9 @@ import asyncio
 import logging
 import re
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from math import inf, nan
+from math import ceil, inf, nan
 from typing import Any, Final, NamedTuple
 
 from ezthrottle_provider import Customer, Provider
@@ -24,12 +24,15 @@ from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenfo
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, FairRate
 from ezthrottle_provider.scheduling import SLOW_START_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
+from ezthrottle_provider.scheduling.headroom import QUICK_S
 from gunicorn_ezthrottle import messages
 from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Released, Report, Routed, Routes, Settings
 
 from .callers import AskWorker, Callers, identity_settings
 from .connections import Connection
 from .routing import Routing
+from .slots import Slots
+from .streams import Streams
 
 __all__ = ["Capacity", "FairQueue", "Request", "slots_of_server"]
 
@@ -39,6 +42,9 @@ _MUTED_HINTS: Final = frozenset({"W014", "W020", "W021", "W022", "W027", "W032",
 _MONITORING_PATH: Final = re.compile(
     r"/-/queue(/|\Z)|/_*(health\w*|live\w*|ready|readyz|readiness|ping|up|metrics)(/|\Z)"
 )
+# Beside the requests that may wait for a slot, this part of their number may wait for a stream's place.
+_WAITING_STREAMS_PART: Final = 0.125
+_MIN_UNSERVED_STATUS: Final = 300
 
 
 class Capacity(NamedTuple):
@@ -59,6 +65,7 @@ class Request:
         self.queue: FairQueue | None = None  # None if it has not entered one, or has left it
         self.scope: Scope = {}
         self.policy: RoutePolicy | None = None
+        self.caller: Caller | None = None
         self.ticket: Ticket | None = None
         self.is_enforced = False
         self.is_monitoring = False  # it is a probe, or asks for the metrics or the dashboard
@@ -86,6 +93,9 @@ class FairQueue:
         self._thread = threading.get_ident()
         self._lookups: set[asyncio.Task[None]] = set()
         self._applied = (settings, capacity)
+        self._streams: Streams[Request] = Streams()
+        self._released: set[Request] = set()  # the streams that have a place, and no slot any more
+        self._places_elsewhere = 0  # see ``Slots.fit``
 
         THIS_SERVER.secret = settings.secret
         # The workers have logged the warnings of this config.
@@ -103,6 +113,9 @@ class FairQueue:
         self._state_threads(settings, capacity)
         self._callers = Callers(provider, ask_worker)
         self._routing = Routing(provider)
+        self._slots = Slots(provider)
+        provider.on_configure = self._on_configure
+        self._on_configure()
         provider.start()
 
     # -- the config ----------------------------------------------------------------------------------------------
@@ -120,6 +133,8 @@ class FairQueue:
 
         self._applied = (settings, capacity)
         self._state_threads(settings, capacity)
+        self._routing.forget_streams()
+        self._fit_slots()
         # Between two workers, requests keep their places in the queue.
         self.provider.gate.pause(paused=not capacity.places)
         return True
@@ -127,6 +142,11 @@ class FairQueue:
     def _state_threads(self, settings: Settings, capacity: Capacity) -> None:
         has_limit = isinstance(settings.config["max_concurrent"], int)
         self.provider.set_server_threads(capacity.places, counts_threads=not has_limit)
+
+    def _on_configure(self) -> None:
+        """Any thread may apply a config, and so undo ``_fit_slots``."""
+        self._slots.note_config()
+        self._fit_slots()
 
     def set_routes(self, routes: Routes) -> None:
         self._routing.set_table(routes.table)
@@ -163,7 +183,7 @@ class FairQueue:
             if policy.exempt or request.is_passed_over or (scope["method"] == "OPTIONS" and is_preflight(scope)):
                 self._on_decided(request)
             elif (caller := self._known_caller(scope)) is not None:
-                self._submit(request, caller, policy)
+                self._queue_up(request, caller, policy)
             else:
                 lookup = self._loop.create_task(self._look_up(request, policy))
                 self._lookups.add(lookup)
@@ -197,7 +217,7 @@ class FairQueue:
         try:
             caller = await self._callers.look_up(request.scope, may_ask=self._may_ask())
             if request.queue is self:
-                self._submit(request, caller, policy)
+                self._queue_up(request, caller, policy)
         except Exception as error:  # a bug in the limiter must never take the API down
             self._fail_open(request, error)
 
@@ -206,6 +226,45 @@ class FairQueue:
         if request.queue is self:
             self.withdraw(request)
             self._on_decided(request)
+
+    def _queue_up(self, request: Request, caller: Caller, policy: RoutePolicy) -> None:
+        """Let a request wait for its slot, and a stream first for its place."""
+        if policy.hold == "body" and not self._routing.has_streamed(request.scope):
+            self._submit(request, caller, policy)
+            return
+
+        provider = self.provider
+        now = provider.gate.clock()
+        provider.controls.poll(now)
+        request.caller = provider.directory.caller_on_route(caller, policy.route)
+        request.is_enforced = provider.enforce and provider.is_enforced(request.caller, policy)
+        if request.is_enforced and not provider.is_nested_call(request.scope):
+            self._configure_streams()
+            self._streams.submit(now, request, request.caller, policy.route)
+            self._decide_streams(now)
+        else:
+            self._streams.count(now, request, request.caller, policy.route)
+            self._submit(request, caller, policy)
+
+    def _configure_streams(self) -> None:
+        _, capacity = self._applied
+        max_waiting = ceil(_WAITING_STREAMS_PART * capacity.max_waiting)
+        self._streams.configure(self.provider.config, places=capacity.places, max_waiting=max_waiting)
+
+    def _decide_streams(self, now: float) -> None:
+        provider = self.provider
+        for request, reason, retry_after_s in self._streams.decide(now):
+            caller, policy = request.caller, request.policy
+            assert caller is not None and policy is not None, "it has queued up"
+            try:
+                if reason:
+                    self._reject(now, request, caller, policy, reason, retry_after_s)
+                    self._on_decided(request)
+                else:
+                    # The app may have named its customer meanwhile.
+                    self._submit(request, provider.directory.reclassify(caller, policy.route), policy)
+            except Exception as error:  # a bug in the limiter must never take the API down
+                self._fail_open(request, error)
 
     def _submit(self, request: Request, caller: Caller, policy: RoutePolicy) -> None:
         provider = self.provider
@@ -249,13 +308,15 @@ class FairQueue:
             request.rejected_at = provider.gate.clock()
             request.refusal, event = reject_ticket(ticket, at=request.rejected_at, headers=headers)
             provider.reporter.report(event)
+            self._end_stream(request, was_served=False)
         self._on_decided(request)
 
     def grant_ahead(self) -> None:
         """Grant the next request before a slot is free, unless a limit of the config is what it waits for."""
         _, capacity = self._applied
         pool = self.provider.gate.scheduler.pools["default"]
-        if pool.peers.lease is None and pool.limit >= capacity.places > 0:
+        places = capacity.places - len(self._released) - self._places_elsewhere
+        if pool.peers.lease is None and pool.limit >= places > 0:
             self.provider.gate.grant_ahead(pool)
 
     def reject_if_overdue(self, now: float, request: Request) -> bool:
@@ -267,17 +328,21 @@ class FairQueue:
         if now - request.arrived_at < provider.config.max_wait_in_outage:
             return False
 
+        self._reject(now, request, ticket.caller, request.policy, "max_wait", ticket.pool.costs.held_s)
+        return True
+
+    def _reject(
+        self, now: float, request: Request, caller: Caller, policy: RoutePolicy, reason: str, wait_s: float
+    ) -> None:
         self.withdraw(request)
         request.rejected_at = now
-        request.refusal, event = reject_caller(
-            ticket.caller, request.policy, "max_wait", ticket.pool.costs.held_s, at=now, headers=(), enforced=True
-        )
-        provider.reporter.report(event)
-        return True
+        request.refusal, event = reject_caller(caller, policy, reason, wait_s, at=now, headers=(), enforced=True)
+        self.provider.reporter.report(event)
 
     def withdraw(self, request: Request) -> None:
         """Take out a request that no worker has served."""
         ticket, request.ticket, request.queue = request.ticket, None, None
+        self._end_stream(request, was_served=False)
         if ticket is None:
             return
         if ticket.state is State.WAITING:
@@ -315,8 +380,55 @@ class FairQueue:
                 self.provider.gate.note_pool_wait(ticket)
             case PastPool() if ticket is not None:
                 self.provider.gate.note_pool_pass(ticket)
-            case Released(cost):
-                self.release(request, cost)
+            case Released(cost) if ticket is not None:
+                self._begin_stream(request, ticket)
+                self._release(request, cost)
+
+    def _begin_stream(self, request: Request, ticket: Ticket) -> None:
+        """Count the place of a request that is about to give its slot back, so that no other is granted for it."""
+        if request not in self._streams:
+            self._routing.note_streamed(request.scope)
+            self._streams.count(request.began_at, request, ticket.caller, ticket.request_class.route)
+        self._released.add(request)
+        self._fit_slots()
+
+    def _end_stream(self, request: Request, *, was_served: bool) -> None:
+        if request not in self._streams:
+            return
+        self._streams.remove(self.provider.gate.clock(), request, was_served=was_served)
+        if request in self._released:
+            self._released.remove(request)
+            self._fit_slots()
+            self.provider.gate.poll()
+        # The gate may be in the middle of other decisions.
+        self._loop.call_soon(lambda: self._decide_streams(self.provider.gate.clock()))
+
+    def _fit_slots(self) -> None:
+        _, capacity = self._applied
+        self._slots.fit(places=capacity.places - len(self._released), elsewhere=self._places_elsewhere)
+
+    def sweep(self, now: float, running: Iterable[Request]) -> None:
+        """Count the places of long requests outside the default pool, and let time pass for the streams."""
+        provider = self.provider
+        long_ones = [one for one in running if now - one.began_at > QUICK_S and one not in self._released]
+        elsewhere = sum(not self._has_default_slot(one) for one in long_ones)
+        if elsewhere != self._places_elsewhere:
+            self._places_elsewhere = elsewhere
+            self._fit_slots()
+            provider.gate.poll()
+
+        if self._streams:
+            provider.controls.poll(now)
+            self._configure_streams()
+            if provider.is_off or not provider.enforce:
+                self._streams.grant_all(now)
+            self._decide_streams(now)
+
+    def _has_default_slot(self, request: Request) -> bool:
+        ticket = request.ticket
+        if ticket is None or request.queue is not self:
+            return False
+        return ticket.state is State.GRANTED and ticket.request_class.pool == "default"
 
     def _route(self, request: Request, route: tuple[Any, ...]) -> None:
         """Record the route that the app has found."""
@@ -332,9 +444,14 @@ class FairQueue:
                 if ticket.request_class.pool == policy.pool:
                     ticket.request_class = policy
             if policy.exempt:
-                self.release(request, 0.0)
+                self._release(request, 0.0)
 
-    def release(self, request: Request, cost: float | None) -> None:
+    def lose(self, request: Request) -> None:
+        """Free what a request holds, whose worker has died."""
+        self._release(request, None)
+        self._end_stream(request, was_served=False)
+
+    def _release(self, request: Request, cost: float | None) -> None:
         if request.ticket is not None and request.ticket.state is State.GRANTED:
             self.provider.gate.release(request.ticket, cost)
 
@@ -356,7 +473,9 @@ class FairQueue:
             if report.account not in ("", ticket.caller.account) and ticket.state is State.GRANTED:
                 self._charge_instead(ticket, report)
         finally:
-            self.release(request, report.cost)
+            self._release(request, report.cost)
+            # An error or a redirect says nothing about how long the streams of its route are.
+            self._end_stream(request, was_served=0 < report.status < _MIN_UNSERVED_STATUS)
         if report.rejection is not None and report.rejection.enforced:
             provider.gate.outcomes.uncount(ticket)
 

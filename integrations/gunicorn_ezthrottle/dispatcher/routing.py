@@ -38,6 +38,7 @@ class Routing:
         self._finder: RouteFinder | None = None
         self._found: dict[tuple[str, str, str], ListedRoute | None] = {}  # a cache
         self._reached: OrderedDict[_PathKind, bool] = OrderedDict()
+        self._streamed: OrderedDict[int, None] = OrderedDict()  # hashes of a method and a path
 
     def set_table(self, table: RouteTable) -> None:
         if table != self.table:
@@ -83,6 +84,16 @@ class Routing:
         """Record that a request has ended without reaching the middleware."""
         if (kind := _kind_of(scope)).is_file:
             put_bounded(self._reached, kind, False, _MAX_KINDS)
+
+    def note_streamed(self, scope: Scope) -> None:
+        """Record that the app has found a ``hold`` for a request, of which the table does not tell."""
+        put_bounded(self._streamed, hash((scope["method"], scope["path"])), None, _MAX_KINDS)
+
+    def has_streamed(self, scope: Scope) -> bool:
+        return bool(self._streamed) and hash((scope["method"], scope["path"])) in self._streamed
+
+    def forget_streams(self) -> None:
+        self._streamed.clear()
 
     def _find(self, scope: Scope) -> ListedRoute | None:
         if self._finder is None:

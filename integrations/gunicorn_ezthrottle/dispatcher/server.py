@@ -360,7 +360,7 @@ class _Server:
         self._lines.finish(time.monotonic(), request)
         self._connections.close(request.connection)
         if request.queue is not None:
-            request.queue.release(request, None)
+            request.queue.lose(request)
 
     # -- time ----------------------------------------------------------------------------------------------------
 
@@ -380,6 +380,8 @@ class _Server:
             if request is not None and self._has_left(now, request):
                 self._abandon(request)
         self._end_overdue_waits(now)
+        if self._queue is not None:
+            self._queue.sweep(now, self._crew.running())
 
         has_connections = self._connections.sweep(now)
         if self._crew.is_draining:

@@ -42,6 +42,13 @@ def note(file, text):
         lines.write(f"{text}\n")
 
 
+def events():
+    yield b"data: ping\n\n"
+    note("holding", os.getpid())
+    while not Path("release").exists():
+        time.sleep(0.01)
+
+
 def respond(environ, provider):
     """Return the body for a request."""
     query = {name: value for name, [value] in parse_qs(environ["QUERY_STRING"]).items()}
@@ -78,6 +85,7 @@ def flask():
     queue = FairQueue(app, **OPTIONS)
     provider = queue.provider_of(app)
     app.add_url_rule("/<path:path>", "any", lambda path: respond(request.environ, provider), methods=["GET", "POST"])
+    app.add_url_rule("/events", "events", events)
     app.add_url_rule("/reports/<name>", "report", lambda name: respond(request.environ, provider))
     app.add_url_rule("/free", "free", queue.exempt(lambda: respond(request.environ, provider)))
     app.register_error_handler(429, lambda error: (f"Sorry: {error.refusal.reason}", 429))
@@ -121,7 +129,7 @@ urlpatterns = []
 def django():
     from django.conf import settings
     from django.core.wsgi import get_wsgi_application
-    from django.http import HttpResponse
+    from django.http import HttpResponse, StreamingHttpResponse
     from django.urls import path
 
     before = [f"{__name__}.serve_files", f"{__name__}.authenticate"]
@@ -132,6 +140,7 @@ def django():
     from django_ezthrottle.conf import provider
     from django_ezthrottle.decorators import exempt
 
+    urlpatterns.append(path("events", lambda request: StreamingHttpResponse(events())))
     urlpatterns.append(path("free", exempt(lambda request: HttpResponse(respond(request.META, provider())))))
     urlpatterns.append(path("reports/<slug:name>", lambda request, name: HttpResponse(respond(request.META, None))))
     urlpatterns.append(path("<path:rest>", lambda request, rest: HttpResponse(respond(request.META, provider()))))

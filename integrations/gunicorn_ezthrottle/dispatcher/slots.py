@@ -1,0 +1,71 @@
+"""Fits the slots of the pools to the places that are left for them.
+
+A slot without a place is no use: its request would wait in a line that is not fair, and a reserve of such slots would
+protect nobody. So each place that is taken without a slot of a pool lowers that pool's limit.
+"""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import NamedTuple
+
+from ezthrottle_provider import Provider
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, Pool
+
+__all__ = ["Slots"]
+
+
+class _Configured(NamedTuple):
+    limit: int
+    minimum: int  # of an adaptive limit
+    has_reserve: bool
+
+
+class Slots:
+    """The limits of a provider's pools. Any thread may call the methods, and should poll the gate afterwards."""
+
+    def __init__(self, provider: Provider) -> None:
+        self._provider = provider
+        self._config: InboundConfig | None = None  # which ``_configured`` comes from
+        self._configured: dict[Pool, _Configured] = {}
+
+    def note_config(self) -> None:
+        """Record the limits of the pools. Call this when a config has just set them."""
+        provider = self._provider
+        if provider.config is self._config:
+            return
+        with provider.gate.lock:
+            pools = [pool for pool in provider.gate.scheduler.pools.values() if pool.name != UNENFORCED_POOL]
+            self._configured = {pool: _configured_of(pool) for pool in pools}
+            self._config = provider.config
+
+    def fit(self, *, places: int, elsewhere: int) -> None:
+        """Share the ``places`` that no stream has. Long requests outside the default pool have ``elsewhere`` of them.
+
+        Those requests take whatever places the default pool leaves, so it yields only half to them.
+        """
+        gate = self._provider.gate
+        with gate.lock:
+            # Another thread is applying a config, whose limits must be recorded first.
+            if self._provider.config is not self._config:
+                return
+            for pool, configured in self._configured.items():
+                left = max(places - elsewhere, ceil(places / 2)) if pool.name == "default" else places
+                limit = max(1, min(configured.limit, left))
+                if limit != pool.limit:
+                    _set_limit_locked(gate.clock(), pool, limit, configured)
+
+
+def _configured_of(pool: Pool) -> _Configured:
+    return _Configured(pool.limit, 1 if pool.adaptive is None else pool.adaptive.minimum, pool.room.size > 0)
+
+
+def _set_limit_locked(now: float, pool: Pool, limit: int, configured: _Configured) -> None:
+    # The last few places of a server need their reserve most, although so small a pool would have none.
+    if configured.has_reserve:
+        pool.room.size = limit
+    if pool.adaptive is None:
+        pool.resize(limit)
+    else:
+        pool.set_adaptive(now, (min(configured.minimum, limit), limit))
