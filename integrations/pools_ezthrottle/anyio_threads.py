@@ -26,6 +26,7 @@ from weakref import WeakSet
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
+from ezthrottle_provider.inbound.middleware.loop_checkouts import wait_for_promises
 from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
 from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
 from ezthrottle_provider.loops import running_loop
@@ -182,6 +183,14 @@ def connect(library: Any) -> None:
         has_own_limiter = limiter is not None and limiter is not threads.limiter
         if has_own_limiter or threads.limiter.total_tokens == inf:
             return await run(limiter=limiter)
-        return await threads.run_in_turn(run)
+        result = await threads.run_in_turn(run)
+
+        # A whole wave of requests may have started before the first of them has made a checkout in the loop.
+        request = RUNNING_REQUEST.get()
+        if request is not None and request.provider.pool_usage.loop_pools is not None:
+            # A cancellation would lose the result.
+            with sys.modules["anyio"].CancelScope(shield=True):
+                await wait_for_promises(request, has_begun=True)
+        return result
 
     library.run_sync = run_in_turn

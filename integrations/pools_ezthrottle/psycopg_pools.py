@@ -13,8 +13,9 @@ from functools import wraps
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
+from ezthrottle_provider.inbound.middleware.loop_checkouts import ask_blocking, wait_blocking
 from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
-from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place, wait_for_place_async
+from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .internals import expect_parameters
@@ -96,12 +97,12 @@ def _wrap_sync(library: Any, pool_class: Any) -> None:
             return getconn(self, timeout)
 
         counted = checkouts.counted
-        claim = ask_for_place(counted)
+        claim = ask_blocking(counted, self.timeout if timeout is None else timeout)
         try:
             if not claim.is_waiting:
                 return _with_place(getconn(self, timeout), counted, claim)
             with checkouts.waiting(self, timeout) as left_s:
-                if not wait_for_place(counted, claim, left_s()):
+                if not wait_blocking(counted, claim, left_s()):
                     raise checkouts.timeout_error()
                 return _with_place(getconn(self, left_s()), counted, claim)
         except BaseException:  # no connection has got the place

@@ -11,8 +11,9 @@ from functools import wraps
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
+from ezthrottle_provider.inbound.middleware.loop_checkouts import ask_blocking, wait_blocking
 from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
-from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place, wait_for_place_async
+from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .internals import expect_attributes, expect_parameters
@@ -61,7 +62,7 @@ def connect(library: Any) -> None:
         if pool._is_asyncio:
             has_place = await_in_greenlet(wait_for_place_async(counted, claim, pool.timeout()))
         else:
-            has_place = wait_for_place(counted, claim, pool.timeout())
+            has_place = wait_blocking(counted, claim, pool.timeout())
         if not has_place:
             text = f"QueuePool limit of size {pool.size()} overflow {pool.overflow()} reached, connection timed out"
             raise timeout_error(f"{text}, timeout {pool.timeout():0.2f}", code="3o7r")
@@ -80,7 +81,7 @@ def connect(library: Any) -> None:
         checkouts = getattr(self, _ATTRIBUTE, None) or vars(self).setdefault(_ATTRIBUTE, _Checkouts(self))
         checkouts.follow_size(self)
         counted = checkouts.counted
-        claim = ask_for_place(counted)
+        claim = ask_for_place(counted) if self._is_asyncio else ask_blocking(counted, self.timeout())
         record = None
         try:
             if claim.is_waiting:

@@ -56,6 +56,9 @@ class CountedPool:
         self.timekeeper: PlaceClaim | None = None
         self.reviewed_at = -inf
         self.reported_at = -inf
+        # These are set once a request has made a blocking checkout in an event loop (``promises.py``).
+        self.promises: Any = None
+        self.keeps_place: Callable[[PlaceClaim], bool] | None = None  # a claim does not end with its connection
         _pools.add(self)
 
     def ask(self, claim: PlaceClaim, joins_line: bool = False) -> None:
@@ -84,6 +87,8 @@ class CountedPool:
 
     def end(self, claim: PlaceClaim) -> None:
         """Give a place back, or leave the line. Repeats do nothing. Never blocks."""
+        if self.keeps_place is not None and self.keeps_place(claim):
+            return
         if _lock._is_owned() or not _lock.acquire(blocking=False):
             _ending.append((self, claim))
             self._settle([])

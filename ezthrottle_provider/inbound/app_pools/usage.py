@@ -17,6 +17,7 @@ from ezthrottle_provider.scheduling.holders import Holding
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .counted_pool import CountedPool
+from .loop_pools import LoopPools
 
 CurrentCaller = Callable[[Caller, str], Caller]
 """Returns who a caller on a route is known to be by now."""
@@ -30,6 +31,7 @@ class PoolUsage:
 
     def __init__(self) -> None:
         self._pools: WeakValueDictionary[int, CountedPool] = WeakValueDictionary()  # in the order of their first use
+        self.loop_pools: LoopPools | None = None  # set once a request has blocked the event loop for a checkout
 
     def add(self, pool: CountedPool) -> None:
         self._pools[id(pool)] = pool

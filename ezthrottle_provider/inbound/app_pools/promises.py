@@ -1,0 +1,183 @@
+"""Places that are *promised* to requests which will take a connection with a blocking call in the event loop.
+
+Such a call cannot wait: the requests that hold the connections need the loop to return them. So its request waits
+beforehand, in the pool's fair line, and its checkout finds the place ready (``middleware/loop_checkouts.py``).
+
+Checkouts and returns happen in any thread, and in the garbage collector. So nothing here takes a lock, and a claim
+changes hands in one operation on a list or a dict.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from math import inf
+from typing import Final, NamedTuple
+
+from ezthrottle_provider.scheduling.headroom import MIN_PLACES
+from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
+
+from .counted_pool import CountedPool
+from .route_habits import SOON_S, RouteHabits
+
+_MAX_ROUTES: Final = 2048
+# While requests wait on a guess, one of them goes ahead this often, to show what its route needs.
+_SCOUT_EVERY_S: Final = 1.0
+# The last place is kept only while the others change hands at least this often.
+_MOVING_S: Final = 2.0
+
+
+class _Checkout(NamedTuple):
+    number: int
+    idle_s: float
+    taken_at: float
+    is_in_loop: bool
+
+
+class PoolPromises:
+    """The promises of one pool."""
+
+    def __init__(self, pool: CountedPool, timeout_s: float) -> None:
+        self.pool = pool
+        self.timeout_s = timeout_s  # the pool's own
+        self.idle_time = 0.0  # a clock that stands still while the loop is too busy to run a request
+        self.lent: dict[PlaceClaim, Promise] = {}  # the claims that have a connection
+        self.expiring: dict[Promise, None] = {}  # those with an idle place, or that are to settle a guess
+        self.waiting: dict[RouteHabits, OrderedDict[PlaceClaim, None]] = {}
+        self._routes: dict[str, RouteHabits] = {}
+        self._scouted_at = -inf
+
+        pool.keeps_place = self._keeps_place
+        pool.state.keeps_last = self._keeps_last
+
+    def habits_of(self, route: str) -> RouteHabits:
+        habits = self._routes.get(route)
+        if habits is None:
+            if len(self._routes) >= _MAX_ROUTES:
+                self._routes.clear()
+            habits = self._routes[route] = RouteHabits()
+        return habits
+
+    def review(self, passed_s: float, *, takes_turns: bool) -> None:
+        """End the promises that have been idle for too long, and the waits that have turned out to be needless."""
+        self.idle_time += passed_s
+        for promise in tuple(self.expiring):
+            promise.expire_if_due()
+
+        now = self.pool.clock()
+        for habits, claims in tuple(self.waiting.items()):
+            if not takes_turns or not habits.places_after(0):
+                for claim in tuple(claims):
+                    self.pool.withdraw(claim)
+            elif habits.is_guess and (first := next(iter(claims), None)) is not None:
+                is_due = now - max(first.waits_since, self._scouted_at) >= _SCOUT_EVERY_S
+                if is_due and first.is_waiting:
+                    self._scouted_at = now
+                    self.pool.withdraw(first)
+
+    def _keeps_place(self, claim: PlaceClaim) -> bool:
+        promise = self.lent.pop(claim, None)
+        return promise is not None and promise.take_back(claim)
+
+    def _keeps_last(self) -> bool:
+        """Leave a connection to the checkouts that nobody has foreseen, such as those of a periodic task."""
+        state = self.pool.state
+        newest = next(reversed(state.holders.holdings), None)
+        return state.size >= MIN_PLACES and newest is not None and self.pool.clock() - newest.taken_at < _MOVING_S
+
+
+class Promise:
+    """The places and checkouts of one request at one pool. It also observes a request that is promised nothing."""
+
+    def __init__(self, of_pool: PoolPromises, route: str) -> None:
+        self.of_pool = of_pool
+        self.habits = of_pool.habits_of(route)
+        self.has_asked = False  # for its places
+        self.has_timed_out = False
+        self._is_closed = False
+        self._checkouts = 0
+        self._spare: list[PlaceClaim] = []
+        self._held: dict[PlaceClaim, _Checkout] = {}
+        self._began_at = self._changed_at = of_pool.idle_time
+        self._earlier_idle_s = 0.0
+
+    @property
+    def missing_places(self) -> int:
+        return min(self.habits.places_after(self._checkouts), self.of_pool.pool.state.size) - self.places
+
+    @property
+    def may_still_ask(self) -> bool:
+        """Whether a running request has only just begun, and so may wait as it would have before it did."""
+        return not (self.has_asked or self._checkouts or self._is_closed) and self._idle_s() <= SOON_S
+
+    @property
+    def places(self) -> int:
+        return len(self._spare) + len(self._held)
+
+    def add(self, claim: PlaceClaim) -> None:
+        """Keep a granted claim. It does not expire before ``begin``."""
+        self._spare.append(claim)
+        # The request may have ended meanwhile.
+        if self._is_closed:
+            self._give_up()
+
+    def begin(self) -> None:
+        """Record that the request's wait is over."""
+        self._began_at = self._changed_at = self.of_pool.idle_time
+        if self._spare or self.habits.is_guess:
+            self.of_pool.expiring[self] = None
+
+    def take_spare(self) -> PlaceClaim | None:
+        try:
+            return self._spare.pop(0)
+        except IndexError:
+            return None
+
+    def note_checkout(self, claim: PlaceClaim, *, is_in_loop: bool) -> None:
+        now = self.of_pool.idle_time
+        self._earlier_idle_s = self._idle_s()
+        self._changed_at = now
+        self._checkouts += 1
+        # A further place is idle also while the first is in use.
+        idle_s = now - self._began_at if self._held else self._earlier_idle_s
+        self._held[claim] = _Checkout(self._checkouts, idle_s, self.of_pool.pool.clock(), is_in_loop)
+        self.of_pool.lent[claim] = self
+        if is_in_loop:
+            self.habits.note_checkout(self._checkouts, len(self._held), idle_s)
+
+    def take_back(self, claim: PlaceClaim) -> bool:
+        """Record that a connection has come back. Return whether its place is kept for the next checkout."""
+        checkout = self._held.pop(claim)
+        self._changed_at = self.of_pool.idle_time
+        if checkout.is_in_loop:
+            self.habits.note_return(checkout.number, checkout.idle_s, self.of_pool.pool.clock() - checkout.taken_at)
+
+        is_kept = claim.state is ClaimState.GRANTED and not self._is_closed and self.missing_places > 0
+        if is_kept:
+            self.of_pool.expiring[self] = None
+            self.add(claim)
+        return is_kept
+
+    def expire_if_due(self) -> None:
+        if self.of_pool.idle_time - self._changed_at > self.habits.patience_s:
+            if self._spare or self.habits.is_guess:
+                self._note_unused(has_failed=False)
+            self._give_up()
+
+    def close(self, *, has_failed: bool) -> None:
+        """Record the end of the request."""
+        self._is_closed = True
+        self._give_up()
+        self._note_unused(has_failed=has_failed)
+
+    def _note_unused(self, *, has_failed: bool) -> None:
+        age_s = self.of_pool.idle_time - self._began_at
+        self.habits.note_unused(self._checkouts, idle_s=self._idle_s(), age_s=age_s, has_failed=has_failed)
+
+    def _idle_s(self) -> float:
+        """Return for how long the request has had no connection."""
+        return self._earlier_idle_s + (0.0 if self._held else self.of_pool.idle_time - self._changed_at)
+
+    def _give_up(self) -> None:
+        self.of_pool.expiring.pop(self, None)
+        while (claim := self.take_spare()) is not None:
+            self.of_pool.pool.end(claim)

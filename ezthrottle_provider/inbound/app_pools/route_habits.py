@@ -1,0 +1,80 @@
+"""Whether the requests of a route take connections in the event loop, and soon enough to keep places for them.
+
+A *step* is the number of a checkout among those of its request. Places are kept for a step while that mostly pays: the
+checkout comes soon, or its connection is held for much longer than the place was idle. No I/O; times are arguments.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+SOON_S: Final = 0.1
+"""A place that is idle for so long costs little."""
+
+# A place that has been idle for this long is given up, unless the route's connections are held for much longer.
+_PATIENCE_S: Final = 0.5
+_HELD_PER_IDLE: Final = 2.0
+# The later checkouts of a request are of one step.
+_LAST_STEP: Final = 8
+_MAX_SCORE: Final = 4
+# An error may come before the checkout, so it takes this many to show that a route has none.
+_ERRORS_TO_TRUST: Final = 16
+
+
+@dataclass(slots=True)
+class _Step:
+    places: int = 1  # that its request has at once
+    score: int = 0  # how much more often a kept place has paid than not
+
+
+class RouteHabits:
+    """What is known of one route at one pool. Until a request has shown otherwise, it is guessed to need a place."""
+
+    def __init__(self) -> None:
+        self.is_guess = True
+        self.patience_s = _PATIENCE_S
+        self._errors = 0
+        self._steps: dict[int, _Step] = {}  # those that have been seen in the loop
+
+    @property
+    def is_relevant(self) -> bool:
+        """Whether its requests may take a connection in the loop."""
+        return self.is_guess or bool(self._steps)
+
+    def places_after(self, checkouts: int) -> int:
+        """Return how many places a request should have, that has made so many checkouts."""
+        if self.is_guess:
+            return 0 if checkouts else 1
+        return max((step.places for step in self._steps_after(checkouts) if step.score > 0), default=0)
+
+    def note_checkout(self, number: int, places: int, idle_s: float) -> None:
+        """Record a checkout in the loop. A place for it has been idle for ``idle_s``, or would have been."""
+        step = self._steps.setdefault(min(number, _LAST_STEP), _Step(score=_MAX_SCORE if self.is_guess else 0))
+        self.is_guess = False
+        step.places = places
+        if idle_s <= SOON_S:
+            _rate(step, 1)
+
+    def note_return(self, number: int, idle_s: float, held_s: float) -> None:
+        """Record that the connection of such a checkout has come back."""
+        worth_s = held_s / _HELD_PER_IDLE
+        self.patience_s = max(_PATIENCE_S, worth_s)
+        if idle_s > SOON_S:
+            _rate(self._steps[min(number, _LAST_STEP)], 1 if idle_s <= worth_s else -1)
+
+    def note_unused(self, checkouts: int, *, idle_s: float, age_s: float, has_failed: bool = False) -> None:
+        """Record that a request has made no further checkout. It has had no connection for ``idle_s`` of ``age_s``."""
+        self._errors += has_failed
+        if not has_failed or self._errors >= _ERRORS_TO_TRUST:
+            self.is_guess = False
+        for step in self._steps_after(checkouts):
+            if (idle_s if step.places == 1 else age_s) > SOON_S:
+                _rate(step, -1)
+
+    def _steps_after(self, checkouts: int) -> list[_Step]:
+        return [step for number, step in tuple(self._steps.items()) if number > checkouts or number == _LAST_STEP]
+
+
+def _rate(step: _Step, change: int) -> None:
+    step.score = max(-_MAX_SCORE, min(_MAX_SCORE, step.score + change))
