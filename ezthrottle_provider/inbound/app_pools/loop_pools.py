@@ -70,9 +70,9 @@ class LoopPools:
             pools.update(common)
         return [pool.promises for pool in sorted(pools, key=self._pools.__getitem__)]
 
-    def open(self, of_pool: PoolPromises, route: str) -> Promise:
-        """Return the promise for a request. Call this in its event loop, and ``forget`` when it has ended."""
-        promise = Promise(of_pool, route)
+    def open(self, of_pool: PoolPromises, route: str, *, checkouts: int) -> Promise:
+        """Return the promise for a request that has made so many checkouts. Call this in its loop, later ``forget``."""
+        promise = Promise(of_pool, route, checkouts=checkouts)
         self._open.setdefault(of_pool, set()).add(promise)
         loop = running_loop()
         if loop is not self._ticking_loop:

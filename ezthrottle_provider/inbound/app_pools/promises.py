@@ -68,7 +68,7 @@ class PoolPromises:
             if not takes_turns or not habits.places_after(0):
                 for claim in tuple(claims):
                     self.pool.withdraw(claim)
-            elif habits.is_guess and (first := next(iter(claims), None)) is not None:
+            elif habits.is_unknown and (first := next(iter(claims), None)) is not None:
                 is_due = now - max(first.waits_since, self._scouted_at) >= _SCOUT_EVERY_S
                 if is_due and first.is_waiting:
                     self._scouted_at = now
@@ -88,13 +88,13 @@ class PoolPromises:
 class Promise:
     """The places and checkouts of one request at one pool. It also observes a request that is promised nothing."""
 
-    def __init__(self, of_pool: PoolPromises, route: str) -> None:
+    def __init__(self, of_pool: PoolPromises, route: str, *, checkouts: int) -> None:
         self.of_pool = of_pool
         self.habits = of_pool.habits_of(route)
         self.has_asked = False  # for its places
         self.has_timed_out = False
         self._is_closed = False
-        self._checkouts = 0
+        self._checkouts = checkouts
         self._spare: list[PlaceClaim] = []
         self._held: dict[PlaceClaim, _Checkout] = {}
         self._began_at = self._changed_at = of_pool.idle_time
@@ -123,7 +123,7 @@ class Promise:
     def begin(self) -> None:
         """Record that the request's wait is over."""
         self._began_at = self._changed_at = self.of_pool.idle_time
-        if self._spare or self.habits.is_guess:
+        if self._spare or self.habits.is_unknown:
             self.of_pool.expiring[self] = None
 
     def take_spare(self) -> PlaceClaim | None:
@@ -159,7 +159,7 @@ class Promise:
 
     def expire_if_due(self) -> None:
         if self.of_pool.idle_time - self._changed_at > self.habits.patience_s:
-            if self._spare or self.habits.is_guess:
+            if self._spare or (self.habits.is_unknown and not self._held):
                 self._note_unused(has_failed=False)
             self._give_up()
 

@@ -29,10 +29,10 @@ class _Step:
 
 
 class RouteHabits:
-    """What is known of one route at one pool. Until a request has shown otherwise, it is guessed to need a place."""
+    """What is known of one route at one pool. Until a request has ended, it is guessed to need a place throughout."""
 
     def __init__(self) -> None:
-        self.is_guess = True
+        self._is_guess = True
         self.patience_s = _PATIENCE_S
         self._errors = 0
         self._steps: dict[int, _Step] = {}  # those that have been seen in the loop
@@ -40,18 +40,21 @@ class RouteHabits:
     @property
     def is_relevant(self) -> bool:
         """Whether its requests may take a connection in the loop."""
-        return self.is_guess or bool(self._steps)
+        return self._is_guess or bool(self._steps)
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether no request has shown yet if they do."""
+        return self._is_guess and not self._steps
 
     def places_after(self, checkouts: int) -> int:
         """Return how many places a request should have, that has made so many checkouts."""
-        if self.is_guess:
-            return 0 if checkouts else 1
-        return max((step.places for step in self._steps_after(checkouts) if step.score > 0), default=0)
+        needed = [step.places for step in self._steps_after(checkouts) if step.score > 0]
+        return max(needed, default=1 if self._is_guess else 0)
 
     def note_checkout(self, number: int, places: int, idle_s: float) -> None:
         """Record a checkout in the loop. A place for it has been idle for ``idle_s``, or would have been."""
-        step = self._steps.setdefault(min(number, _LAST_STEP), _Step(score=_MAX_SCORE if self.is_guess else 0))
-        self.is_guess = False
+        step = self._steps.setdefault(min(number, _LAST_STEP), _Step(score=_MAX_SCORE if self._is_guess else 0))
         step.places = places
         if idle_s <= SOON_S:
             _rate(step, 1)
@@ -67,7 +70,7 @@ class RouteHabits:
         """Record that a request has made no further checkout. It has had no connection for ``idle_s`` of ``age_s``."""
         self._errors += has_failed
         if not has_failed or self._errors >= _ERRORS_TO_TRUST:
-            self.is_guess = False
+            self._is_guess = False
         for step in self._steps_after(checkouts):
             if (idle_s if step.places == 1 else age_s) > SOON_S:
                 _rate(step, -1)

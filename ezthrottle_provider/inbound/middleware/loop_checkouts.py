@@ -40,10 +40,10 @@ class RequestPromises:
         self.has_succeeded = False  # the app has begun a response that is no error
         self._pools = pools
 
-    def open(self, of_pool: PoolPromises, route: str) -> Promise:
+    def open(self, of_pool: PoolPromises, route: str, *, checkouts: int = 0) -> Promise:
         promise = self.by_pool.get(of_pool.pool)
         if promise is None:
-            promise = self.by_pool[of_pool.pool] = self._pools.open(of_pool, route)
+            promise = self.by_pool[of_pool.pool] = self._pools.open(of_pool, route, checkouts=checkouts)
         return promise
 
     def close(self) -> None:
@@ -77,7 +77,7 @@ async def wait_for_promises(request: Admission, *, has_begun: bool = False) -> b
     asking = []
     for of_pool in candidates:
         habits = of_pool.habits_of(route)
-        if not habits.is_relevant or (habits.is_guess and not may_guess):
+        if not habits.is_relevant or (habits.is_unknown and not may_guess):
             continue
         promise = _promises_of(request, pools).open(of_pool, route)
         if promise.may_still_ask and promise.missing_places > 0:
@@ -195,7 +195,8 @@ def _promise_in_loop(request: Admission, pool: CountedPool, timeout_s: float) ->
     if pool.promises is None:
         provider.reporter.warn_once("W061", _BLOCKS_LOOP.format(route=route, pool=pool.name, size=pool.state.size))
     of_pool = usage.loop_pools.watch(pool, timeout_s, _account_of(request))
-    return _promises_of(request, usage.loop_pools).open(of_pool, route)
+    visit = None if request.borrower is None else request.borrower.visits.get(pool.state)
+    return _promises_of(request, usage.loop_pools).open(of_pool, route, checkouts=0 if visit is None else visit.asked)
 
 
 def _new_loop_pools(provider: Provider) -> LoopPools:
