@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from ezthrottle_provider.loops import running_loop
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Scheduler
 
+from .greenlet_turns import GreenletTurns, current_hub
 from .loop_turns import LoopTurns
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ class EventLoops:
         self._gate = gate
         self.tickers: dict[Loop, Ticker] = {}
         self.turns: LoopTurns | None = None  # set while a loop lets requests start in turns
+        self._greenlets: GreenletTurns | None = None  # set once a request has come in a greenlet of gevent
         # While no loop ticks, threads do, and the next async request must call ``start``.
         self.is_ticking = False
         self.max_lag_s = 0.0  # the longest delay since ``take_max_lag_s``
@@ -111,11 +113,23 @@ class EventLoops:
         self.tickers[loop] = ticker
         return ticker
 
+    def note_greenlet_request(self) -> None:
+        """Let gevent's loop begin or end taking turns, if the request that arrives runs in it."""
+        hub = current_hub()
+        if hub is None:
+            return
+        if self._greenlets is None or self._greenlets.hub is not hub:
+            self.stop_turns()
+            clock = self._gate.clock
+            self._greenlets = GreenletTurns(hub, clock, allow_starts=self.allow_starts, update=self.update_turns)
+        self._greenlets.on_arrival()
+
     def update_turns(self, turns: LoopTurns, lag_s: float) -> None:
         """Let a loop begin or end taking turns. Several loops cannot, since they share the pools."""
         gate = self._gate
         may_delay = gate.shadow is None and gate.scheduler.max_wait >= _MIN_WAIT_FOR_TURNS_S
-        if not may_delay or len(self.tickers) > 1:
+        has_greenlets = self._greenlets is not None and turns is self._greenlets.turns
+        if not may_delay or len(self.tickers) + has_greenlets > 1:
             turns.stop()
             return
 
@@ -144,9 +158,11 @@ class EventLoops:
                 return
 
     def stop_turns(self) -> None:
-        """Stop taking turns, because a request does not run in their loop, which may have ended."""
+        """Stop taking turns, unless the current request runs in their loop. That may have ended."""
         turns = self.turns
-        if turns is not None:
+        greenlets = self._greenlets
+        is_own = greenlets is not None and turns is greenlets.turns and current_hub() is greenlets.hub
+        if turns is not None and not is_own:
             turns.stop()
 
 

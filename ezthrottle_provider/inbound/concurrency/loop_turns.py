@@ -16,10 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import Context
 from math import inf
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from ezthrottle_provider.loops import Loop
+from typing import Final, Protocol
 
 # A tick that is later than this shows that the loop does not keep up.
 _LAG_S: Final = 0.025
@@ -44,11 +41,19 @@ _AMPLE_FOR_S: Final = 0.5
 _REST_S: Final = 10.0
 
 
+class TurningLoop(Protocol):
+    """The part of an event loop that its turns use."""
+
+    def call_soon(self, function: Callable[[], object], /) -> object: ...
+
+    def call_soon_threadsafe(self, function: Callable[[], object], /) -> object: ...
+
+
 class LoopTurns:
     """The turns of one loop. ``allow_starts`` sets how many requests may start (None: any number), and starts them."""
 
     def __init__(
-        self, loop: Loop, clock: Callable[[], float], allow_starts: Callable[[LoopTurns, int | None], None]
+        self, loop: TurningLoop, clock: Callable[[], float], allow_starts: Callable[[LoopTurns, int | None], None]
     ) -> None:
         self.is_on = False
         self._loop = loop

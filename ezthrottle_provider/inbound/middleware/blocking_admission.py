@@ -6,6 +6,7 @@ request that would take the last free sync worker.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -82,6 +83,8 @@ class BlockingAdmission(Admission):
                 return None
             if not provider.started:
                 provider.start_blocking()
+            if "gevent.monkey" in sys.modules and self._turn is None:
+                provider.gate.loops.note_greenlet_request()
 
             result = self.enter_from_server(environ)
             if isinstance(result, Refusal):
@@ -92,6 +95,9 @@ class BlockingAdmission(Admission):
             if result.state is _WAITING or (queues_in_server and provider.enforce and self._may_have_waited):
                 self.is_disconnected = wsgi_disconnect_check(environ)
                 provider.gate.wait_blocking(result, self.is_disconnected)
+                if result.state is _GRANTED and provider.gate.loops.turns is not None:
+                    # On a busy loop, the time since the grant has gone to other greenlets.
+                    result.granted_at = provider.gate.clock()
         except Exception as error:  # a bug in the limiter must never take the API down
             self.fail_open(error)
             return None
