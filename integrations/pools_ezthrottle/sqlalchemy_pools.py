@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from functools import wraps
+from inspect import signature
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
@@ -43,14 +44,19 @@ class _Checkouts:
 def connect(library: Any) -> None:
     """Wrap the methods of ``QueuePool``. ``library`` is ``sqlalchemy.pool``."""
     pool_class = library.QueuePool
+    if not hasattr(library, "AsyncAdaptedQueuePool"):
+        raise TypeError("1.4 or newer is needed")
     # The rest of SQLAlchemy may not be imported yet.
     timeout_error = sys.modules["sqlalchemy.exc"].TimeoutError
     await_in_greenlet = sys.modules["sqlalchemy.util"].await_only
     return_record = pool_class._do_return_conn
     dispose = pool_class.dispose
+    # This one serves an async driver to sync code, which has no greenlet to wait in.
+    fallback_class: Any = getattr(library, "FallbackAsyncAdaptedQueuePool", ())
 
     expect_parameters(pool_class.connect, "self")
-    expect_parameters(return_record, "self", "record")
+    # SQLAlchemy 1.4 has another name for the record.
+    expect_parameters(return_record, "self", "conn" if "conn" in signature(return_record).parameters else "record")
     expect_parameters(dispose, "self")
     expect_attributes(pool_class.__init__, "_max_overflow")
     expect_attributes(library.base._ConnectionFairy.detach, "_connection_record", "_do_return_conn")
@@ -75,7 +81,7 @@ def connect(library: Any) -> None:
 
     @wraps(pool_class.connect)
     def connect_in_turn(self: Any) -> Any:
-        if self._max_overflow < 0:
+        if self._max_overflow < 0 or isinstance(self, fallback_class):
             return connect_unqueued(self)
 
         checkouts = getattr(self, _ATTRIBUTE, None) or vars(self).setdefault(_ATTRIBUTE, _Checkouts(self))

@@ -44,9 +44,11 @@ ON_LOWEST: Final = (  # what stands on others' code
 )
 # The manual promises these. `make test` has the newest.
 OLDEST_POOLS: Final = (
-    *("anyio==4.0.0", "asyncpg==0.29.0", "psycopg[binary]==3.2.1", "psycopg-pool==3.2.0", "sqlalchemy[asyncio]==2.0.0"),
+    *("anyio==4.0.0", "asyncpg==0.29.0", "psycopg[binary]==3.2.1", "psycopg-pool==3.2.0"),
     "fastapi<0.134",
 )
+# 1.4 has no dialect for psycopg 3.
+OLD_SQLALCHEMY: Final = (("sqlalchemy[asyncio]==2.0.0",), ("sqlalchemy[asyncio]==1.4.54", "psycopg2-binary"))
 
 pytestmark = pytest.mark.extended  # run by `make versions`
 
@@ -107,11 +109,13 @@ def test_lowest_supported_dependencies_pass_the_tests(wheel: Path, elsewhere: Pa
     run([python, "-m", "pytest", *QUICKLY, *ON_LOWEST], cwd=elsewhere)
 
 
+@pytest.mark.parametrize("sqlalchemy", OLD_SQLALCHEMY)
 def test_the_pool_adapters_pass_their_tests_with_the_oldest_libraries(
-    wheel: Path, elsewhere: Path, tmp_path: Path
+    wheel: Path, elsewhere: Path, tmp_path: Path, sqlalchemy: tuple[str, ...]
 ) -> None:
-    python = make_environment(tmp_path / "venv", PYTHONS[0], [*OLDEST_POOLS, f"{wheel}[django,metrics,redis]"])
-    tests = [f"tests/integrations/app_pools/test_{name}.py" for name in ("connections", "threads")]
+    requirements = [*OLDEST_POOLS, *sqlalchemy, f"{wheel}[django,metrics,redis]"]
+    python = make_environment(tmp_path / "venv", PYTHONS[0], requirements)
+    tests = [f"tests/integrations/app_pools/test_{name}.py" for name in ("connections", "threads", "loop_checkouts")]
     # The oldest AnyIO cannot start a thread on any Trio that the tests admit, with or without the adapter.
     without_trio = ["--deselect", f"{tests[1]}::test_threads_are_shared_on_trio_too"]
     run([python, "-m", "pytest", *QUICKLY, *without_trio, *tests], cwd=elsewhere)

@@ -19,6 +19,14 @@ SIZE = 8
 HEAVY_PLACES = 6  # what a heavy customer gets of a new pool
 
 
+def create_engine(url, **options):
+    """SQLAlchemy 1.4 has no dialect for psycopg 3, and by default no pool for SQLite."""
+    driver = "psycopg2" if sqlalchemy.__version__.startswith("1.") else "psycopg"
+    if url.startswith("sqlite:"):
+        options = {"poolclass": sqlalchemy.pool.QueuePool, "connect_args": {"check_same_thread": False}, **options}
+    return sqlalchemy.create_engine(url.replace("postgresql:", f"postgresql+{driver}:"), **options)
+
+
 class Blocking:
     """A pool whose calls block. They run in threads that know their request, as in a framework."""
 
@@ -34,8 +42,7 @@ class SyncEngine(Blocking):
     timeout_error = sqlalchemy.exc.TimeoutError
 
     async def open(self, url, timeout_s):
-        url = url.replace("postgresql:", "postgresql+psycopg:")
-        self.engine = sqlalchemy.create_engine(url, pool_size=3, max_overflow=SIZE - 3, pool_timeout=timeout_s)
+        self.engine = create_engine(url, pool_size=3, max_overflow=SIZE - 3, pool_timeout=timeout_s)
 
     async def take(self):
         return await self.call(self.engine.connect)

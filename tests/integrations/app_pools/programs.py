@@ -22,7 +22,7 @@ def queue_around(action, **options):
 def engine_in(folder, **options):
     import sqlalchemy
 
-    return sqlalchemy.create_engine(f"sqlite:///{folder}/db", **options)
+    return sqlalchemy.create_engine(f"sqlite:///{folder}/db", poolclass=sqlalchemy.pool.QueuePool, **options)
 
 
 def imported_libraries():
@@ -64,7 +64,7 @@ def unknown_version(folder):
 
 
 def turned_off():
-    from sqlalchemy import QueuePool
+    from sqlalchemy.pool import QueuePool
 
     before = dict(vars(QueuePool))
     call(queue_around(lambda environ: None, fair_pools=False))

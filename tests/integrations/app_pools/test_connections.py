@@ -15,7 +15,7 @@ import sqlalchemy
 from ezthrottle_provider import ASGIFairQueue, Customer, FairSemaphore, Provider, set_customer
 from ezthrottle_provider.metrics import PrometheusHook
 from ezthrottle_provider.testing import FakeClock
-from tests.integrations.app_pools.pools import HEAVY_PLACES, KINDS, SIZE, Service
+from tests.integrations.app_pools.pools import HEAVY_PLACES, KINDS, SIZE, Service, create_engine
 from testsupport.helpers import ROOT, soon
 from testsupport.inbound.asgi_calls import Exchange, hello
 
@@ -249,10 +249,12 @@ async def test_a_blocking_call_in_the_event_loop_does_not_wait_for_the_reserve(s
 
 
 @pytest.mark.parametrize(
-    "options", [{"max_overflow": -1}, {"pool_size": 0}, {"poolclass": sqlalchemy.NullPool}], ids=str
+    "options", [{"max_overflow": -1}, {"pool_size": 0}, {"poolclass": sqlalchemy.pool.NullPool}], ids=str
 )
 async def test_a_pool_without_a_limit_is_left_alone(tmp_path, options):
-    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/db", **options)
+    if "pool_size" in options and sqlalchemy.__version__.startswith("1."):
+        pytest.skip("max_overflow still limits such a pool")
+    engine = create_engine(f"sqlite:///{tmp_path}/db", **options)
 
     async def app(scope, receive, send):
         engine.connect().close()

@@ -13,6 +13,7 @@ import pytest
 import sqlalchemy
 
 from ezthrottle_provider import ASGIFairQueue
+from tests.integrations.app_pools.pools import create_engine
 from testsupport.helpers import soon
 from testsupport.inbound.asgi_calls import Exchange, hello
 
@@ -102,14 +103,7 @@ def open_site(tmp_path, request):
             pool = stack.enter_context(psycopg_pool.ConnectionPool(url, min_size=SIZE, timeout=timeout_s, open=True))
             pool.wait()
             return pool.connection
-        engine = sqlalchemy.create_engine(
-            f"sqlite:///{tmp_path}/app.db",
-            poolclass=sqlalchemy.pool.QueuePool,
-            pool_size=2,
-            max_overflow=SIZE - 2,
-            pool_timeout=timeout_s,
-            connect_args={"check_same_thread": False},
-        )
+        engine = create_engine(f"sqlite:///{tmp_path}/app.db", pool_size=SIZE, max_overflow=0, pool_timeout=timeout_s)
         stack.callback(engine.dispose)
         return engine.connect
 
@@ -155,10 +149,11 @@ async def test_other_shapes_of_requests_do_not_freeze_the_loop(open_site, paths)
     assert [] == site.errors
 
 
-async def test_a_flood_on_a_route_that_has_not_been_seen(open_site):
+@pytest.mark.parametrize("path", ["/pause-take-pause", "/take-return-pause-take-pause"])
+async def test_a_flood_on_a_route_that_has_not_been_seen(open_site, path):
     async with open_site() as site:
         await site.get("/take")
-        await site.flood("/pause-take-pause")
+        await site.flood(path)
 
     assert [] == site.errors
 
