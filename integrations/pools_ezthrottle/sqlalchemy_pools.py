@@ -44,8 +44,6 @@ class _Checkouts:
 def connect(library: Any) -> None:
     """Wrap the methods of ``QueuePool``. ``library`` is ``sqlalchemy.pool``."""
     pool_class = library.QueuePool
-    if not hasattr(library, "AsyncAdaptedQueuePool"):
-        raise TypeError("1.4 or newer is needed")
     # The rest of SQLAlchemy may not be imported yet.
     timeout_error = sys.modules["sqlalchemy.exc"].TimeoutError
     await_in_greenlet = sys.modules["sqlalchemy.util"].await_only

@@ -23,9 +23,10 @@ _pending: Final = {
     "psycopg_pool": "pools_ezthrottle.psycopg_pools",
     "sqlalchemy.pool": "pools_ezthrottle.sqlalchemy_pools",
 }
+_OLDEST_VERSIONS: Final = {"anyio": "4.0", "asyncpg": "0.29", "psycopg_pool": "3.2", "sqlalchemy": "1.4"}
 _NOT_AS_EXPECTED: Final = (
-    "W057: this version of %s is not known (%s), so customers do not take turns at its pools. Set max_concurrent to "
-    "the size of the pool instead"
+    "W057: this version of %s is not known (%s), so customers do not take turns at its pools. The oldest known is %s. "
+    "Set max_concurrent to the size of the pool instead"
 )
 
 _log = logging.getLogger("ezthrottle_provider")
@@ -48,7 +49,8 @@ def _connect(name: str, library: ModuleType) -> None:
     try:
         import_module(adapter).connect(library)
     except Exception as error:  # no version of a library may break the app
-        _log.warning(_NOT_AS_EXPECTED, name.partition(".")[0], describe_error(error))
+        package = name.partition(".")[0]
+        _log.warning(_NOT_AS_EXPECTED, package, describe_error(error), _OLDEST_VERSIONS[package])
 
 
 class _Finder:

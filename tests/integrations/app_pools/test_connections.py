@@ -409,6 +409,7 @@ def test_a_connection_that_was_taken_before_the_middleware_is_no_place_until_it_
 def test_a_library_whose_internals_differ_stays_untouched_and_the_log_says_so_once(tmp_path):
     done = run_program("unknown_version", tmp_path)
     assert ("untouched", 1) == (done.stdout.strip(), done.stderr.count("W057"))
+    assert "The oldest known is 1.4" in done.stderr
 
 
 @pytest.mark.slow
