@@ -92,6 +92,7 @@ class Promise:
         self.of_pool = of_pool
         self.habits = of_pool.habits_of(route)
         self.has_asked = False  # for its places
+        self.has_waited = False
         self.has_timed_out = False
         self._is_closed = False
         self._checkouts = checkouts

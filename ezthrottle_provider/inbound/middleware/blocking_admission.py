@@ -83,7 +83,8 @@ class BlockingAdmission(Admission):
                 return None
             if not provider.started:
                 provider.start_blocking()
-            if "gevent.monkey" in sys.modules and self._turn is None:
+            monkey = sys.modules.get("gevent.monkey")
+            if monkey is not None and monkey.is_module_patched("threading") and self._turn is None:
                 provider.gate.loops.note_greenlet_request()
 
             result = self.enter_from_server(environ)
@@ -93,17 +94,21 @@ class BlockingAdmission(Admission):
             # With no more threads than slots, requests wait in the server for a thread, and the client may have left.
             queues_in_server = provider.hosting.queues_in_server or self._watched_since is not None
             if result.state is _WAITING or (queues_in_server and provider.enforce and self._may_have_waited):
-                self.is_disconnected = wsgi_disconnect_check(environ)
-                provider.gate.wait_blocking(result, self.is_disconnected)
-                if result.state is _GRANTED and provider.gate.loops.turns is not None:
-                    # On a busy loop, the time since the grant has gone to other greenlets.
-                    result.granted_at = provider.gate.clock()
+                self._wait(result, environ)
         except Exception as error:  # a bug in the limiter must never take the API down
             self.fail_open(error)
             return None
 
         refusal = self.after_wait()
         return run_blocking(self.charge()) if self.must_charge else refusal
+
+    def _wait(self, ticket: Ticket, environ: Mapping[str, Any]) -> None:
+        gate = self.provider.gate
+        self.is_disconnected = wsgi_disconnect_check(environ)
+        gate.wait_blocking(ticket, self.is_disconnected)
+        if ticket.state is _GRANTED and gate.loops.turns is not None:
+            # On a busy loop, the time since the grant has gone to other greenlets.
+            ticket.granted_at = gate.clock()
 
     def _enter_in_turn(self, turn: DispatchedTurn) -> Ticket | Refusal:
         if turn.refusal is not None:

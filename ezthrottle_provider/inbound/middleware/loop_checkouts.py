@@ -57,7 +57,7 @@ class RequestPromises:
 
 
 async def wait_for_promises(request: Admission, *, has_begun: bool = False) -> bool:
-    """Wait for the places that a request is expected to need in the loop. Return whether it may have waited.
+    """Wait for the places that a request is expected to need in the loop. Return whether it has waited.
 
     A request that ``has_begun`` waits only if its route has turned out to need them since.
     """
@@ -66,32 +66,33 @@ async def wait_for_promises(request: Admission, *, has_begun: bool = False) -> b
     if pools is None or RUNNING_REQUEST.get() is not request or not _may_wait(request):
         return False
 
-    candidates = pools.pools_of(_account_of(request))
-    # A request that has a connection must not wait for another here.
-    if request.borrower is not None and any(one.pool.state in request.borrower.visits for one in candidates):
-        return False
-
-    route = request.policy.route
     # A guess must not delay a probe.
-    may_guess = not has_begun and request.ticket is not None
-    asking = []
-    for of_pool in candidates:
-        habits = of_pool.habits_of(route)
-        if not habits.is_relevant or (habits.is_unknown and not may_guess):
-            continue
-        promise = _promises_of(request, pools).open(of_pool, route)
-        if promise.may_still_ask and promise.missing_places > 0:
-            promise.has_asked = True
-            asking.append(promise)
-
+    asking = _promises_to_fill(request, pools, may_guess=not has_begun and request.ticket is not None)
     try:
         for promise in asking:
+            promise.has_asked = True
             while promise.missing_places > 0 and await _wait_for_one(promise):
                 pass
     finally:
         for promise in asking:
             promise.begin()
-    return bool(asking)
+    return any(promise.has_waited for promise in asking)
+
+
+def _promises_to_fill(request: Admission, pools: LoopPools, *, may_guess: bool) -> list[Promise]:
+    """Begin to observe a request at the pools that it may use. Return the promises that lack places."""
+    candidates = pools.pools_of(_account_of(request))
+    # A request that has a connection must not wait for another here.
+    if request.borrower is not None and any(one.pool.state in request.borrower.visits for one in candidates):
+        return []
+
+    route = request.policy.route
+    promises = []
+    for of_pool in candidates:
+        habits = of_pool.habits_of(route)
+        if habits.is_relevant and (may_guess or not habits.is_unknown):
+            promises.append(_promises_of(request, pools).open(of_pool, route))
+    return [promise for promise in promises if promise.may_still_ask and promise.missing_places > 0]
 
 
 def _may_wait(request: Admission) -> bool:
@@ -129,6 +130,7 @@ async def _wait_while_moving(promise: Promise, claim: PlaceClaim) -> None:
     pool = of_pool.pool
     waiting = of_pool.waiting.setdefault(promise.habits, OrderedDict())
     waiting[claim] = None
+    promise.has_waited = True
     try:
         while claim.is_waiting:
             grants, began_at = pool.state.order.grants, pool.clock()
