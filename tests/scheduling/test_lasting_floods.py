@@ -148,6 +148,15 @@ def test_a_flood_at_night_is_limited_as_soon_as_others_return():
     assert provider.gate.scheduler.pools["default"].adaptive.window.size < 2 * DATABASE.capacity
 
 
+@pytest.mark.parametrize("path", ["/", "/export"])
+def test_slow_requests_that_began_at_night_are_contained_in_the_morning(path):
+    others = {"customers": [f"quiet {number}" for number in range(8)], "per_s": 3.0, "work_s": WORK}
+    exports = ClosedLoop(customer="flooder", number=32, work_s=lognormal(4.0, 0.2), path=path, since_s=100.0)
+    traffic = [Arrivals(until_s=30.0, **others), exports, Arrivals(since_s=220.0, **others)]
+    ours, bare = (Simulation(Service(capacity=6), traffic, queue=queue) for queue in (NOTHING_SET, None))
+    assert quiet_slowdown(ours, 270.0) < 2.5 < 5.0 < quiet_slowdown(bare, 270.0)
+
+
 def test_a_slow_flood_is_found_beside_harmless_calls_that_outnumber_it():
     calls = ClosedLoop(customer="caller", number=200, away_s=lognormal(3.5), path="/call", since_s=5.0)
     simulation = Simulation(DATABASE, [*USUAL_FLOODS["slowly"], calls], queue=NOTHING_SET)

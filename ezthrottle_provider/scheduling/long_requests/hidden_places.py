@@ -35,7 +35,7 @@ _REVIEW_EVERY_S: Final = 1.0
 # By then the adaptive limit has learnt the rate of a harmless surge.
 _SPARED_S: Final = 2 * MEMORY_S
 _MAX_SPARED: Final = 64
-# An investigation that has led to nothing for this long is closed.
+# An investigation that has led to nothing for this long is closed. Time without witnesses, such as a night, is no test.
 _UNDECIDED_S: Final = 60.0
 # Culprits run at least this part of what all others ran when the first witness was lost.
 _MIN_PART: Final = 0.2
@@ -72,6 +72,7 @@ class HiddenPlaces:
         self._reviewed_at = -inf
         self._spared_until: dict[Occupant, float] = {}
         self._grown_at = -inf  # when the suspects were last seen above their usual level
+        self._unwitnessed_at = -inf  # when an investigation last had no witnesses
         self._harmed_routes: set[str] = set()
 
     @property
@@ -131,6 +132,8 @@ class HiddenPlaces:
         if self.cap is not None:
             self._update_cap(tick, case, self.cap)
             return
+        if not case.witnesses.since(now - _UNDECIDED_S):
+            self._unwitnessed_at = now
         case.judge()
         if not tick.is_held and case.are_bystanders(tick.running):
             self._spare(now, case)
@@ -185,8 +188,12 @@ class HiddenPlaces:
         are_cleared = case.are_cleared(now)
         if are_cleared and not case.is_harm_confirmed:
             self._spare(now, case)
-        if are_cleared or (now - case.free_since > _UNDECIDED_S and case.witnesses.since(now - RECENT_S).answered):
+        if are_cleared or self._has_led_to_nothing(now, case):
             self._accept(case, present)
+
+    def _has_led_to_nothing(self, now: float, case: Investigation) -> bool:
+        tested_s = now - max(case.free_since, self._unwitnessed_at)
+        return tested_s > _UNDECIDED_S and case.witnesses.since(now - RECENT_S).answered > 0
 
     def _spare(self, now: float, case: Investigation) -> None:
         if len(self._spared_until) < _MAX_SPARED:
