@@ -8,7 +8,7 @@ The rest happens in ticks, on samples of a bounded size.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from math import ceil, exp, inf
 from statistics import fmean
@@ -107,6 +107,7 @@ class Occupancy:
         by_ticket = self._sample_running(now)
         running = list(by_ticket.values())
         self._judge(now, elapsed_s, running, threads=threads, may_cap=may_cap)
+        self._report_flooders(by_ticket)
 
         has_long = any(span.seconds > MIN_LONG_S for span in running[:1])
         spans = [*running, *self._history]
@@ -145,6 +146,15 @@ class Occupancy:
         # The adaptive limit may have taken the first long requests for a flood, and would now hold back only victims.
         if hidden.has_long_requests and not had_long_requests:
             adaptive.remove_window()
+
+    def _report_flooders(self, running: Mapping[Ticket, Span]) -> None:
+        adaptive = self._pool.adaptive
+        flooders = self._hidden.likely_flooders
+        if adaptive is None or not flooders:
+            return
+        for ticket, span in running.items():
+            if ticket.run is not None and span.occupant_in(flooders):
+                adaptive.note_likely_flood(ticket.run)
 
     def _sample_running(self, now: float) -> dict[Ticket, Span]:
         pool = self._pool

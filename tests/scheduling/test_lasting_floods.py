@@ -31,10 +31,10 @@ def flood(number=60, customer="flooder", **options):
     return ClosedLoop(customer=customer, number=number, work_s=WORK, rejected_s=1.0, **options)
 
 
-def quiet_slowdown(simulation, since_s):
+def quiet_slowdown(simulation, since_s, work_s=WORK_S):
     simulation.run(since_s + 30.0)
     requests = simulation.select(since_s=since_s, until_s=since_s + 20.0)
-    return Summary.of([one for one in requests if one.sent.customer.startswith("quiet")]).median_s / WORK_S
+    return Summary.of([one for one in requests if one.sent.customer.startswith("quiet")]).median_s / work_s
 
 
 def reloaded(state_dir, *traffic, **options):
@@ -126,6 +126,18 @@ USUAL_FLOODS = {
 def test_flood_that_has_become_usual_is_contained(began):
     ours, bare = (Simulation(DATABASE, USUAL_FLOODS[began], queue=queue) for queue in (NOTHING_SET, None))
     assert quiet_slowdown(ours, 280.0) < 2.5 < 8.0 < quiet_slowdown(bare, 280.0)
+
+
+def test_a_customer_that_was_cleared_is_not_spared_while_it_grows_into_a_flood():
+    work = lognormal(1.5, 0.3)
+    others = Arrivals(customers=[f"quiet {number}" for number in range(8)], per_s=5.0, work_s=work)
+    growing = [
+        ClosedLoop(customer="flooder", number=1, work_s=work, rejected_s=1.0, since_s=30.0 + number)
+        for number in range(120)
+    ]
+    service = Service(capacity=24, is_fifo=True)
+    ours, bare = (Simulation(service, [others, *growing], queue=queue) for queue in (NOTHING_SET, None))
+    assert quiet_slowdown(ours, 90.0, work_s=1.5) < 2.0 < 3.0 < quiet_slowdown(bare, 90.0, work_s=1.5)
 
 
 def test_futile_experiments_delay_only_their_suspect_and_only_briefly():

@@ -4,7 +4,7 @@
    (``surges``). Excess requests are let in gradually (``slow_start``).
 2. If a route is then slower than its *baseline* (``latency_baseline``), it and related routes share a limit, the
    ``window``. Excess requests get the part of it that usual requests leave free. While one customer stands out, this
-   waits until its ``harm`` has been shown.
+   waits until its ``harm`` has been shown. On a slow route, one that does harm or keeps growing loses its usual rate.
 3. The window is adjusted in steps, and ``probes`` keep the baselines true.
 4. A flood that has become usual is found by ``experiments``, or from another worker's report (``flood_reports``).
 
@@ -148,6 +148,16 @@ class AdaptiveLimit:
         """A new worker cannot tell a flood from a busy customer. If the app has a counted pool, leave both to that."""
         if self.state is _OPEN:
             self.surges.stop_guessing()
+
+    def note_likely_flood(self, run: RunningRequest) -> None:
+        """Record that a request's customer may be a flooder. If others are slower on its route, its next are excess.
+
+        Once the service is full, more connections get no more responses. So a slow flood has no excess by its rate.
+        """
+        route = run.route
+        is_overlooked = not route.is_limited and route.excess < MIN_SURGE
+        if is_overlooked and self._experiment is None and route.is_slower(for_bystanders=True):
+            run.bucket.mark_as_flood()
 
     # -- requests ------------------------------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@
 
 * ``usual_levels`` finds who runs far more requests than usual.
 * ``witnesses`` tells how other customers' requests fare, and ``investigation`` whether that is the suspects' doing.
+* ``cleared`` remembers those who did no harm, and notices if they go on growing.
 * ``occupant_cap`` searches for the cap.
 
 ``containment`` holds the result for the queue.

@@ -4,7 +4,8 @@ Such places show only in how other customers' requests fare, the ``witnesses``.
 
 1. A customer that has grown (``usual_levels``) is a *suspect*. The adaptive limit sets no window until an
    ``investigation`` has shown harm.
-2. If the suspect is cleared, its new level is usual, and the adaptive limit spares it.
+2. If the suspect is ``cleared``, its new level is usual, and the adaptive limit spares it. If it goes on growing on a
+   route that others use, that limit judges it by the baselines, which reach further back than an investigation.
 3. A flood of short requests that slows the witnesses down is left to the adaptive limit.
 4. That limit cannot measure long requests, streams or errors. If these hold the witnesses up, the suspects get one
    ``occupant_cap``.
@@ -18,8 +19,8 @@ from math import ceil, inf
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.adaptive.harm import Harm
-from ezthrottle_provider.scheduling.adaptive.surges import MEMORY_S
 
+from .cleared import Cleared
 from .investigation import Investigation
 from .occupant_cap import OccupantCap
 from .occupants import Occupant, Span
@@ -32,9 +33,6 @@ _LEARNT_PER_UPDATE: Final = 8
 _WARM_UP_S: Final = 3.0
 # To save time, the past is summed up only so often, and harm that has been shown is reviewed only so often.
 _REVIEW_EVERY_S: Final = 1.0
-# By then the adaptive limit has learnt the rate of a harmless surge.
-_SPARED_S: Final = 2 * MEMORY_S
-_MAX_SPARED: Final = 64
 # An investigation that has led to nothing for this long is closed. Time without witnesses, such as a night, is no test.
 _UNDECIDED_S: Final = 60.0
 # Culprits run at least this part of what all others ran when the first witness was lost.
@@ -70,14 +68,25 @@ class HiddenPlaces:
         self._past = Past(())
         self._summed_up_at = -inf
         self._reviewed_at = -inf
-        self._spared_until: dict[Occupant, float] = {}
+        self._cleared = Cleared()
         self._grown_at = -inf  # when the suspects were last seen above their usual level
         self._unwitnessed_at = -inf  # when an investigation last had no witnesses
         self._harmed_routes: set[str] = set()
 
     @property
     def harm(self) -> Harm:
-        return Harm.NO_SUSPECT if self.investigation is None else self.investigation.harm
+        case = self.investigation
+        if case is None or (case.harm is not Harm.SHOWN and self._cleared.growing):
+            return Harm.NO_SUSPECT
+        return case.harm
+
+    @property
+    def likely_flooders(self) -> frozenset[Occupant]:
+        """Those who go on growing or whose harm is confirmed, unless a cap is in charge."""
+        if self.cap is not None:
+            return frozenset()
+        case = self.investigation
+        return self._cleared.growing.union(case.suspects if case is not None and case.is_harm_confirmed else ())
 
     @property
     def capped(self) -> frozenset[Occupant]:
@@ -92,11 +101,11 @@ class HiddenPlaces:
     @property
     def spared(self) -> frozenset[Occupant]:
         """Those whom the adaptive limit is to ignore."""
-        return frozenset(self._spared_until).union(self.capped if self.has_long_requests else ())
+        return self._cleared.spared.union(self.capped if self.has_long_requests else ())
 
     def update(self, tick: PoolTick, *, may_cap: bool) -> None:
         now = tick.now
-        self._spared_until = {one: until for one, until in self._spared_until.items() if until > now}
+        self._cleared.update(now, tick.running)
         # A request that has failed would otherwise still run, so a flood of a full backend counts in full.
         present = [*tick.running, *(span for span in tick.ended if span.has_failed)]
         is_review = now - self._reviewed_at > _REVIEW_EVERY_S
@@ -136,7 +145,7 @@ class HiddenPlaces:
             self._unwitnessed_at = now
         case.judge()
         if not tick.is_held and case.are_bystanders(tick.running):
-            self._spare(now, case)
+            self._cleared.add(now, case.suspects, tick.running, shared=())
             self._accept(case, present)
             # The service itself has become slower, so the next suspects are compared with how it is now.
             self._usual = deque(case.ended_witnesses, maxlen=_PAST_REQUESTS)
@@ -162,8 +171,7 @@ class HiddenPlaces:
         self.investigation = case or Investigation(tick.now, Past(self._usual))
         self.investigation.add(grown, (*tick.running, *tick.ended))
         self._grown_at = tick.now
-        for occupant in grown:
-            self._spared_until.pop(occupant, None)
+        self._cleared.stop_sparing(grown)
 
     def _may_join(self, case: Investigation, occupant: Occupant, grew_at: float) -> bool:
         """Under a cap, a further suspect is capped at once. It must not be a victim whose requests have piled up."""
@@ -187,17 +195,14 @@ class HiddenPlaces:
 
         are_cleared = case.are_cleared(now)
         if are_cleared and not case.is_harm_confirmed:
-            self._spare(now, case)
+            # Long polls, on routes of their own, take a long time to reach their level.
+            self._cleared.add(now, case.suspects, tick.running, shared=case.past.ordinary)
         if are_cleared or self._has_led_to_nothing(now, case):
             self._accept(case, present)
 
     def _has_led_to_nothing(self, now: float, case: Investigation) -> bool:
         tested_s = now - max(case.free_since, self._unwitnessed_at)
         return tested_s > _UNDECIDED_S and case.witnesses.since(now - RECENT_S).answered > 0
-
-    def _spare(self, now: float, case: Investigation) -> None:
-        if len(self._spared_until) < _MAX_SPARED:
-            self._spared_until |= dict.fromkeys(case.suspects, now + _SPARED_S)
 
     def _accept(self, case: Investigation, present: Sequence[Span]) -> None:
         """Take the suspects' present level as usual."""

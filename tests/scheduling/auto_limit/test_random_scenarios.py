@@ -32,6 +32,8 @@ def test_small_scenarios_meet_their_targets(kind, caplog):
         pytest.param("small", 5, id="few places, a drifting speed and pauses"),
         pytest.param("surge", 247, id="quick calls beside a slow upstream"),
         pytest.param("surge", 157, id="quick calls after a slow deploy"),
+        pytest.param("calm", 25, id="a cleared customer whose requests pile up with everybody's"),
+        pytest.param("ramp", 15, id="a slow flood whose rate shows no excess", marks=pytest.mark.extended),
     ],
 )
 def test_hard_scenarios_meet_their_targets(kind, seed):
