@@ -162,11 +162,11 @@ def test_a_flood_at_night_is_limited_as_soon_as_others_return():
 
 @pytest.mark.parametrize("path", ["/", "/export"])
 def test_slow_requests_that_began_at_night_are_contained_in_the_morning(path):
-    others = {"customers": [f"quiet {number}" for number in range(8)], "per_s": 3.0, "work_s": WORK}
-    exports = ClosedLoop(customer="flooder", number=32, work_s=lognormal(4.0, 0.2), path=path, since_s=100.0)
+    others = {"customers": [f"quiet {number}" for number in range(8)], "per_s": 3.0, "work_s": lognormal(0.1)}
+    exports = ClosedLoop(customer="flooder", number=64, work_s=lognormal(2.0, 0.2), path=path, since_s=100.0)
     traffic = [Arrivals(until_s=30.0, **others), exports, Arrivals(since_s=220.0, **others)]
-    ours, bare = (Simulation(Service(capacity=6), traffic, queue=queue) for queue in (NOTHING_SET, None))
-    assert quiet_slowdown(ours, 270.0) < 2.5 < 5.0 < quiet_slowdown(bare, 270.0)
+    ours, bare = (Simulation(Service(capacity=8), traffic, queue=queue) for queue in (NOTHING_SET, None))
+    assert quiet_slowdown(ours, 260.0, work_s=0.1) < 2.5 < 5.0 < quiet_slowdown(bare, 260.0, work_s=0.1)
 
 
 def test_a_slow_flood_is_found_beside_harmless_calls_that_outnumber_it():
