@@ -55,8 +55,22 @@ def places_for(load: float, places: int, safety: float = 1.25) -> int:
 
 def least_reserve(now: float, holders: Holders, size: int) -> int:
     """Return the places that are kept for customers that have not been seen yet."""
-    is_measured = now - holders.first_seen_at >= LOAD_MEMORY_S
-    return ceil(size * (_MIN_PART if is_measured else _INITIAL_PART))
+    return _least_reserve(size, measured_s=now - holders.first_seen_at)
+
+
+def _least_reserve(size: int, *, measured_s: float) -> int:
+    return ceil(size * (_MIN_PART if measured_s >= LOAD_MEMORY_S else _INITIAL_PART))
+
+
+def reserve_for(load: float, size: int, *, measured_s: float, is_stuck: bool) -> int:
+    """Return the places that a holder must leave to all others, whose ``load`` has been measured for so long."""
+    needed = places_for(load, size, 2.0 * _SAFETY if is_stuck else _SAFETY)
+    return max(_least_reserve(size, measured_s=measured_s), needed)
+
+
+def headroom_of(reserve: int, size: int) -> int:
+    """Return the places that several heavy customers together leave free."""
+    return min(reserve, ceil(size * _INITIAL_PART), ceil(sqrt(size)))
 
 
 class Headroom:
@@ -69,7 +83,7 @@ class Headroom:
 
     def note_taken(self, now: float, holding: Holding) -> None:
         holder = competing(now, holding.holder) or holding.holder
-        if _is_quick(now, holder.steps[holding.step]):
+        if is_quick(now, holder.steps[holding.step]):
             self._quick[holding] = None
 
     def note_given_back(self, holding: Holding) -> None:
@@ -90,13 +104,13 @@ class Headroom:
 
         free = size - used
         if leaf.is_credential and not leaf.held and rival is not leaf:
-            headroom = self._headroom(self._reserve(now, size, rival), size)
+            headroom = headroom_of(self._reserve(now, size, rival), size)
             if free > min(rival.single_holders, headroom):
                 return True
 
         use = rival.steps.get(route)
-        reserve = self._reserve(now, size, rival, is_stuck=use is not None and _is_stuck(now, use))
-        if free + self._count_quick(now) > self._headroom(reserve, size) and rival.held < size - reserve:
+        reserve = self._reserve(now, size, rival, is_stuck=use is not None and has_stopped(now, use))
+        if free + self._count_quick(now) > headroom_of(reserve, size) and rival.held < size - reserve:
             return True
         return self._may_use_reserve(now, rival, use, free=free)
 
@@ -104,25 +118,20 @@ class Headroom:
         """Apply the rules 2 to 4."""
         if not rival.held:
             return not self._is_known_slow(now, use)
-        if use is None or not _is_quick(now, use):
+        if use is None or not is_quick(now, use):
             return False
         holds_little = 2 * rival.held < self._holders.root.held and free > 1
         return holds_little or _is_moving(now, use)
 
     def _reserve(self, now: float, size: int, beside: Holder, *, is_stuck: bool = False) -> int:
-        """Return the places that a holder must leave to all others."""
-        holders = self._holders
-        needed = places_for(holders.load_beside(now, beside), size, 2.0 * _SAFETY if is_stuck else _SAFETY)
-        return max(least_reserve(now, holders, size), needed)
+        load = self._holders.load_beside(now, beside)
+        return reserve_for(load, size, measured_s=now - self._holders.first_seen_at, is_stuck=is_stuck)
 
     def _count_quick(self, now: float) -> int:
         quick = self._quick
         while quick and now - next(iter(quick)).taken_at > QUICK_S:
             quick.popitem(last=False)
         return len(quick)
-
-    def _headroom(self, reserve: int, size: int) -> int:
-        return min(reserve, ceil(size * _INITIAL_PART), ceil(sqrt(size)))
 
     def _is_known_slow(self, now: float, use: StepUse | None) -> bool:
         """Return whether a route is too slow for a reserve that quick requests need."""
@@ -145,13 +154,14 @@ def competing(now: float, leaf: Holder) -> Holder | None:
     return found
 
 
-def _is_quick(now: float, use: StepUse) -> bool:
+def is_quick(now: float, use: StepUse) -> bool:
+    """Return whether the last place came back quickly, and none is held for long."""
     if use.last_held_s is None or use.last_held_s > QUICK_S:
         return False
     return not use.holdings or now - next(iter(use.holdings)).taken_at <= QUICK_S
 
 
-def _is_stuck(now: float, use: StepUse) -> bool:
+def has_stopped(now: float, use: StepUse) -> bool:
     """Return whether a place has been held for long, and no other has come back since it became long."""
     if not use.holdings:
         return False

@@ -80,6 +80,7 @@ class Holder:
     """A customer, a credential, an address or a group."""
 
     parent: Holder | None = None
+    name: str = ""  # among the members of its parent
     limits: Limits = EQUAL_WEIGHT
     is_credential: bool = False
     is_unverified_group: bool = False
@@ -97,6 +98,10 @@ class Holder:
     last_key: str = NO_KEY
     member_changed_at: float = -inf
 
+    def lineage(self) -> list[Holder]:
+        """Return this holder and its groups, the largest last. The root is none of them."""
+        return [] if self.parent is None else [self, *self.parent.lineage()]
+
 
 class Holding:
     """One place, from ``Holders.take`` until ``Holders.give_back``."""
@@ -110,6 +115,9 @@ class Holding:
     taken_at: float
 
 
+_Name = str | tuple[str] | tuple[Holder, str]
+
+
 class Holders:
     """The holders of one pool. If ``trusts_first``, the first customer counts as alone until another comes."""
 
@@ -119,8 +127,11 @@ class Holders:
         self.holdings: dict[Holding, None] = {}  # the oldest first
         self.load = RecentLoad()  # of all holders
         self.first_seen_at = inf
+        # When a caller here last followed another one; and one of another customer or group at the top of the tree.
+        self.caller_changed_at = -inf
+        self.group_changed_at = -inf
         self.trusts_first = trusts_first
-        self._table: OrderedDict[object, Holder] = OrderedDict()  # the most recently seen last
+        self._table: OrderedDict[_Name, Holder] = OrderedDict()  # the most recently seen last
         self._of_credentials: dict[str, dict[Holding, None]] = {}  # by key
 
     def find(self, now: float, caller: Caller) -> Holder:
@@ -152,11 +163,11 @@ class Holders:
             holder.is_credential = True
         return holder
 
-    def _member(self, now: float, parent: Holder, name: object, key: str) -> Holder:
+    def _member(self, now: float, parent: Holder, name: _Name, key: str) -> Holder:
         member = self._table.get(name)
         if member is None:
             self._evict_idle(parent)
-            member = self._table[name] = Holder(parent)
+            member = self._table[name] = Holder(parent, name if isinstance(name, str) else name[-1])
         else:
             self._table.move_to_end(name)
 
@@ -170,7 +181,9 @@ class Holders:
         if parent.last_member is not None:
             # A customer's first requests come under its address, which makes it no second customer.
             if key != parent.last_key or key == NO_KEY:
-                parent.member_changed_at = now
+                parent.member_changed_at = self.caller_changed_at = now
+                if parent is self.root:
+                    self.group_changed_at = now
         elif parent is self.root:
             self.first_seen_at = now
             if not self.trusts_first:
@@ -241,6 +254,10 @@ class Holders:
             del self._of_credentials[key][holding]
         else:
             del self._of_credentials[key]
+
+    def note_rival_elsewhere(self, at: float) -> None:
+        """Record when other processes last saw a change of the customer or group at the top of the tree."""
+        self.root.member_changed_at = max(self.root.member_changed_at, at)
 
     def load_beside(self, now: float, holder: Holder) -> float:
         """Return the mean number of places that all other holders have had in use lately."""

@@ -1,6 +1,6 @@
 """Whether there is room for a request although a slot is free. There are two reasons why there may be none.
 
-1. The last slots of a limit are a reserve for other customers (``headroom.py``).
+1. The last slots of a limit are a reserve for other customers (``headroom.py``, ``shared_headroom.py``).
 2. Its customer's requests on that route are stalled at a pool inside the app (``app_pool_waits.py``).
 
 A *request* is the scheduler's ticket, of which this module knows only the identity.
@@ -14,6 +14,7 @@ from .app_pool_waits import AppPoolWaits
 from .callers import Caller
 from .headroom import MIN_PLACES, Headroom
 from .holders import Holders, Holding
+from .shared_headroom import SharedHeadroom
 
 
 class Room:
@@ -24,6 +25,7 @@ class Room:
         self.pool_waits = AppPoolWaits()
 
         self.size = 0  # the slots of which a reserve is kept; 0: none is
+        self.shared: SharedHeadroom | None = None  # the reserve of a limit that several processes share
         self._holders = Holders()
         self._headroom = Headroom(self._holders)
         self._holdings: dict[Hashable, Holding] = {}
@@ -32,12 +34,16 @@ class Room:
         """Return whether a request may start."""
         if self.pool_waits.is_active and self.pool_waits.is_stalled(caller, route):
             return False
+        if self.shared is not None and not self.shared.admits(now, caller, route):
+            return False
         return not self.size or self._headroom.admits(now, self._holders.find(now, caller), route, self.size)
 
     def note_start(self, now: float, request: Hashable, caller: Caller, route: str) -> None:
         """Record that a request holds a slot."""
         if self.pool_waits.is_active:
             self.pool_waits.note_start(caller, route)
+        if self.shared is not None:
+            self.shared.note_start(now, request, caller, route)
         if self.size:
             holding = self._holdings[request] = Holding()
             holding.caller = caller
@@ -49,6 +55,8 @@ class Room:
 
     def note_release(self, request: Hashable, caller: Caller, route: str, *, has_failed: bool) -> None:
         """Record that a request holds its slot no longer."""
+        if self.shared is not None:
+            self.shared.note_release(request)
         if (holding := self._holdings.pop(request, None)) is not None:
             self._holders.give_back(holding)
             self._headroom.note_given_back(holding)
@@ -57,6 +65,8 @@ class Room:
 
     def note_end(self, now: float, caller: Caller, route: str, held_s: float, *, requests: int) -> None:
         """Record how long a request took. For its customer's load it stands for so many ``requests``, perhaps 0."""
+        if self.shared is not None:
+            self.shared.note_end(now, caller, route, held_s, requests=requests)
         if self.size:
             self._holders.measure(now, self._holders.find(now, caller), route, held_s, places=requests)
             self._headroom.note_duration(now, held_s)
@@ -78,8 +88,12 @@ class Room:
         self._update_checks()
         return is_new
 
+    def set_shared(self, shared: SharedHeadroom | None) -> None:
+        self.shared = shared
+        self._update_checks()
+
     def _update_checks(self) -> None:
-        self.is_checked = bool(self.size or self.pool_waits.is_active)
+        self.is_checked = bool(self.size or self.shared or self.pool_waits.is_active)
 
     # -- waits at the app's pools --------------------------------------------------------------------------------
 
@@ -90,4 +104,6 @@ class Room:
 
     def tick(self, now: float) -> None:
         self.pool_waits.tick(now)
+        if self.shared is not None:
+            self.shared.tick(now)
         self._update_checks()

@@ -60,6 +60,19 @@ class WaitingRoom(FlowTable):
         self.max_queue_total = total
         self.reserved_places = reserved
 
+    def trim(self, now: float, pool: Pool) -> bool:
+        """Reject requests of the longest queues, which came before their places were reduced. Return whether any."""
+        while self.backlog.count > max(0, self.max_queue_total - self.reserved_places):
+            longest = pool.root.backlog_index.heaviest() or pool.unverified_flow
+            if longest.waiting < pool.unverified_flow.waiting:
+                longest = pool.unverified_flow
+            victim = self.backlog.victim_of(longest)
+            if victim is None or longest.waiting + longest.in_flight < 2:
+                break
+            self._withdraw(now, victim)
+            self.decided.append(self._reject(victim, "max_queue_total"))
+        return bool(self.decided)
+
     def _enqueue_or_reject(self, now: float, ticket: Ticket, pool: Pool, blocked_by: int) -> None:
         leaf = ticket.flow
         customer = leaf.customer

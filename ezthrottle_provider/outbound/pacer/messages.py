@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from ezthrottle_provider.sharing.connection.client import ScriptCall
 from ezthrottle_provider.sharing.connection.errors import BadReplyError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.exchange.messages import MAX_INT, integers
+from ezthrottle_provider.sharing.exchange.replies import MAX_INT, integers
 
 from .scripts import BUDGET, PAUSE, SLOTS
 

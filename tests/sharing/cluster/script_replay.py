@@ -9,6 +9,7 @@ from __future__ import annotations
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
 from ezthrottle_provider.sharing.exchange.messages import LeaseRequest
+from ezthrottle_provider.sharing.exchange.pass_messages import PassRequest
 
 NAMES = KeyNames("ns")
 WAKE = NAMES.key("wake:")
@@ -30,10 +31,10 @@ local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', cha
 """
 # What is replaced, and how often each script must have it: a script that reads another clock is not under test.
 SEAMS = {
-    "redis.call('TIME')": ("test_clock", {"charge": 1, "lease": 1, "reserve": 1, "count": 0}),
-    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "lease": 1, "reserve": 2, "count": 3}),
-    "redis.call('PTTL', ": ("test_left(", {"charge": 0, "lease": 0, "reserve": 0, "count": 1}),
-    "redis.pcall('PUBLISH', ": ("test_wake(", {"charge": 0, "lease": 1, "reserve": 0, "count": 0}),
+    "redis.call('TIME')": ("test_clock", {"charge": 1, "lease": 1, "reserve": 1, "count": 0, "passes": 1}),
+    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "lease": 1, "reserve": 2, "count": 3, "passes": 1}),
+    "redis.call('PTTL', ": ("test_left(", {"charge": 0, "lease": 0, "reserve": 0, "count": 1, "passes": 0}),
+    "redis.pcall('PUBLISH', ": ("test_wake(", {"charge": 0, "lease": 1, "reserve": 0, "count": 0, "passes": 1}),
 }
 
 
@@ -44,7 +45,7 @@ def changed(script, old, new):
 
 
 def parts(message):
-    arguments = message.arguments(NAMES) if isinstance(message, LeaseRequest) else message.arguments()
+    arguments = message.arguments(NAMES) if isinstance(message, LeaseRequest | PassRequest) else message.arguments()
     return message.keys(NAMES), arguments
 
 

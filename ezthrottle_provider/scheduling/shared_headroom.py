@@ -1,0 +1,208 @@
+"""The reserve of ``max_concurrent_total``, which all processes keep together. ``headroom.py`` has that of one process.
+
+A process sees only its own requests, and what it hears of the others is a sync old. So no rule rests on hearsay alone.
+
+1. The limit without its reserve is the *open* part, which is leased like any limit. A process lets no customer hold
+   more than its lease on that. So no customer holds more than the open part in all of them, however it is spread.
+2. The reserve is never leased. A request that finds no open slot needs a *pass*, which Redis grants for one start,
+   after counting what its customer holds in all processes (``sharing/lua/passes.lua``).
+3. Passes that are held for long are taken from the open part, so that the reserve becomes free again.
+4. A customer that has been alone in all processes for a minute gets every slot.
+5. Without Redis, a process has a fixed part of the limit, and keeps the reserve of that by the rules for one process.
+   If one customer's long requests hold all of this part, there is one more slot for the others.
+
+Unlike in one process, quick requests do not open the reserve to a heavy customer: its slots would come back in other
+processes than those in which they are needed. A *rival* is the holder that counts as one customer.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from math import ceil
+from typing import Any, Final
+
+from .allowances import Lease
+from .callers import Caller
+from .headroom import ALONE_S, QUICK_S, Headroom, competing, headroom_of
+from .holders import Holder, Holders, Holding
+
+# One for the first pass of a customer that then takes the open part elsewhere, and one for the others.
+_MIN_RESERVE: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Division:
+    """How the slots of a limit are divided, over all processes."""
+
+    reserve: int  # what a customer leaves to the others
+    headroom: int  # what several heavy customers together leave
+    for_one: int  # the open slots of one customer
+    for_all: int  # those of all customers together; at least ``for_one``
+
+    @classmethod
+    def of(cls, size: int, reserve: int, *, long_passes: int = 0) -> Division:
+        """Divide ``size`` slots. A ``reserve`` of 0 is that of a customer that is alone."""
+        headroom = 0
+        if reserve:
+            reserve = max(_MIN_RESERVE, reserve)
+            headroom = max(_MIN_RESERVE, headroom_of(reserve, size))
+        for_all = max(1, size - headroom - long_passes)
+        return cls(reserve, headroom, for_one=min(size - reserve, for_all), for_all=for_all)
+
+    def open_slots(self, leased: int) -> int:
+        """Return the open slots of all customers of a process, which has so many for one."""
+        return leased * self.for_all // self.for_one
+
+    def lease_for(self, *, of_one: int, of_all: int) -> int:
+        """Return the lease that a process needs for so many requests of its largest customer, and of all."""
+        return max(of_one, ceil(of_all * self.for_one / self.for_all))
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Applicant:
+    """The waiting requests of one customer or credential."""
+
+    requests: dict[Any, None] = field(default_factory=dict)  # the scheduler's tickets, the oldest first
+    has_asked: bool = False  # for a pass
+
+
+class SharedHeadroom:
+    """Decides who may take a slot of ``total``, this process's lease on the limit. It has the methods of ``Room``."""
+
+    def __init__(self, total: Lease, *, trusts_first: bool = True) -> None:
+        self.total = total
+        self.open = Lease(total.limit)  # the slots that one customer may hold here
+        self.division = Division.of(total.limit, 0)
+        self.holders = Holders(trusts_first=trusts_first)
+        self.on_pass: dict[Holding, None] = {}  # the places that are not open ones
+        # By the customer or group at the top of the tree, so that a group of thousands hides no customer.
+        self.applicants: dict[Holder, dict[Holder, Applicant]] = {}
+        self.passes: dict[Holder, list[float]] = {}  # by leaf, when each unused one was granted
+
+        # ``sharing/exchange/passes.py`` sets these:
+        self.largest: Holder | None = None  # the rival that holds most in all processes, if it has been seen here
+        self.is_in_line = False  # no pass was free, and Redis wakes this process for the next one
+        self.is_exhausted = False  # the requests in all processes want as much as one customer may hold
+        self.needs_sync = False
+
+        self._holdings: dict[Hashable, Holding] = {}
+        self._waiting: dict[Hashable, Holder] = {}
+        self._own_part = Headroom(self.holders)
+
+    def rival_of(self, now: float, leaf: Holder) -> Holder:
+        return competing(now, leaf) or leaf
+
+    def admits(self, now: float, caller: Caller, route: str) -> bool:
+        """Return whether a request may start. Whether ``total`` has a free slot is for the caller to check."""
+        leaf = self.holders.find(now, caller)
+        if self.total.degraded_limit is not None:
+            return self._admits_to_own_part(now, leaf, route, self.total.degraded_limit)
+        return leaf in self.passes or self._is_open(now, self.rival_of(now, leaf).held + 1)
+
+    def _is_open(self, now: float, held: int) -> bool:
+        """Return whether one more open slot may be used, by a rival that would then hold so many slots."""
+        leased = self.open.allowed(now)
+        return held <= leased and self.holders.root.held - len(self.on_pass) < self.division.open_slots(leased)
+
+    def holds_back(self, now: float, threads: int) -> bool:
+        """Return whether requests may wait for long, on some of so many ``threads``, which other customers need."""
+        if self.total.degraded_limit is None:
+            return self.is_exhausted and self.division.reserve > 0
+        changed_at = max(self.holders.caller_changed_at, self.holders.root.member_changed_at)
+        return self.total.degraded_limit < threads and now - changed_at < ALONE_S
+
+    # -- running requests ----------------------------------------------------------------------------------------
+
+    def note_start(self, now: float, request: Hashable, caller: Caller, route: str) -> None:
+        # ``Pool.keep_reserve`` repeats the starts of the running requests.
+        if request in self._holdings:
+            return
+        holding = self._holdings[request] = Holding()
+        holding.caller = caller
+        holding.route = holding.step = route
+        leaf = holding.holder = self.holders.find(now, caller)
+
+        # A start in an open slot uses up a pass too, or a heavy customer would get both.
+        if leaf in self.passes:
+            self.passes[leaf].pop()
+            if not self.passes[leaf]:
+                del self.passes[leaf]
+            if not self._is_open(now, self.rival_of(now, leaf).held + 1):
+                self.on_pass[holding] = None
+
+        self.holders.take(now, holding)
+        self._own_part.note_taken(now, holding)
+
+    def note_release(self, request: Hashable) -> None:
+        holding = self._holdings.pop(request, None)
+        if holding is None:
+            return
+        self.holders.give_back(holding)
+        self._own_part.note_given_back(holding)
+
+        is_surplus = self.open.held > self.open.target or (self.open.is_scarce and not self._waiting)
+        if is_surplus or holding in self.on_pass:
+            self.needs_sync = True
+        self.on_pass.pop(holding, None)
+
+    def note_end(self, now: float, caller: Caller, route: str, held_s: float, *, requests: int) -> None:
+        self.holders.measure(now, self.holders.find(now, caller), route, held_s, places=requests)
+        self._own_part.note_duration(now, held_s)
+
+    def move_to_open_slots(self, now: float) -> None:
+        """Let running requests give their passes back, as far as the lease has open slots for them."""
+        for holding in tuple(self.on_pass):
+            if self._is_open(now, self.rival_of(now, holding.holder).held):
+                del self.on_pass[holding]
+                self.needs_sync = True
+
+    # -- waiting requests ----------------------------------------------------------------------------------------
+
+    def note_queued(self, now: float, request: Hashable, caller: Caller) -> None:
+        leaf = self._waiting[request] = self.holders.find(now, caller)
+        lineage = leaf.lineage()
+        for holder in lineage:
+            holder.waiting += 1
+
+        applicants = self.applicants.setdefault(lineage[-1], {})
+        if leaf not in applicants:
+            applicants[leaf] = Applicant()
+        applicants[leaf].requests[request] = None
+
+        may_get_pass = leaf.waiting == 1 and not self.is_in_line
+        if may_get_pass or not self.total.is_short:
+            self.needs_sync = True
+
+    def note_unqueued(self, request: Hashable) -> None:
+        leaf = self._waiting.pop(request, None)
+        if leaf is None:
+            return
+        lineage = leaf.lineage()
+        for holder in lineage:
+            holder.waiting -= 1
+
+        applicants = self.applicants[lineage[-1]]
+        del applicants[leaf].requests[request]
+        if not leaf.waiting:
+            del applicants[leaf]
+        if not applicants:
+            del self.applicants[lineage[-1]]
+
+    # -- without Redis -------------------------------------------------------------------------------------------
+
+    def _admits_to_own_part(self, now: float, leaf: Holder, route: str, part: int) -> bool:
+        if self.holders.root.held < part:
+            return self._own_part.admits(now, leaf, route, part)
+        rival = competing(now, leaf)
+        return rival is not None and not rival.held and rival is not self.largest
+
+    def tick(self, now: float) -> None:
+        """Apply the second half of rule 5."""
+        part = self.total.degraded_limit
+        if part is None:
+            return
+        long = Counter(self.rival_of(now, one.holder) for one in self.holders.holdings if now - one.taken_at > QUICK_S)
+        most = max(long.values(), default=0)
+        self.total.beyond_part = most + 1 - part if most >= part else 0

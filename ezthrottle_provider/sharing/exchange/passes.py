@@ -1,0 +1,333 @@
+"""Keeps the reserve of a pool's total together with the other processes (``scheduling/shared_headroom.py``). No I/O.
+
+In each sync a process tells Redis who holds its slots, and applies for passes. From the counts of all processes it
+divides the limit into an open part and the reserve. The open part is the lease ``o/<pool>``, and if processes differ
+on its size, the lowest applies.
+
+Every request also needs a slot of the lease ``t/<pool>``, which alone keeps the total, also beside older releases. A
+process asks for those only as far as it has open slots and passes, so the reserve is leased to nobody.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from functools import lru_cache
+from hashlib import blake2b
+from heapq import nlargest
+from itertools import islice
+from math import inf
+from typing import Final, TypeVar
+
+from ezthrottle_provider.scheduling import Pool, Scheduler, Ticket
+from ezthrottle_provider.scheduling.allowances import Lease
+from ezthrottle_provider.scheduling.callers import NO_KEY
+from ezthrottle_provider.scheduling.flows import Parked
+from ezthrottle_provider.scheduling.headroom import ALONE_S, QUICK_S, has_stopped, is_quick, reserve_for
+from ezthrottle_provider.scheduling.holders import Holder
+from ezthrottle_provider.scheduling.shared_headroom import Applicant, Division, SharedHeadroom
+
+from .pass_messages import Application, LastCaller, PassReply, PassRequest
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+# A message names at most so many rivals and keys, the largest. The others hold little, and so keep nobody out.
+_MAX_NAMED: Final = 48
+# It has the applications of so many customers and groups, and so many in all. The others follow in the next ones.
+_MAX_GROUPS: Final = 16
+_MAX_APPLICATIONS: Final = 32
+# A pass is given back if another limit keeps its request from starting for so long.
+_UNUSED_PASS_S: Final = 0.25
+# Older counts say nothing about who is there now.
+_COUNTS_VALID_S: Final = 1.0
+_LOAD_UNITS: Final = 100  # per slot
+_NAME_BYTES: Final = 6  # Lua's numbers hold 53 bits
+
+
+class PassSync:
+    """Builds the pass requests of one pool, says which leases it needs, and applies the replies."""
+
+    def __init__(self, scheduler: Scheduler, pool: Pool, headroom: SharedHeadroom, process: str) -> None:
+        self.headroom = headroom
+        # (name, lease, running requests, usable slots) of the two leases, as of the last ``build_request``
+        self.limits: list[tuple[str, Lease, int, int]] = []
+        self._scheduler = scheduler
+        self._pool = pool
+        self._process = process
+
+        self._counts: PassReply | None = None  # the last reply
+        self._counted_at = -inf
+        self._sent_at = -inf
+        self._sent_wanted = 0
+        self._is_registered = False  # Redis counts something for this process
+
+        # Of the pending message:
+        self._applicants: list[tuple[Holder, Ticket]] = []
+        self._expected = (0, 0)  # the open lease and the passes for which it asks slots of the total
+
+    def build_request(
+        self, now: float, *, sequence: int, ttl_ms: int, processes: int, may_ask: bool
+    ) -> PassRequest | None:
+        """Return the next message, and set ``limits``; None if there is nothing to tell."""
+        headroom = self.headroom
+        headroom.needs_sync = False
+        self._drop_unused_passes(now)
+        waiting = self._next_applicants()
+
+        rivals = dict.fromkeys(headroom.rival_of(now, one.holder) for one in headroom.holders.holdings)
+        rivals |= dict.fromkeys(headroom.rival_of(now, leaf) for leaf, _ in waiting)
+        heaviest = max(rivals, key=_demand, default=None)
+        self._divide(now, heaviest)
+
+        # A pass is asked for together with open slots. Else a wave would get one here, and all open slots elsewhere.
+        may_apply = may_ask and self._is_informed(now)
+        applications, expected_passes = self._apply_for_passes(now, waiting if may_apply else [])
+        used = self._plan_leases(now, list(rivals), processes=processes, expected_passes=expected_passes)
+
+        is_active = bool(rivals or headroom.open.held or headroom.total.held)
+        if not is_active and not self._is_registered:
+            return None
+        self._is_registered = is_active
+        self._sent_wanted = self._pool.in_flight + self._pool.waiting
+        counts = (("used", used), ("wanted", self._sent_wanted), *self._count_holders(now, heaviest))
+        last_caller = self._last_caller()
+        self._sent_at = now
+        size = headroom.total.limit
+        return PassRequest(self._pool.name, self._process, sequence, ttl_ms, size, counts, last_caller, applications)
+
+    def apply_reply(self, now: float, reply: PassReply) -> bool:
+        """Apply a reply, after that of the leases. Return whether the next sync is urgent."""
+        headroom = self.headroom
+        was_informed = self._is_informed(self._sent_at)
+        self._counts = reply
+        self._counted_at = now
+        headroom.is_in_line = reply.is_in_line
+        headroom.is_exhausted = reply.wanted >= headroom.division.for_one
+        headroom.holders.note_rival_elsewhere(now - reply.group_changed_ms / 1000)
+        if headroom.largest is not None and _number_of(headroom.largest) != reply.largest:
+            headroom.largest = None
+
+        parking = self._scheduler.parking
+        for (leaf, ticket), passes in zip(self._applicants, reply.passes, strict=True):
+            if passes:
+                headroom.passes.setdefault(leaf, []).extend([now] * passes)
+            for flow in (ticket.flow, ticket.flow.customer):
+                if flow.parked == Parked.ROOM:
+                    parking.unpark(flow, self._pool)
+        self._applicants = []
+        parking.unpark_for_room(self._pool)
+        headroom.move_to_open_slots(now)
+        # The lease on the total has only been asked for what the open part allows.
+        lacks_open_slots = headroom.open.is_short or headroom.open.requested == headroom.open.limit
+        headroom.total.is_short |= bool(self._pool.waiting) and lacks_open_slots
+
+        if now < headroom.total.frozen_until:
+            return False
+        # The lease on the total must follow the open lease and the passes.
+        is_as_expected = self._expected == (headroom.open.allowed(now), sum(reply.passes))
+        return headroom.needs_sync or (self._pool.waiting > 0 and not (was_informed and is_as_expected))
+
+    def _is_informed(self, now: float) -> bool:
+        return now - self._counted_at < _COUNTS_VALID_S
+
+    # -- the open part -------------------------------------------------------------------------------------------
+
+    def _divide(self, now: float, heaviest: Holder | None) -> None:
+        """Size the reserve by the load of all but the rival that holds most, or is about to."""
+        headroom = self.headroom
+        size = headroom.total.limit
+        counts = self._counts
+        if counts is None:
+            headroom.division = Division.of(size, 0)
+            return
+
+        changed_at = max(headroom.holders.caller_changed_at, self._counted_at - counts.caller_changed_ms / 1000)
+        if now - changed_at >= ALONE_S:
+            headroom.division = Division.of(size, 0, long_passes=counts.long_passes)
+            return
+
+        own_load = counts.largest_load / _LOAD_UNITS
+        is_stuck = False
+        if heaviest is not None and _number_of(heaviest) == counts.largest:
+            headroom.largest = heaviest
+            is_stuck = any(has_stopped(now, use) for use in heaviest.steps.values())
+        elif heaviest is not None and heaviest.waiting > max(1, counts.largest_held):
+            own_load = min(own_load, heaviest.load.at(now))
+
+        load = max(0.0, counts.load / _LOAD_UNITS - own_load)
+        reserve = reserve_for(load, size, measured_s=counts.measured_ms / 1000, is_stuck=is_stuck)
+        headroom.division = Division.of(size, reserve, long_passes=counts.long_passes)
+
+    def _plan_leases(self, now: float, rivals: list[Holder], *, processes: int, expected_passes: int) -> int:
+        """Set ``limits``, and return the slots of the total that this process may fill."""
+        headroom = self.headroom
+        pool = self._pool
+        division = headroom.division
+        lease = headroom.open
+        busy = pool.in_flight + pool.waiting
+
+        in_open_slots = Counter(
+            headroom.rival_of(now, one.holder) for one in headroom.holders.holdings if one not in headroom.on_pass
+        )
+        of_one = max(in_open_slots.values(), default=0)
+        running = division.lease_for(of_one=of_one, of_all=in_open_slots.total())
+        # Redis cuts a lease to a limit that has fallen. If the limit rose again, it would lease slots that are in use.
+        uncovered = max(0, of_one - lease.held)
+        lease.limit = min(division.for_one, max(1, lease.held, division.for_one - uncovered))
+
+        # Spare slots save the next request a sync, but must not keep others waiting.
+        is_scarce = lease.is_scarce = headroom.total.is_scarce = self._is_scarce(now, busy, processes)
+        spare = 1 if busy and not is_scarce else 0
+        demand = min(max(map(_demand, rivals), default=0) + spare, pool.slots)
+        usable = division.lease_for(of_one=demand, of_all=min(busy + spare, pool.slots))
+        if not self._is_informed(now):
+            usable = running
+
+        leased = min(lease.allowed(now), usable) if is_scarce else min(lease.limit, usable)
+        self._expected = (leased, expected_passes)
+        held_back = sum(min(rival.waiting, max(0, _demand(rival) - leased)) for rival in rivals)
+        in_open = min(division.open_slots(leased), busy + spare - held_back - len(headroom.on_pass))
+        unused_passes = sum(map(len, headroom.passes.values()))
+        used = max(pool.in_flight, in_open + len(headroom.on_pass)) + unused_passes
+
+        self.limits = [
+            ("o/" + pool.name, lease, running, usable),
+            ("t/" + pool.name, headroom.total, pool.in_flight, min(used + expected_passes, pool.slots)),
+        ]
+        return used
+
+    def _is_scarce(self, now: float, busy: int, processes: int) -> bool:
+        """Return whether the open slots may not suffice for all requests, and a spare one in each process."""
+        lease = self.headroom.open
+        if self._counts is None or not self._is_informed(now) or lease.allowed(now) < lease.requested:
+            return True
+        wanted = self._counts.wanted - self._sent_wanted + busy
+        return wanted + processes > self.headroom.division.for_all
+
+    # -- passes --------------------------------------------------------------------------------------------------
+
+    def _drop_unused_passes(self, now: float) -> None:
+        passes = self.headroom.passes
+        for leaf in tuple(passes):
+            passes[leaf] = [at for at in passes[leaf] if now - at < _UNUSED_PASS_S][: leaf.waiting]
+            if not passes[leaf]:
+                del passes[leaf]
+
+    def _next_applicants(self) -> list[tuple[Holder, Applicant]]:
+        groups = _take_turns(self.headroom.applicants, _MAX_GROUPS)
+        return [one for _, members in groups for one in _take_turns(members, _MAX_APPLICATIONS // len(groups))]
+
+    def _apply_for_passes(
+        self, now: float, waiting: list[tuple[Holder, Applicant]]
+    ) -> tuple[tuple[Application, ...], int]:
+        """Return the applications, and how many passes they are likely to get."""
+        headroom = self.headroom
+        pool = self._pool
+        room = pool.limit - pool.in_flight
+        applications = []
+        newcomers = 0
+        self._applicants = []
+        for leaf, applicant in waiting:
+            ticket: Ticket = next(iter(applicant.requests))
+            wanted = min(leaf.waiting, room) - len(headroom.passes.get(leaf, ()))
+            if wanted > 0 and not self._waits_for_other_limit(ticket):
+                applications.append(self._application(now, leaf, ticket, wanted))
+                self._applicants.append((leaf, ticket))
+                newcomers += not applicant.has_asked and not leaf.held
+                applicant.has_asked = True
+
+        likely = 0 if headroom.is_in_line else min(newcomers, max(1, headroom.division.headroom))
+        return tuple(applications), likely
+
+    def _waits_for_other_limit(self, ticket: Ticket) -> bool:
+        customer = ticket.flow.customer
+        if any(flow.parked not in (Parked.NONE, Parked.ROOM) for flow in (customer, customer.contender)):
+            return True
+        waits = self._pool.room.pool_waits
+        return waits.is_active and waits.is_stalled(ticket.caller, ticket.request_class.route)
+
+    def _application(self, now: float, leaf: Holder, ticket: Ticket, wanted: int) -> Application:
+        division = self.headroom.division
+        rival = self.headroom.rival_of(now, leaf)
+        use = rival.steps.get(ticket.request_class.route)
+        return Application(
+            rival=_number_of(rival),
+            key=_number_of_key(ticket.caller.key),
+            wanted=wanted,
+            leave=1 if use is not None and is_quick(now, use) else max(1, division.headroom),
+            # Even with all open slots, a rival leaves one.
+            most=max(0, division.reserve - 1),
+            # One credential must not shut out the others of its address, which could then never be named.
+            most_by_key=division.reserve // 2 if leaf.is_credential and ticket.caller.key != NO_KEY else 0,
+        )
+
+    # -- what the others are told --------------------------------------------------------------------------------
+
+    def _count_holders(self, now: float, heaviest: Holder | None) -> Iterator[tuple[str, int]]:
+        headroom = self.headroom
+        held = Counter[Holder]()
+        passes = Counter[Holder]()
+        by_key = Counter[str]()
+        for holding in headroom.holders.holdings:
+            rival = headroom.rival_of(now, holding.holder)
+            held[rival] += 1
+            passes[rival] += holding in headroom.on_pass
+            by_key[NO_KEY if holding.caller is None else holding.caller.key] += 1
+        for leaf, unused in headroom.passes.items():
+            held[headroom.rival_of(now, leaf)] += len(unused)
+            passes[headroom.rival_of(now, leaf)] += len(unused)
+        del by_key[NO_KEY]
+
+        for rival in nlargest(_MAX_NAMED, held, key=lambda one: (passes[one], held[one])):
+            yield f"h{_number_of(rival)}", held[rival]
+            yield f"p{_number_of(rival)}", passes[rival]
+        for key, slots in by_key.most_common(_MAX_NAMED):
+            yield f"k{_number_of_key(key)}", slots
+
+        yield "long", sum(now - one.taken_at > QUICK_S for one in headroom.on_pass)
+        yield "load", round(headroom.holders.load.at(now) * _LOAD_UNITS)
+        for rival in {one for one in (heaviest, headroom.largest) if one is not None}:
+            yield f"l{_number_of(rival)}", round(rival.load.at(now) * _LOAD_UNITS)
+
+    def _last_caller(self) -> LastCaller:
+        holders = self.headroom.holders
+        group = leaf = holders.root.last_member
+        if group is None or leaf is None:
+            return LastCaller()
+        while leaf.last_member is not None:
+            leaf = leaf.last_member
+        return LastCaller(
+            _number_of(group),
+            _number_of(leaf),
+            _number_of_key(holders.root.last_key),
+            is_new_group=holders.group_changed_at > self._sent_at,
+            is_new_caller=holders.caller_changed_at > self._sent_at,
+        )
+
+
+def _demand(rival: Holder) -> int:
+    return rival.held + rival.waiting
+
+
+def _take_turns(table: dict[K, V], number: int) -> list[tuple[K, V]]:
+    """Return the first entries of a table. If it has more, these move to its end."""
+    first = list(islice(table.items(), number))
+    if len(table) > number:
+        for key, _ in first:
+            table[key] = table.pop(key)
+    return first
+
+
+def _number_of(holder: Holder) -> int:
+    return _digest("\n".join(one.name for one in holder.lineage()))
+
+
+def _number_of_key(key: str) -> int:
+    return 0 if key == NO_KEY else _digest(key)
+
+
+@lru_cache(maxsize=1024)
+def _digest(name: str) -> int:
+    """Return a number above 0 that is the same in all processes."""
+    return 1 + int.from_bytes(blake2b(name.encode(errors="replace"), digest_size=_NAME_BYTES).digest())
