@@ -64,6 +64,7 @@ SYSTEM = (
     "scheduling/test_lasting_floods.py",
     "scheduling/test_long_requests.py",
     "server/",
+    "sharing/cluster/test_shared_reserve.py",
     "sharing/test_process_crashes.py",
     "sharing/test_shared_queue.py",
     "sharing/test_two_workers.py",

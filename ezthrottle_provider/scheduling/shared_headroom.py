@@ -2,8 +2,9 @@
 
 A process sees only its own requests, and what it hears of the others is a sync old. So no rule rests on hearsay alone.
 
-1. The limit without its reserve is the *open* part, which is leased like any limit. A process lets no customer hold
-   more than its lease on that. So no customer holds more than the open part in all of them, however it is spread.
+1. The limit without its reserve is *open*, and leased like any limit. A process has two such leases: on the slots that
+   any one customer may hold there, and on those that all may hold together. So however their requests are spread, one
+   customer leaves the reserve, and several leave the headroom.
 2. The reserve is never leased. A request that finds no open slot needs a *pass*, which Redis grants for one start,
    after counting what its customer holds in all processes (``sharing/lua/passes.lua``).
 3. Passes that are held for long are taken from the open part, so that the reserve becomes free again.
@@ -20,7 +21,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from math import ceil
 from typing import Any, Final
 
 from .allowances import Lease
@@ -51,14 +51,6 @@ class Division:
         for_all = max(1, size - headroom - long_passes)
         return cls(reserve, headroom, for_one=min(size - reserve, for_all), for_all=for_all)
 
-    def open_slots(self, leased: int) -> int:
-        """Return the open slots of all customers of a process, which has so many for one."""
-        return leased * self.for_all // self.for_one
-
-    def lease_for(self, *, of_one: int, of_all: int) -> int:
-        """Return the lease that a process needs for so many requests of its largest customer, and of all."""
-        return max(of_one, ceil(of_all * self.for_one / self.for_all))
-
 
 @dataclass(slots=True, eq=False, repr=False)
 class Applicant:
@@ -73,7 +65,8 @@ class SharedHeadroom:
 
     def __init__(self, total: Lease, *, trusts_first: bool = True) -> None:
         self.total = total
-        self.open = Lease(total.limit)  # the slots that one customer may hold here
+        self.for_one = Lease(total.limit)  # the open slots that any one customer may hold here
+        self.for_all = Lease(total.limit)  # those that all may hold together
         self.division = Division.of(total.limit, 0)
         self.holders = Holders(trusts_first=trusts_first)
         self.on_pass: dict[Holding, None] = {}  # the places that are not open ones
@@ -103,8 +96,8 @@ class SharedHeadroom:
 
     def _is_open(self, now: float, held: int) -> bool:
         """Return whether one more open slot may be used, by a rival that would then hold so many slots."""
-        leased = self.open.allowed(now)
-        return held <= leased and self.holders.root.held - len(self.on_pass) < self.division.open_slots(leased)
+        in_use = self.holders.root.held - len(self.on_pass)
+        return held <= self.for_one.allowed(now) and in_use < self.for_all.allowed(now)
 
     def holds_back(self, now: float, threads: int) -> bool:
         """Return whether requests may wait for long, on some of so many ``threads``, which other customers need."""
@@ -142,7 +135,8 @@ class SharedHeadroom:
         self.holders.give_back(holding)
         self._own_part.note_given_back(holding)
 
-        is_surplus = self.open.held > self.open.target or (self.open.is_scarce and not self._waiting)
+        is_recalled = self.for_one.held > self.for_one.target or self.for_all.held > self.for_all.target
+        is_surplus = is_recalled or (self.total.is_scarce and not self._waiting)
         if is_surplus or holding in self.on_pass:
             self.needs_sync = True
         self.on_pass.pop(holding, None)
@@ -152,7 +146,7 @@ class SharedHeadroom:
         self._own_part.note_duration(now, held_s)
 
     def move_to_open_slots(self, now: float) -> None:
-        """Let running requests give their passes back, as far as the lease has open slots for them."""
+        """Let running requests give their passes back, as far as the leases have open slots for them."""
         for holding in tuple(self.on_pass):
             if self._is_open(now, self.rival_of(now, holding.holder).held):
                 del self.on_pass[holding]

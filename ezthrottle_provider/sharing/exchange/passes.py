@@ -1,8 +1,8 @@
 """Keeps the reserve of a pool's total together with the other processes (``scheduling/shared_headroom.py``). No I/O.
 
 In each sync a process tells Redis who holds its slots, and applies for passes. From the counts of all processes it
-divides the limit into an open part and the reserve. The open part is the lease ``o/<pool>``, and if processes differ
-on its size, the lowest applies.
+divides the limit into open slots and the reserve. The open slots are the leases ``o/<pool>`` (for one customer) and
+``a/<pool>`` (for all). If processes differ on their number, the lowest applies.
 
 Every request also needs a slot of the lease ``t/<pool>``, which alone keeps the total, also beside older releases. A
 process asks for those only as far as it has open slots and passes, so the reserve is leased to nobody.
@@ -50,7 +50,7 @@ class PassSync:
 
     def __init__(self, scheduler: Scheduler, pool: Pool, headroom: SharedHeadroom, process: str) -> None:
         self.headroom = headroom
-        # (name, lease, running requests, usable slots) of the two leases, as of the last ``build_request``
+        # (name, lease, running requests, usable slots) of the three leases, as of the last ``build_request``
         self.limits: list[tuple[str, Lease, int, int]] = []
         self._scheduler = scheduler
         self._pool = pool
@@ -61,10 +61,11 @@ class PassSync:
         self._sent_at = -inf
         self._sent_wanted = 0
         self._is_registered = False  # Redis counts something for this process
+        self._is_short = False  # it gets fewer open slots than it could fill
 
         # Of the pending message:
         self._applicants: list[tuple[Holder, Ticket]] = []
-        self._expected = (0, 0)  # the open lease and the passes for which it asks slots of the total
+        self._expected = (0, 0, 0)  # the two open leases and the passes for which it asks slots of the total
 
     def build_request(
         self, now: float, *, sequence: int, ttl_ms: int, processes: int, may_ask: bool
@@ -72,6 +73,7 @@ class PassSync:
         """Return the next message, and set ``limits``; None if there is nothing to tell."""
         headroom = self.headroom
         headroom.needs_sync = False
+        self._is_short &= may_ask
         self._drop_unused_passes(now)
         waiting = self._next_applicants()
 
@@ -85,7 +87,7 @@ class PassSync:
         applications, expected_passes = self._apply_for_passes(now, waiting if may_apply else [])
         used = self._plan_leases(now, list(rivals), processes=processes, expected_passes=expected_passes)
 
-        is_active = bool(rivals or headroom.open.held or headroom.total.held)
+        is_active = bool(rivals or headroom.for_one.held or headroom.for_all.held or headroom.total.held)
         if not is_active and not self._is_registered:
             return None
         self._is_registered = is_active
@@ -118,15 +120,18 @@ class PassSync:
         self._applicants = []
         parking.unpark_for_room(self._pool)
         headroom.move_to_open_slots(now)
-        # The lease on the total has only been asked for what the open part allows.
-        lacks_open_slots = headroom.open.is_short or headroom.open.requested == headroom.open.limit
-        headroom.total.is_short |= bool(self._pool.waiting) and lacks_open_slots
+
+        # The lease on the total follows the open ones and the passes, so it is those that tell whether it is short.
+        open_leases = (headroom.for_one, headroom.for_all)
+        granted = (*(lease.allowed(now) for lease in open_leases), sum(reply.passes))
+        has_followed = was_informed and self._expected == granted
+        if has_followed:
+            self._is_short = any(lease.is_short or lease.requested == lease.limit for lease in open_leases)
+        headroom.total.is_short |= self._is_short and self._pool.waiting > 0
 
         if now < headroom.total.frozen_until:
             return False
-        # The lease on the total must follow the open lease and the passes.
-        is_as_expected = self._expected == (headroom.open.allowed(now), sum(reply.passes))
-        return headroom.needs_sync or (self._pool.waiting > 0 and not (was_informed and is_as_expected))
+        return headroom.needs_sync or (self._pool.waiting > 0 and not has_followed)
 
     def _is_informed(self, now: float) -> bool:
         return now - self._counted_at < _COUNTS_VALID_S
@@ -163,47 +168,47 @@ class PassSync:
         """Set ``limits``, and return the slots of the total that this process may fill."""
         headroom = self.headroom
         pool = self._pool
-        division = headroom.division
-        lease = headroom.open
+        for_one, for_all, total = headroom.for_one, headroom.for_all, headroom.total
         busy = pool.in_flight + pool.waiting
+        on_pass = len(headroom.on_pass)
 
-        in_open_slots = Counter(
-            headroom.rival_of(now, one.holder) for one in headroom.holders.holdings if one not in headroom.on_pass
-        )
+        holdings = headroom.holders.holdings
+        in_open_slots = Counter(headroom.rival_of(now, one.holder) for one in holdings if one not in headroom.on_pass)
         of_one = max(in_open_slots.values(), default=0)
-        running = division.lease_for(of_one=of_one, of_all=in_open_slots.total())
-        # Redis cuts a lease to a limit that has fallen. If the limit rose again, it would lease slots that are in use.
-        uncovered = max(0, of_one - lease.held)
-        lease.limit = min(division.for_one, max(1, lease.held, division.for_one - uncovered))
+        of_all = in_open_slots.total()
+        _set_limit(for_one, headroom.division.for_one, running=of_one)
+        _set_limit(for_all, headroom.division.for_all, running=of_all)
 
         # Spare slots save the next request a sync, but must not keep others waiting.
-        is_scarce = lease.is_scarce = headroom.total.is_scarce = self._is_scarce(now, busy, processes)
+        is_scarce = for_one.is_scarce = for_all.is_scarce = total.is_scarce = self._is_scarce(now, busy, processes)
         spare = 1 if busy and not is_scarce else 0
-        demand = min(max(map(_demand, rivals), default=0) + spare, pool.slots)
-        usable = division.lease_for(of_one=demand, of_all=min(busy + spare, pool.slots))
-        if not self._is_informed(now):
-            usable = running
+        is_informed = self._is_informed(now)
 
-        leased = min(lease.allowed(now), usable) if is_scarce else min(lease.limit, usable)
-        self._expected = (leased, expected_passes)
-        held_back = sum(min(rival.waiting, max(0, _demand(rival) - leased)) for rival in rivals)
-        in_open = min(division.open_slots(leased), busy + spare - held_back - len(headroom.on_pass))
-        unused_passes = sum(map(len, headroom.passes.values()))
-        used = max(pool.in_flight, in_open + len(headroom.on_pass)) + unused_passes
+        # Each lease is asked only for what the one before is expected to allow.
+        one_wants = min(max(map(_demand, rivals), default=0) + spare, pool.slots) if is_informed else of_one
+        one_gets = min(one_wants, for_one.allowed(now) if is_scarce else for_one.limit)
+        held_back = sum(min(rival.waiting, max(0, _demand(rival) - one_gets)) for rival in rivals)
+        all_want = min(busy + spare - held_back, pool.slots) if one_gets else of_all
+        all_get = min(all_want, for_all.allowed(now) if _is_denied(now, for_all) else for_all.limit)
+        self._expected = (one_gets, all_get, expected_passes)
 
+        in_open = max(of_all, min(all_get, all_want - on_pass))
+        used = in_open + on_pass + sum(map(len, headroom.passes.values()))
         self.limits = [
-            ("o/" + pool.name, lease, running, usable),
-            ("t/" + pool.name, headroom.total, pool.in_flight, min(used + expected_passes, pool.slots)),
+            ("o/" + pool.name, for_one, of_one, one_wants),
+            ("a/" + pool.name, for_all, of_all, all_want),
+            ("t/" + pool.name, total, pool.in_flight, min(used + expected_passes, pool.slots)),
         ]
         return used
 
     def _is_scarce(self, now: float, busy: int, processes: int) -> bool:
         """Return whether the open slots may not suffice for all requests, and a spare one in each process."""
-        lease = self.headroom.open
-        if self._counts is None or not self._is_informed(now) or lease.allowed(now) < lease.requested:
+        headroom = self.headroom
+        if self._counts is None or not self._is_informed(now):
             return True
-        wanted = self._counts.wanted - self._sent_wanted + busy
-        return wanted + processes > self.headroom.division.for_all
+        if _is_denied(now, headroom.for_one) or _is_denied(now, headroom.for_all):
+            return True
+        return self._counts.wanted - self._sent_wanted + busy + processes > headroom.division.for_all
 
     # -- passes --------------------------------------------------------------------------------------------------
 
@@ -304,6 +309,16 @@ class PassSync:
             is_new_group=holders.group_changed_at > self._sent_at,
             is_new_caller=holders.caller_changed_at > self._sent_at,
         )
+
+
+def _set_limit(lease: Lease, limit: int, *, running: int) -> None:
+    # Redis cuts a lease to a limit that has fallen. If the limit rose again, it would lease slots that are in use.
+    uncovered = max(0, running - lease.held)
+    lease.limit = min(limit, max(1, lease.held, limit - uncovered))
+
+
+def _is_denied(now: float, lease: Lease) -> bool:
+    return lease.allowed(now) < lease.requested
 
 
 def _demand(rival: Holder) -> int:
