@@ -1,0 +1,119 @@
+"""``max_concurrent_total`` in a provider: its reserve, its threads, and each worker's part of it without Redis."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from ezthrottle_provider import Provider
+from ezthrottle_provider.scheduling import Caller, Limits, State
+from ezthrottle_provider.testing import FakeClock
+from testsupport.helpers import until
+from testsupport.sharing.status import SECRET
+
+HEAVY, QUIET = (Caller(f"id:{name}", name, True, Limits()) for name in ("heavy", "quiet"))
+WITH_CONTROL = pytest.mark.parametrize("reserve", [True, False], ids=["reserve", "control"])
+
+
+def submit(provider, who, number=1):
+    gate = provider.gate
+    return [gate.acquire(gate.clock(), who, provider.policies["GET", "/"]) for _ in range(number)]
+
+
+def count(tickets, state=State.GRANTED):
+    return sum(ticket.state is state for ticket in tickets)
+
+
+# -- without Redis
+
+
+def worker_of(workers, **options):
+    provider = Provider(clock=FakeClock(100.0), **{"max_concurrent": 100, "max_concurrent_total": 24, **options})
+    provider.hosting.count_processes = lambda: workers
+    provider.gate.tick()
+    return provider
+
+
+def wait(provider, seconds):
+    provider.gate.clock.advance(seconds)
+    provider.gate.tick()
+
+
+@pytest.mark.parametrize(("workers", "part"), [(1, 24), (4, 6), (5, 4), (30, 1)])
+def test_without_redis_the_workers_of_a_server_divide_the_total(workers, part):
+    assert part == count(submit(worker_of(workers, reserve=False), HEAVY, 30))
+
+
+@WITH_CONTROL
+@pytest.mark.parametrize("workers", [4, 8, 12])
+def test_without_redis_each_worker_keeps_a_reserve_of_its_part(workers, reserve):
+    provider = worker_of(workers, reserve=reserve)
+    submit(provider, HEAVY, 30)
+    assert reserve == bool(count(submit(provider, QUIET)))
+
+
+@WITH_CONTROL
+def test_a_part_that_long_requests_fill_has_one_more_slot_for_others(reserve):
+    provider = worker_of(24, reserve=reserve)
+    heavy = submit(provider, HEAVY, 5)
+    quiet = submit(provider, QUIET, 2)
+    assert (1, 0) == (count(heavy), count(quiet))
+    wait(provider, 0.6)
+    assert (1, int(reserve)) == (count(heavy), count(quiet))
+
+
+def test_without_redis_a_customer_that_has_been_alone_gets_the_whole_part():
+    provider = worker_of(4, max_wait=100)
+    heavy = submit(provider, HEAVY, 30)
+    wait(provider, 61)
+    assert 6 == count(heavy)
+
+
+def test_a_new_total_and_reserve_apply_to_running_and_waiting_requests():
+    provider = worker_of(4, reserve=False, max_concurrent_total=8)
+    heavy = submit(provider, HEAVY, 30)
+    provider.update(reserve=True, max_concurrent_total=32)
+    assert 6 == count(heavy)
+    provider.update(max_concurrent_total=0)
+    assert 30 == count(heavy)
+
+
+# -- with Redis
+
+
+def shared_provider(server, **options):
+    # A call to Redis may take a second instead of 50 ms: on a busy machine a process would else go on alone.
+    url = f"{server.url}?socket_timeout=1&socket_connect_timeout=1"
+    provider = Provider(redis_url=url, secret=SECRET, max_concurrent_total=12, max_wait=60, **options)
+    provider.sync_thread.wake()
+    return closing(provider)
+
+
+def serve_one(provider, who):
+    [ticket] = submit(provider, who)
+    until(lambda: ticket.state is State.GRANTED, provider.gate.tick)
+    provider.gate.release(ticket)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("reserve", "held"), [(True, 9), (False, 12)], ids=["reserve", "control"])
+def test_a_flood_in_one_worker_leaves_the_reserve_to_another(store_server, reserve, held):
+    options = {"namespace": store_server.fresh_namespace(), "max_concurrent": 12, "reserve": reserve}
+    with shared_provider(store_server, **options) as one, shared_provider(store_server, **options) as other:
+        serve_one(other, QUIET)
+        heavy = submit(one, HEAVY, 30)
+        until(lambda: count(heavy) >= held)
+        if reserve:
+            serve_one(other, QUIET)
+        assert held == count(heavy)
+
+
+@pytest.mark.slow
+def test_a_flood_that_waits_for_the_total_leaves_threads_to_others(store_server):
+    with shared_provider(store_server, namespace=store_server.fresh_namespace(), threads=16) as provider:
+        serve_one(provider, QUIET)
+        heavy = submit(provider, HEAVY, 16)
+        until(lambda: count(heavy, State.REJECTED), provider.gate.tick)
+        assert count(heavy) + count(heavy, State.WAITING) < 16
+        serve_one(provider, QUIET)
