@@ -2,12 +2,12 @@
 
 A process sees only its own requests, and what it hears of the others is a sync old. So no rule rests on hearsay alone.
 
-1. The limit without its reserve is *open*, and leased like any limit. A process has two such leases: on the slots that
-   any one customer may hold there, and on those that all may hold together. So however their requests are spread, one
-   customer leaves the reserve, and several leave the headroom.
-2. The reserve is never leased. A request that finds no open slot needs a *pass*, which Redis grants for one start,
+1. All but the last slots, the headroom, are *open*, and leased like any limit. A process has two such leases: on the
+   slots that any one customer may hold there, and on those that all may hold together. So however their requests are
+   spread, one customer leaves the reserve, and several leave the headroom.
+2. The headroom is never leased. A request that finds no open slot needs a *pass*, which Redis grants for one start,
    after counting what its customer holds in all processes (``sharing/lua/passes.lua``).
-3. Passes that are held for long are taken from the open part, so that the reserve becomes free again.
+3. Passes that are held for long are taken from the open slots, so that the headroom becomes free again.
 4. A customer that has been alone in all processes for a minute gets every slot.
 5. Without Redis, a process has a fixed part of the limit, and keeps the reserve of that by the rules for one process.
    If one customer's long requests hold all of this part, there is one more slot for the others.
@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from math import ceil
 from typing import Any, Final
 
 from .allowances import Lease
@@ -47,7 +48,8 @@ class Division:
         headroom = 0
         if reserve:
             reserve = max(_MIN_RESERVE, reserve)
-            headroom = max(_MIN_RESERVE, headroom_of(reserve, size))
+            # Half of that in one process, since each start in it costs syncs.
+            headroom = max(_MIN_RESERVE, ceil(headroom_of(reserve, size) / 2))
         for_all = max(1, size - headroom - long_passes)
         return cls(reserve, headroom, for_one=min(size - reserve, for_all), for_all=for_all)
 

@@ -1,11 +1,11 @@
 """Keeps the reserve of a pool's total together with the other processes (``scheduling/shared_headroom.py``). No I/O.
 
 In each sync a process tells Redis who holds its slots, and applies for passes. From the counts of all processes it
-divides the limit into open slots and the reserve. The open slots are the leases ``o/<pool>`` (for one customer) and
+divides the limit into open slots and the headroom. The open slots are the leases ``o/<pool>`` (for one customer) and
 ``a/<pool>`` (for all). If processes differ on their number, the lowest applies.
 
 Every request also needs a slot of the lease ``t/<pool>``, which alone keeps the total, also beside older releases. A
-process asks for those only as far as it has open slots and passes, so the reserve is leased to nobody.
+process asks for those only as far as it has open slots and passes, so the last slots are leased to nobody.
 """
 
 from __future__ import annotations
@@ -188,6 +188,9 @@ class PassSync:
         one_wants = min(max(map(_demand, rivals), default=0) + spare, pool.slots) if is_informed else of_one
         one_gets = min(one_wants, for_one.allowed(now) if is_scarce else for_one.limit)
         held_back = sum(min(rival.waiting, max(0, _demand(rival) - one_gets)) for rival in rivals)
+        # Beside a customer that is held back, the others get a spare slot out of those that it must leave.
+        if held_back and for_all.limit > for_one.limit:
+            spare = 1
         all_want = min(busy + spare - held_back, pool.slots) if one_gets else of_all
         all_get = min(all_want, for_all.allowed(now) if _is_denied(now, for_all) else for_all.limit)
         self._expected = (one_gets, all_get, expected_passes)
