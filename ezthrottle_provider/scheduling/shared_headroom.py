@@ -9,8 +9,10 @@ A process sees only its own requests, and what it hears of the others is a sync 
    after counting what its customer holds in all processes (``sharing/lua/passes.lua``).
 3. Passes that are held for long are taken from the open slots, so that the headroom becomes free again.
 4. A customer that has been alone in all processes for a minute gets every slot.
-5. Without Redis, a process has a fixed part of the limit, and keeps the reserve of that by the rules for one process.
-   If one customer's long requests hold all of this part, there is one more slot for the others.
+5. While Redis is down, a process has a fixed part of the limit, and keeps the reserve of that by the rules for one
+   process. If one customer's long requests hold all of this part, there is one more slot for the others.
+6. Without any Redis, the limit applies to each worker. But beside others, one customer gets only its worker's part of
+   it, less a reserve.
 
 Unlike in one process, quick requests do not open the reserve to a heavy customer: its slots would come back in other
 processes than those in which they are needed. A *rival* is the holder that counts as one customer.
@@ -26,7 +28,7 @@ from typing import Any, Final
 
 from .allowances import Lease
 from .callers import Caller
-from .headroom import ALONE_S, QUICK_S, Headroom, competing, headroom_of
+from .headroom import ALONE_S, QUICK_S, Headroom, competing, headroom_of, least_reserve
 from .holders import Holder, Holders, Holding
 
 # One for the first pass of a customer that then takes the open part elsewhere, and one for the others.
@@ -65,12 +67,13 @@ class Applicant:
 class SharedHeadroom:
     """Decides who may take a slot of ``total``, this process's lease on the limit. It has the methods of ``Room``."""
 
-    def __init__(self, total: Lease, *, trusts_first: bool = True) -> None:
+    def __init__(self, total: Lease) -> None:
         self.total = total
+        self.unshared_workers = 1  # without any Redis, those of this server
         self.for_one = Lease(total.limit)  # the open slots that any one customer may hold here
         self.for_all = Lease(total.limit)  # those that all may hold together
         self.division = Division.of(total.limit, 0)
-        self.holders = Holders(trusts_first=trusts_first)
+        self.holders = Holders(trusts_first=True)
         self.on_pass: dict[Holding, None] = {}  # the places that are not open ones
         # By the customer or group at the top of the tree, so that a group of thousands hides no customer.
         self.applicants: dict[Holder, dict[Holder, Applicant]] = {}
@@ -92,6 +95,8 @@ class SharedHeadroom:
     def admits(self, now: float, caller: Caller, route: str) -> bool:
         """Return whether a request may start. Whether ``total`` has a free slot is for the caller to check."""
         leaf = self.holders.find(now, caller)
+        if self.unshared_workers > 1 and self._has_its_part(now, leaf):
+            return False
         if self.total.degraded_limit is not None:
             return self._admits_to_own_part(now, leaf, route, self.total.degraded_limit)
         return leaf in self.passes or self._is_open(now, self.rival_of(now, leaf).held + 1)
@@ -106,7 +111,7 @@ class SharedHeadroom:
         if self.total.degraded_limit is None:
             return self.is_exhausted and self.division.reserve > 0
         changed_at = max(self.holders.caller_changed_at, self.holders.root.member_changed_at)
-        return self.total.degraded_limit < threads and now - changed_at < ALONE_S
+        return self.total.degraded_limit // self.unshared_workers < threads and now - changed_at < ALONE_S
 
     # -- running requests ----------------------------------------------------------------------------------------
 
@@ -187,6 +192,12 @@ class SharedHeadroom:
             del self.applicants[lineage[-1]]
 
     # -- without Redis -------------------------------------------------------------------------------------------
+
+    def _has_its_part(self, now: float, leaf: Holder) -> bool:
+        """Apply rule 6. The credentials of an address may be as many customers."""
+        size = self.total.limit
+        for_one = size - max(_MIN_RESERVE, least_reserve(now, self.holders, size))
+        return competing(now, leaf) is not None and leaf.held >= max(1, for_one // self.unshared_workers)
 
     def _admits_to_own_part(self, now: float, leaf: Holder, route: str, part: int) -> bool:
         if self.holders.root.held < part:

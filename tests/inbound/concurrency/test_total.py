@@ -35,45 +35,37 @@ def worker_of(workers, **options):
     return provider
 
 
-def wait(provider, seconds):
-    provider.gate.clock.advance(seconds)
-    provider.gate.tick()
+def beside_others(provider):
+    [ticket] = submit(provider, QUIET)
+    provider.gate.release(ticket)
+    return provider
 
 
-@pytest.mark.parametrize(("workers", "part"), [(1, 24), (4, 6), (5, 4), (30, 1)])
-def test_without_redis_the_workers_of_a_server_divide_the_total(workers, part):
-    assert part == count(submit(worker_of(workers, reserve=False), HEAVY, 30))
+@pytest.mark.parametrize(("workers", "part"), [(2, 9), (4, 4), (30, 1)])
+def test_without_redis_one_customer_gets_its_workers_part_less_a_reserve(workers, part):
+    provider = beside_others(worker_of(workers))
+    assert part == count(submit(provider, HEAVY, 30))
+    assert 1 == count(submit(provider, QUIET))
 
 
-@WITH_CONTROL
-@pytest.mark.parametrize("workers", [4, 8, 12])
-def test_without_redis_each_worker_keeps_a_reserve_of_its_part(workers, reserve):
-    provider = worker_of(workers, reserve=reserve)
-    submit(provider, HEAVY, 30)
-    assert reserve == bool(count(submit(provider, QUIET)))
+def test_control_without_the_reserve_one_customer_gets_the_whole_limit_in_each_worker():
+    assert 24 == count(submit(beside_others(worker_of(4, reserve=False)), HEAVY, 30))
 
 
-@WITH_CONTROL
-def test_a_part_that_long_requests_fill_has_one_more_slot_for_others(reserve):
-    provider = worker_of(24, reserve=reserve)
-    heavy = submit(provider, HEAVY, 5)
-    quiet = submit(provider, QUIET, 2)
-    assert (1, 0) == (count(heavy), count(quiet))
-    wait(provider, 0.6)
-    assert (1, int(reserve)) == (count(heavy), count(quiet))
+def test_without_redis_the_limit_of_a_lone_customer_applies_to_each_worker():
+    assert 24 == count(submit(worker_of(4), HEAVY, 30))
 
 
-def test_without_redis_a_customer_that_has_been_alone_gets_the_whole_part():
-    provider = worker_of(4, max_wait=100)
+def test_without_redis_many_customers_together_are_not_held_to_a_part():
+    provider = worker_of(4)
+    crowd = [Caller(f"id:{number}", str(number), True, Limits()) for number in range(30)]
+    assert 24 == sum(count(submit(provider, one)) for one in crowd)
+
+
+def test_a_new_total_applies_to_running_and_waiting_requests():
+    provider = beside_others(worker_of(4, max_concurrent_total=8))
     heavy = submit(provider, HEAVY, 30)
-    wait(provider, 61)
-    assert 6 == count(heavy)
-
-
-def test_a_new_total_and_reserve_apply_to_running_and_waiting_requests():
-    provider = worker_of(4, reserve=False, max_concurrent_total=8)
-    heavy = submit(provider, HEAVY, 30)
-    provider.update(reserve=True, max_concurrent_total=32)
+    provider.update(max_concurrent_total=32)
     assert 6 == count(heavy)
     provider.update(max_concurrent_total=0)
     assert 30 == count(heavy)
