@@ -165,6 +165,7 @@ class Occupancy:
         return {
             one: self._span_of(one.caller, one.request_class.route, one.granted_at, now, one.answer, is_running=True)
             for one in tickets
+            if not pool.room.is_left_to_window(now, one.caller, one.request_class.route)
         }
 
     def _span_of(
@@ -191,7 +192,8 @@ class Occupancy:
         self._updated_at = now
         self._ended = pool.ended
 
-        ended = [self._span_of(*record, is_running=False) for record in pool.take_just_ended()]
+        records = [one for one in pool.take_just_ended() if not pool.room.is_left_to_window(now, *one[:2])]
+        ended = [self._span_of(*record, is_running=False) for record in records]
         self._history.extend(ended[:: ceil(len(ended) / _NEW_PER_UPDATE) or 1])
         return ended, max(1, round(count / max(1, len(ended))))
 

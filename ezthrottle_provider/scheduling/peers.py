@@ -33,6 +33,11 @@ class Peers(Generic[F]):
     # Flows with charges that are not yet sent to Redis. None if limits are not shared.
     unsynced: dict[F, None] | None = None
 
+    @property
+    def processes_in_all(self) -> int:
+        """The processes with such a pool: those of this server, or more if Redis knows of them."""
+        return self.processes if self.cluster is None else max(self.processes, self.cluster.processes)
+
     def slots_in_all(self, own: int) -> int:
         """Return the slots of all processes together, given those of this one."""
         in_all = own * self.processes if self.cluster is None else self.cluster.slots

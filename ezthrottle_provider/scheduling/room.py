@@ -1,7 +1,8 @@
-"""Whether there is room for a request although a slot is free. There are two reasons why there may be none.
+"""Whether there is room for a request although a slot is free. There are three reasons why there may be none.
 
 1. The last slots of a limit are a reserve for other customers (``headroom.py``, ``shared_headroom.py``).
 2. Its customer's requests on that route are stalled at a pool inside the app (``app_pool_waits.py``).
+3. Its customer's window at the database is full (``database/``).
 
 A *request* is the scheduler's ticket, of which this module knows only the identity.
 """
@@ -12,17 +13,19 @@ from collections.abc import Hashable
 
 from .app_pool_waits import AppPoolWaits
 from .callers import Caller
+from .database.crowding import Crowding
 from .headroom import MIN_PLACES, Headroom
 from .holders import Holders, Holding
 from .shared_headroom import SharedHeadroom
 
 
 class Room:
-    """The reserve of one pool of slots, and the routes that are stalled."""
+    """The reserve of one pool of slots, the routes that are stalled, and the windows at the database."""
 
     def __init__(self) -> None:
         self.is_checked = False  # ``admits`` may return False, and starts and ends must be recorded
         self.pool_waits = AppPoolWaits()
+        self.database: Crowding | None = None  # set once a request has run a statement
 
         self.size = 0  # the slots of which a reserve is kept; 0: none is
         self.shared: SharedHeadroom | None = None  # the reserve of a limit that several processes share
@@ -30,8 +33,10 @@ class Room:
         self._headroom = Headroom(self._holders)
         self._holdings: dict[Hashable, Holding] = {}
 
-    def admits(self, now: float, caller: Caller, route: str) -> bool:
-        """Return whether a request may start."""
+    def admits(self, now: float, caller: Caller, route: str, *, has_window: bool = True) -> bool:
+        """Return whether a request may start. Unless it ``has_window``, the database is no reason against that."""
+        if self.database is not None and has_window and not self.database.admits(now, caller, route):
+            return False
         if self.pool_waits.is_active and self.pool_waits.is_stalled(caller, route):
             return False
         if self.shared is not None and not self.shared.admits(now, caller, route):
@@ -42,6 +47,8 @@ class Room:
         """Record that a request holds a slot."""
         if self.pool_waits.is_active:
             self.pool_waits.note_start(caller, route)
+        if self.database is not None:
+            self.database.note_start(now, request, caller, route)
         if self.shared is not None:
             self.shared.note_start(now, request, caller, route)
         if self.size:
@@ -53,8 +60,10 @@ class Room:
             self._holders.take(now, holding)
             self._headroom.note_taken(now, holding)
 
-    def note_release(self, request: Hashable, caller: Caller, route: str, *, has_failed: bool) -> None:
+    def note_release(self, now: float, request: Hashable, caller: Caller, route: str, *, has_failed: bool) -> None:
         """Record that a request holds its slot no longer."""
+        if self.database is not None:
+            self.database.note_end(now, request, has_failed=has_failed)
         if self.shared is not None:
             self.shared.note_release(request)
         if (holding := self._holdings.pop(request, None)) is not None:
@@ -93,7 +102,7 @@ class Room:
         self._update_checks()
 
     def _update_checks(self) -> None:
-        self.is_checked = bool(self.size or self.shared or self.pool_waits.is_active)
+        self.is_checked = bool(self.size or self.shared or self.pool_waits.is_active or self.database)
 
     # -- waits at the app's pools --------------------------------------------------------------------------------
 
@@ -102,8 +111,34 @@ class Room:
         self.pool_waits.begin(now, request, caller, route)
         self._update_checks()
 
-    def tick(self, now: float) -> None:
+    # -- the database --------------------------------------------------------------------------------------------
+
+    @property
+    def is_database_busy(self) -> bool:
+        """Whether ticks should come often."""
+        database = self.database
+        return database is not None and database.is_busy
+
+    def is_left_to_window(self, now: float, caller: Caller, route: str) -> bool:
+        """Return whether the rules for hidden bottlenecks are to ignore a request, since its window judges it."""
+        return self.database is not None and self.database.governs(now, caller, route)
+
+    def watch_database(self, now: float) -> Crowding:
+        """Begin to keep windows. Call ``note_start`` of the result for the running requests."""
+        self.database = Crowding(now, self.pool_waits.waited_s)
+        self._update_checks()
+        return self.database
+
+    def forget_database(self) -> None:
+        self.database = None
+        self._update_checks()
+
+    def tick(self, now: float, processes: int) -> None:
+        """Let time pass. So many ``processes`` have a room like this one."""
         self.pool_waits.tick(now)
+        if self.database is not None:
+            self.database.processes = processes
+            self.database.tick(now)
         if self.shared is not None:
             self.shared.tick(now)
         self._update_checks()

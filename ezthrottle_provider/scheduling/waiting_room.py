@@ -89,7 +89,8 @@ class WaitingRoom(FlowTable):
             self._reject_late(now, leaf)
 
         ticket.expected_s = 0.0 if customer.profile is None else customer.profile.held_s(ticket.request_class.route)
-        reason = self._rejection_reason(now, ticket, pool)
+        find_reason = self._rejection_reason if pool.room.database is None else self._rejection_reason_beside_windows
+        reason = find_reason(now, ticket, pool)
         is_full = self.backlog.count >= self.max_queue_total - self.reserved_places
         if is_full and not reason and not self._find_place(now, ticket, pool):
             reason = "max_queue_total"
@@ -167,6 +168,12 @@ class WaitingRoom(FlowTable):
             return "predicted_wait"
         return ""
 
+    def _rejection_reason_beside_windows(self, now: float, ticket: Ticket, pool: Pool) -> str:
+        """A window that has found no harm yet may open soon."""
+        if not pool.has_room_for(now, ticket) and waits_for_unproven_window(now, ticket):
+            return ""
+        return self._rejection_reason(now, ticket, pool)
+
     def _occupant_rejection_reason(self, now: float, ticket: Ticket, pool: Pool) -> str:
         if is_on_trial(ticket, pool):
             return ""
@@ -213,7 +220,7 @@ class WaitingRoom(FlowTable):
     def _reject_late(self, now: float, leaf: Flow) -> None:
         """Reject the oldest requests of a key served newest first, if its queue is full or they would time out."""
         max_s = _PREDICTION_MARGIN * self.max_wait
-        while (oldest := leaf.head) is not None and not is_victim(oldest):
+        while (oldest := leaf.head) is not None and not is_spared(now, oldest):
             is_full = leaf.waiting >= self.max_queue
             if not is_full:
                 may_predict = leaf.customer.waiting >= _MIN_PREDICTED_QUEUE
@@ -266,6 +273,17 @@ def lacks_thread(ticket: Ticket, pool: Pool) -> bool:
 def is_on_trial(ticket: Ticket, pool: PoolState) -> bool:
     """Return whether no bulkhead that holds a request back has evidence enough to reject it."""
     return not any(bulkhead.may_reject for bulkhead in pool.containment.full_bulkheads_of(ticket))
+
+
+def waits_for_unproven_window(now: float, ticket: Ticket) -> bool:
+    """Return whether a request's customer is held back by its window at the database, without having done harm."""
+    database = ticket.pool.room.database
+    return database is not None and database.holds_without_evidence(now, ticket.caller)
+
+
+def is_spared(now: float, ticket: Ticket) -> bool:
+    """Return whether a long wait is no reason to reject a request."""
+    return is_victim(ticket) or waits_for_unproven_window(now, ticket)
 
 
 def is_victim(ticket: Ticket) -> bool:

@@ -24,9 +24,11 @@ from ezthrottle_provider.inbound.scope import scope_of
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Ticket
+from ezthrottle_provider.scheduling.database.statement_time import StatementTime
 
 from .channel import Channel
 from .messages import Answer, Hello, Job, Listener, NewPlace, Notes, Question, Ready, Routes, Settings
+from .reminders import Reminders
 from .sockets import socket_pair
 from .turn import JobTurn, plain_customer
 
@@ -62,6 +64,7 @@ class Link:
         self._lock = threading.RLock()  # for sending, and for ``join``
         self._sent: tuple[InboundConfig, bool] | None = None  # the config, and whether the queue was switched off
         self._numbers = itertools.count()
+        self._reminders = Reminders()
         self._answers: dict[int, Future[Any]] = {}
         self._lookups = ThreadPoolExecutor(_MAX_LOOKUPS, thread_name_prefix="ezthrottle-lookup")
 
@@ -136,7 +139,8 @@ class Link:
 
     def begin_turn(self, job: Job, place: Channel) -> JobTurn:
         """Make a job the current one of this thread."""
-        turn = self.current.turn = JobTurn(job, place, self.join, is_introduced=self._routes is not None)
+        turn = JobTurn(job, place, self.join, self._reminders, is_introduced=self._routes is not None)
+        self.current.turn = turn
         return turn
 
     def close(self) -> None:
@@ -189,6 +193,10 @@ class Link:
     def note_pool_pass(self, ticket: Ticket) -> None:
         if self.current.turn is not None:
             self.current.turn.note_pool_pass(ticket)
+
+    def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
+        if self.current.turn is not None:
+            self.current.turn.note_statement(ticket, time)
 
     def app_pools(self) -> tuple[AppPoolSnapshot, ...]:
         if self._routes is not None:

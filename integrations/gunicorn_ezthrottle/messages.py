@@ -6,8 +6,8 @@ A worker has one *control* channel, and one channel for each *place*: a thread t
               dispatcher: Ready, and then Notes at any time
               either: Question, which the other follows with its Answer
     place     dispatcher: Job or Leave
-              worker: after a Job perhaps Routed, NAMED, USES_POOL, AtPool, PastPool, Mounted, Released or Missed,
-              and then always Report
+              worker: after a Job perhaps Routed, NAMED, USES_POOL, AtPool, PastPool, STATEMENTS, Mounted,
+              Released or Missed, and then always Report
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from ezthrottle_provider.instrumentation import Event, Refused
 
 __all__ = [
     "NAMED",
+    "STATEMENTS",
     "USES_POOL",
     "Answer",
     "AtPool",
@@ -50,6 +51,9 @@ NAMED: Final = "named"
 
 It is a plain tuple, because after an upgrade and a reload the dispatcher is an older one, and cannot load a new class.
 """
+
+STATEMENTS: Final = "statements"
+"""``(STATEMENTS, seconds, is_running)``: the request's time in statements so far, and whether it is in one now."""
 
 USES_POOL: Final = "uses pool"
 """``(USES_POOL,)``: the request is the first of its worker to take its turn at a pool of the app."""

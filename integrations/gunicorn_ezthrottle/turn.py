@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
@@ -14,17 +16,38 @@ from ezthrottle_provider.inbound.scope import Scope, User, reported_customer
 from ezthrottle_provider.inbound.servers.dispatcher import FairRate
 from ezthrottle_provider.instrumentation import Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
+from ezthrottle_provider.scheduling.database.statement_time import StatementTime
 
 from .channel import Channel
-from .messages import NAMED, USES_POOL, AtPool, Job, Missed, Mounted, PastPool, Released, Report, Routed, route_of
+from .messages import (
+    NAMED,
+    STATEMENTS,
+    USES_POOL,
+    AtPool,
+    Job,
+    Missed,
+    Mounted,
+    PastPool,
+    Released,
+    Report,
+    Routed,
+    route_of,
+)
+from .reminders import Reminders
 
 __all__ = ["JobTurn", "plain_customer"]
 
 
 class JobTurn:
-    """The ``DispatchedTurn`` of a job. ``join`` is ``Link.join``, and ``is_introduced`` is the link's."""
+    """The ``DispatchedTurn`` of a job. ``join`` is ``Link.join``, and the other arguments are the link's."""
 
-    def __init__(self, job: Job, channel: Channel, join: Callable[[Provider], bool], *, is_introduced: bool) -> None:
+    def __init__(
+        self, job: Job, channel: Channel, join: Callable[[Provider], bool], reminders: Reminders, *, is_introduced: bool
+    ) -> None:
+        self._reminders = reminders
+        self._lock = threading.RLock()  # for sending, which the reminders do too
+        self._statement_time: StatementTime | None = None  # set while it is reported
+        self._reported = (0.0, 0)  # its ``ended_s`` and ``running`` at that time
         self._is_introduced = is_introduced
         self._has_reached = False  # the middleware
         self.refusal = job.refusal
@@ -90,6 +113,7 @@ class JobTurn:
         if ticket is not self._ticket:
             return
         self._cost = cost
+        self._end_statements()
         if self._releases_early:
             self._send(Released(cost))
 
@@ -110,11 +134,32 @@ class JobTurn:
         if self._is_introduced and ticket is self._ticket:
             self._send(PastPool())
 
+    def note_statement(self, ticket: Ticket, statement_time: StatementTime) -> None:
+        """Report the request's time in statements at its end. Only a request that takes long reports it before."""
+        if self._is_introduced and ticket is self._ticket:
+            self._statement_time = statement_time
+            self._reminders.add(self._report_statements)
+
+    def _report_statements(self) -> None:
+        with self._lock:
+            measured = self._statement_time
+            if measured is not None and (measured.ended_s, measured.running) != self._reported:
+                self._reported = (measured.ended_s, measured.running)
+                self._send((STATEMENTS, measured.total_s(time.monotonic()), measured.running > 0))
+
+    def _end_statements(self) -> None:
+        if self._statement_time is not None:
+            self._reminders.remove(self._report_statements)
+            self._report_statements()
+            self._statement_time = None
+
     def report(self, *, is_last: bool, wants_events: bool, next_job: int | None) -> Report:
         """End the turn."""
         if self._is_introduced and self._job.account and not self._has_reached:
             self._send(Missed())
-        self._channel = None
+        self._end_statements()
+        with self._lock:
+            self._channel = None
         return Report(
             is_last=is_last,
             wants_events=wants_events,
@@ -129,7 +174,7 @@ class JobTurn:
 
     def _send(self, message: object) -> None:
         # If the dispatcher has died, the request goes on, and its report fails too.
-        with suppress(OSError):
+        with self._lock, suppress(OSError):
             if self._channel is not None:
                 self._channel.send(message)
 

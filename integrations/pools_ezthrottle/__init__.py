@@ -8,5 +8,6 @@ ours, so a fault in the count can never open more connections than the app has a
 ``psycopg_pools``     ``ConnectionPool`` and ``AsyncConnectionPool``, and so Django's pool
 ``asyncpg_pools``     ``asyncpg.Pool``
 ``anyio_threads``     the threads in which Starlette and FastAPI run ``def`` handlers and dependencies
+``statements``        times the statements of these libraries, for the windows at the database
 ``internals``         the check of a library's private names
 """

@@ -9,12 +9,16 @@ from random import Random
 import anyio.to_thread
 
 from ezthrottle_provider import set_customer
+from ezthrottle_provider.inbound.middleware.statements import timed_async
 from testsupport.inbound.asgi_calls import hello
 
 _LOGIN_S = 0.002
 _AUDIT_S = 0.002
 _CHUNK_S = 0.005
 _ROWS_PER_WORKER = 5
+
+# A statement is a sleep, which is timed as the adapters time a real one.
+_execute = timed_async(asyncio.sleep)
 
 
 class Request:
@@ -44,7 +48,7 @@ class Request:
         async def open_session():
             await cleanup.enter_async_context(self.site.database.place(self.customer))
             self._has_session = True
-            await asyncio.sleep(_LOGIN_S)
+            await _execute(_LOGIN_S)
 
         self._name_customer(scope, "before login")
         if self.app.login == "own session":
@@ -69,7 +73,7 @@ class Request:
     async def second_session(self):
         async def change():
             async with self._session():
-                await asyncio.sleep(self._duration_s())
+                await _execute(self._duration_s())
                 if self.random.random() < self.route.chance:
                     await self._use(self.site.database, _AUDIT_S)
 
@@ -81,7 +85,7 @@ class Request:
 
     async def gather_beside_session(self):
         async with self._session():
-            await asyncio.sleep(_LOGIN_S)
+            await _execute(_LOGIN_S)
             await self.gather()
 
     async def replica(self):
@@ -112,7 +116,7 @@ class Request:
         async with AsyncExitStack() as generator:
             await self._call(generator.enter_async_context, self._session())
             for _ in range(self.route.width):
-                await self._call(asyncio.sleep, self._duration_s() / 10)
+                await self._call(_execute, self._duration_s() / 10)
                 await asyncio.sleep(_CHUNK_S)
 
     async def cached(self):
@@ -132,7 +136,7 @@ class Request:
 
     async def _query(self):
         async with self._session():
-            await asyncio.sleep(self._duration_s())
+            await _execute(self._duration_s())
 
     @asynccontextmanager
     async def _session(self):
@@ -144,7 +148,7 @@ class Request:
 
     async def _use(self, pool, duration_s):
         async with pool.place(self.customer):
-            await asyncio.sleep(duration_s)
+            await (asyncio.sleep if pool is self.site.gpu else _execute)(duration_s)
 
     async def _call(self, function, *arguments):
         """Run a dependency or a handler, in a thread if the app has ``def`` functions."""

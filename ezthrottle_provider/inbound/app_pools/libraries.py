@@ -1,4 +1,4 @@
-"""Connects an adapter to each library with a pool, as soon as the app has imported that library.
+"""Connects an adapter to each library with a pool or statements, as soon as the app has imported that library.
 
 None of them is imported here. Some are imported late: Django loads psycopg_pool for its first query, which after a
 restart may be the first of a flood. So a finder on ``sys.meta_path`` sees the import, and leaves it to the others.
@@ -19,11 +19,20 @@ from ezthrottle_provider.instrumentation import describe_error
 # The adapters that are not connected yet, by the module that each needs.
 _pending: Final = {
     "anyio.to_thread": "pools_ezthrottle.anyio_threads",
+    "asyncpg.connection": "pools_ezthrottle.statements",
     "asyncpg.pool": "pools_ezthrottle.asyncpg_pools",
+    "psycopg": "pools_ezthrottle.statements",
     "psycopg_pool": "pools_ezthrottle.psycopg_pools",
+    "sqlalchemy.engine.default": "pools_ezthrottle.statements",
     "sqlalchemy.pool": "pools_ezthrottle.sqlalchemy_pools",
 }
-_OLDEST_VERSIONS: Final = {"anyio": "4.0", "asyncpg": "0.29", "psycopg_pool": "3.2", "sqlalchemy": "1.4"}
+_OLDEST_VERSIONS: Final = {
+    "anyio": "4.0",
+    "asyncpg": "0.29",
+    "psycopg": "3.0",
+    "psycopg_pool": "3.2",
+    "sqlalchemy": "1.4",
+}
 _NOT_AS_EXPECTED: Final = (
     "W057: this version of %s is not known (%s), so customers do not take turns at its pools. The oldest known is %s. "
     "Set max_concurrent to the size of the pool instead"

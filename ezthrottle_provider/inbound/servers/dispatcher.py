@@ -17,6 +17,7 @@ from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
+from ezthrottle_provider.scheduling.database.statement_time import StatementTime
 
 _SECRET_BYTES: Final = 32
 
@@ -77,6 +78,9 @@ class DispatcherLink(Protocol):
 
     def note_pool_pass(self, ticket: Ticket) -> None:
         """Record that the current request has got its place there, or has given up."""
+
+    def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
+        """Record that the current request begins its first statement at a database."""
 
     def app_pools(self) -> tuple[AppPoolSnapshot, ...]:
         """Return the app's pools in all workers; without an answer, those of this one."""

@@ -140,7 +140,11 @@ class HiddenPlaces:
         case.hear_witnesses(tick.running, stride=tick.stride)
         if self.cap is not None:
             self._update_cap(tick, case, self.cap)
-            return
+        else:
+            self._judge(tick, case, present, may_cap=may_cap)
+
+    def _judge(self, tick: PoolTick, case: Investigation, present: Sequence[Span], *, may_cap: bool) -> None:
+        now = tick.now
         if not case.witnesses.since(now - _UNDECIDED_S):
             self._unwitnessed_at = now
         case.judge()

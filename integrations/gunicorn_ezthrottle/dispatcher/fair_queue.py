@@ -376,6 +376,8 @@ class FairQueue:
                 self.provider.note_customer(ticket, account)
             case (messages.USES_POOL,) if ticket is not None:
                 self.provider.gate.note_app_pool(ticket)
+            case (messages.STATEMENTS, float(total_s), bool(is_running)) if ticket is not None:
+                self.provider.windows.note_reported(ticket, total_s, is_running=is_running)
             case AtPool() if ticket is not None:
                 self.provider.gate.note_pool_wait(ticket)
             case PastPool() if ticket is not None:

@@ -76,7 +76,8 @@ def replaced_methods(*options):
     from importlib import import_module
     from types import FunctionType
 
-    libraries = ("anyio", "asyncpg", "django", "fastapi", "flask", "psycopg_pool", "sqlalchemy", "starlette", "uvicorn")
+    frameworks = ("anyio", "django", "fastapi", "flask", "starlette", "uvicorn")
+    libraries = (*frameworks, "asyncpg", "psycopg", "psycopg_pool", "sqlalchemy")
     for name in (*libraries, "anyio.to_thread", "django.core.wsgi", "django.core.asgi", "uvicorn.server"):
         import_module(name)
 

@@ -1,0 +1,76 @@
+"""Keeps the windows at the database (``scheduling/database/``) where they apply, and says who crowds it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.inbound.servers.host import Hosting
+from ezthrottle_provider.monitor.formatting import describe_crowder
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, State, Ticket
+from ezthrottle_provider.scheduling.database.crowding import Crowder
+from ezthrottle_provider.scheduling.database.statement_time import StatementTime
+
+from .gate import Gate
+
+_REPORT_EVERY_S: Final = 60.0
+# A server that can hold this many requests, as one with greenlets does, loses nothing by those that wait.
+_MIN_HELD_REQUESTS: Final = 200
+
+
+class DatabaseWindows:
+    """``name_of`` returns the ``Customer.name`` of an account, and ``warn`` takes the id and the text of a warning."""
+
+    def __init__(
+        self, gate: Gate, hosting: Hosting, *, name_of: Callable[[str], str], warn: Callable[[str, str], None]
+    ) -> None:
+        self._gate = gate
+        self._hosting = hosting
+        self._name_of = name_of
+        self._warn = warn
+        self._are_kept = False
+        self._reported = ("", -inf)  # the account, and when
+
+    def configure(self, config: InboundConfig) -> None:
+        # On one of a few threads, a request that waits takes as much from the others as one that runs.
+        can_wait = (self._hosting.max_requests(config) or inf) >= _MIN_HELD_REQUESTS
+        self._are_kept = can_wait and bool(config.enforce) and config.reserve and config.fair_pools
+        if self._are_kept:
+            return
+        with self._gate.lock:
+            for pool in self._gate.scheduler.pools.values():
+                pool.room.forget_database()
+
+    def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
+        """Record that a running request begins its first statement."""
+        gate = self._gate
+        name = ticket.request_class.pool
+        # The garbage collector may run a statement in the middle of a decision.
+        if not self._are_kept or name == UNENFORCED_POOL or gate.holds_lock():
+            return
+        with gate.lock:
+            if ticket.state is State.GRANTED and self._are_kept:
+                gate.scheduler.pools[name].note_statement(gate.clock(), ticket, time)
+
+    def note_reported(self, ticket: Ticket, total_s: float, *, is_running: bool) -> None:
+        """In a dispatcher, record what a worker says about a request's time in statements."""
+        time = ticket.context.statement_time
+        if time is None:
+            time = ticket.context.statement_time = StatementTime()
+            self.note_statement(ticket, time)
+        time.copy_from(self._gate.clock(), total_s, is_running=is_running)
+
+    def crowders(self, now: float) -> list[Crowder]:
+        databases = [pool.room.database for pool in tuple(self._gate.scheduler.pools.values())]
+        found = [one for database in databases if database is not None for one in database.crowders(now)]
+        return [one._replace(name=self._name_of(one.customer)) for one in found]
+
+    def on_tick(self, now: float) -> None:
+        reported, reported_at = self._reported
+        crowders = [one for one in self.crowders(now) if one.is_slow_now]
+        is_known = any(one.customer == reported for one in crowders)
+        if crowders and (not is_known or now - reported_at >= _REPORT_EVERY_S):
+            self._reported = (crowders[0].customer, now)
+            self._warn("W062", f"{describe_crowder(crowders[0])}, so its further requests wait")

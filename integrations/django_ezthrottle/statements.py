@@ -1,0 +1,31 @@
+"""Times Django's statements, with a pool or without, for the windows at the database."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from ezthrottle_provider.inbound.middleware.statements import timed
+
+__all__ = ["time_statements"]
+
+
+def time_statements() -> None:
+    """Give each connection an execute wrapper: those of this thread now, and others as they are opened."""
+    connection_created.connect(_add_wrapper, dispatch_uid=__name__)
+    for connection in connections.all(initialized_only=True):
+        _add_wrapper(connection=connection)
+
+
+def _add_wrapper(*, connection: Any, **details: Any) -> None:
+    # The connection may be opened within the app's own ``execute_wrapper`` block, whose end removes the last wrapper.
+    if _execute not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _execute)
+
+
+@timed
+def _execute(execute: Callable[..., Any], *arguments: Any) -> Any:
+    return execute(*arguments)

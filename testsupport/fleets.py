@@ -1,0 +1,285 @@
+"""Workers with the real middleware before one database, in virtual time. Its cores are shared, or PgBouncer is full.
+
+Each worker has a real pool of SQLAlchemy, or none. A statement is a wait for the simulated database, which is timed
+as the adapters time a real one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field, replace
+from itertools import count
+from math import exp, inf, log, nan
+from random import Random
+
+from ezthrottle_provider import ASGIFairQueue, set_customer
+from ezthrottle_provider.inbound.middleware.statements import timed_async
+from testsupport.inbound.asgi_calls import Exchange, hello
+from testsupport.random_apps.pools import TIMEOUT_ERRORS, open_pool
+from testsupport.virtual_time import VirtualLoop
+
+HEAVY = "acme"
+_QUIET_TIMEOUT_S = 10.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fleet:
+    workers: int = 4
+    pool_size: int = 15  # of each worker; 0: it has no pool
+    cores: float = inf
+    bouncer: int = 0  # its connections to the database; 0: there is none
+    usual_s: float = 0.05
+    spread: float = 0.2  # of the quiet customers' statements, as the deviation of their logarithm
+    quiet_per_s: float = 20.0
+    calm_s: float = 12.0
+    length_s: float = 20.0
+
+    # What the heavy customer does from then on.
+    clients: int = 0  # each sends one request at a time
+    query_s: float = 0.25
+    then_s: float = 0.0  # a wait without the database, as for a model
+    path: str = "/items"
+    ramp_s: float = 0.1  # the clients come over this time
+    patience_s: float = 120.0  # of these clients
+    is_repeated: bool = True
+    usual_per_s: float = 4.0  # its ordinary requests, also before
+    is_locked: bool = False  # none of its statements ends
+
+    # Counted from the end of the calm, like all times of an outcome.
+    night_s: float = 0.0  # until then no quiet customer sends anything
+    slower_from_s: float = inf  # then the database becomes three times slower for everybody
+
+
+@dataclass(slots=True)
+class Outcome:
+    quiet: list[tuple[float, float, int]] = field(default_factory=list)  # sent at, latency, status
+    heavy: list[tuple[float, float, int]] = field(default_factory=list)  # of its clients
+    work: float = 0.0  # the part of the bottleneck's time in which it did work
+    hints: list[tuple[str, str]] = field(default_factory=list)
+
+    def quiet_p95_s(self, start=0.0, end=inf):
+        latencies = sorted(latency for at, latency, _ in self.quiet if start <= at < end)
+        return latencies[int(0.95 * len(latencies))]
+
+    @property
+    def quiet_failed(self):
+        return sum(status != 200 for _, _, status in self.quiet)
+
+    @property
+    def heavy_failed(self):
+        return sum(status != 200 for _, _, status in self.heavy)
+
+    def served(self, until_s):
+        return sum(status == 200 and at + latency <= until_s for at, latency, status in self.heavy)
+
+    def is_contained(self, start=0.0):
+        """Return whether the quiet customers' p95 is within three times that of the calm, and none has failed."""
+        return not self.quiet_failed and self.quiet_p95_s(start) <= max(0.25, 3 * self.quiet_p95_s(-inf, 0.0))
+
+
+def run_fleet(fleet, seed=0, *, has_middleware=True, **options):
+    """``options`` are the middleware's."""
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        return runner.run(_Trial(fleet, seed).run(options if has_middleware else None))
+
+
+OUTAGES = ("cores script", "cores exports", "cores ramp", "bouncer script", "bouncer exports", "bouncer locked")
+HARMLESS = ("ample", "slowdown")
+
+
+def random_fleet(kind, seed):
+    """Return a fleet for one of ``OUTAGES`` or ``HARMLESS``."""
+    random = Random(f"{kind} {seed}")
+    workers = random.choice([1, 2, 4, 4, 8])
+    pool_size = random.choice([0, 10, 15, 15, 30])
+    connections = workers * (pool_size or 15)
+    places = random.choice([n for n in (2, 4, 8, 16, 32) if workers / 2 <= n <= connections / 3])
+    if kind.startswith("bouncer"):
+        places = max(6, int(connections * random.uniform(0.25, 0.5)))
+    usual_s = exp(random.uniform(log(0.01), log(0.1)))
+    fleet = Fleet(
+        workers=workers,
+        pool_size=pool_size,
+        cores=places if kind.startswith("cores") else inf,
+        bouncer=places if kind.startswith("bouncer") else 0,
+        usual_s=usual_s,
+        spread=random.uniform(0.2, 0.7),
+        quiet_per_s=min(random.uniform(0.1, 0.35) * places / usual_s, 20.0 * workers, 60.0),
+        usual_per_s=1.0,
+        length_s=30.0,
+        clients=random.choice([8, 16, 24]) * workers,
+        query_s=max(0.05, usual_s * random.uniform(1, 4)),
+    )
+    if kind.endswith("exports"):
+        return replace(fleet, query_s=random.uniform(1, 5), path="/export")
+    if kind.endswith("locked"):
+        return replace(fleet, clients=0, is_locked=True, usual_per_s=random.uniform(2, 8))
+    if kind.endswith("ramp"):
+        return replace(fleet, ramp_s=100.0, length_s=120.0)
+    if kind in HARMLESS:
+        query_s = random.choice([4 * fleet.query_s, 1.0, 3.0])
+        slower_from_s = 10.0 if kind == "slowdown" else inf
+        path = random.choice(["/items", "/export"])
+        return replace(fleet, clients=connections // 2, query_s=query_s, path=path, slower_from_s=slower_from_s)
+    return fleet
+
+
+class _Database:
+    """Statements share the cores equally. Before them, PgBouncer lets so many through in the order of arrival."""
+
+    def __init__(self, fleet):
+        self._loop = asyncio.get_running_loop()
+        self._cores = fleet.cores
+        self._bouncer = asyncio.Semaphore(fleet.bouncer or 1_000_000)
+        self._running = []  # a heap of (the progress at which it ends, a number, its future)
+        self._numbers = count()
+        self._progress = 0.0  # the work that each statement has been given
+        self._at = 0.0
+        self._factor = 1.0
+        self._timer = None
+        self.work_s = 0.0
+
+    async def execute(self, work_s, lock):
+        async with self._bouncer:
+            if lock is not None:
+                await lock.wait()
+            self.advance()
+            done = self._loop.create_future()
+            heapq.heappush(self._running, (self._progress + work_s, next(self._numbers), done))
+            self.advance()
+            await done
+
+    def slow_down(self):
+        self.advance()
+        self._factor = 1 / 3
+        self.advance()
+
+    def advance(self):
+        now = self._loop.time()
+        step_s = (now - self._at) * self._speed()
+        self._at = now
+        self._progress += step_s
+        self.work_s += step_s * len(self._running)
+        while self._running and self._running[0][0] <= self._progress + 1e-9:
+            heapq.heappop(self._running)[2].set_result(None)
+
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._running:
+            self._timer = self._loop.call_later((self._running[0][0] - self._progress) / self._speed(), self.advance)
+
+    def _speed(self):
+        return self._factor * min(1.0, self._cores / max(1, len(self._running)))
+
+
+class _Trial:
+    def __init__(self, fleet, seed):
+        self._fleet = fleet
+        self._seed = seed
+        self._outcome = Outcome()
+        self._apps = []
+
+    async def run(self, options):
+        fleet = self._fleet
+        self._loop = asyncio.get_running_loop()
+        self._database = _Database(fleet)
+        self._execute = timed_async(self._database.execute)
+        self._unlocked = asyncio.Event()
+        async with AsyncExitStack() as stack:
+            for _ in range(fleet.workers):
+                pool = open_pool("SQLAlchemy", "", fleet.pool_size or 1, 30.0)
+                self._apps.append(self._worker(await stack.enter_async_context(pool), options, stack))
+            async with asyncio.TaskGroup() as self._tasks:
+                self._tasks.create_task(self._direct())
+                self._tasks.create_task(self._arrive(fleet.quiet_per_s, [f"quiet-{number}" for number in range(12)]))
+                self._tasks.create_task(self._arrive(fleet.usual_per_s, [HEAVY]))
+                for number in range(fleet.clients):
+                    self._tasks.create_task(self._send_heavy(number))
+        return self._outcome
+
+    def _worker(self, pool, options, stack):
+        async def app(scope, receive, send):
+            await self._serve(pool, scope["state"])
+            if options is not None:
+                set_customer(scope, scope["state"]["customer"])
+            await hello(scope, receive, send)
+
+        if options is None:
+            return app
+        queue = ASGIFairQueue(app, clock=self._loop.time, **options)
+        provider = queue.provider
+        provider.cpu_s = lambda: nan
+        provider.hosting.count_processes = lambda: self._fleet.workers
+        provider.reporter.hint = provider.windows._warn = lambda *hint: self._outcome.hints.append(hint)
+        stack.callback(provider.close)
+        return queue
+
+    def _now(self):
+        return self._loop.time() - self._fleet.calm_s
+
+    async def _direct(self):
+        fleet = self._fleet
+        database = self._database
+        await asyncio.sleep(fleet.calm_s)
+        database.advance()
+        database.work_s = 0.0
+        if fleet.slower_from_s < inf:
+            self._loop.call_later(fleet.slower_from_s, database.slow_down)
+        await asyncio.sleep(fleet.length_s)
+        database.advance()
+        self._outcome.work = database.work_s / fleet.length_s / (fleet.bouncer or fleet.cores)
+        self._unlocked.set()
+
+    async def _arrive(self, per_s, customers):
+        fleet = self._fleet
+        random = Random(f"{self._seed} {customers[0]}")
+        while per_s and self._now() < fleet.length_s:
+            await asyncio.sleep(random.expovariate(per_s))
+            customer = random.choice(customers)
+            query_s = fleet.usual_s * exp(random.gauss(0.0, fleet.spread))
+            if not 0.0 <= self._now() < fleet.night_s:
+                self._tasks.create_task(self._send_usual(random.choice(self._apps), customer, query_s))
+
+    async def _send_usual(self, app, customer, query_s):
+        result = await self._send(app, "/items", _QUIET_TIMEOUT_S, customer=customer, query_s=query_s, then_s=0.0)
+        if customer != HEAVY:
+            self._outcome.quiet.append(result)
+
+    async def _send_heavy(self, number):
+        fleet = self._fleet
+        random = Random(f"{self._seed} {number}")
+        await asyncio.sleep(fleet.calm_s + fleet.ramp_s * number / fleet.clients)
+        while self._now() < fleet.length_s:
+            state = {"customer": HEAVY, "query_s": fleet.query_s * random.uniform(0.7, 1.3), "then_s": fleet.then_s}
+            result = await self._send(random.choice(self._apps), fleet.path, fleet.patience_s, **state)
+            self._outcome.heavy.append(result)
+            if not fleet.is_repeated:
+                return
+            if result[2] != 200:
+                await asyncio.sleep(1.0)
+
+    async def _send(self, app, path, timeout_s, **state):
+        """Return when the request was sent, its latency and its status. A request that runs outlasts its client."""
+        exchange = Exchange(path, key=state["customer"].encode(), state=state)
+        sent_at = self._now()
+        task = self._tasks.create_task(self._answer(exchange, app))
+        await asyncio.wait([task], timeout=timeout_s)
+        if not task.done():
+            exchange.disconnect()
+        return sent_at, self._now() - sent_at, exchange.status or 500
+
+    async def _answer(self, exchange, app):
+        with suppress(*TIMEOUT_ERRORS):
+            await exchange.through(app)
+
+    async def _serve(self, pool, state):
+        fleet = self._fleet
+        take, give_back = pool
+        connection = await take() if fleet.pool_size else None
+        is_locked = fleet.is_locked and state["customer"] == HEAVY and self._now() >= 0.0
+        await self._execute(state["query_s"], self._unlocked if is_locked else None)
+        if connection is not None:
+            await give_back(connection)
+        await asyncio.sleep(state["then_s"])
