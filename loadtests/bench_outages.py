@@ -1,4 +1,4 @@
-"""One customer does not take a real app down: five outages on five stacks, with nothing set, from the first second.
+"""One customer does not take a real app down: outages on five stacks and five fleets, with nothing set.
 
 Each app is written as its framework's tutorial has it, on a real PostgreSQL. SQLAlchemy has its default pool of 15
 connections, Django under ASGI a pool of 15, and Django on gunicorn 9 sync workers. A usual query takes 100 ms. Quiet
@@ -14,6 +14,12 @@ An outage is *contained* if no quiet request fails or takes over a second, the q
 connections spend 0.7 of their time on requests that are answered. ``script`` needs 0.65, and ``cron`` and ``locked``
 need no such work. No part of the outage is left out. All but two must be contained, among them every ``exports`` and
 ``locked``. The control has no limiter.
+
+In a *fleet*, the pools of all workers are far larger than what the database can serve: 3 to 6 cores, which are
+imitated by locks, or 12 or 16 connections of PgBouncer. A usual query takes 50 ms, and quiet customers send 20/s.
+The script has queries of 250 ms, and there are 40 exports of 3 s. Contained: no quiet request fails or takes over 2 s,
+their p95 is within 250 ms or three times that of the calm, and the bottleneck works 0.6 of its time, or beside the
+exports 0.4. All but two of these twelve must be contained too.
 
 Each also runs behind the framework's usual limiter, with its default strategy and counters in Redis. It allows each
 customer three quarters of the rate at which the stack can serve the script. Ours has no Redis, and on gunicorn it has
@@ -31,7 +37,8 @@ from dataclasses import dataclass, field
 from itertools import product, starmap
 from typing import Final
 
-from loadtests.harness.outages.trials import LIMITERS, OUTAGES, STACKS, Outcome, Setup, run_trial
+from loadtests.harness.outages.databases import NO_PGBOUNCER, find_pgbouncer
+from loadtests.harness.outages.trials import FLEETS, LIMITERS, OUTAGES, STACKS, Outcome, Setup, run_trial
 from loadtests.harness.reports import SKIPPED, Report
 from loadtests.harness.runner import run
 from testsupport.postgres import MISSING, find_programs
@@ -49,7 +56,8 @@ class Plan:
     """What to compare, and how many trials run at once. A trial takes about 40 seconds."""
 
     outages: tuple[str, ...] = field(default=tuple(OUTAGES), metadata={"choices": list(OUTAGES)})
-    stacks: tuple[str, ...] = field(default=tuple(STACKS), metadata={"choices": list(STACKS)})
+    stacks: tuple[str, ...] = field(default=(*STACKS, *FLEETS), metadata={"choices": [*STACKS, *FLEETS]})
+    limiters: tuple[str, ...] = field(default=LIMITERS, metadata={"choices": list(LIMITERS)})
     at_once: int = 2
 
 
@@ -63,7 +71,10 @@ def measure(plan: Plan) -> Report:
         print(MISSING)
         sys.exit(SKIPPED)
 
-    setups = list(starmap(Setup, product(plan.outages, plan.stacks, LIMITERS)))
+    setups = [one for one in starmap(Setup, product(plan.outages, plan.stacks, plan.limiters)) if one.applies]
+    if find_pgbouncer() is None and any(one.app_stack.scarce == "PgBouncer" for one in setups):
+        print(NO_PGBOUNCER)
+        sys.exit(SKIPPED)
     # Different outages run side by side, because two of the heaviest kind would need more than two cores.
     in_order = sorted(setups, key=lambda setup: (setup.limiter, setup.stack))
     outcomes = {}
@@ -81,14 +92,15 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
     for setup, outcome in outcomes.items():
         report.row(setup.outage, setup.stack, setup.limiter_name, *_cells(outcome))
 
-    def contained(limiter: str, outage: str = "") -> list[bool]:
-        chosen = [setup for setup in outcomes if setup.limiter == limiter and outage in ("", setup.outage)]
-        return [outcomes[setup].is_contained for setup in chosen]
+    def contained(limiter: str, outage: str = "", *, is_fleet: bool = False) -> list[bool]:
+        chosen = [setup for setup in outcomes if (setup.limiter, setup.is_fleet) == (limiter, is_fleet)]
+        return [outcomes[setup].is_contained for setup in chosen if outage in ("", setup.outage)]
 
-    ours = contained("ours")
-    bound = max(1, len(ours) - _MAX_MISSES)
-    report.at_least("outages contained", sum(ours), bound, goal=len(ours), control=sum(contained("none")))
-    report.figure("outages contained by the usual limiter", f"{sum(contained('peer'))} of {len(ours)}")
+    for name, is_fleet in (("outages contained", False), ("outages of fleets contained", True)):
+        none, peer, ours = (contained(limiter, is_fleet=is_fleet) for limiter in LIMITERS)
+        if ours:
+            report.at_least(name, sum(ours), max(1, len(ours) - _MAX_MISSES), goal=len(ours), control=sum(none))
+            report.figure(f"{name} by the usual limiter", f"{sum(peer)} of {len(peer)}")
     for outage in _ALWAYS_CONTAINED:
         if trials := contained("ours", outage):
             report.at_least(f"{outage}: stacks", sum(trials), len(trials), control=sum(contained("none", outage)))

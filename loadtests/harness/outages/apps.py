@@ -17,18 +17,27 @@ _REDIS_URL: Final = os.environ["APP_REDIS_URL"]
 _DATABASE_URL: Final = os.environ["APP_DATABASE_URL"]
 _PATHS: Final = ("/items", "/export")
 # A foreign key takes this lock on the row that it refers to, so it waits while a migration has locked that row.
-_QUERY: Final = "SELECT pg_sleep({seconds}) FROM accounts WHERE id = {account} FOR KEY SHARE"
+_QUERY: Final = "SELECT work({seconds}) FROM (SELECT FROM accounts WHERE id = {account} FOR KEY SHARE) AS account"
 _NAMED_QUERY: Final = _QUERY.format(seconds=":seconds", account=":account")
 
 urlpatterns: list[Any] = []
 
 
 def fastapi_async() -> Any:
+    return _fastapi_async("asyncpg")
+
+
+def fastapi_psycopg() -> Any:
+    """Prepared statements do not survive PgBouncer's transaction mode."""
+    return _fastapi_async("psycopg", prepare_threshold=None)
+
+
+def _fastapi_async(driver: str, **connect_args: Any) -> Any:
     from fastapi import Depends, Request
     from sqlalchemy import text
     from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-    engine = create_async_engine(_url_for("asyncpg"))
+    engine = create_async_engine(_url_for(driver), connect_args=connect_args)
 
     async def get_session() -> Any:
         async with AsyncSession(engine) as session:

@@ -7,19 +7,20 @@ import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from http import HTTPStatus
 from statistics import quantiles
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
-
-import asyncpg
 
 from ezthrottle_provider.testing import redis_server
 from loadtests.harness.commands import running
 from loadtests.harness.incidents.traffic import NOISY, Background, Incident, Response, Traffic
 from loadtests.harness.incidents.trials import isolate_process, work_done
 from testsupport.helpers import unused_port
-from testsupport.postgres import postgres_server
+from testsupport.launcher import Launched
+
+from .databases import database_with, lock_rows, pgbouncer
 
 _MAX_P95_S: Final = 0.25
 _MAX_LATENCY_S: Final = 1.0
@@ -36,11 +37,23 @@ OUTAGES: Final = {
     "restart": replace(_EXPORTS, background=replace(_BACKGROUND, calm_s=0)),
 }
 
+# The database of a fleet is shared, so its quiet customers are judged against their own calm.
+_FLEET_SLOWDOWN: Final = 3.0
+_FLEET_MAX_LATENCY_S: Final = 2.0
+_FLEET_OUTAGE: Final = replace(_OUTAGE, background=replace(_BACKGROUND, usual_s=0.05, quiet_per_s=20))
+FLEET_OUTAGES: Final = {
+    "script": replace(_FLEET_OUTAGE, connections=120, work_s=0.25, min_work=0.6),
+    "exports": replace(_FLEET_OUTAGE, connections=40, work_s=3.0, path="/export", min_work=0.4),
+    "locked": replace(_FLEET_OUTAGE, background=replace(_FLEET_OUTAGE.background, noisy_per_s=6), min_work=0.0),
+}
+
 
 class AppStack(NamedTuple):
     command: str
     places: int  # the queries that can run at once
     peer: str  # its usual limiter
+    scarce: str = "pool"  # or the database's "cores", or "PgBouncer"
+    servers: int = 1  # on one port, between which the kernel shares the connections
 
 
 _APPS: Final = "loadtests.harness.outages.apps"
@@ -53,6 +66,15 @@ STACKS: Final = {
     "django-workers": AppStack(f"{_GUNICORN} --workers 9 {_APPS}:django_wsgi()", 9, "django-ratelimit"),
     "flask-threads": AppStack(f"{_GUNICORN} --threads 32 {_APPS}:flask()", 15, "Flask-Limiter"),
 }
+_ASGI: Final = f"{_GUNICORN} --worker-class uvicorn.workers.UvicornWorker {_APPS}:fastapi_psycopg() --workers"
+_DJANGO: Final = f"{_GUNICORN} --reuse-port --workers 2 --threads 10 {_APPS}:django_wsgi()"
+FLEETS: Final = {
+    "fastapi-cores": AppStack(f"{_ASGI} 4", 6, "slowapi", "cores"),
+    "fastapi-bouncer": AppStack(f"{_ASGI} 2 --reuse-port", 16, "slowapi", "PgBouncer", servers=2),
+    "django-bouncer": AppStack(_DJANGO, 12, "django-ratelimit", "PgBouncer", servers=2),
+    "flask-cores": AppStack(f"{_GUNICORN} --workers 3 --threads 12 {_APPS}:flask()", 4, "Flask-Limiter", "cores"),
+    "single-cores": AppStack(f"{_ASGI} 1", 3, "slowapi", "cores"),
+}
 LIMITERS: Final = ("none", "peer", "ours")
 
 
@@ -64,8 +86,27 @@ class Setup(NamedTuple):
     limiter: str
 
     @property
+    def is_fleet(self) -> bool:
+        return self.stack in FLEETS
+
+    @property
+    def app_stack(self) -> AppStack:
+        return (FLEETS if self.is_fleet else STACKS)[self.stack]
+
+    @property
+    def incident(self) -> Incident:
+        return (FLEET_OUTAGES if self.is_fleet else OUTAGES)[self.outage]
+
+    @property
+    def applies(self) -> bool:
+        """Whether the outage can happen on the stack. Statements that wait for a lock take no core."""
+        if not self.is_fleet:
+            return True
+        return self.outage in FLEET_OUTAGES and (self.outage, self.app_stack.scarce) != ("locked", "cores")
+
+    @property
     def limiter_name(self) -> str:
-        return {"none": "no limiter", "peer": STACKS[self.stack].peer, "ours": "ezthrottle"}[self.limiter]
+        return {"none": "no limiter", "peer": self.app_stack.peer, "ours": "ezthrottle"}[self.limiter]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,52 +124,46 @@ class Outcome:
 
 
 def run_trial(setup: Setup) -> Outcome:
-    """Start a database and a server, and cause the outage. Call it in a process of its own."""
+    """Start a database and the servers, and cause the outage. Call it in a process of its own."""
     isolate_process()
-    stack = STACKS[setup.stack]
+    stack = setup.app_stack
+    outage = setup.incident
     port = unused_port()
-    command = [sys.executable, "-m", *stack.command.format(port=port).split()]
-    if setup.limiter == "ours" and stack.command.startswith("gunicorn"):
-        command += ["--worker-class", "gunicorn_ezthrottle.FairWorker"]
-
-    outage = OUTAGES[setup.outage]
     traffic = Traffic(port, outage)
-    # This is three quarters of what the stack can serve of the script's requests.
-    rate = f"{int(0.75 * stack.places / OUTAGES['script'].work_s)}/second"
-    with TemporaryDirectory() as folder, postgres_server() as database_url, ExitStack() as resources:
-        redis_url = resources.enter_context(redis_server(own=True)).url if setup.limiter == "peer" else ""
-        asyncio.run(_create_accounts(database_url))
-        variables = {"APP_LIMITER": setup.limiter, "APP_RATE": rate, "APP_REDIS_URL": redis_url}
-        with running(command, folder, APP_DATABASE_URL=database_url, **variables) as server:
-            migration = (lambda: _lock_rows(database_url, outage)) if setup.outage == "locked" else None
-            responses = asyncio.run(traffic.run(at_start=migration))
-            # Refused connections are quick, so they would pass for a low latency.
-            if server.poll() is not None:
-                raise RuntimeError(f"the server has exited during {setup}")
+    accounts = [NOISY, "first", *(f"quiet-{number}" for number in range(_BACKGROUND.quiet_customers))]
+
+    with ExitStack() as resources:
+        database_url = resources.enter_context(database_with(accounts, cores=stack.places * (stack.scarce == "cores")))
+        servers = _start_servers(resources, setup, port, database_url)
+        migration = partial(lock_rows, database_url, NOISY, outage.background.lasts_s)
+        responses = asyncio.run(traffic.run(at_start=migration if setup.outage == "locked" else None))
+        # Refused connections are quick, so they would pass for a low latency.
+        if any(server.poll() is not None for server in servers):
+            raise RuntimeError(f"a server has exited during {setup}")
 
     lag_s = quantiles(traffic.lags_s, n=20)[-1]
-    return replace(judge(outage, stack.places, responses), lag_s=lag_s)
+    return replace(judge(outage, stack.places, responses, is_fleet=setup.is_fleet), lag_s=lag_s)
 
 
-async def _create_accounts(database_url: str) -> None:
-    accounts = [NOISY, "first", *(f"quiet-{number}" for number in range(_BACKGROUND.quiet_customers))]
-    connection = await asyncpg.connect(database_url)
-    await connection.execute("CREATE TABLE accounts (id text PRIMARY KEY)")
-    await connection.executemany("INSERT INTO accounts VALUES ($1)", [(account,) for account in accounts])
-    await connection.close()
+def _start_servers(resources: ExitStack, setup: Setup, port: int, database_url: str) -> list[Launched]:
+    stack = setup.app_stack
+    command = [sys.executable, "-m", *stack.command.format(port=port).split()]
+    if setup.limiter == "ours" and stack.command.startswith("gunicorn") and "--worker-class" not in command:
+        command += ["--worker-class", "gunicorn_ezthrottle.FairWorker"]
+    if stack.scarce == "PgBouncer":
+        database_url = resources.enter_context(pgbouncer(database_url, stack.places))
+
+    # This is three quarters of what the stack can serve of the script's requests.
+    rate = f"{int(0.75 * stack.places / setup._replace(outage='script').incident.work_s)}/second"
+    redis_url = resources.enter_context(redis_server(own=True)).url if setup.limiter == "peer" else ""
+    variables = {"APP_LIMITER": setup.limiter, "APP_RATE": rate, "APP_REDIS_URL": redis_url}
+    folders = [resources.enter_context(TemporaryDirectory()) for _ in range(stack.servers)]
+    return [
+        resources.enter_context(running(command, one, APP_DATABASE_URL=database_url, **variables)) for one in folders
+    ]
 
 
-async def _lock_rows(database_url: str, outage: Incident) -> None:
-    connection = await asyncpg.connect(database_url)
-    try:
-        async with connection.transaction():
-            await connection.execute("SELECT FROM accounts WHERE id = $1 FOR UPDATE", NOISY)
-            await asyncio.sleep(outage.background.lasts_s)
-    finally:
-        await connection.close()
-
-
-def judge(outage: Incident, places: int, responses: Sequence[Response]) -> Outcome:
+def judge(outage: Incident, places: int, responses: Sequence[Response], *, is_fleet: bool = False) -> Outcome:
     """Apply the criteria. A request that timed out has failed, and counts with its latency."""
     quiet = [one for one in responses if one.customer != NOISY and one.sent_at >= 0]
     latencies = sorted(one.latency_s for one in quiet)
@@ -137,7 +172,12 @@ def judge(outage: Incident, places: int, responses: Sequence[Response]) -> Outco
     work = work_done(outage, places, responses)
 
     noisy = [one.status for one in responses if one.customer == NOISY and one.sent_at >= 0]
-    is_quick = p95_s <= _MAX_P95_S and latencies[-1] <= _MAX_LATENCY_S
+    if is_fleet:
+        calm = sorted(one.latency_s for one in responses if one.customer != NOISY and -7 <= one.sent_at < -1)
+        max_p95_s = max(_MAX_P95_S, _FLEET_SLOWDOWN * calm[int(0.95 * len(calm))])
+        is_quick = p95_s <= max_p95_s and latencies[-1] <= _FLEET_MAX_LATENCY_S
+    else:
+        is_quick = p95_s <= _MAX_P95_S and latencies[-1] <= _MAX_LATENCY_S
     return Outcome(
         is_contained=is_quick and not failed and work >= outage.min_work,
         quiet_p95_s=p95_s,
