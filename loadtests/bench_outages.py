@@ -100,6 +100,7 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
         none, peer, ours = (contained(limiter, is_fleet=is_fleet) for limiter in LIMITERS)
         if ours:
             report.at_least(name, sum(ours), max(1, len(ours) - _MAX_MISSES), goal=len(ours), control=sum(none))
+        if peer:
             report.figure(f"{name} by the usual limiter", f"{sum(peer)} of {len(peer)}")
     for outage in _ALWAYS_CONTAINED:
         if trials := contained("ours", outage):
