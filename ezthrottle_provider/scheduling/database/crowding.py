@@ -25,6 +25,7 @@ from .witnesses import Hearing, StatementWitnesses, Strain, Testimony
 _FIRST_SIZE: Final = 3.0
 # A route that spends less of its time in statements is never held back.
 _MIN_WEIGHT: Final = 0.001
+# A route that spends less may have another bottleneck, so the adaptive limit watches it too.
 _GOVERNED_WEIGHT: Final = 0.5
 # By then, a request on a new route has shown whether it uses the database.
 _UNKNOWN_S: Final = 0.25
@@ -32,14 +33,17 @@ _UNKNOWN_S: Final = 0.25
 _LONG_STATEMENT_S: Final = 0.25
 # A customer's own request shows that the database has room if it is at most this much slower than usual.
 _OWN_SLOWDOWN: Final = log(1.5)
-_MIN_BASELINE_REQUESTS: Final = 3
-_MIN_CALM_REQUESTS: Final = 8
+_MIN_BASELINE_REQUESTS: Final = 3  # of a route, before its requests count as witnesses
+_MIN_CALM_REQUESTS: Final = 8  # of all routes, before the windows take over from the adaptive limit
 
 # While the others are as quick as usual, a window stays this much larger than its steady use.
 _HEADROOM: Final = 1.4
 
+# A cut needs slow witnesses that began this long after the first ones were seen.
 _HICCUP_S: Final = 0.15
+# A customer that has done harm stays heavy for this long after it was last held back.
 _PAUSE_S: Final = 10.0
+# Without a backlog, a heavy customer uses at least so many connections, and this part of all in use.
 _MIN_HEAVY_USE: Final = 1.5
 _MIN_HEAVY_PART: Final = 0.2
 # The time constants with which the usual slowdown follows the present one: if that has another cause, and otherwise.

@@ -27,6 +27,7 @@ _MAX_PROBE_ROUNDS: Final = 32.0
 _STEP: Final = 1.3
 _WITNESS_WAIT_S: Final = 0.6
 
+# The brake is released this long after the others were last seen to be slow.
 _BRAKE_S: Final = 0.3
 # A cut has helped if the slowdown, a logarithm, has fallen by this much, or by half.
 _MIN_RELIEF: Final = 0.3
