@@ -16,6 +16,7 @@ from random import Random
 
 from ezthrottle_provider import ASGIFairQueue, set_customer
 from ezthrottle_provider.inbound.middleware.statements import timed_async
+from ezthrottle_provider.scheduling.database.neighbours import Neighbours
 from testsupport.inbound.asgi_calls import Exchange, hello
 from testsupport.random_apps.pools import TIMEOUT_ERRORS, open_pool
 from testsupport.virtual_time import VirtualLoop
@@ -27,6 +28,7 @@ _QUIET_TIMEOUT_S = 10.0
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fleet:
     workers: int = 4
+    servers: int = 1  # among which the workers are divided; those of one server share memory
     pool_size: int = 15  # of each worker; 0: it has no pool
     cores: float = inf
     bouncer: int = 0  # its connections to the database; 0: there is none
@@ -180,6 +182,7 @@ class _Trial:
         self._seed = seed
         self._outcome = Outcome()
         self._apps = []
+        self._memories = [memoryview(bytearray(Neighbours.MEMORY_SIZE)) for _ in range(fleet.servers)]
 
     async def run(self, options):
         fleet = self._fleet
@@ -213,6 +216,8 @@ class _Trial:
         provider.cpu_s = lambda: nan
         provider.hosting.count_processes = lambda: self._fleet.workers
         provider.reporter.hint = provider.windows._warn = lambda *hint: self._outcome.hints.append(hint)
+        row, server = divmod(len(self._apps), self._fleet.servers)
+        provider.windows.neighbours = Neighbours(self._memories[server], row=row, workers=self._fleet.workers)
         stack.callback(provider.close)
         return queue
 

@@ -8,6 +8,7 @@ import pytest
 
 from ezthrottle_provider.monitor.diagnosis import diagnose, merge_findings
 from ezthrottle_provider.monitor.samples import Finding
+from ezthrottle_provider.scheduling.database.crowding import Crowder
 from ezthrottle_provider.scheduling.shedding.shedder import ServerBacklog
 from tests.page.visits import visit_with_token
 from testsupport.dashboard.simulation import MonitorSimulation
@@ -60,6 +61,18 @@ def test_an_occupant_has_one_message_and_a_reason_to_wait_until_it_stops() -> No
 def test_an_occupation_is_shown_once_beside_the_finding_of_another_worker(other: Finding, expected: list) -> None:
     merged = merge_findings([other, Finding("occupied", "notice", "", customer="id:acme")])
     assert expected == [(one.kind, one.level) for one in merged]
+
+
+@pytest.mark.parametrize(("is_slow_now", "level", "verb"), [(True, "alarm", "is"), (False, "notice", "was")])
+def test_the_main_user_of_a_slow_database_is_named(is_slow_now: bool, level: str, verb: str) -> None:
+    simulation = MonitorSimulation(slots=8)
+    simulation.client("quiet", pause_s=0.3)
+    simulation.run(3.0)
+    crowders = [Crowder("id:7", "GET /export", is_slow_now, "acme")]
+    [finding] = diagnose([replace(one, crowders=crowders) for one in simulation.provider.monitor.samples()])
+    assert ("occupied", level, "id:7") == (finding.kind, finding.level, finding.customer)
+    assert finding.text.startswith(f"the database {verb} slow")
+    assert "acme" in finding.text
 
 
 def test_the_main_user_of_a_single_worker_is_named_until_it_stops() -> None:

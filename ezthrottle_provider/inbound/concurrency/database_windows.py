@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import time
 from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from ezthrottle_provider.app_identity import local_app_id
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
+from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
 from ezthrottle_provider.monitor.formatting import describe_crowder
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, State, Ticket
 from ezthrottle_provider.scheduling.database.crowding import Crowder
+from ezthrottle_provider.scheduling.database.neighbours import Neighbours
 from ezthrottle_provider.scheduling.database.statement_time import StatementTime
 
 from .gate import Gate
@@ -18,6 +23,10 @@ from .gate import Gate
 _REPORT_EVERY_S: Final = 60.0
 # A server that can hold this many requests, as one with greenlets does, loses nothing by those that wait.
 _MIN_HELD_REQUESTS: Final = 200
+_NO_NEIGHBOURS: Final = (
+    "the workers cannot share what they see of the database ({}), so they notice later who slows it down: set "
+    "state_dir to a writable folder"
+)
 
 
 class DatabaseWindows:
@@ -31,6 +40,8 @@ class DatabaseWindows:
         self._name_of = name_of
         self._warn = warn
         self._are_kept = False
+        self.neighbours: Neighbours | None = None  # set by simulations too
+        self._joined_pid = 0  # the process that has joined its neighbours, or tried to
         self._reported = ("", -inf)  # the account, and when
 
     def configure(self, config: InboundConfig) -> None:
@@ -67,7 +78,32 @@ class DatabaseWindows:
         found = [one for database in databases if database is not None for one in database.crowders(now)]
         return [one._replace(name=self._name_of(one.customer)) for one in found]
 
-    def on_tick(self, now: float) -> None:
+    def on_tick(self, now: float, config: InboundConfig) -> None:
+        database = self._gate.scheduler.pools["default"].room.database
+        if database is not None:
+            self._join_neighbours(config)
+            database.neighbours = self.neighbours
+        self._report_crowder(now)
+
+    def _join_neighbours(self, config: InboundConfig) -> None:
+        # Simulated workers have a clock of their own.
+        if self._joined_pid == os.getpid() or self._gate.clock is not time.monotonic:
+            return
+        self._joined_pid = os.getpid()
+        self.neighbours = None
+        workers = self._hosting.processes
+        if workers < 2 or os.name == "nt":
+            return
+
+        try:
+            path = rows_path(config.state_dir, f"{local_app_id()} {config.namespace}", ".database1")
+            rows = SharedRows(path, rows=Neighbours.ROWS, size=Neighbours.MEMORY_SIZE)
+        except OSError as error:
+            self._warn("W052", _NO_NEIGHBOURS.format(error.strerror))
+        else:
+            self.neighbours = Neighbours(memoryview(rows.memory), row=rows.own_row, workers=workers)
+
+    def _report_crowder(self, now: float) -> None:
         reported, reported_at = self._reported
         crowders = [one for one in self.crowders(now) if one.is_slow_now]
         is_known = any(one.customer == reported for one in crowders)

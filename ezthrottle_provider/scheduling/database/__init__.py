@@ -11,5 +11,6 @@ congestion window, with that time as the signal of delay:
 5. A customer whose quick requests have stopped coming back, as behind a locked row, starts no more of them.
 
 A window counts whole requests, each by the part of its time that its route spends in statements (``routes.py``). So a
-request waits in its queue, where it holds no thread, connection or lock. Start with ``crowding.py``.
+request waits in its queue, where it holds no thread, connection or lock. The workers of one server hear the same
+witnesses (``neighbours.py``). Start with ``crowding.py``.
 """

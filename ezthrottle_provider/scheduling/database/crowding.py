@@ -16,6 +16,7 @@ from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 from ezthrottle_provider.scheduling.headroom import ALONE_S
 
 from .customers import CustomerUse, Run, is_quick
+from .neighbours import Neighbours
 from .routes import BASELINE_REQUESTS, NeedsByRoute, RouteNeeds, on_log_scale
 from .statement_time import StatementTime
 from .window import CustomerWindow
@@ -70,6 +71,7 @@ class Crowding:
 
     def __init__(self, now: float, waited_s: Callable[[float, Hashable], float]) -> None:
         self.processes = 1  # that have such windows for the same database
+        self.neighbours: Neighbours | None = None  # those of them that share memory with this one
         self._waited_s = waited_s
         self._routes = NeedsByRoute()
         self._witnesses = StatementWitnesses()
@@ -105,7 +107,7 @@ class Crowding:
         window = customer.window
         if window is None and customer.use + route.weight > 1.0:
             window = self._watch(customer)
-        if window is None or customer.admits(now, window, route):
+        if window is None or customer.admits(now, window, route, self.neighbours):
             return True
         customer.note_refusal(now, route)
         return False
@@ -149,6 +151,7 @@ class Crowding:
         # A request that usually needs little may turn out to need a whole connection.
         if customer.window is None and len(customer.runs) > 1 and route.weight >= _MIN_WEIGHT:
             self._watch(customer)
+        self._show_use(now, customer)
 
     def note_statement(self, request: Hashable, time: StatementTime) -> None:
         """Record that a running request has begun its first statement. ``time`` is read from now on."""
@@ -163,10 +166,11 @@ class Crowding:
         statements_s = run.statements_s(now)
         duration_s = now - run.began_at - self._waited_s(now, request)
         if customer.window is not None:
-            customer.window.note_end(now, run.weight, duration_s)
+            customer.window.note_end(now, run.began_at, run.weight, duration_s)
             if run.is_quick and not has_failed and self._is_as_usual(run.route, statements_s):
                 customer.note_quick_end(now, run)
         customer.remove(now, run, statements_s)
+        self._show_use(now, customer)
         if customer.window is None and not customer.runs:
             self._forget(customer)
 
@@ -175,6 +179,10 @@ class Crowding:
             run.route.note_end(statements_s, duration_s)
         if statements_s and (not has_failed or statements_s > run.route.expected_s):
             self._hear(now, run, statements_s)
+
+    def _show_use(self, now: float, customer: CustomerUse) -> None:
+        if self.neighbours is not None and customer.window is not None:
+            self.neighbours.show_quick_use(now, customer.tag, customer.quick_use)
 
     def _is_as_usual(self, route: RouteNeeds, statements_s: float) -> bool:
         usual = on_log_scale(route.expected_s) + self._witnesses.usual_slowdown
@@ -187,7 +195,7 @@ class Crowding:
         witnesses = self._witnesses
         logarithm = on_log_scale(statements_s)
         if run.is_witness and route.requests >= _MIN_BASELINE_REQUESTS:
-            witnesses.note_end(Testimony(run.began_at, now, logarithm - route.usual, route.variance, customer.name))
+            witnesses.note_end(Testimony(run.began_at, now, logarithm - route.usual, route.variance, customer.tag))
 
         is_ordinary = run.is_witness and not customer.is_heavy and not customer.is_bursting
         # A route that has no baseline yet takes what it can get.
@@ -250,11 +258,10 @@ class Crowding:
         elapsed_s = min(now - self._ticked_at, _MAX_TICK_S)
         self._ticked_at = now
         newest = list(islice(reversed(self._runs.items()), _MAX_HEARD))
-        running = [_testimony_of(now, run) for _, run in newest if _can_testify(run)]
-        self._witnesses.update(now, running, without={one.name for one in self._watched if one.is_heavy})
+        self._gather_witnesses(now, [_testimony_of(now, run) for _, run in newest if _can_testify(run)])
         # The requests of the largest user may be slow for reasons of its own.
         largest = max(self._watched, key=lambda one: one.use, default=None)
-        present = self._witnesses.hear(now, against="" if largest is None else largest.name)
+        present = self._witnesses.hear(now, against=None if largest is None else largest.tag)
         self._slowdown = present.slowdown
         self._can_judge = self._calm_requests >= _MIN_CALM_REQUESTS and self._witnesses.are_present
 
@@ -267,6 +274,13 @@ class Crowding:
         for customer, window in self._watched.items():
             self._update_window(now, elapsed_s, customer, window)
         self._drop_idle_windows(now)
+
+    def _gather_witnesses(self, now: float, running: list[Testimony]) -> None:
+        heavy = {one.tag for one in self._watched if one.is_heavy}
+        own = self._witnesses.update(now, running, without=heavy)
+        if self.neighbours is not None:
+            self.neighbours.show_testimonies(own)
+            self._witnesses.add_from_neighbours(now, self.neighbours.testimonies(), without=heavy)
 
     def _weigh_new_routes(self, now: float, requests: list[tuple[Hashable, Run]]) -> None:
         """Guess from its running requests what a route needs, since a stream or a long poll may not end for long."""
@@ -322,9 +336,9 @@ class Crowding:
         if not is_held and not customer.is_heavy:
             return
 
-        hearing = witnesses.hear(now, since=window.judged_from, against=customer.name)
+        hearing = witnesses.hear(now, since=window.judged_from, against=customer.tag)
         if window.is_on_trial:
-            present = witnesses.hear(now, against=customer.name)
+            present = witnesses.hear(now, against=customer.tag)
             if window.judge_cut(now, min(customer.use, customer.use_at_fault()), present, hearing):
                 witnesses.usual_slowdown += max(0.0, self._slowdown)
                 self._slowdown = 0.0
@@ -353,10 +367,10 @@ class Crowding:
         # A hiccup delays all statements that run in one moment, so later witnesses must be slow too.
         customer.hold_running_routes()
         slow_since = window.brake(now, customer.use_at_fault())
-        if self._witnesses.hear(now, since=slow_since + _HICCUP_S, against=customer.name).strain is not Strain.SLOW:
+        if self._witnesses.hear(now, since=slow_since + _HICCUP_S, against=customer.tag).strain is not Strain.SLOW:
             return
 
-        window.cut(now, customer.use_at_fault(), hearing.slowdown)
+        window.cut(now, customer.use_at_fault(), hearing.slowdown, is_running=bool(customer.runs))
         if 2.0 * customer.use > self._total_use():
             routes = customer.use_by_route()
             self._crowders[customer] = max(routes, key=routes.__getitem__).name
@@ -391,4 +405,4 @@ def _can_testify(run: Run) -> bool:
 
 def _testimony_of(now: float, run: Run) -> Testimony:
     slowdown = on_log_scale(run.statements_s(now)) - run.route.usual
-    return Testimony(run.began_at, now, slowdown, run.route.variance, run.customer.name)
+    return Testimony(run.began_at, now, slowdown, run.route.variance, run.customer.tag)

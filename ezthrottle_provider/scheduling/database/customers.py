@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from itertools import islice
 from math import exp, inf
 from typing import Final
+from zlib import crc32
 
+from .neighbours import Neighbours
 from .routes import RouteNeeds
 from .statement_time import StatementTime
 from .window import CustomerWindow
@@ -68,7 +70,7 @@ class CustomerUse:
         self.share = 1.0  # the weight of its plan
         self.runs: dict[Run, None] = {}  # the oldest first
         self.use = 0.0  # the sum of their weights
-        self._quick_use = 0.0  # of those on quick routes
+        self.quick_use = 0.0  # of those on quick routes
         self.window: CustomerWindow | None = None
         self.is_heavy = False
 
@@ -84,6 +86,11 @@ class CustomerUse:
         self._late: dict[RouteNeeds, int] = {}
         self._returned_at: dict[RouteNeeds, float] = {}
         self._longest_quick_s = 0.0  # of its requests on quick routes
+
+    @property
+    def tag(self) -> int:
+        """A number that stands for the customer in all workers."""
+        return crc32(self.name.encode(errors="replace"))
 
     def is_held(self, now: float) -> bool:
         return now - self.held_at < _HELD_S
@@ -109,7 +116,7 @@ class CustomerUse:
         late = self._late
         return bool(late) and (late.get(route, 0) >= _MAX_LATE_ON_ROUTE or sum(late.values()) >= _MAX_LATE)
 
-    def admits(self, now: float, window: CustomerWindow, route: RouteNeeds) -> bool:
+    def admits(self, now: float, window: CustomerWindow, route: RouteNeeds, neighbours: Neighbours | None) -> bool:
         if self.is_stuck_on(route):
             return False
         if window.admits(now, self.use, route.weight):
@@ -117,12 +124,14 @@ class CustomerUse:
         if route in self._held_routes or not is_quick(route):
             return False
         page = min(_PAGE_REQUESTS, _PAGE_S / max(route.expected_s, _EPSILON))
-        return self._quick_use + route.weight <= max(page, self._page) + _EPSILON
+        if neighbours is not None:
+            page -= neighbours.quick_use(now, self.tag)
+        return self.quick_use + route.weight <= max(page, self._page) + _EPSILON
 
     def note_quick_end(self, now: float, run: Run) -> None:
         """Record that a request is ending as quickly as usual, so the database has room for one more."""
         if self.window is not None and not self.window.is_distrusted(now):
-            self._page = max(self._page, self._quick_use + 1.0)
+            self._page = max(self._page, self.quick_use + 1.0)
             self._held_routes.discard(run.route)
 
     def note_refusal(self, now: float, route: RouteNeeds) -> None:
@@ -157,7 +166,7 @@ class CustomerUse:
         del self.runs[run]
         self.weigh(run, 0.0)
         if not self.runs:
-            self.use = self._quick_use = 0.0
+            self.use = self.quick_use = 0.0
         if self.window is None or not statements_s:
             return
 
@@ -169,7 +178,7 @@ class CustomerUse:
     def weigh(self, run: Run, weight: float) -> None:
         self.use += weight - run.weight
         if run.is_quick:
-            self._quick_use += weight - run.weight
+            self.quick_use += weight - run.weight
         run.weight = weight
 
     def oldest_runs(self) -> list[Run]:

@@ -45,8 +45,8 @@ class _Cut:
 
     at: float
     slowdown_before: float  # the mean until a good part of the customer's requests has ended
+    has_seen_end: bool  # of a request that began before the cut, or none was running
     is_drained: bool = False  # so many have ended that the rest fit into the window
-    has_seen_end: bool = False  # of a request that began before the cut
     _ticks: int = 1
 
     def note_slowdown(self, slowdown: float) -> None:
@@ -89,8 +89,8 @@ class CustomerWindow:
         size = min(self.size, self._braked_to) if now < self._braked_until else self.size
         return use + weight <= size or (not use and now >= self.rests_until)
 
-    def note_end(self, now: float, weight: float, duration_s: float) -> None:
-        if self._cut is not None and now - duration_s <= self._cut.at:
+    def note_end(self, now: float, began_at: float, weight: float, duration_s: float) -> None:
+        if self._cut is not None and began_at <= self._cut.at:
             self._cut.has_seen_end = True
         if self.size < weight:
             # The end of a quick request must not cut short the rest after a long one.
@@ -134,7 +134,9 @@ class CustomerWindow:
             rounds = max(rounds, _CAUTIOUS_ROUNDS)
         if not self.is_cut:
             return rounds * round_s or min(max(request_s / 2.0, _MIN_DOUBLING_S), _MAX_DOUBLING_S)
-        if self.size >= _SAFE_PART * self._ceiling:
+        # Long requests overshoot by more before a cut, so less of that use is known to be safe.
+        safe_part = _SAFE_PART if request_s <= _MIN_RECOVERY_S else 0.5
+        if self.size >= safe_part * self._ceiling:
             rounds = max(rounds, self._probe_rounds)
         return max(rounds * round_s, round_s, _MIN_RECOVERY_S)
 
@@ -147,16 +149,16 @@ class CustomerWindow:
         self._braked_until = now + _BRAKE_S
         return self._braked_at
 
-    def cut(self, now: float, use: float, slowdown: float) -> None:
+    def cut(self, now: float, use: float, slowdown: float, *, is_running: bool) -> None:
         """Halve the window, because the others are slow."""
         self.slow_at = now
         self._braked_until = -inf
-        if self.size <= _MIN_SIZE:
+        if self.size <= _MIN_SIZE and self.has_done_harm:
             return
         harmful = max(use, self._use_before_brake, min(self.size, 1.0))
         if not self.has_done_harm:
             self._size_before_cuts = max(self._size_before_cuts, self.size, use)
-        self._cut = _Cut(now, slowdown)
+        self._cut = _Cut(now, slowdown, has_seen_end=not is_running)
         self._ceiling = harmful
         self._probe_rounds = min(2.0 * self._probe_rounds, _MAX_PROBE_ROUNDS)
         self.size = max(_MIN_SIZE, min(self.size, harmful / 2.0))

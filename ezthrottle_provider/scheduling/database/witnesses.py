@@ -39,7 +39,7 @@ class Testimony(NamedTuple):
     seen_at: float  # its end; for a request that still runs, the present
     slowdown: float
     variance: float
-    customer: str
+    customer: int  # its ``tag``
 
 
 class Hearing(NamedTuple):
@@ -71,16 +71,22 @@ class StatementWitnesses:
     def note_end(self, testimony: Testimony) -> None:
         self._ended.append(testimony)
 
-    def update(self, now: float, running: Iterable[Testimony], *, without: Collection[str]) -> None:
-        """Hear the ``running`` requests too: behind a full PgBouncer, none ends.
+    def update(self, now: float, running: Iterable[Testimony], *, without: Collection[int]) -> list[Testimony]:
+        """Hear the ``running`` requests too: behind a full PgBouncer, none ends. Return all, the newest first.
 
         They count once they are slow. The customers in ``without`` have turned out to be heavy.
         """
         late = [one for one in running if one.slowdown - self.usual_slowdown > _SLOW and one.customer not in without]
         ended = [one for one in self._ended if now - one.seen_at < _MEMORY_S and one.customer not in without]
         self._latest = sorted((*ended, *late), key=attrgetter("began_at"), reverse=True)
+        return self._latest
 
-    def hear(self, now: float, *, since: float = -inf, against: str = "") -> Hearing:
+    def add_from_neighbours(self, now: float, testimonies: Iterable[Testimony], *, without: Collection[int]) -> None:
+        """Hear the witnesses of other workers too, until the next ``update``."""
+        recent = [one for one in testimonies if abs(now - one.seen_at) < _MEMORY_S and one.customer not in without]
+        self._latest = sorted((*self._latest, *recent), key=attrgetter("began_at"), reverse=True)
+
+    def hear(self, now: float, *, since: float = -inf, against: int | None = None) -> Hearing:
         """Judge by the witnesses that began ``since`` a time. No customer testifies ``against`` itself."""
         strain = Strain.QUICK
         heard: list[Testimony] = []

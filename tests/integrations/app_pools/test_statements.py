@@ -2,6 +2,9 @@
 
 import asyncio
 import sqlite3
+import subprocess
+import sys
+from contextlib import ExitStack
 from time import sleep
 
 import asyncpg
@@ -111,6 +114,39 @@ def test_requests_behind_a_lock_wait_in_the_dispatcher(app, reserve, tmp_path):
     finally:
         lock.close()
         server.stop()
+
+
+NEIGHBOUR = """
+import asyncio, sys, time
+from ezthrottle_provider import ASGIFairQueue
+from ezthrottle_provider.inbound.middleware.statements import timed
+from testsupport.inbound.asgi_calls import Exchange, hello
+
+async def app(scope, receive, send):
+    timed(time.sleep)(0.001)
+    await hello(scope, receive, send)
+
+async def main():
+    queue = ASGIFairQueue(app, state_dir=sys.argv[1])
+    queue.provider.hosting.count_processes = lambda: 2
+    windows = queue.provider.windows
+    while True:
+        await Exchange("/items", key=b"quiet").through(queue)
+        await asyncio.sleep(0.01)
+        if windows.neighbours is not None and windows.neighbours.testimonies():
+            print("heard", flush=True)
+
+asyncio.run(main())
+"""
+
+
+def test_two_processes_of_one_parent_hear_each_others_witnesses(tmp_path):
+    with ExitStack() as stack:
+        command = [sys.executable, "-c", NEIGHBOUR, tmp_path]
+        workers = [stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)) for _ in range(2)]
+        for worker in workers:
+            stack.callback(worker.kill)
+        assert [b"heard\n"] * 2 == [worker.stdout.readline() for worker in workers]
 
 
 def test_djangos_own_execute_wrapper_is_removed_at_the_end_of_its_block(tmp_path):

@@ -29,6 +29,12 @@ def test_control_without_the_reserve(name):
     assert not run_fleet(replace(OUTAGES[name], length_s=12.0), reserve=False).is_contained()
 
 
+@pytest.mark.parametrize(("servers", "is_contained"), [(1, True), (4, False)])
+def test_the_first_wave_of_a_script_is_contained_by_workers_that_share_memory(servers, is_contained):
+    fleet = Fleet(workers=4, servers=servers, cores=6, length_s=12.0, **SCRIPT)
+    assert is_contained == run_fleet(fleet).is_contained()
+
+
 def test_exports_fill_pgbouncer_only_for_a_moment():
     outcome = run_fleet(Fleet(workers=2, bouncer=12, pool_size=0, **EXPORTS))
     assert 0 == outcome.quiet_failed
@@ -47,7 +53,7 @@ def test_a_flood_that_began_in_a_night_without_others_is_contained_in_the_mornin
 
 def test_the_log_says_who_uses_the_database():
     text = "the database is slow, and acme uses most of it, on GET /export, so its further requests wait"
-    assert ("W062", text) in run_fleet(replace(OUTAGES["exports on few cores"], length_s=5.0)).hints
+    assert ("W062", text) in run_fleet(replace(OUTAGES["exports on few cores"], length_s=10.0)).hints
 
 
 def served_part(fleet, seed=0):

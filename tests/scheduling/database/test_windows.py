@@ -8,7 +8,10 @@ from hypothesis import strategies as st
 
 from ezthrottle_provider.scheduling import Caller, Limits
 from ezthrottle_provider.scheduling.database.crowding import Crowding
+from ezthrottle_provider.scheduling.database.neighbours import Neighbours
 from ezthrottle_provider.scheduling.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.database.window import CustomerWindow
+from ezthrottle_provider.scheduling.database.witnesses import Hearing, Strain
 
 USUAL_S = 0.05
 TICK_S = 0.1
@@ -91,6 +94,49 @@ def test_a_page_of_eight_quick_requests_starts_at_once():
     worker = Worker()
     worker.crowding.processes = 8
     assert 8 == worker.fill("/items", 40)
+
+
+def neighbours(number):
+    memory = memoryview(bytearray(Neighbours.MEMORY_SIZE))
+    workers = [Worker() for _ in range(number)]
+    for row, worker in enumerate(workers):
+        worker.crowding.processes = number
+        worker.crowding.neighbours = Neighbours(memory, row=row, workers=number)
+    return workers
+
+
+def test_a_page_is_counted_over_the_workers_of_a_server():
+    first, second, third = neighbours(3)
+    assert [5, 3, 1] == [first.fill("/items", 5), second.fill("/items", 40), third.fill("/items", 1)]
+
+    first.end_oldest(5)
+    assert 5 == third.fill("/items", 40)
+
+
+def test_the_page_of_a_worker_that_has_died_stops_counting():
+    dead, living = neighbours(2)
+    dead.fill("/items", 8)
+    living.run(2.5)
+    assert 8 == living.fill("/items", 40)
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_worker_without_witnesses_hears_those_of_its_neighbour(is_shared):
+    busy, other = neighbours(2)
+    if not is_shared:
+        busy.crowding.neighbours = None
+    for _ in range(40):
+        other.run(TICK_S, quiet_s=lambda running: 4 * USUAL_S)
+        busy.export(TICK_S, quiet_s=None)
+    assert is_shared == (len(busy.running) < 4)
+
+
+def test_a_cut_while_nothing_runs_is_judged_like_any_other():
+    window = CustomerWindow(4.0)
+    slow = Hearing(Strain.SLOW, 1.0, 0.1, 0.0)
+    window.cut(0.0, 4.0, slow.slowdown, is_running=False)
+    assert [False, True] == [window.judge_cut(now, 2.0, slow, slow) for now in (0.1, 4.0)]
+    assert 4.0 == window.size
 
 
 def test_a_page_passes_the_exports_of_its_customer():
