@@ -19,11 +19,11 @@ import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 
 from .outbound.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
+from .outbound.call_arguments import UserId, user_id_of
 from .outbound.client_turn import ClientBinding, ClientTurn, is_stream_type
 from .outbound.http.aiohttp_compat import call_when_done_with, put_back
 from .outbound.http.models import Failure
 from .outbound.jobs.job import Job
-from .outbound.turn import UserId, user_id_of
 from .token_usage import UsageReader
 
 __all__ = ["EZThrottleMiddleware"]
@@ -90,7 +90,7 @@ class EZThrottleMiddleware:
         is_repeatable = isinstance(payload, bytes) or (payload.size is not None and not payload.consumed)
         body = None if is_repeatable else payload
         binding = ClientBinding(request.headers, cost=None, user=user_id, failure_of=_failure_of, body=body)
-        return ClientTurn(self._core, job, binding, None)
+        return ClientTurn(self._core, job, binding, self._core.wait_limits(job, timeout_s=None))
 
 
 async def _report(response: ClientResponse, turn: ClientTurn) -> None:
@@ -126,4 +126,5 @@ def _failure_of(error: BaseException) -> Failure | None:
     if not isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
         return None
     unsent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
-    return Failure("connection_lost", maybe_sent=not unsent)
+    # A timeout is how long the application is willing to wait, so it is raised at once.
+    return Failure("connection_lost", maybe_sent=not unsent, final=isinstance(error, TimeoutError))

@@ -5,15 +5,17 @@ Each attempt waits for its turn (``outbound/turn.py``). The retries remain botoc
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from inspect import iscoroutinefunction
 from typing import Any, Final, TypeVar
 
 from .outbound.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
+from .outbound.call_arguments import UserId, header_pairs, user_id_of
 from .outbound.client_turn import ClientBinding, ClientTurn
 from .outbound.jobs.job import Job
-from .outbound.turn import UserId, header_pairs, user_id_of
+from .outbound.retry.wait_limits import WaitLimits
 from .outbound.urllib3_bodies import follow_body
 
 __all__ = ["EZThrottleHook"]
@@ -22,6 +24,8 @@ _Client = TypeVar("_Client")
 
 _HANDLER_ID: Final = "ezthrottle"
 _CONTEXT_KEY: Final = "ezthrottle_attempt"
+_LIMITS_KEY: Final = "ezthrottle_limits"
+_ENDED_KEY: Final = "ezthrottle_ended_at"
 
 
 class EZThrottleHook:
@@ -71,7 +75,17 @@ class EZThrottleHook:
         user_id = user_id_of(self._user, request)
         # botocore retries and rewinds by itself, and a header that is added now would not be signed.
         binding = ClientBinding({}, cost=None, user=user_id, failure_of=lambda error: None, body=None)
-        request.context[_CONTEXT_KEY] = _Attempt(ClientTurn(self._core, job, binding, None), request.stream_output)
+        turn = ClientTurn(self._core, job, binding, self._wait_limits(job, request.context))
+        request.context[_CONTEXT_KEY] = _Attempt(turn, request.stream_output)
+
+    def _wait_limits(self, job: Job, context: dict[str, Any]) -> WaitLimits:
+        """Return the time that a call has left. Its attempts share a context, and botocore sleeps between them."""
+        if _LIMITS_KEY not in context:
+            context[_LIMITS_KEY] = self._core.wait_limits(job, timeout_s=None)
+        limits: WaitLimits = context[_LIMITS_KEY]
+        if _ENDED_KEY in context:
+            limits.count_wait(time.monotonic() - context.pop(_ENDED_KEY))
+        return limits
 
 
 class _Attempt:
@@ -108,6 +122,7 @@ def _end_attempt(request_dict: Any, response: Any, caught_exception: BaseExcepti
         attempt.end(*response)
     else:
         attempt.fail(caught_exception)
+    request_dict["context"][_ENDED_KEY] = time.monotonic()
 
 
 def _end_call(context: dict[str, Any], exception: Exception, **_: object) -> None:

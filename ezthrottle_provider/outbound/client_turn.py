@@ -37,6 +37,7 @@ from .ratelimit.limiter import RateLimitInfo
 from .ratelimit.llm_tokens import cost_of_usage
 from .retry.classify import body_bytes_needed, parse_error_in_success
 from .retry.client_retries import rewinder
+from .retry.wait_limits import WaitLimits
 from .turn import Turn
 
 # Statuses whose body may reveal a rate limit, or used-up credit at the API, for which waiting does not help.
@@ -55,7 +56,7 @@ class ClientBinding(NamedTuple):
     headers: MutableMapping[str, Any]  # the live request headers; an Idempotency-Key may be added
     cost: Cost | None  # the budget units, such as tokens, that the application declared for this request
     user: str  # on whose behalf the request is sent
-    failure_of: Callable[[BaseException], Failure | None]  # classifies an exception; None: not retryable
+    failure_of: Callable[[BaseException], Failure | None]  # classifies an exception; None: not the network's
     body: Any  # as the application gave it: bytes, a file, an iterator
     after_rewind: Callable[[], object] = lambda: None  # lets the client read the body again
 
@@ -89,14 +90,14 @@ class ClientTurn(Turn):
     """A turn that also retries after network errors, and can leave its slot to a response.
 
     If the destination is configured as ``idempotent``, every attempt carries the same generated Idempotency-Key, unless
-    the application set one. ``timeout_s`` and the adapter's ``max_wait`` limit the waiting (``retry/wait_limits.py``).
+    the application set one. The ``limits`` of its waiting come from ``AdapterCore.wait_limits``.
     """
 
-    def __init__(self, core: AdapterCore, job: Job, binding: ClientBinding, timeout_s: float | None) -> None:
+    def __init__(self, core: AdapterCore, job: Job, binding: ClientBinding, limits: WaitLimits) -> None:
         # Any non-empty ``idempotent_key`` tells ``decide_retry`` that the request is safe to repeat.
         job = structs.replace(job, user_id=binding.user, idempotent_key="given" if job.has_idempotency_header else "")
         rewind = _rewinder_of(binding)
-        super().__init__(core, job, cost=binding.cost, timeout_s=timeout_s, rewind=rewind)
+        super().__init__(core, job, cost=binding.cost, limits=limits, rewind=rewind)
         self._binding = binding
         # This much of a response's body is read even if it is no error.
         self._needed_bytes = body_bytes_needed(core.settings.apis.for_origin(self._origin), job)
@@ -141,15 +142,10 @@ class ClientTurn(Turn):
         may_be_stream = status < 400 and "content-length" not in headers
         return len(raw) > _MAX_READ_AHEAD_BYTES or (may_be_stream and not _may_be_error(decode()))
 
-    @property
-    def has_cost(self) -> bool:
-        """Whether the request costs budget units (tokens). If so, pass the response's usage to ``record_tokens``."""
-        return self._cost is not None
-
     def record_tokens(self, usage: TokenUsage | None) -> Cost:
         """Correct the budgets by the usage that the response has reported, and return it by unit."""
         used = cost_of_usage(usage)
-        self.record_usage(used)
+        self._correct_budgets(used)
         return used
 
     def keep_slot(self, owner: object) -> KeptSlot | None:
@@ -173,7 +169,7 @@ class ClientTurn(Turn):
         if failure is not None:
             if self._reservation is not None and not failure.maybe_sent:
                 self._pacer.record_usage(self._key, self._reservation, NOT_SERVED)
-            self._retry_in_s = self._retries.next_delay_s(self._job, failure, RateLimitInfo())
+            self._plan_retry(self._retries.next_delay_s(self._job, failure, RateLimitInfo()))
 
         # If the application sends this request object again after a response, that is a new operation.
         if self._has_added_key and error is None and not self.should_retry:

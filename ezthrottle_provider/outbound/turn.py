@@ -7,31 +7,29 @@ for a slot to outlast the block is ``ClientTurn.keep_slot``, which names its nex
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import cache, partial
-from typing import Any, Self
-from uuid import UUID
+from typing import Self
 
+from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.loops import Signal
 
 from .adapters import AdapterCore
+from .call_arguments import Body, Headers, body_bytes, check_amounts, checked_status, header_pairs
 from .http.urls import origin_of
 from .jobs.job import Job
 from .pacer.key_state import KeyState
 from .pacer.redirects import expect_redirect, take_redirect
 from .pacer.waiting_line import PacerWaiter
 from .ratelimit.budgets import NOT_SERVED, BudgetReservation, Cost
+from .ratelimit.cooldowns import Scopes
 from .ratelimit.limiter import RateLimitInfo
-from .ratelimit.scopes import FORMER_RULE, accounts_of, scopes_of
-from .ratelimit.signed_requests import signature_lasts_s
+from .ratelimit.scopes import FORMER_RULE, KeyRule, accounts_of, scopes_of
 from .retry.classify import Classification, ResponseAnalysis, analyse_response
 from .retry.client_retries import Retries
 from .retry.wait_limits import WaitLimits
 
 __all__ = ["Turn"]
-
-Headers = Mapping[str, Any] | Iterable[tuple[str, Any]]
-UserId = str | int | UUID | None
 
 
 class Turn:
@@ -48,9 +46,11 @@ class Turn:
         job: Job,
         *,
         cost: Cost | None = None,
-        timeout_s: float | None = None,
+        limits: WaitLimits | None = None,
         rewind: Callable[[], object] | None = object,
     ) -> None:
+        if cost is not None:
+            check_amounts("cost", cost)
         self._core = core
         self._pacer = core.pacer
         self._job = job
@@ -58,17 +58,15 @@ class Turn:
         self._destination = destination = core.settings.for_origin(self._origin)
         self._is_keyed = job.has_idempotency_header
         self._is_redirect = take_redirect(job.url)
-        self._scopes = cache(partial(scopes_of, job, destination.key_rule))  # what a 429 may apply to
+        self._scopes = cache(partial(_scopes_or_none, job, destination.key_rule))  # what a 429 may apply to
         self._key = self._find_key()
         self._cost = self._key.spending.cost_of(job.method, job.url, job.body, destination.cost, cost)
 
-        self._limits = WaitLimits(
-            time.monotonic(), timeout_s=timeout_s, max_wait_s=core.max_wait_s, signature_s=signature_lasts_s(job)
-        )
+        self._limits = limits or core.wait_limits(job, timeout_s=None)
         self._retries = Retries(
             core.retry_budgets, self._origin, self._limits, rewind, idempotent=destination.idempotent
         )
-        self._retry_in_s: float | None = None
+        self._retry_at: float | None = None
 
         # The present attempt.
         self._holder: PacerWaiter | None = None  # set while the block owns a slot
@@ -95,9 +93,14 @@ class Turn:
     @property
     def should_retry(self) -> bool:
         """Whether the response that was reported calls for another attempt, which is safe and can start in time."""
-        return self._retry_in_s is not None
+        return self._retry_at is not None
 
-    def report(self, status: int, headers: Headers = (), body: bytes = b"") -> None:
+    @property
+    def has_cost(self) -> bool:
+        """Whether the request takes units from a budget, which ``record_usage`` can correct."""
+        return self._cost is not None
+
+    def report(self, status: int, headers: Headers = (), body: Body = b"") -> None:
         """Tell the limits about the response, once in each block. A 429 then pauses the other requests too.
 
         ``body`` matters only for APIs that reject requests with another status, or state the wait there.
@@ -107,12 +110,12 @@ class Turn:
             raise RuntimeError("report() must be called inside the turn's block, and only once there")
 
         pairs = header_pairs(headers)
-        expect_redirect(self._job.url, status, pairs)
+        expect_redirect(self._job.url, checked_status(status), pairs)
         analysis = analyse_response(
             self._job,
             status,
             pairs,
-            body,
+            body_bytes(body),
             now=time.time(),
             apis=self._core.settings.apis,
             key_rule=self._destination.key_rule,
@@ -125,6 +128,10 @@ class Turn:
 
     def record_usage(self, used: Mapping[str, float]) -> None:
         """Correct the budgets by what the request has really cost, by unit. It counts once for each attempt."""
+        check_amounts("used", used or {})
+        self._correct_budgets(used)
+
+    def _correct_budgets(self, used: Mapping[str, float]) -> None:
         reservation = self._reservation
         self._reservation = None
         if reservation is not None and used:
@@ -133,17 +140,27 @@ class Turn:
     def __enter__(self) -> Self:
         if wait_s := self._take_retry_wait_s():
             time.sleep(wait_s)
-        waiter = self._new_waiter()
-        self._pacer.acquire(self._key, waiter, self._limits.left_for_turn_s(time.monotonic()))
-        self._start(waiter)
+        while self._holder is None:
+            waiter = self._new_waiter()
+            try:
+                self._pacer.acquire(self._key, waiter, self._limits.left_for_turn_s(time.monotonic()))
+                self._start(waiter)
+            except TurnTimeoutError:
+                if not self._has_time_for_pause(waiter):
+                    raise
         return self
 
     async def __aenter__(self) -> Self:
         if wait_s := self._take_retry_wait_s():
             await Signal().wait(wait_s)
-        waiter = self._new_waiter()
-        await self._pacer.acquire_async(self._key, waiter, self._limits.left_for_turn_s(time.monotonic()))
-        self._start(waiter)
+        while self._holder is None:
+            waiter = self._new_waiter()
+            try:
+                await self._pacer.acquire_async(self._key, waiter, self._limits.left_for_turn_s(time.monotonic()))
+                self._start(waiter)
+            except TurnTimeoutError:
+                if not self._has_time_for_pause(waiter):
+                    raise
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
@@ -154,17 +171,28 @@ class Turn:
         if self._finish(error):
             await self._pacer.flush_async(self._key)
 
-    def _take_retry_wait_s(self) -> float | None:
+    def _take_retry_wait_s(self) -> float:
+        """Return how long to sleep before the next attempt asks for its turn, and count that as waiting."""
         if self._holder is not None:
             raise RuntimeError("this turn is in use; each concurrent request needs its own")
-        wait_s = self._retry_in_s
-        self._retry_in_s = None
+        wait_s = 0.0 if self._retry_at is None else max(0.0, self._retry_at - time.monotonic())
+        self._retry_at = None
+        self._limits.count_wait(wait_s)
         return wait_s
+
+    def _has_time_for_pause(self, waiter: PacerWaiter) -> bool:
+        """Return whether a request that has given up is to wait on, since a pause that fits is what holds it back."""
+        now = time.monotonic()
+        self._limits.count_wait(now - waiter.arrived_at)
+        return self._limits.try_pause_of_key(now, self._pacer.paused_until(self._key, waiter))
+
+    def _plan_retry(self, wait_s: float | None) -> None:
+        self._retry_at = None if wait_s is None else time.monotonic() + wait_s
 
     def _new_waiter(self) -> PacerWaiter:
         return PacerWaiter(
             scopes=self._scopes,
-            former_scopes=partial(scopes_of, self._job, FORMER_RULE),
+            former_scopes=partial(_scopes_or_none, self._job, FORMER_RULE),
             is_redirect=self._is_redirect and not self._retries.attempts,
             user=self._job.user_id,
             cost=self._cost,
@@ -183,14 +211,14 @@ class Turn:
     def _record_response(self, waiter: PacerWaiter, analysis: ResponseAnalysis) -> None:
         self._is_reported = True
         took_s = time.monotonic() - self._started_at
-        # A rejected attempt counts as waiting, or 429s that ask for no wait would never use up ``max_wait``.
-        if analysis.classification.limited:
+        # A rejected retry counts as waiting, or 429s that ask for no wait would never use up ``max_wait``.
+        if analysis.classification.limited and self._retries.attempts:
             self._limits.count_wait(took_s)
         if analysis.status < 500:
             self._core.retry_budgets.record_success(self._origin)
 
         wait_s = self._retries.next_delay_s(self._job, analysis.classification, analysis.info, analysis.status)
-        self._retry_in_s = wait_s
+        self._plan_retry(wait_s)
         self._pacer.record_response(self._key, waiter, analysis, took_s=took_s, backoff_s=wait_s or 0.0)
         if analysis.classification.served == "no" and self._reservation is not None:
             # A budget of requests is not refunded, because the API may still count the request.
@@ -201,7 +229,7 @@ class Turn:
             self._pacer.log_long_wait(self._key, wait_s)
             # A retry that sleeps would not notice that the destination is resumed, so it waits in the pacer.
             if self._pacer.enforces_wait(self._key, waiter, wait_s):
-                self._retry_in_s = 0.0
+                self._plan_retry(0.0)
 
     def _finish(self, error: BaseException | None) -> bool:
         """End the attempt, and free its slot. Return whether the caller should wait until Redis knows that."""
@@ -210,9 +238,11 @@ class Turn:
             return False
 
         try:
+            # The duration of a call tells how many must be in flight to keep up the rate, however it has ended.
             if error is None and not self._is_reported:
-                # The duration of the call tells how many must be in flight to keep up the rate.
                 self._record_response(waiter, ResponseAnalysis(self._job, 200, Classification(), RateLimitInfo()))
+            elif isinstance(error, Exception) and not self._is_reported:
+                self._pacer.record_error(self._key, waiter, took_s=time.monotonic() - self._started_at)
         finally:
             self._holder = None
             self._pacer.release(self._key, waiter)
@@ -220,19 +250,9 @@ class Turn:
         return error is None or isinstance(error, Exception)
 
 
-def user_id_of(user: UserId | Callable[[Any], UserId], request: object = None) -> str:
-    """Return the user of a request as text, given an id or a function of the request. It is empty if there is none."""
-    found = user(request) if callable(user) else user
-    return "" if found is None else str(found)
-
-
-def header_pairs(headers: Headers) -> list[tuple[str, str]]:
-    """Return headers as pairs of strings. SDKs have them as mappings or pairs, with bytes, numbers or lists."""
-    items = headers.items() if hasattr(headers, "items") else headers
-    return [(name, value if isinstance(value, str) else _text_of(value)) for name, value in items]
-
-
-def _text_of(value: object) -> str:
-    if isinstance(value, list | tuple):
-        return ", ".join(map(_text_of, value))
-    return value.decode("latin-1") if isinstance(value, bytes) else str(value)
+def _scopes_or_none(job: Job, rule: KeyRule) -> Scopes:
+    """Return a request's scopes. They are computed on demand, maybe while the pacer decides about another request."""
+    try:
+        return scopes_of(job, rule)
+    except ValueError:  # a header or a field is not valid Unicode
+        return ()

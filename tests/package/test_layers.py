@@ -45,9 +45,10 @@ LAYERS = """
     outbound.backends
     outbound.engine
     outbound.throttle outbound.urllib3_bodies
-    outbound.client_turn
+    outbound.client_turn outbound.throttled_calls
+    outbound.sdk_responses
     outbound.turn
-    outbound.adapters
+    outbound.adapters outbound.call_arguments
     outbound.host_guard
     outbound.pacer
     outbound.webhooks

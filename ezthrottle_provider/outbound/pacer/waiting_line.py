@@ -51,6 +51,7 @@ class PacerWaiter:
     starts_at: float = -inf  # when the reservation is usable; without one, when to ask again
     decided: bool = False  # granted or given up; set once, under the pacer's lock
     gave_up: bool = False
+    error: Exception | None = None  # why it has given up, unless that was for lack of time
 
     def arrive(
         self, now: float, deadline: float, caller: Hashable, wake: Callable[[], object], *, is_nested: bool

@@ -94,6 +94,10 @@ class Retries:
         is_limited = isinstance(result, Classification) and result.limited
         if is_limited:
             self._rate_limited_count += 1
+        # The time for a pause is allowed in any case, since the client may retry by itself.
+        now = time.monotonic()
+        if info.wait_s is not None and not self._limits.try_pause(now, info.wait_s):
+            return None
         if self._rewind is None:
             return None
 
@@ -113,15 +117,12 @@ class Retries:
             return None
 
         wait_s = (decision.due - now_ms) / 1000
-        now = time.monotonic()
-        remaining_s = self._limits.left_for_turn_s(now) if is_limited else self._limits.left_for_errors_s(now)
-        if remaining_s is not None and wait_s >= remaining_s:
+        try_wait = self._limits.try_pause if is_limited else self._limits.try_backoff
+        if info.wait_s is None and not try_wait(now, wait_s):
             return None
         # While the destination is down, its retry budget applies as well, so that the waiting application fails fast.
         if decision.outage and not self._budgets.try_retry(self._origin):
             return None
 
-        if is_limited:
-            self._limits.count_wait(wait_s)
         self._rewind()
         return wait_s

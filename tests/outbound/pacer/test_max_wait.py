@@ -25,11 +25,37 @@ def rate_limited(wait_ms: int) -> web.Response:
     return web.Response(status=429, headers={"retry-after-ms": str(wait_ms)})
 
 
-@pytest.mark.parametrize(("max_wait_s", "left"), [(60, (56, 4)), (inf, (None, 4)), (3, (0, 4)), (None, (0, 0))])
+@pytest.mark.parametrize(
+    ("max_wait_s", "left"), [(60, (56, True)), (inf, (None, True)), (3, (0, False)), (None, (0, False))]
+)
 def test_waiting_and_network_time_are_counted_apart_only_with_max_wait(max_wait_s, left) -> None:
     limits = WaitLimits(100, timeout_s=5, max_wait_s=max_wait_s)
     limits.count_wait(4)
-    assert left == (limits.left_for_turn_s(105), limits.left_for_errors_s(105))
+    assert left == (limits.left_for_turn_s(105), limits.try_backoff(105, 3.9))
+    assert not limits.try_backoff(109, 0.1)
+
+
+def test_backoffs_count_towards_max_wait_without_a_timeout() -> None:
+    limits = WaitLimits(100, timeout_s=None, max_wait_s=3)
+    assert limits.try_backoff(100, 2)
+    limits.count_wait(2)
+    assert not limits.try_backoff(102, 2)
+
+
+def test_a_pause_of_exactly_max_wait_leaves_time_for_the_turns_around_it() -> None:
+    limits = WaitLimits(100, timeout_s=5, max_wait_s=60)
+    limits.count_wait(0.5)
+    assert limits.try_pause(101, 60)
+    assert not limits.try_pause_of_key(101, until=161)
+    limits.count_wait(60)
+    assert 1 == limits.left_for_turn_s(161)
+    assert not limits.try_pause(161.2, 0.1)
+
+
+def test_a_pause_does_not_fit_after_a_long_wait() -> None:
+    limits = WaitLimits(100, timeout_s=None, max_wait_s=60)
+    limits.count_wait(5)
+    assert not limits.try_pause(105, 60)
 
 
 async def test_a_backlog_outlasts_the_timeout(destination: API) -> None:

@@ -1,0 +1,182 @@
+"""Finds the HTTP response in what an SDK has returned or raised, for ``Throttle.call``. No SDK is imported.
+
+These are the usual shapes:
+
+* an object with a status and headers: httpx, requests, aiohttp, urllib, urllib3, Slack, and Stripe's errors;
+* an object that holds one as its ``response``, ``resp`` or ``last_response``: OpenAI, Anthropic, Google, Stripe;
+* a dictionary with ``status`` and ``headers``, or with botocore's ``ResponseMetadata``;
+* an exception that was raised ``from`` one of these.
+
+A result needs both a status and headers, since an order or a build has a ``status`` too. For an exception, a status is
+enough. The body of a success is never read: it may be a stream.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from inspect import isawaitable, iscoroutinefunction
+from typing import Any, Final, NamedTuple
+
+from .call_arguments import Body, Headers
+
+_HOLDERS: Final = ("response", "resp", "last_response")
+_STATUSES: Final = ("status_code", "http_status", "status", "code")
+# litellm's errors have the real headers beside a response that it has made up.
+_HEADERS: Final = ("litellm_response_headers", "headers")
+_ERROR_BODIES: Final = ("http_body", "body", "content", "data")
+# httpx and requests, or aiohttp and urllib3, keep a body here once it is read. Without these, it is not looked at.
+_READ_BODIES: Final = ("_content", "_body")
+_MAX_CAUSES: Final = 5
+_MAX_PEEKED_BYTES: Final = 65_536
+
+
+class SdkResponse(NamedTuple):
+    """What ``Turn.report`` takes."""
+
+    status: int
+    headers: Headers = None
+    body: Body = None
+
+
+def find_response(outcome: object) -> SdkResponse | None:
+    """Return the response in a result or an exception; None if it shows none."""
+    if isinstance(outcome, BaseException):
+        return _response_of_error(outcome)
+
+    if (of_botocore := _response_of_botocore(outcome)) is not None:
+        return of_botocore
+    for part in _parts_of(outcome):
+        # An SDK's object may fetch what it lacks, so its status is looked at only if it has headers.
+        headers = _headers_of(part)
+        if headers is not None and (status := _status_of(part)) is not None:
+            return SdkResponse(status, headers, _body_of(part, status))
+    return None
+
+
+async def read_error_body(outcome: object) -> None:
+    """Let an async client's response read its body if that is an error, which may say that the credit is used up."""
+    status = None if _headers_of(outcome) is None else _status_of(outcome)
+    if status is None or status < 400:
+        return
+    # httpx and aiohttp keep what they have read, so the application can read it again.
+    read = _attribute(outcome, "aread") or _attribute(outcome, "read")
+    if iscoroutinefunction(read):
+        with suppress(Exception):
+            await read()
+
+
+def usage_text(result: object) -> bytes:
+    """Return the ``usage`` of a language model's result as JSON; empty if it has none."""
+    usage = _field(result, "usage")
+    if usage is None:
+        return b""
+    with suppress(Exception):
+        usage = usage.model_dump()
+    return json.dumps({"usage": usage}, default=repr).encode()
+
+
+def discard(outcome: object) -> None:
+    """Free the connection of a response that nobody will get."""
+    with suppress(Exception):
+        closed = _attribute(outcome, "close")()
+        if isawaitable(closed):
+            _attribute(closed, "close")()
+
+
+def _response_of_error(error: BaseException) -> SdkResponse | None:
+    found: SdkResponse | None = None
+    for each in _with_causes(error):
+        # Some SDKs give a timeout the status 408, which would say that the request was not served.
+        if "Timeout" in type(each).__name__:
+            break
+        response = _response_of_botocore(_field(each, "response")) or _response_in(each)
+        if found is None:
+            found = response
+        elif response is not None and response.status == found.status:
+            # An SDK that wraps another one may drop these.
+            found = SdkResponse(found.status, found.headers or response.headers, response.body or found.body)
+        # Without ``from``, an earlier exception may be that of another call. It only completes a response.
+        if found is None and each.__cause__ is None:
+            break
+    return found
+
+
+def _with_causes(error: BaseException) -> Iterator[BaseException]:
+    each: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if each is None:
+            return
+        yield each
+        each = each.__cause__ or each.__context__
+
+
+def _response_in(error: BaseException) -> SdkResponse | None:
+    parts = list(_parts_of(error))
+    status = next(filter(None, map(_status_of, parts)), None)
+    if status is None:
+        return None
+    headers = next(filter(None, map(_headers_of, parts)), None)
+    # The response has the whole body, and the exception may have only a part.
+    bodies = (_body_of(part, status) for part in reversed(parts))
+    return SdkResponse(status, headers, next(filter(None, bodies), None))
+
+
+def _response_of_botocore(parsed: object) -> SdkResponse | None:
+    if not isinstance(parsed, dict) or not isinstance(metadata := parsed.get("ResponseMetadata"), dict):
+        return None
+    if not isinstance(status := metadata.get("HTTPStatusCode"), int):
+        return None
+    error = parsed.get("Error") or {}
+    body = json.dumps({"code": error.get("Code"), "message": error.get("Message")}) if status >= 400 else None
+    return SdkResponse(status, metadata.get("HTTPHeaders"), body)
+
+
+def _parts_of(outcome: object) -> Iterator[object]:
+    yield outcome
+    # A dictionary's "response" is data.
+    holders = (_attribute(outcome, name) for name in _HOLDERS)
+    yield from (holder for holder in holders if holder is not None)
+
+
+def _status_of(part: object) -> int | None:
+    values = (_field(part, name) for name in _STATUSES)
+    return next((value for value in values if isinstance(value, int) and 100 <= value <= 599), None)
+
+
+def _headers_of(part: object) -> Any:
+    for name in _HEADERS:
+        if hasattr(headers := _field(part, name), "items"):
+            return headers
+    # A response of httplib2 is itself the dictionary of its headers.
+    return part if isinstance(part, dict) and isinstance(_attribute(part, "status"), int) else None
+
+
+def _body_of(part: object, status: int) -> Body:
+    is_loaded = isinstance(part, dict)
+    names = (*_READ_BODIES, *_ERROR_BODIES) if status >= 400 or is_loaded else _READ_BODIES
+    for name in names:
+        body = _field(part, name)
+        if body and isinstance(body, bytes | str):
+            return body
+        if body and isinstance(body, dict | list):
+            return json.dumps(body, default=repr, skipkeys=True)
+
+    # urllib's error is the response, whose body the application may still want to read.
+    with suppress(Exception):
+        return bytes(_attribute(part, "peek")(_MAX_PEEKED_BYTES)) if status >= 400 else None
+    return None
+
+
+def _field(part: object, name: str) -> Any:
+    """Return an attribute, or else a dictionary's item; None if there is neither."""
+    found = _attribute(part, name)
+    return part.get(name) if found is None and isinstance(part, Mapping) else found
+
+
+def _attribute(part: object, name: str) -> Any:
+    try:
+        return getattr(part, name, None)
+    except Exception:  # a property, such as the body of a response that has not been read
+        return None
