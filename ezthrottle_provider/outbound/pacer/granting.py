@@ -63,9 +63,9 @@ class Granting:
         """Grant a request, or a cheaper one, if the key's budgets and rate allow it. Return when to go on."""
         link = self._link
         if key.budgets:
-            affordable, at = key.spending.first_affordable(now, key.candidates(), shared=link.is_sharing)
+            affordable, at = link.first_affordable_locked(key, now)
             if affordable is None:
-                return max(link.request_budget_locked(key, now, at), nextafter(now, inf))
+                return max(at, nextafter(now, inf))
             waiter = affordable
             link.carry_cooldowns_locked(key, waiter, now)
             if key.delay_if_blocked(now, waiter):
@@ -102,9 +102,8 @@ class Granting:
         if key.budgets:
             if send_at - PREPARE_S > now:
                 return send_at - PREPARE_S
-            affordable, at = key.spending.first_affordable(now, key.candidates(), shared=link.is_sharing)
+            affordable, at = link.first_affordable_locked(key, now)
             if affordable is None:
-                link.request_budget_locked(key, now, at)
                 return at if now < at < now + PREPARE_S else now + PREPARE_S
         if send_at > now:
             return send_at

@@ -13,6 +13,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from itertools import islice
 from math import inf
 from typing import Final, NamedTuple
 
@@ -64,24 +65,36 @@ class _Share:
     unreported: dict[str, float] = field(default_factory=dict)
 
     def ask(self, now: float, total: Total, ask: Ask) -> Answer:
+        share, ledger = self._own_part(total)
+        # A missed turn has been paid for.
+        if ask.missed:
+            ask = ask._replace(cost={}, missed=0.0)
+        answer = ledger.ask(now, share, ask)
+        if not answer.stamp:
+            # Redis may be back soon, with more to give.
+            return answer._replace(at=min(answer.at, now + _RECHECK_S), earliest_at=now)
+        for unit in {quota.unit for quota in total.budgets}:
+            self.unreported[unit] = self.unreported.get(unit, 0.0) + ask.cost.get(unit, 0.0)
+        self.record_turn(total, answer.at)
+        return answer._replace(stamp=_FALLBACK_STAMP)
+
+    def can_afford(self, now: float, total: Total, cost: Cost) -> bool:
+        share, ledger = self._own_part(total)
+        return not any(window.wait_s(now, cost.get(window.quota.unit, 0.0)) for window in ledger.windows(share))
+
+    def spend(self, at: float, total: Total, cost: Cost) -> None:
+        """Take from the share what Redis has granted while the processes rejoin."""
+        share, ledger = self._own_part(total)
+        ledger.charge(share, at, cost)
+
+    def _own_part(self, total: Total) -> tuple[Total, Ledger]:
         budgets = tuple(quota._replace(amount=quota.amount / self.processes) for quota in total.budgets)
         share = Total(total.name, total.interval_s * self.processes, budgets)
         if self.ledger is None:
             self.ledger = Ledger()
             for window, units in zip(self.ledger.windows(share), self.spent, strict=False):
                 window.take(self.seen_at, units / self.processes)
-
-        # A missed turn has been paid for.
-        if ask.missed:
-            ask = ask._replace(cost={}, missed=0.0)
-        answer = self.ledger.ask(now, share, ask)
-        if not answer.stamp:
-            # Redis may be back soon, with more to give.
-            return answer._replace(at=min(answer.at, now + _RECHECK_S), earliest_at=now)
-        for unit in {quota.unit for quota in budgets}:
-            self.unreported[unit] = self.unreported.get(unit, 0.0) + ask.cost.get(unit, 0.0)
-        self.record_turn(total, answer.at)
-        return answer._replace(stamp=_FALLBACK_STAMP)
+        return share, self.ledger
 
     def record_turn(self, total: Total, at: float) -> None:
         self.due_at = max(self.due_at, at) + total.interval_s * self.processes
@@ -91,7 +104,8 @@ class _Share:
         self.processes = max(self.processes, processes) if is_rejoining else processes
         self.spent = spent
         self.seen_at = now
-        self.ledger = None
+        if not is_rejoining:
+            self.ledger = None
 
 
 class RedisLedgers:
@@ -108,6 +122,7 @@ class RedisLedgers:
 
         # Only the thread uses these.
         self._shares: OrderedDict[str, _Share] = OrderedDict()
+        self._unreported: dict[Total, _Share] = {}  # the shares that have spent without Redis
         self._breaker = CircuitBreaker()
         self._rejoined_at = -inf  # until then, a request needs both a turn from Redis and room in the share
         self._offset_s = inf  # the monotonic clock minus that of Redis
@@ -136,7 +151,8 @@ class RedisLedgers:
             self._closed = True
             self._changed.notify()
             thread = self._thread
-        if thread is not None:
+        # The thread stays until it has reported what was spent without Redis.
+        if thread is not None and not self._unreported:
             thread.join(_CLOSE_TIMEOUT_S)
 
     def _post(self, call: _Call) -> None:
@@ -151,7 +167,7 @@ class RedisLedgers:
 
     def _run(self) -> None:
         client = None
-        while calls := self._wait_for_calls():
+        while (calls := self._wait_for_calls()) is not None:
             if self._breaker.allows(time.monotonic()):
                 try:
                     client = client or self._connect()
@@ -165,25 +181,29 @@ class RedisLedgers:
         if client is not None:
             client.close()
 
-    def _wait_for_calls(self) -> list[_Call]:
-        """Return the next calls. An empty list means that the thread must exit."""
+    def _wait_for_calls(self) -> list[_Call] | None:
+        """Return the next calls; none, if it is time to report without one. None means that the thread must exit."""
         with self._changed:
-            self._changed.wait_for(lambda: self._calls or self._closed, _THREAD_IDLE_S)
-            if not self._calls:
+            if self._unreported:
+                self._changed.wait_for(lambda: self._calls, (self._breaker.probe_at or 0.0) - time.monotonic())
+            elif not self._changed.wait_for(lambda: self._calls or self._closed, _THREAD_IDLE_S) or not self._calls:
                 self._thread = None
+                return None
             return [self._calls.popleft() for _ in range(min(len(self._calls), _MAX_CALLS_PER_TRIP))]
 
     def _send(self, client: RedisClient, calls: list[_Call]) -> None:
         shares = {call.total: self._share(call.total) for call in calls}
-        reports = [_Call("charge", to, Ask("", 0.0, one.unreported)) for to, one in shares.items() if one.unreported]
+        reported = dict(islice(self._unreported.items(), _MAX_CALLS_PER_TRIP))
+        reports = [_Call("charge", total, Ask("", 0.0, share.unreported)) for total, share in reported.items()]
         sent_at = time.monotonic()
         is_rejoining = sent_at < self._rejoined_at
         if is_rejoining:
             calls = [self._within_share(sent_at, call) for call in calls]
         replies = client.call([self._encode(call) for call in reports + calls])
         now = time.monotonic()
-        for share in shares.values():
+        for total, share in reported.items():
             share.unreported = {}
+            del self._unreported[total]
 
         for call, reply in zip(calls, replies[len(reports) :], strict=True):
             if call.answered is None:
@@ -193,13 +213,17 @@ class RedisLedgers:
             shares[call.total].record_reply(now, processes, spent, is_rejoining=is_rejoining)
             if is_rejoining and stamp and not call.ask.missed:
                 shares[call.total].record_turn(call.total, at + offset_s)
+                shares[call.total].spend(at + offset_s, call.total, call.ask.cost)
             call.answered.set_result(Answer(at + offset_s, stamp, earliest_at + offset_s, expected_at + offset_s))
         self._breaker.record_success()
         self._rejoined_at = min(self._rejoined_at, now + REJOIN_S)
 
     def _within_share(self, now: float, call: _Call) -> _Call:
         """Delay a request until the process's share allows it, or until all processes are back."""
-        ready_at = min(self._share(call.total).due_at, self._rejoined_at, now + REJOIN_S)
+        share = self._share(call.total)
+        # Redis does not know yet what the other processes have spent.
+        due_at = share.due_at if share.can_afford(now, call.total, call.ask.cost) else inf
+        ready_at = min(due_at, self._rejoined_at, now + REJOIN_S)
         delay_s = max(call.ask.delay_s, ready_at - now)
         return call._replace(ask=call.ask._replace(delay_s=delay_s))
 
@@ -228,9 +252,14 @@ class RedisLedgers:
 
     def _answer_without_redis(self, call: _Call) -> Answer:
         now = time.monotonic()
-        if self._falls_back:
-            return self._share(call.total).ask(now, call.total, call.ask)
-        return Answer(max(now, self._breaker.probe_at or now))
+        if not self._falls_back:
+            return Answer(max(now, self._breaker.probe_at or now))
+
+        share = self._share(call.total)
+        answer = share.ask(now, call.total, call.ask)
+        if share.unreported and len(self._unreported) < MAX_TOTALS:
+            self._unreported[call.total] = share
+        return answer
 
     def _share(self, total: Total) -> _Share:
         share = self._shares.setdefault(total.name, _Share())

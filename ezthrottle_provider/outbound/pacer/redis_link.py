@@ -7,7 +7,7 @@ one, the probe, to find out whether the whole key is limited.
 Rule 1: a request waits for the reply, however slow Redis is. Only its own deadline ends that wait.
 Rule 2: Redis is *away* from any call that fails until a ``CircuitBreaker`` has let one succeed. The same then holds for
 all limits, also in ``redis_ledgers.py``: jobs wait, and a transport keeps to an even share among the processes that
-Redis has last seen. What it spends meanwhile is reported afterwards.
+Redis has last seen. What it spends meanwhile is reported as soon as Redis is back, even if it has no further request.
 """
 
 from __future__ import annotations
@@ -204,14 +204,28 @@ class RedisLink:
             if key.cooldowns.unpublished and self.is_sharing:
                 self.request_sync_locked(key)
 
-    def request_budget_locked(self, key: KeyState, now: float, check_at: float) -> float:
-        """Ask Redis to reserve the costs of the key's waiters. Return when to check again: usually ``check_at``."""
-        if not self.is_sharing:
-            return check_at
+    def first_affordable_locked(self, key: KeyState, now: float) -> tuple[PacerWaiter | None, float]:
+        """Return the first waiter that the key's budgets allow, or None and when to check again."""
+        is_shared = self._shares_budgets(now)
+        waiter, at = key.spending.first_affordable(now, key.candidates(), shared=is_shared)
+        if self.enabled and key.spending.reports.spent_alone:
+            self.request_sync_locked(key)
+        if waiter is not None or not self.is_sharing:
+            return waiter, at
+        if not is_shared:
+            # Redis may soon have more to give than the share.
+            for unreserved in (one for one in key.candidates() if one.reservation is None):
+                unreserved.starts_at = min(unreserved.starts_at, self._rejoined_at)
+            return None, min(at, self._rejoined_at)
+
         if not key.spending.reports.is_sync_pending and key.needing_reservation(now):
             key.spending.reports.begin_sync()
             self.request_sync_locked(key)
-        return check_at if check_at > now else inf
+        return None, at if at > now else inf
+
+    def _shares_budgets(self, now: float) -> bool:
+        """After an outage, Redis does not know yet what the other processes have spent."""
+        return self.is_sharing and (self._only_budgets or now >= self._rejoined_at)
 
     def claim_probe_locked(self, key: KeyState, now: float) -> float:
         """Compete with other processes for the one probe of a cooldown. Return when to check again."""
@@ -225,6 +239,11 @@ class RedisLink:
             return False
         self.request_sync_locked(key)
         return self.is_sharing
+
+    def awaits_rate_locked(self, key: KeyState, waiting_since: float) -> bool:
+        """Return whether Redis is being asked for a key's rate, for the first time since a request began to wait."""
+        is_asked = self.is_sharing and key.send_times.is_requested
+        return is_asked and key.limiter.is_rate_announced and key.cooldown_sync.synced_at < waiting_since
 
     def _run(self) -> None:
         """Run the sync thread until nothing has needed a sync for a while."""
@@ -253,7 +272,7 @@ class RedisLink:
             idle_until = time.monotonic() + THREAD_IDLE_S
             while (at := self._next_trip_at_locked()) > (now := time.monotonic()):
                 is_idle = at == inf and (self.closed or now >= idle_until)
-                if is_idle or (self.closed and not self._breaker.is_closed):
+                if is_idle or (self.closed and not self._breaker.is_closed and not self._has_unreported_locked()):
                     self._thread_running = False
                     return None
                 self._sync_wanted.wait((idle_until if at == inf else at) - now)
@@ -263,13 +282,16 @@ class RedisLink:
                 del self._keys_to_sync[key]
             slots = self._due_slots_locked(now, keys)
             # A reply that comes too late loses what it grants, so no budget is asked for until Redis answers in time.
-            is_probe = not self._breaker.is_closed
+            is_probe = not self._breaker.is_closed or not self._shares_budgets(now)
             self._breaker.allows(now)
             self._after_trip, self._after_next_trip = self._after_next_trip, []
             self._trip = RoundTrip(
                 keys, slots, with_cooldowns=not self._only_budgets, is_probe=is_probe, takes_s=self._trip_s
             )
             return self._trip
+
+    def _has_unreported_locked(self) -> bool:
+        return any(key.spending.reports.spent_alone for key in self._keys_to_sync)
 
     def _next_trip_at_locked(self) -> float:
         at = -inf if self._keys_to_sync else self._claims.next_at
@@ -296,7 +318,7 @@ class RedisLink:
         for slots, at in trip.apply(now, is_rejoining=now < self._rejoined_at):
             self.schedule_claim_locked(slots, at)
         for key, _ in trip.costs:
-            if key.spending.reports.is_sync_pending:
+            if key.spending.reports.is_sync_pending or key.spending.reports.spent_alone:
                 self.request_sync_locked(key)
         self._on_reply(trip.keys, trip.slots)
 

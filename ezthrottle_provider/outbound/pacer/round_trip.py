@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from ezthrottle_provider.outbound.pacer.messages import (
     CooldownReply,
@@ -17,16 +17,19 @@ from ezthrottle_provider.outbound.pacer.messages import (
     parse_cooldowns,
     parse_slots,
     parse_verdicts,
+    slot_keys,
     slots_call,
 )
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
+from ezthrottle_provider.sharing.connection.errors import BadReplyError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.scripts import RESERVE
 from ezthrottle_provider.sharing.exchange.messages import RateReservation, ReserveReply, ReserveRequest
+from ezthrottle_provider.sharing.exchange.replies import integers
 
+from .announced_rate import interval_us_of
 from .key_state import KeyState
 from .resuming import ResumeCheck
-from .scripts import RAISE_RATE
+from .scripts import RAISE_RATE, SEND_TIMES
 from .send_times import HORIZON_S
 from .slots import LEASE_S, Slots
 
@@ -67,7 +70,7 @@ class RoundTrip:
         self._cooldown_replies: Sequence[CooldownReply | None] = [None] * len(self._cooldowns)
         self._verdicts: Sequence[Sequence[Verdict]] = ()  # by key and waiter: whether its cost was reserved
         self._slot_replies: Sequence[SlotReply] = ()
-        self._reserved: Sequence[ReserveReply | None] = [None] * len(self._rates)
+        self._reserved: Sequence[_RatesReply | None] = [None] * len(self._rates)
 
     def send(self, client: RedisClient, process: str) -> None:
         """Run all scripts in one round trip, and parse their replies."""
@@ -88,7 +91,7 @@ class RoundTrip:
             self._cooldown_replies = parse_cooldowns(replies["cooldowns"], len(self._cooldowns))
         if self._resumed.keys:
             self._resumed.parse(replies["resumed"])
-        reserved = [ReserveReply.parse(replies[rates], rates.request) for rates in self._rates]
+        reserved = [rates.parse(replies[rates]) for rates in self._rates]
         if self.costs:
             self._verdicts = parse_verdicts(replies["budgets"], self._budgets)
         if self._claims:
@@ -128,6 +131,11 @@ class RoundTrip:
         return next_claims
 
 
+class _RatesReply(NamedTuple):
+    reserved: ReserveReply
+    stored_us: Sequence[int]  # the announced interval of each key; 0 if there is none
+
+
 class _Rates:
     """The part of a sync that reserves send times, for keys that may use them ``early_us`` before they are due."""
 
@@ -137,7 +145,8 @@ class _Rates:
         rates = []
         for key in keys:
             count = key.send_times_wanted(round_trip_s) if key.send_times.is_requested else 0
-            rates.append(RateReservation(key.name, max(1, round(1e6 / key.limiter.rps)), count))
+            rates.append(RateReservation(key.name, interval_us_of(key.limiter.rps), count))
+        self._announcements = [key.announced_rate.take_unsent() for key in keys]
         self.request = ReserveRequest(_HORIZON_US + early_us, tuple(rates))
 
         # The keys that may be waiting for the interval of a lower rate, with the latest that their next time can be.
@@ -148,19 +157,41 @@ class _Rates:
         }
 
     def call(self) -> ScriptCall:
-        return RESERVE, self.request.keys(NAMES), self.request.arguments()
+        keys = []
+        numbers = [self.request.horizon_us]
+        for key, rate, announcement in zip(self._keys, self.request.reservations, self._announcements, strict=True):
+            *_, announced = slot_keys(NAMES, key.name)
+            keys += [NAMES.key("pace:" + key.name), NAMES.key("returned:" + key.name), announced]
+            numbers += [rate.interval_us, interval_us_of(key.limiter.settings.max_rps), rate.count, *announcement]
+        return SEND_TIMES, keys, [*map(str, numbers)]
 
-    def apply(self, now: float, reply: ReserveReply | None) -> None:
+    def parse(self, reply: object) -> _RatesReply:
+        """Raises ``BadReplyError``."""
+        match reply:
+            case [reserved, stored_us]:
+                return _RatesReply(ReserveReply.parse(reserved, self.request), integers(stored_us, len(self._keys)))
+        raise BadReplyError("send_times: the reply does not match the request")
+
+    def apply(self, now: float, reply: _RatesReply | None) -> None:
         for index, (key, rate) in enumerate(zip(self._keys, self.request.reservations, strict=True)):
-            if not rate.count:
-                continue
             if reply is None:
-                key.send_times.record_failure()
+                key.announced_rate.record_failure(self._announcements[index])
+                if rate.count:
+                    key.send_times.record_failure()
                 continue
 
-            times = [now + max(0, at_us - reply.at_us - self._early_us) / 1e6 for at_us in reply.times[index]]
-            was_raised = key.name in self.raised
-            key.send_times.apply_reply(now, times, key.limiter.rps, rate.interval_us, was_raised=was_raised)
+            key.announced_rate.apply_reply(now, reply.stored_us[index])
+            key.slots.knows_rate |= bool(reply.stored_us[index])
+            if rate.count:
+                self._take_times(now, key, reply.reserved, index)
+
+    def _take_times(self, now: float, key: KeyState, reserved: ReserveReply, index: int) -> None:
+        times = [now + max(0, at_us - reserved.at_us - self._early_us) / 1e6 for at_us in reserved.times[index]]
+        was_raised = key.name in self.raised
+        # Redis has booked at the rate that it has stored, if it has one.
+        is_stored = bool(key.announced_rate.stored_us) and not was_raised
+        interval_us = interval_us_of(key.limiter.rps) if is_stored else self.request.reservations[index].interval_us
+        key.send_times.apply_reply(now, times, key.limiter.rps, interval_us, was_raised=was_raised)
 
 
 def _rates_of(keys: list[KeyState], round_trip_s: float) -> list[_Rates]:

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final
 
+from ezthrottle_provider.outbound.pacer.announced_rate import interval_us_of
 from ezthrottle_provider.outbound.pacer.messages import SlotClaim, SlotReply
 from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateLimitInfo
 
@@ -29,6 +30,7 @@ _POLL_FRACTION: Final = 0.125
 _MIN_POLL_S: Final = 0.01
 _MAX_POLL_S: Final = 0.2
 _UNKNOWN_LATENCY_S: Final = 0.5
+_ANNOUNCE_EVERY_S: Final = 60.0
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
@@ -42,7 +44,11 @@ class Slots:
     processes: int = 1  # that Redis has last seen using the limit
     is_known: bool = False  # Redis has said what the API has announced to other processes
     blocked: OrderedDict[Any, None] = field(default_factory=OrderedDict)  # the keys that wait for a slot, in turn
-    _has_announced_rate: bool = False
+    # Older versions exchange the announced rate with their claims. It counts until a response or ``announced_rate.py``
+    # has one.
+    knows_rate: bool = False
+    _stored_limit: int = 0  # the announced limit that Redis last had
+    _announces_at: float = -inf  # when to send that limit again, so that it does not expire
     _announced_limit: int = 0  # this and the interval are from responses since the last claim
     _announced_interval_us: int = 0
     _keep: int = 0
@@ -83,11 +89,15 @@ class Slots:
 
     def record_response(self, now: float, info: RateLimitInfo, limit_before: int) -> float:
         """Note what a response has announced, once the limiter has learnt it. Return when Redis must know."""
-        self._announced_limit = info.max_concurrent or self._announced_limit
-        is_first_rate = info.rps is not None and not self._has_announced_rate
+        # If the limit that Redis had were sent again, it could replace a change that another process has just seen.
+        is_news = info.max_concurrent != self._stored_limit or self._announced_limit or now >= self._announces_at
+        if info.max_concurrent and is_news:
+            self._announced_limit = self._stored_limit = info.max_concurrent
+            self._announces_at = now + _ANNOUNCE_EVERY_S
+        is_first_rate = info.rps is not None and not self.knows_rate
         if info.rps is not None:
-            self._announced_interval_us = max(1, round(1e6 / self.limiter.rps))
-            self._has_announced_rate = True
+            self._announced_interval_us = interval_us_of(self.limiter.rps)
+            self.knows_rate = True
         return now if is_first_rate or self.limit != limit_before else inf
 
     def start(self) -> None:
@@ -121,10 +131,11 @@ class Slots:
         # After an outage, Redis has not seen all processes yet.
         self.processes = max(reply.processes, self.processes if is_rejoining else 1)
 
-        if reply.announced_limit and not self._announced_limit:
-            self.limiter.fixed_concurrency = reply.announced_limit
+        if not self._announced_limit:
+            self._stored_limit = reply.announced_limit
+            self.limiter.fixed_concurrency = reply.announced_limit or self.limiter.fixed_concurrency
         # What a forked process has inherited may be out of date, so only its own responses count.
-        if reply.announced_interval_us and not self._has_announced_rate:
+        if reply.announced_interval_us and not self.knows_rate:
             self.limiter.learn(now, RateLimitInfo(rps=1e6 / reply.announced_interval_us, is_exact=True))
 
         self.is_known = True
