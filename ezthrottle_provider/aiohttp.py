@@ -28,9 +28,10 @@ from .token_usage import UsageReader
 
 __all__ = ["EZThrottleMiddleware"]
 
-
 # The usage of a longer response is not looked for, so its estimate stands.
 _MAX_METERED_BYTES: Final = 10 * 2**20
+# aiohttp returns a response with its headers. A successful one whose body takes longer than this is a stream.
+_BODY_WAIT_S: Final = 0.15
 
 
 class EZThrottleMiddleware:
@@ -97,13 +98,14 @@ async def _report(response: ClientResponse, turn: ClientTurn) -> None:
     """Tell the turn about a response. If that is final, the end of its body will free the slot."""
     is_wanted = turn.wants_body(response.status, response.headers)
     has_enough = partial(turn.has_enough_body, response.status, response.headers)
-    body = await _peek(response, lambda start: has_enough(start, lambda: start)) if is_wanted else b""
+    wait_s = None if turn.needs_body(response.status) else _BODY_WAIT_S
+    body = await _peek(response, lambda start: has_enough(start, lambda: start), wait_s) if is_wanted else b""
     turn.report(response.status, response.headers, body)
     if turn.should_retry:
         return
 
     if turn.has_cost and "json" in response.content_type and not is_stream_type(response.content_type):
-        body = await _peek(response, lambda start: len(start) > _MAX_METERED_BYTES)
+        body = await _peek(response, lambda start: len(start) > _MAX_METERED_BYTES, _BODY_WAIT_S)
         turn.record_tokens(UsageReader().finish(body))
 
     connection = response.connection
@@ -111,13 +113,21 @@ async def _report(response: ClientResponse, turn: ClientTurn) -> None:
         call_when_done_with(connection, slot.release)
 
 
-async def _peek(response: ClientResponse, has_enough: Callable[[bytes], bool]) -> bytes:
-    """Return the start of a body, and leave all of it to be read by the application."""
+async def _peek(response: ClientResponse, has_enough: Callable[[bytes], bool], wait_s: float | None) -> bytes:
+    """Return the start of a body, as far as it comes in time, and leave all of it to be read by the application."""
     start = b""
-    while chunk := await response.content.readany():
-        start += chunk
-        if has_enough(start):
-            break
+    timeout = asyncio.timeout(wait_s)
+    try:
+        async with timeout:
+            while chunk := await response.content.readany():
+                start += chunk
+                if has_enough(start):
+                    break
+    except TimeoutError:
+        if not timeout.expired():
+            raise
+        # In a busy event loop, the body may have come together with the timeout.
+        start += response.content.read_nowait()
     put_back(response.content, start)
     return start
 

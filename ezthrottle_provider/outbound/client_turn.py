@@ -135,6 +135,10 @@ class ClientTurn(Turn):
         may_be_error = is_judged or status > 400 or is_json_success
         return status in _READ_BODY_STATUSES or (short and may_be_error)
 
+    def needs_body(self, status: int) -> bool:
+        """Return whether a wanted body is worth waiting for: that of an error, or one that the API is known to need."""
+        return status >= 400 or bool(self._needed_bytes) or self._destination.judge is not None
+
     def has_enough_body(self, status: int, headers: Mapping[str, str], raw: bytes, decode: Callable[[], bytes]) -> bool:
         """Return whether the start of a wanted body is enough, for a client that does not say if its caller streams."""
         if len(raw) < self._needed_bytes:

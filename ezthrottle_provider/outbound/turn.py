@@ -22,9 +22,8 @@ from .pacer.key_state import KeyState
 from .pacer.redirects import expect_redirect, take_redirect
 from .pacer.waiting_line import PacerWaiter
 from .ratelimit.budgets import NOT_SERVED, BudgetReservation, Cost
-from .ratelimit.cooldowns import Scopes
 from .ratelimit.limiter import RateLimitInfo
-from .ratelimit.scopes import FORMER_RULE, KeyRule, accounts_of, scopes_of
+from .ratelimit.scopes import FORMER_RULE, accounts_of, scopes_of
 from .retry.classify import Classification, ResponseAnalysis, analyse_response
 from .retry.client_retries import Retries
 from .retry.wait_limits import WaitLimits
@@ -58,7 +57,7 @@ class Turn:
         self._destination = destination = core.settings.for_origin(self._origin)
         self._is_keyed = job.has_idempotency_header
         self._is_redirect = take_redirect(job.url)
-        self._scopes = cache(partial(_scopes_or_none, job, destination.key_rule))  # what a 429 may apply to
+        self._scopes = cache(partial(scopes_of, job, destination.key_rule))  # what a 429 may apply to
         self._key = self._find_key()
         self._cost = self._key.spending.cost_of(job.method, job.url, job.body, destination.cost, cost)
 
@@ -192,7 +191,7 @@ class Turn:
     def _new_waiter(self) -> PacerWaiter:
         return PacerWaiter(
             scopes=self._scopes,
-            former_scopes=partial(_scopes_or_none, self._job, FORMER_RULE),
+            former_scopes=partial(scopes_of, self._job, FORMER_RULE),
             is_redirect=self._is_redirect and not self._retries.attempts,
             user=self._job.user_id,
             cost=self._cost,
@@ -248,11 +247,3 @@ class Turn:
             self._pacer.release(self._key, waiter)
         # A cancellation or Ctrl-C must not be held up.
         return error is None or isinstance(error, Exception)
-
-
-def _scopes_or_none(job: Job, rule: KeyRule) -> Scopes:
-    """Return a request's scopes. They are computed on demand, maybe while the pacer decides about another request."""
-    try:
-        return scopes_of(job, rule)
-    except ValueError:  # a header or a field is not valid Unicode
-        return ()

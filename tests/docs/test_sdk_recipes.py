@@ -30,10 +30,21 @@ def check(answer, call, plain_call, error):
         plain_call(url)
 """
 SLACK = """
+from slack_sdk.errors import SlackApiError
+
 def post(kind):
     return lambda url: kind("xoxb-token", base_url=f"{url}/api/").chat_postMessage(channel="C1", text="hello")
 
 check({"ok": True}, post(Slack), post(WebClient), SlackApiError)
+
+def two_pages(kind):
+    url, _ = limited_api({"ok": True, "response_metadata": {"next_cursor": "more"}}, rejected=2)
+    pages = iter(kind("xoxb-token", base_url=f"{url}/api/").conversations_list())
+    return [next(pages)["ok"], next(pages)["ok"]]
+
+assert [True, True] == two_pages(Slack)
+with pytest.raises(SlackApiError):
+    two_pages(WebClient)
 """
 GITHUB = """
 from github import Auth, Github, GithubException

@@ -24,16 +24,18 @@ def test_another_users_job_starts_before_any_slow_job_has_ended(clients: Clients
     assert client.queue_and_wait(f"{destination.url}/me", user_id="ben", timeout=20).ok
 
 
-def test_an_api_that_answers_nothing_gets_one_more_request_each_second() -> None:
+def test_an_api_that_answers_nothing_gets_twice_as_many_requests_twice_a_second_up_to_a_bound() -> None:
     limiter = RateLimiter(RateSettings(rps=1_000))
     stalls = StallDetector(limiter)
     sent = 0
+    by_half_second = []
     for eighth in range(8 * 20):
         stalls.detect(eighth / 8)
         while sent < limiter.concurrency_limit:
             stalls.begin(eighth / 8, sent, tuple)
             sent += 1
-    assert 3 + 19 == sent
+        by_half_second += [sent] * (eighth % 4 == 0)
+    assert [1, 3, 5, 9, 17, 33, 65, *[101] * 33] == by_half_second
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""An API for the recipes of SDKs: it rejects its first request with a 429, and gives all others one answer."""
+"""An API for the recipes of SDKs: it rejects one request with a 429, and gives all others one answer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 PAUSE_S = 1
 
 
-def limited_api(answer: object, headers: dict[str, str] | None = None) -> tuple[str, list[float]]:
+def limited_api(answer: object, headers: dict[str, str] | None = None, rejected: int = 1) -> tuple[str, list[float]]:
     """Start the API with TLS. Return its URL, and the list of the times at which requests arrive."""
     arrivals: list[float] = []
 
@@ -23,10 +23,10 @@ def limited_api(answer: object, headers: dict[str, str] | None = None) -> tuple[
         def respond(self) -> None:
             arrivals.append(time.monotonic())
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            is_first = len(arrivals) == 1
-            body = json.dumps({"ok": False, "error": {"message": "slow down"}} if is_first else answer).encode()
-            self.send_response(429 if is_first else 200)
-            for name, value in ({"Retry-After": str(PAUSE_S)} if is_first else headers or {}).items():
+            is_rejected = len(arrivals) == rejected
+            body = json.dumps({"ok": False, "error": {"message": "slow down"}} if is_rejected else answer).encode()
+            self.send_response(429 if is_rejected else 200)
+            for name, value in ({"Retry-After": str(PAUSE_S)} if is_rejected else headers or {}).items():
                 self.send_header(name, value)
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
