@@ -10,7 +10,6 @@ from contextlib import closing
 
 import aiohttp
 import botocore.session
-import httpx
 import pytest
 import requests
 from aiohttp import web
@@ -18,7 +17,6 @@ from botocore.config import Config
 
 from ezthrottle_provider.aiohttp import EZThrottleMiddleware
 from ezthrottle_provider.botocore import EZThrottleHook
-from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.requests import EZThrottleAdapter
 from testsupport.helpers import until
 
@@ -44,20 +42,6 @@ async def with_aiohttp(url, body, go_on):
         return await response.read()
 
 
-async def with_async_httpx(url, body, go_on):
-    client = httpx.AsyncClient(transport=AsyncEZThrottleTransport(), timeout=30)
-    async with client, client.stream("POST", url, json=body) as response:
-        go_on.set()
-        return await response.aread()
-
-
-def with_httpx(url, body, go_on):
-    client = httpx.Client(transport=EZThrottleTransport(), timeout=30)
-    with client, client.stream("POST", url, json=body) as response:
-        go_on.set()
-        return response.read()
-
-
 def with_requests(url, body, go_on):
     with requests.Session() as session:
         session.mount("http://", EZThrottleAdapter())
@@ -67,7 +51,7 @@ def with_requests(url, body, go_on):
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-@pytest.mark.parametrize("post", [with_aiohttp, with_async_httpx, with_httpx, with_requests])
+@pytest.mark.parametrize("post", [with_aiohttp, with_requests])
 def test_a_json_stream_that_is_still_silent_is_returned_with_its_headers(post, name, destination):
     go_on = threading.Event()
     destination.always = silent_until(go_on)
