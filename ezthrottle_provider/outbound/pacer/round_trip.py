@@ -29,13 +29,13 @@ from ezthrottle_provider.sharing.exchange.replies import integers
 from .announced_rate import interval_us_of
 from .key_state import KeyState
 from .resuming import ResumeCheck
-from .scripts import RAISE_RATE, SEND_TIMES
+from .scripts import SEND_TIMES
 from .send_times import HORIZON_S
 from .slots import LEASE_S, Slots
 
 NAMES: Final = KeyNames("outbound")
 _HORIZON_US: Final = round(HORIZON_S * 1e6)
-_MAX_EARLY_S: Final = 7 * 86_400.0  # within the bounds of reserve.lua
+_MAX_EARLY_S: Final = 7 * 86_400.0  # within the bounds of send_times.lua
 
 
 class RoundTrip:
@@ -77,8 +77,6 @@ class RoundTrip:
         calls: dict[object, ScriptCall] = {rates: rates.call() for rates in self._rates}
         if self.costs:
             calls["budgets"] = budget_call(NAMES, self._budgets)
-        if raised := {name: at_us for rates in self._rates for name, at_us in rates.raised.items()}:
-            calls["raise"] = (RAISE_RATE, [NAMES.key("pace:" + name) for name in raised], [*map(str, raised.values())])
         if self._claims:
             calls["slots"] = slots_call(NAMES, process, LEASE_S, self._claims)
         if self._resumed.keys:
@@ -149,20 +147,18 @@ class _Rates:
         self._announcements = [key.announced_rate.take_unsent() for key in keys]
         self.request = ReserveRequest(_HORIZON_US + early_us, tuple(rates))
 
-        # The keys that may be waiting for the interval of a lower rate, with the latest that their next time can be.
-        self.raised = {
-            key.name: self.request.horizon_us + rate.interval_us
-            for key, rate in zip(keys, rates, strict=True)
-            if key.send_times.may_wait_for_old_rate(rate.interval_us)
-        }
+        # These keys may be waiting for the interval of a lower rate.
+        intervals = zip(keys, (rate.interval_us for rate in rates), strict=True)
+        self._risen = {key for key, interval_us in intervals if key.send_times.may_wait_for_old_rate(interval_us)}
 
     def call(self) -> ScriptCall:
         keys = []
         numbers = [self.request.horizon_us]
         for key, rate, announcement in zip(self._keys, self.request.reservations, self._announcements, strict=True):
             *_, announced = slot_keys(NAMES, key.name)
-            keys += [NAMES.key("pace:" + key.name), NAMES.key("returned:" + key.name), announced]
-            numbers += [rate.interval_us, interval_us_of(key.limiter.settings.max_rps), rate.count, *announcement]
+            keys += [NAMES.key("pace:" + key.name), announced]
+            numbers += [rate.interval_us, interval_us_of(key.limiter.settings.max_rps), rate.count]
+            numbers += [int(key in self._risen), *announcement]
         return SEND_TIMES, keys, [*map(str, numbers)]
 
     def parse(self, reply: object) -> _RatesReply:
@@ -187,11 +183,10 @@ class _Rates:
 
     def _take_times(self, now: float, key: KeyState, reserved: ReserveReply, index: int) -> None:
         times = [now + max(0, at_us - reserved.at_us - self._early_us) / 1e6 for at_us in reserved.times[index]]
-        was_raised = key.name in self.raised
         # Redis has booked at the rate that it has stored, if it has one.
-        is_stored = bool(key.announced_rate.stored_us) and not was_raised
+        is_stored = bool(key.announced_rate.stored_us)
         interval_us = interval_us_of(key.limiter.rps) if is_stored else self.request.reservations[index].interval_us
-        key.send_times.apply_reply(now, times, key.limiter.rps, interval_us, was_raised=was_raised)
+        key.send_times.apply_reply(now, times, key.limiter.rps, interval_us, was_raised=key in self._risen)
 
 
 def _rates_of(keys: list[KeyState], round_trip_s: float) -> list[_Rates]:

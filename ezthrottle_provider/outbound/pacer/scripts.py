@@ -1,7 +1,6 @@
 """The Lua scripts of ``pacer/lua``, through which processes share the limits of outbound requests.
 
-``send_times.lua`` builds on ``sharing/lua/reserve.lua``, which inbound rate limits use too. The helpers in
-``arguments.lua`` are in that folder as well.
+Their helpers, ``arguments.lua``, are in ``sharing/lua``.
 """
 
 from __future__ import annotations
@@ -34,9 +33,7 @@ def _read(name: str) -> str:
 BUDGET: Final = validating_script("budget", _read("former_budgets") + _read("budget"))
 SLOTS: Final = validating_script("slots", _read("slots"))
 PAUSE: Final = validating_script("pause", _read("pause"))
-_RESERVE_FUNCTION: Final = f"local function reserve_times(KEYS, ARGV)\n{read_lua('reserve')}\nend\n"
-SEND_TIMES: Final = validating_script("send_times", _RESERVE_FUNCTION + _read("send_times"))
-RAISE_RATE: Final = Script("raise_rate", _read("raise_rate"))
+SEND_TIMES: Final = validating_script("send_times", _read("send_times"))
 RESUME: Final = Script("resume", _read("resume"))
 RESUMED: Final = Script("resumed", _read("resumed"))
 TOTAL: Final = Script("total", _TOTAL_HEADER + _read("total"))

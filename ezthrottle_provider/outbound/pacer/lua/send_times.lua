@@ -1,71 +1,90 @@
 --[[ send_times: stores the rates that APIs have announced, and reserves send times at them (pacer/announced_rate.py).
 
-scripts.py puts reserve.lua before this, as the function ``reserve_times(KEYS, ARGV)``. Helpers: arguments.lua.
+A send time is when one request may start. Helpers: arguments.lua.
 
-KEYS    for each rate limit, with one hash tag: its tat and returned of reserve.lua, and its announced of slots.lua
-    announced  hash    latest -> "interval_us at_ms". Older versions ignore this field
+KEYS    for each rate limit, with one hash tag
+    tat        string  the first time that is not reserved yet, in us (GCRA's theoretical arrival time)
+    announced  hash    latest -> "interval_us at_ms". The other fields are those of slots.lua
 ARGV    horizon_us, then for each rate limit
     interval_us      that of the process, which applies unless one is stored
     min_interval_us  from its max_rps
     number           of times wanted
+    has_risen        1 if its rate is higher than the one at which it last reserved, else 0
     announced_us     an interval that the API has announced to the process; 0: none
-    replaces_us      it is stored only in place of this one; 0: in place of any
-Returns the reply of reserve.lua, and for each rate limit the stored interval_us (0: none)
+    replaces_us      that is stored only in place of this one; 0: in place of any
+Returns two lists. The first has now_us, then for each rate limit: the number of times, and the times, ascending, from
+        now to now + horizon_us. The second has the stored interval_us of each (0: none)
 Errors  ERR send_times: invalid <argument>. Nothing was changed.
 
-Invariant: no time was reserved beyond the horizon. So after a rise, the next time is at most a new interval beyond it.
+Invariants
+    Times are an interval apart, as in sharing/lua/reserve.lua, with which older versions move the same tat. An idle
+    limit saves up one interval, if that is at most MAX_LATE_US.
+    No time is reserved beyond the horizon. So after a rise, the next time is at most a new interval beyond the horizon.
 --]]
 
 -- An announcement must outlast the pause between two runs of a scheduled task.
-local TTL_MS = 3600000
+local ANNOUNCED_TTL_MS = 3600000
 local RENEW_MS = 60000
+local TAT_TTL_MS = 10000
 local MAX_US = 1e12
+local MAX_LATE_US = 50000
+local MAX_AHEAD_US = 60000000 -- of a tat, even if the server's clock was set back
+local MAX_TIMES = 1000
 
-local count = #KEYS / 3
-if count % 1 ~= 0 or #ARGV ~= 1 + 5 * count then return invalid('number of arguments') end
-local horizon = parse_int(ARGV[1], 0, MAX_US)
-if not horizon then return invalid('horizon_us') end
+local count = #KEYS / 2
+if count % 1 ~= 0 or #ARGV ~= 1 + 6 * count then return invalid('number of arguments') end
 local numbers = {}
-for at = 2, #ARGV do
-  numbers[at] = parse_int(ARGV[at], 0, MAX_US)
+for at, text in ipairs(ARGV) do
+  numbers[at] = text == '0' and 0 or parse_int(text, 0, MAX_US)
   if not numbers[at] then return invalid('argument ' .. at) end
 end
+local horizon = numbers[1]
 
 local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 local now_ms = math.floor(now / 1000)
 
-local function shorten_wait(tat_key, interval)
-  local latest = now + horizon + interval
-  if (tonumber(redis.call('GET', tat_key)) or 0) > latest then
-    redis.call('SET', tat_key, format('%.0f', latest), 'PX', math.max(1, redis.call('PTTL', tat_key)))
+-- Return the interval that is stored from now on, and whether the rate has just risen.
+local function exchange(key, announced, replaces)
+  local latest = redis.call('HGET', key, 'latest')
+  local stored, age_ms = 0, ANNOUNCED_TTL_MS
+  if latest then
+    local interval, at_ms = latest:match('^(%d+) (%d+)$')
+    age_ms = now_ms - (tonumber(at_ms) or 0)
+    stored = age_ms < ANNOUNCED_TTL_MS and tonumber(interval) or 0
+  end
+
+  local is_outdated = replaces > 0 and stored > 0 and stored ~= replaces
+  if announced == 0 or is_outdated or (announced == stored and age_ms < RENEW_MS) then return stored, false end
+  redis.call('HSET', key, 'latest', format('%.0f %.0f', announced, now_ms))
+  redis.call('PEXPIRE', key, ANNOUNCED_TTL_MS)
+  return announced, announced < stored
+end
+
+-- Add the number of times that are reserved to a list, and then these times.
+local function reserve(key, interval, number, has_risen, list)
+  local before = tonumber(redis.call('GET', key)) or 0
+  local tat = math.min(before, now + (has_risen and horizon or math.max(horizon, MAX_AHEAD_US)) + interval)
+  if tat < now - math.min(interval, MAX_LATE_US) then tat = interval > MAX_LATE_US and now or now - interval end
+
+  local counter = #list + 1
+  list[counter] = 0
+  while list[counter] < math.min(number, MAX_TIMES) and tat <= now + horizon do
+    list[counter] = list[counter] + 1
+    list[#list + 1] = math.max(tat, now)
+    tat = tat + interval
+  end
+  if list[counter] > 0 or tat < before then
+    redis.call('SET', key, format('%.0f', tat), 'PX', format('%.0f', (tat - now) / 1000 + TAT_TTL_MS))
   end
 end
 
--- Return the interval that is stored from now on.
-local function exchange(tat_key, announced_key, announced, replaces)
-  local stored, at_ms = (redis.call('HGET', announced_key, 'latest') or '0 0'):match('^(%d+) (%d+)$')
-  local age_ms = now_ms - (tonumber(at_ms) or 0)
-  stored = age_ms < TTL_MS and tonumber(stored) or 0
-
-  local is_outdated = replaces > 0 and stored > 0 and stored ~= replaces
-  if announced == 0 or is_outdated or (announced == stored and age_ms < RENEW_MS) then return stored end
-  redis.call('HSET', announced_key, 'latest', format('%.0f %.0f', announced, now_ms))
-  redis.call('PEXPIRE', announced_key, TTL_MS)
-  if announced < stored then shorten_wait(tat_key, announced) end
-  return announced
-end
-
-local keys, arguments, intervals = {}, {ARGV[1]}, {}
+local times, intervals = {now}, {}
 for i = 1, count do
-  local own, least, _, announced, replaces = unpack(numbers, 5 * i - 3, 5 * i + 1)
-  local stored = exchange(KEYS[3 * i - 2], KEYS[3 * i], announced, replaces)
+  local own, least, number, has_risen, announced, replaces = unpack(numbers, 6 * i - 4, 6 * i + 1)
+  local stored, has_stored_risen = exchange(KEYS[2 * i], announced, replaces)
   intervals[i] = stored
-  keys[2 * i - 1], keys[2 * i] = KEYS[3 * i - 2], KEYS[3 * i - 1]
-  arguments[3 * i - 1] = format('%.0f', stored > 0 and math.max(stored, least) or own)
-  arguments[3 * i], arguments[3 * i + 1] = ARGV[5 * i - 1], '0'
+  local interval = math.max(1, stored > 0 and math.max(stored, least) or own)
+  reserve(KEYS[2 * i - 1], interval, number, has_stored_risen or has_risen == 1, times)
 end
-
-local reserved = reserve_times(keys, arguments)
-if reserved.err then return reserved end
-return {reserved, intervals}
+return {times, intervals}
