@@ -24,7 +24,7 @@ def run(turn: Turn, function: Callable[[], T], read: ResponseReader | None) -> T
         with turn:
             try:
                 result = function()
-            except Exception as error:
+            except Exception as error:  # each SDK has errors of its own
                 if not _report(turn, error, read):
                     raise
                 continue
@@ -41,7 +41,7 @@ async def run_async(turn: Turn, function: Callable[[], Awaitable[T]], read: Resp
         async with turn:
             try:
                 result = await function()
-            except Exception as error:
+            except Exception as error:  # each SDK has errors of its own
                 if not _report(turn, error, read):
                     raise
                 continue

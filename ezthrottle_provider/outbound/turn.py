@@ -45,6 +45,7 @@ class Turn:
         job: Job,
         *,
         cost: Cost | None = None,
+        timeout_s: float | None = None,
         limits: WaitLimits | None = None,
         rewind: Callable[[], object] | None = object,
     ) -> None:
@@ -61,7 +62,7 @@ class Turn:
         self._key = self._find_key()
         self._cost = self._key.spending.cost_of(job.method, job.url, job.body, destination.cost, cost)
 
-        self._limits = limits or core.wait_limits(job, timeout_s=None)
+        self._limits = limits or core.wait_limits(job, timeout_s=timeout_s)
         self._retries = Retries(
             core.retry_budgets, self._origin, self._limits, rewind, idempotent=destination.idempotent
         )
