@@ -1,11 +1,14 @@
-"""Rolling windows in Redis: runs the Lua scripts of ``limits`` over our connections, in one round trip per request."""
+"""The quotas that ask Redis for each request, in one round trip: rolling windows, and quotas by a key.
+
+For rolling windows, it runs the Lua scripts of ``limits`` over our connections.
+"""
 
 from __future__ import annotations
 
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from limits.storage import RedisStorage
@@ -30,6 +33,10 @@ _PRELUDE: Final = "".join(
     f"local function {name}(KEYS, ARGV)\n{lua.decode()}\nend\n" for name, lua in _FUNCTIONS.items()
 )
 _SCRIPT: Final = Script("rolling_window", _PRELUDE + read_lua("rolling_window"))
+_KEYED_QUOTA: Final = Script("keyed_quota", read_lua("keyed_quota"))
+_UNAVAILABLE: Final = (
+    "quotas with a strategy are counted per process until Redis can be used, like those with a key: %s"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -66,12 +73,16 @@ class SharedWindows:
             self._releases[index].append(call)
             self._wake_thread()
             return None
+        return self._send(index, call)
 
-        with self._locks[index]:
-            # The call that held the lock may have failed meanwhile.
-            if not self.is_available:
-                return None
-            return self._send_locked(index, call)
+    def take_by_key(self, buckets: Sequence[str], arguments: Sequence[int | str]) -> list[int] | None:
+        """Return the reply of ``lua/keyed_quota.lua`` for the buckets with these names; None if there is none."""
+        if not self.is_available:
+            return None
+
+        keys = [self._names.key(f"quota:by-key/{bucket}") for bucket in buckets]
+        call = (_KEYED_QUOTA, keys, [str(argument) for argument in arguments])
+        return self._send(hash(keys[0]) % _CONNECTIONS, call)
 
     def close(self) -> None:
         """Send the queued releases, close the connections and stop the thread."""
@@ -84,6 +95,13 @@ class SharedWindows:
             with lock:
                 if client := self._clients.pop(index, None):
                     client.close()
+
+    def _send(self, index: int, call: ScriptCall) -> list[int] | None:
+        with self._locks[index]:
+            # The call that held the lock may have failed meanwhile.
+            if not self.is_available:
+                return None
+            return self._send_locked(index, call)
 
     def _send_locked(self, index: int, *calls: ScriptCall) -> list[int] | None:
         queued = self._releases[index]
@@ -102,7 +120,7 @@ class SharedWindows:
         except Exception as error:  # whatever went wrong, the request is counted in memory and does not fail
             if self.is_available:
                 cause = error.advice if isinstance(error, RedisUnavailableError) else type(error).__name__
-                _log.warning("quotas with a strategy are counted per process until Redis can be used: %s", cause)
+                _log.warning(_UNAVAILABLE, cause)
             self.is_available = False
             self._wake_thread()
             return None

@@ -104,7 +104,7 @@ async def flood(*customers: tuple[str, dict[str, str]]) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    "example", ["starlette_app", "fastapi_app", "django_app", "django_asgi_app", "flask_app", "wsgi_app"]
+    "example", ["starlette_app", "fastapi_app", "django_app", "django_asgi_app", "flask_app", "wsgi_app", "login"]
 )
 def test_example_config_has_no_errors_or_warnings(example: str) -> None:
     found = examine(EXAMPLES / example / "ezthrottle.toml", environ={})

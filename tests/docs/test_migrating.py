@@ -33,7 +33,7 @@ if not PAGE.exists():  # the wheel is tested without the checkout's documents
     pytest.skip("the documents are not part of the wheel", allow_module_level=True)
 
 TEXT = PAGE.read_text(encoding="utf-8")
-SLOWAPI, STARLETTE, DJANGO = re.findall(r"```python\n(.*?)```", TEXT, flags=re.DOTALL)
+SLOWAPI, STARLETTE, DJANGO, BY_RATELIMIT, BY_KEY = re.findall(r"```python\n(.*?)```", TEXT, flags=re.DOTALL)
 FIVE_AND_NO_MORE = [200, 200, 200, 200, 200, 429]
 
 
@@ -58,6 +58,19 @@ def test_the_recipe_for_rest_framework_counts_each_user_of_a_token_by_itself():
     with override_settings(ROOT_URLCONF=(path("report", report),), EZTHROTTLE={}, MIDDLEWARE=[FAIR_QUEUE]):
         answers = [Client().get("/report", headers={"authorization": user}) for user in "aaaaaabbbbbb"]
     assert 2 * FIVE_AND_NO_MORE == [answer.status_code for answer in answers]
+
+
+@pytest.mark.parametrize(("block", "rejected"), [(BY_RATELIMIT, 403), (BY_KEY, 429)], ids=["before", "after"])
+def test_the_login_has_the_same_two_limits_before_and_after(block, rejected, monkeypatch):
+    # The windows of django-ratelimit end at fixed times.
+    monkeypatch.setattr(django_ratelimit.core, "time", SimpleNamespace(time=lambda: 1e9))
+
+    def log_in(email, address):
+        return Client().post("/login", {"email": email}, REMOTE_ADDR=address).status_code
+
+    with override_settings(ROOT_URLCONF=(path("login", run(block)["login"]),), EZTHROTTLE={}, MIDDLEWARE=[FAIR_QUEUE]):
+        assert [200] * 5 + [rejected] == [log_in(f"user{number}", "192.0.2.1") for number in range(6)]
+        assert [200] * 10 + [rejected] == [log_in("ada", f"198.51.100.{number}") for number in range(11)]
 
 
 def options_of(*functions):

@@ -44,6 +44,10 @@ def take(request):
     take_quota(request, {"exports": 1})
 
 
+def take_by_key(request):
+    take_quota(request, {"logins": 1}, key="ada@example.com", quota="2/hour")
+
+
 def options_for(work):
     return {"tiers": {"default": {"quota": "2/hour" if work is name else "2 exports/hour"}}, "clock": FakeClock()}
 
@@ -242,6 +246,22 @@ def test_request_above_the_quota_gets_a_429_with_its_headers(site, work, method,
         assert "3600" == response.headers["retry-after"]
         assert ";r=0;" in response.headers["ratelimit"]
         assert ";q=2;" in response.headers["ratelimit-policy"]
+        assert site not in WITH_CORS or ORIGIN == response.headers["access-control-allow-origin"]
+    ours = [record for record in caplog.records if record.name.startswith("ezthrottle")]
+    assert [] == [record for record in ours if record.levelno >= logging.ERROR]
+
+
+@pytest.mark.parametrize("method", extended_except(["GET", "POST"], "POST"))
+@pytest.mark.parametrize("routes", [[], [{"path": "/*", "quota": "9/hour"}]], ids=["alone", "beside a route's"])
+@pytest.mark.parametrize("site", [*WITH_CORS, *OTHERS])
+def test_request_above_the_quota_of_its_key_gets_a_429(site, routes, method, caplog):
+    with contextlib.contextmanager(site)(take_by_key, {"routes": routes, "clock": FakeClock()}) as client:
+        send_request = request_sender(client, method)
+        responses = [send_request() for _ in range(4)]
+
+    assert [200, 200, 429, 429] == [response.status_code for response in responses]
+    for response in responses[2:]:
+        assert "3600" == response.headers["retry-after"]
         assert site not in WITH_CORS or ORIGIN == response.headers["access-control-allow-origin"]
     ours = [record for record in caplog.records if record.name.startswith("ezthrottle")]
     assert [] == [record for record in ours if record.levelno >= logging.ERROR]

@@ -158,12 +158,12 @@ class RollingWindows:
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._tables = {kind: OrderedDict[tuple[str, str, str], _MemoryWindow]() for kind in _MAX_WINDOWS}
-        self._shared = SharedWindows(self._connect, self._names) if self._connect and self._names else None
+        self.shared = SharedWindows(self._connect, self._names) if self._connect and self._names else None
 
     @property
     def may_block(self) -> bool:
         """Whether the next ``hit`` or ``peek`` would wait for Redis."""
-        return self._shared is not None and self._shared.is_available
+        return self.shared is not None and self.shared.is_available
 
     def hit(self, account: str, rate: Rate, *, is_attempt: bool = False) -> Standing:
         """Count a request if the quota has room for it. An allowed attempt needs ``end_attempt``. Never raises."""
@@ -222,11 +222,11 @@ class RollingWindows:
 
     def close(self) -> None:
         """Stop using Redis."""
-        if self._shared is not None:
-            self._shared.close()
+        if self.shared is not None:
+            self.shared.close()
 
     def _run_in_redis(self, action: str, account: str, rate: Rate) -> list[int] | None:
-        return None if self._shared is None else self._shared.run(action, account, *rate)
+        return None if self.shared is None else self.shared.run(action, account, *rate)
 
     def _window_locked(self, account: str, rate: Rate) -> _MemoryWindow:
         kind = "addresses" if account.startswith("ip:") else "customers"
