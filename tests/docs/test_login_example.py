@@ -15,7 +15,9 @@ from urllib.parse import urlencode
 
 import pytest
 import redis
+from click.testing import CliRunner
 
+from ezthrottle_provider.cli import main
 from testsupport.helpers import ROOT, unused_port
 from testsupport.launcher import Launched
 from testsupport.marks import extended_except
@@ -141,6 +143,20 @@ def test_both_quotas_are_exact_on_four_workers_with_redis(serve, store_server, n
         assert [] == client.keys("*example.com*")
 
 
+@pytest.mark.extended
+def test_off_and_on_reach_the_quota_of_a_key_under_fair_worker(serve, store_server):
+    settings = shared_by(store_server)
+
+    def switch(word, expected):
+        command = [word, "--redis-url", settings["redis_url"], "--namespace", settings["namespace"]]
+        site.server.wait_until(lambda: 0 == CliRunner().invoke(main, command).exit_code)
+        site.server.wait_until(lambda: {expected} == statuses(site.guess_at_ada()).keys())
+
+    with serve("Flask", **settings) as site:
+        switch("off", 401)
+        switch("on", 429)
+
+
 @pytest.mark.parametrize("name", extended_except(SERVERS, "Flask"))
 def test_control_without_a_store_each_worker_counts_apart_and_the_log_says_so(serve, name):
     with serve(name) as site:
@@ -149,7 +165,7 @@ def test_control_without_a_store_each_worker_counts_apart_and_the_log_says_so(se
     assert "W014: the quota of each key that takes 'logins' applies to each of 4 processes" in site.server.output
 
 
-@pytest.mark.parametrize("name", extended_except(SERVERS, "Django"))
+@pytest.mark.parametrize("name", extended_except(SERVERS, "Flask on sync workers"))
 def test_usage_db_makes_the_quota_of_a_key_exact_on_one_machine_and_across_a_restart(serve, name, tmp_path):
     for expected in (10, 0):
         with serve(name, usage_db=str(tmp_path / "usage.db")) as site:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from itertools import count, islice
 
 import pytest
 import redis
 
-from ezthrottle_provider.inbound.quotas.key_buckets import BUCKET_BYTES, MAX_OWN, Bucket, Limit, Place, charge
+from ezthrottle_provider.inbound.quotas.key_buckets import BUCKET_BYTES, BUCKETS, MAX_OWN, Bucket, Limit, Place, charge
 from ezthrottle_provider.request_keys import hash_key
 from ezthrottle_provider.sharing.connection.scripts import read_lua
 
@@ -85,3 +86,15 @@ def test_a_hundred_thousand_keys_are_counted_apart(keys, is_harmless):
     places = [place for key in range(keys) if (place := place_of(key)).bucket % 16 == 0]
     rejected = sum(not table.charge(0.0, place)[0] for place in places)
     assert is_harmless == (rejected / len(places) < 0.001)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("keys", "is_harmless"), [(1_000_000, True), (2_000_000, False)])
+def test_a_million_invented_keys_reject_few_new_ones(keys, is_harmless):
+    """Sixteen buckets stand for all."""
+    table = Table(Limit("hour", 10, 3600.0))
+    places = (place_of(key)._replace(bucket=key % 16) for key in count())
+    for place in islice(places, keys * 16 // BUCKETS):
+        table.charge(0.0, place)
+    rejected = sum(not table.charge(0.0, place)[0] for place in islice(places, 300))
+    assert is_harmless == (rejected < 3)

@@ -13,7 +13,9 @@ from itertools import count
 import httpx
 import pytest
 import redis
+from fastapi import BackgroundTasks, FastAPI, Request
 from flask import Flask
+from starlette.testclient import TestClient
 from werkzeug.test import Client
 
 from ezthrottle_provider import (
@@ -254,7 +256,7 @@ def test_a_count_from_redis_holds_while_redis_is_unavailable(start, own_server, 
     assert "until Redis can be used" in caplog.text
 
 
-def test_a_cluster_takes_from_several_quotas_at_once(start, store_cluster, caplog):
+def test_a_cluster_takes_from_several_quotas_at_once(start, store_cluster):
     options = in_redis(store_cluster)
     assert [200, 429] == [start(**options).send(quota="1/minute;5/hour").status_code for _ in range(2)]
 
@@ -321,6 +323,20 @@ def test_reset_quotas_resets_keys(start, store):
     for _ in range(2):
         assert [200, 200, 429] == site.statuses(3)
         site.provider.reset_quotas()
+
+
+def test_a_call_after_the_response_of_a_post_is_counted_and_rejects_nothing():
+    app = FastAPI()
+
+    @app.post("/{when}")
+    def send_mail(request: Request, when: str, tasks: BackgroundTasks):
+        if when == "later":
+            tasks.add_task(take_quota, request, {"mails": 1}, key=ADA, quota="1/hour")
+        else:
+            take_quota(request, {"mails": 1}, key=ADA, quota="2/hour")
+
+    client = TestClient(ASGIFairQueue(app))
+    assert [200, 200, 429] == [client.post(path).status_code for path in ("/later", "/later", "/now")]
 
 
 def test_other_requests_stay_on_the_fast_path(start):
