@@ -1,4 +1,4 @@
-"""The notation of path patterns, and whether one pattern matches all paths of another."""
+"""The notation of path patterns, and whether one pattern matches all or any paths of another."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection
 from fnmatch import translate
 from typing import Final
+from urllib.parse import unquote
 
 _HEALTH_PATHS: Final = ("health", "healthz", "healthcheck", "health-check", "health_check")
 DEFAULT_EXEMPT: Final = (
@@ -21,6 +22,7 @@ _PLACEHOLDER: Final = re.compile(r"\{\w+(?::\w+)?\}|<(?:\w+(?:\([^()]*\))?:)?\w+
 _WILDCARD: Final = re.compile(r"[*?]|\[.*\]")
 # This stands for the text of a wildcard. Only a ``*`` matches it.
 _ANY_TEXT: Final = "\x02"
+_MARKS: Final = ("*", SEGMENT)
 
 
 def glob_of(pattern: str) -> str:
@@ -62,3 +64,33 @@ class PathSet:
         counts_characters = "?" in self._glob or "[" in self._glob
         has_marks = SEGMENT in other._example or _ANY_TEXT in other._example
         return not (counts_characters and has_marks)
+
+
+def may_overlap(glob: str, other: str) -> bool:
+    """Return whether a path may match two results of ``glob_of``. If that is uncertain, return True."""
+    first, second = (_WILDCARD.sub("*", unquote(one)).rstrip("/") + "/" for one in (glob, other))
+
+    # This walks through both. A wildcard may end at any time, or take the other's next character.
+    pending = [(0, 0)]
+    seen = set(pending)
+    while pending:
+        i, j = pending.pop()
+        mine, theirs = first[i : i + 1], second[j : j + 1]
+        # "/files/*" also matches "/files/".
+        if {first[i:], second[j:]} <= {"", "*/"}:
+            return True
+
+        steps = set()
+        if mine in _MARKS or _takes(theirs, mine):
+            steps.add((i + 1, j))
+        if theirs in _MARKS or _takes(mine, theirs):
+            steps.add((i, j + 1))
+        if mine and mine == theirs:
+            steps.add((i + 1, j + 1))
+        pending.extend(steps - seen)
+        seen |= steps
+    return False
+
+
+def _takes(mark: str, character: str) -> bool:
+    return bool(character) and (mark == "*" or (mark == SEGMENT and character != "/"))

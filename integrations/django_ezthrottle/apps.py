@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
+from django.conf import settings
 from django.core.checks import register
+
+from ezthrottle_provider.inbound.wiring.missing_middleware import THIS_PROCESS
 
 from .checks import TAG, check_config, check_config_warnings, check_middleware, check_views
 
@@ -21,3 +24,6 @@ class FairQueueConfig(AppConfig):
         register(check_middleware, TAG)
         register(check_views, TAG)
         register(check_config_warnings, TAG, deploy=True)
+        # Servers run no system checks.
+        if "ezthrottle.W001" not in settings.SILENCED_SYSTEM_CHECKS:
+            THIS_PROCESS.note_setup("django", "django_ezthrottle")

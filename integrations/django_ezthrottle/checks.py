@@ -32,7 +32,15 @@ from ezthrottle_provider.inbound.middleware.view_methods import ignored_methods
 
 from .conf import SETTING, make_provider, provider_arguments
 
-__all__ = ["TAG", "check_config", "check_config_warnings", "check_middleware", "check_views", "is_middleware_installed"]
+__all__ = [
+    "TAG",
+    "check_config",
+    "check_config_warnings",
+    "check_middleware",
+    "check_views",
+    "is_middleware_installed",
+    "views_in",
+]
 
 TAG: Final = "ezthrottle"
 """``manage.py check --tag ezthrottle`` runs only these checks."""
@@ -108,7 +116,7 @@ def check_views(**options: Any) -> list[CheckMessage]:
         return []
 
     handlers: dict[type, set[str]] = {}
-    for view in _views(get_resolver().url_patterns):
+    for view in views_in(get_resolver().url_patterns):
         view_class = getattr(view, "view_class", None) or getattr(view, "cls", None)
         if isinstance(view_class, type):
             actions = getattr(view, "actions", None) or {}
@@ -124,10 +132,11 @@ def check_views(**options: Any) -> list[CheckMessage]:
     return messages
 
 
-def _views(patterns: Iterable[Any]) -> Iterator[Any]:
+def views_in(patterns: Iterable[Any]) -> Iterator[Any]:
+    """Yield the view of each URL pattern, at any depth."""
     for pattern in patterns:
         if isinstance(pattern, URLResolver):
-            yield from _views(pattern.url_patterns)
+            yield from views_in(pattern.url_patterns)
         else:
             # Django itself reports an entry that is no pattern.
             yield getattr(pattern, "callback", None)

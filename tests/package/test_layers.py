@@ -26,7 +26,7 @@ LAYERS = """
     testing otel httpx requests aiohttp botocore metrics
     inbound.middleware
     inbound.provider
-    inbound.controls inbound.auto_identify inbound.deprecated
+    inbound.controls inbound.auto_identify inbound.deprecated inbound.wiring
     inbound.provider_core
     inbound.snapshot inbound.reporting
     inbound.rate_limit_headers
@@ -35,7 +35,7 @@ LAYERS = """
     inbound.servers inbound.refusals inbound.cost inbound.rollout
     inbound.route_table
     inbound.routes inbound.scope inbound.request_context
-    inbound.route_names
+    inbound.route_names inbound.probes inbound.app_layers
     inbound
     page
     outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures

@@ -12,15 +12,19 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final
 
+from ezthrottle_provider.inbound.app_layers import pending_queues
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.route_names import UNMATCHED
 from ezthrottle_provider.inbound.routes import Override, RoutePolicy, RouteQuota, cache_by_path
 from ezthrottle_provider.inbound.scope import Scope
+from ezthrottle_provider.inbound.wiring.app_views import APPS, AppViews
+from ezthrottle_provider.inbound.wiring.missing_middleware import THIS_PROCESS
 
 from .fastapi_routes import QUOTA_ATTRIBUTE
 from .openapi import document_quotas
 from .routers import MatchedRoute, Router
 from .starlette_router import router_of
+from .startup_checks import has_only_known_middleware, warn_of_ignored_policies
 
 _MAX_CACHED_POLICIES: Final = 4096
 _UNMATCHED: Final = MatchedRoute(UNMATCHED)
@@ -41,6 +45,18 @@ class AppRoutes:
         self._is_read = False
         self._serves_unmatched = False
         self._endpoints: dict[tuple[str, str, str], MatchedRoute] = {}  # a cache of those with quotas
+        self._outer_router: Any = None  # of the Starlette app in which this one is mounted
+        THIS_PROCESS.note_middleware(provider)
+        APPS.add(self._list_views)
+
+    def _list_views(self) -> list[AppViews]:
+        """Return the views of this app, and of the mounted ones beside it that have not created their middleware."""
+        # Most configs name no path.
+        from .view_listing import views_of
+
+        views = None if self._serves_unmatched else views_of(self._app)
+        own = AppViews(self._provider.config, views, has_only_known_middleware(self._app))
+        return [own, *(AppViews(None, views_of(app)) for app, _ in pending_queues(self._outer_router))]
 
     def warm_up(self) -> None:
         """Have FastAPI build its included routes at startup: at a millisecond each, they would delay a request."""
@@ -81,6 +97,7 @@ class AppRoutes:
     def _find(self, scope: Scope) -> MatchedRoute:
         try:
             if not self._is_read or (self._router is not None and self._router.has_changed()):
+                self._outer_router = scope.get("router")
                 self._read()
             if self._router is None:
                 return _WITHOUT_TEMPLATE
@@ -99,6 +116,7 @@ class AppRoutes:
             router = router_of(self._app)
             # The app may have mounted others, or replaced its ``openapi``, since the middleware was created.
             document_quotas(self._app, self._provider)
+            warn_of_ignored_policies(self._provider, self._app)
         finally:
             # Routes that could not be listed once would fail again for each request.
             self._router = router

@@ -1,0 +1,45 @@
+"""The views of the apps in this process. One config may be meant for several of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+from weakref import WeakMethod
+
+from ezthrottle_provider.config import InboundConfig
+
+
+class View(NamedTuple):
+    """A route of an app. Where its paths or methods are uncertain, it claims more."""
+
+    template: str  # for messages
+    glob: str  # ``*`` for any text, and ``SEGMENT`` for any within a segment
+    methods: frozenset[str] | None = None  # None: all
+
+
+class AppViews(NamedTuple):
+    """What a middleware knows of its app."""
+
+    config: InboundConfig | None  # None if the app has no provider yet
+    views: tuple[View, ...] | None  # None if they cannot be listed
+    is_complete: bool = True  # false if the middleware also gets requests that something other than a view may serve
+
+
+Lister = Callable[[], list[AppViews]]
+
+
+class Apps:
+    """The middlewares of this process, for as long as they live."""
+
+    def __init__(self) -> None:
+        self._listers: list[WeakMethod[Lister]] = []
+
+    def add(self, lister: Lister) -> None:
+        """Make a middleware known. ``lister`` is a method of it."""
+        self._listers = [*(one for one in self._listers if one() is not None), WeakMethod(lister)]
+
+    def list_views(self) -> list[AppViews]:
+        return [app for one in self._listers if (lister := one()) is not None for app in lister()]
+
+
+APPS: Final = Apps()

@@ -1,0 +1,159 @@
+"""The checks of one provider's wiring. The middleware tells it of the few requests that may show a mistake."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from http import HTTPStatus
+from math import inf
+from typing import Final
+
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.config.checks import per_process_warnings
+from ezthrottle_provider.inbound.probes import is_probe
+from ezthrottle_provider.inbound.provider_core import ProviderCore
+from ezthrottle_provider.inbound.routes import RoutePolicy, RouteQuota, strip_prefix
+from ezthrottle_provider.inbound.scope import Scope
+from ezthrottle_provider.inbound.servers.traffic import is_test_run
+
+from .app_views import APPS
+from .missing_middleware import THIS_PROCESS
+
+# The app is looked at this long after its first request, since it may add routes late.
+_SURVEY_DELAY_S: Final = 5.0
+_MAX_SURVEY_DELAY_S: Final = 600.0  # while the requests so far leave a question open
+# Without a list of routes, a client chooses the paths.
+_MAX_PROBES: Final = 3
+_MAX_POSSIBLE_PROBES: Final = 64
+# A busy endpoint may have the name of a probe.
+_LOOKS_PER_ROUTE: Final = 100
+
+_COUNTED_APART: Final = (
+    "{subject} is counted by each of {processes} processes separately, so a caller gets up to {processes} times as "
+    'much. To count it once, set redis_url = "redis://HOST:6379/0" and a secret.'
+)
+_QUEUED_PROBE: Final = (
+    "{path} looks like a health probe, but it queues and counts in quotas like any request. So it can fail in a flood, "
+    "and get a healthy server restarted. Set exempt = {exempt}."
+)
+_EXEMPT_QUOTA: Final = "the quota of {view} has no effect, because its path is exempt. {remedy}"
+_OTHER_PROVIDER: Final = (
+    "a Provider has no effect, because the middleware has created another one: its limits do not apply, and its "
+    "dashboard stays empty. Pass provider=provider to the middleware. In Django, put the config into EZTHROTTLE, and "
+    "use django_ezthrottle.conf.provider()."
+)
+
+
+class WiringChecks:
+    """Warns once of each mistake. ``is_from_file`` says whether the config has a file, which others may read too."""
+
+    def __init__(self, core: ProviderCore, *, is_from_file: Callable[[], bool]) -> None:
+        self.has_seen_quota = False  # ``note_quota`` has been called
+        self._core = core
+        self._is_from_file = is_from_file
+        self._quota = ""  # the first quota from the app's code
+        self._has_warned_of_workers = False
+        self._probes: set[str] = set()
+        self._looks: dict[str, int] = {}  # by route: the requests that were checked for being probes
+        self._surveyed: object = None  # the paths of the config at the last survey
+        self._survey_at = inf
+        self._survey_delay_s = _SURVEY_DELAY_S
+
+    def note_quota(self, subject: str) -> None:
+        """Record a quota that the app's code declares. ``subject`` names it, as in "the quota of login"."""
+        self.has_seen_quota = True
+        self._quota = self._quota or subject
+
+    def note_exempt_quota(self, quota: RouteQuota, scope: Scope) -> None:
+        """Warn if a view has a quota of its own, but the config exempts its path."""
+        core = self._core
+        if quota.level not in ("view", "handler") or "*" in core.config.exempt or not core.enabled:
+            return
+        # A decorator that exempts the view itself is no accident.
+        if core.policies.for_scope(scope).exempt:
+            remedy = "Remove the path from exempt; if it is exempt by default, set exempt_defaults = false."
+            core.reporter.warn_once("W018", _EXEMPT_QUOTA.format(view=quota.path, remedy=remedy))
+
+    def note_possible_probe(self, policy: RoutePolicy, scope: Scope, status: int) -> None:
+        """Warn if a request that has had a slot is a health probe."""
+        looks = self._looks.get(policy.route, 0)
+        is_full = not looks and len(self._looks) >= _MAX_POSSIBLE_PROBES
+        if looks >= _LOOKS_PER_ROUTE or is_full or status >= HTTPStatus.MULTIPLE_CHOICES:
+            return
+        self._looks[policy.route] = looks + 1
+
+        core = self._core
+        path = strip_prefix(scope.get("root_path") or "", scope["path"])
+        if path in self._probes or len(self._probes) >= _MAX_PROBES:
+            return
+        has_own_quota = policy.quota is not None and policy.quota.level in ("view", "handler")
+        is_intended = has_own_quota or policy.pattern.rstrip("/") == path.rstrip("/") or not core.config.exempt_defaults
+        if is_intended:
+            return
+
+        kind, _ = core.directory.credential_of(scope)
+        if is_probe(path, scope["headers"], has_credential=bool(kind)):
+            self._probes.add(path)
+            exempt = json.dumps([*core.config.exempt, *sorted(self._probes)])
+            core.reporter.hint("W065", _QUEUED_PROBE.format(path=path, exempt=exempt))
+
+    def on_tick(self, now: float) -> None:
+        core = self._core
+        if not self._has_warned_of_workers and (self._quota or core.quotas.has_plans):
+            self._check_workers()
+
+        config = core.config
+        paths = (config.routes, config.exempt, config.enforce)
+        if paths == self._surveyed or not core.enabled or not core.policies:
+            return
+        # Exempt probes may be all that a new server gets, and may bypass the proxy that adds a prefix.
+        if self._survey_at == inf and all(policy.exempt for policy in core.policies.copy().values()):
+            return
+        self._survey_at = min(self._survey_at, now + self._survey_delay_s)
+        if now >= self._survey_at:
+            self._survey_at = inf
+            self._survey(config, paths)
+
+    def _check_workers(self) -> None:
+        core = self._core
+        processes = core.hosting.processes
+        if processes == 1 or core.sync_thread is not None:
+            return
+
+        self._has_warned_of_workers = True
+        # The warning about a limit in the config speaks of all limits.
+        if not any(per_process_warnings(core.config, processes, only_quotas=core.dispatcher is not None)):
+            subject = self._quota or "the quota of a Customer"
+            core.reporter.hint("W014", _COUNTED_APART.format(subject=subject, processes=processes))
+
+    def _survey(self, config: InboundConfig, paths: object) -> None:
+        has_paths = config.routes or config.exempt or not isinstance(config.enforce, bool)
+        surveyed, self._surveyed = self._surveyed, paths
+        if has_paths and not self._check_routes(config):
+            self._surveyed = surveyed
+            self._survey_delay_s = min(2 * self._survey_delay_s, _MAX_SURVEY_DELAY_S)
+        if not is_test_run():
+            self._check_other_providers()
+
+    def _check_routes(self, config: InboundConfig) -> bool:
+        """Warn of paths without a view. Return False if the requests so far do not show the app's prefix."""
+        # Most configs name no path.
+        from .unmatched_routes import Traffic, unmatched_routes
+
+        traffic = Traffic.of(self._core.policies)
+        if not traffic.prefixes:
+            return False
+        may_be_shared = self._is_from_file() or is_test_run()
+        texts = list(unmatched_routes(config, APPS.list_views(), traffic, may_be_shared=may_be_shared))
+        for text in filter(None, texts):
+            self._core.reporter.warn_once("W064", text)
+        return all(texts)
+
+    def _check_other_providers(self) -> None:
+        core = self._core
+        THIS_PROCESS.unused_providers.discard(core)
+        # Beside a middleware without any setting, a provider with Redis is hardly that of an admin page.
+        has_no_settings = core.config == InboundConfig()
+        unused = tuple(THIS_PROCESS.unused_providers if has_no_settings else THIS_PROCESS.providers_without_purpose())
+        if any(provider.enabled and not provider.policies for provider in unused):
+            core.reporter.warn_once("W063", _OTHER_PROVIDER)

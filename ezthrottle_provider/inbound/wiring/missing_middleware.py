@@ -1,0 +1,209 @@
+"""Warns if a process serves requests and uses this package, but has no middleware (W063).
+
+Without a middleware, a request may reach none of our code. So a ``Provider`` or a decorator subscribes to the signal
+``request_started`` of Django and Flask until a middleware exists. Starlette has no signal, so its method
+``build_middleware_stack``, which runs once for each app, is wrapped.
+
+One middleware anywhere in the process is enough: a second app may share code with the first, and need no queue.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import wraps
+from typing import Any, Final
+from weakref import WeakSet
+
+from ezthrottle_provider.config import examine
+from ezthrottle_provider.inbound.app_layers import pending_queues
+from ezthrottle_provider.inbound.provider_core import ProviderCore
+from ezthrottle_provider.inbound.scope import WSGI_TICKET, scope_or_environ
+from ezthrottle_provider.inbound.servers.traffic import is_from_server, is_test_run
+
+Finder = Callable[[Any], str]
+"""Gets an app of Flask or Django, and returns a description of a decorated view in it, or ""."""
+
+# Without a known server, it takes this many requests over this long. A script that calls a view sends fewer.
+_MIN_REQUESTS: Final = 20
+_PATIENCE_S: Final = 5.0
+_IS_WRAPPED: Final = "ezthrottle_is_wrapped"
+
+_MISSING: Final = "{subject} has no effect, because the app has no fair queue middleware: nothing is limited. {remedy}"
+_REMEDIES: Final = {
+    "starlette": "Add app.add_middleware(FairQueueMiddleware{provider}), from starlette_ezthrottle.",
+    "flask": "Add FairQueue(app{provider}), from flask_ezthrottle, or call init_app(app) on your FairQueue.",
+    "django": 'Add "django_ezthrottle.middleware.FairQueueMiddleware" to MIDDLEWARE.',
+    "asgi": "Add app = ASGIFairQueue(app{provider}).",
+    "wsgi": "Add app = WSGIFairQueue(app{provider}).",
+}
+
+_log = logging.getLogger("ezthrottle_provider")
+
+
+class MiddlewareWatch:
+    """Knows whether this process has a middleware, and what needs one. A race can only repeat or delay the warning."""
+
+    def __init__(self) -> None:
+        self.unused_providers: WeakSet[ProviderCore] = WeakSet()  # those that no middleware has been given
+        self._is_settled = False  # there is a middleware, or the warning has been given
+        self._finders: dict[str, Finder] = {}  # by framework
+        self._setups: dict[str, str] = {}  # by framework
+        self._signals: dict[str, tuple[Any, Callable[..., None]]] = {}  # by framework, with our receiver
+        self._requests = 0
+        self._first_request_at = 0.0
+
+    def note_middleware(self, provider: ProviderCore | None = None) -> None:
+        """Record that a middleware exists, and its provider if it has one already."""
+        if provider is not None:
+            self.unused_providers.discard(provider)
+        self._settle()
+
+    def note_provider(self, provider: ProviderCore) -> None:
+        self.unused_providers.add(provider)
+        self._subscribe()
+        for module, name in (("starlette.applications", "Starlette"), ("fastapi.applications", "FastAPI")):
+            self._wrap_build(getattr(sys.modules.get(module), name, None))
+
+    def note_decorator(self, framework: str, finder: Finder) -> None:
+        """Record that a view of "django" or "flask" has a decorator, which only their own middleware applies."""
+        self._finders[framework] = finder
+        self._subscribe()
+
+    def note_setup(self, framework: str, subject: str) -> None:
+        """Record that the first half of the setup for "django" or "flask" is done. ``subject`` names it."""
+        self._setups[framework] = subject
+        self._subscribe()
+
+    def note_call(self, subject: str, request: Any) -> None:
+        """Record that a handler has used ``subject``, such as "set_customer", for a request without a ticket."""
+        if self._is_settled:
+            return
+        # A test may pass any object for a request.
+        with suppress(Exception):
+            scope = scope_or_environ(request)
+            framework = _framework_of(request, scope)
+            if framework == "starlette":
+                self._note_pending(scope["router"])
+            is_served = framework not in ("asgi", "wsgi") or is_from_server(scope)
+            if is_served and WSGI_TICKET not in scope and self._has_evidence(scope):
+                self._warn(subject, framework)
+
+    def decorated_view(self, framework: str, app: Any) -> str:
+        """Return a description of a decorated view in an app of Django or Flask; "" if there is none."""
+        find = self._finders.get(framework)
+        return "" if find is None else find(app)
+
+    def providers_without_purpose(self) -> Iterator[ProviderCore]:
+        """Yield the unused providers, except those through which an admin app may reach other processes."""
+        for provider in tuple(self.unused_providers):
+            if provider.enabled and provider.sync_thread is None and not provider.config.usage_db:
+                yield provider
+
+    def _subscribe(self) -> None:
+        receivers = (("django", "django.core.signals", self._on_django), ("flask", "flask.signals", self._on_flask))
+        for framework, module, receiver in receivers:
+            signal = getattr(sys.modules.get(module), "request_started", None)
+            if signal is not None and not self._is_settled and framework not in self._signals:
+                self._signals[framework] = (signal, receiver)
+                signal.connect(receiver)
+
+    def _settle(self) -> None:
+        self._is_settled = True
+        signals, self._signals = self._signals, {}
+        for signal, receiver in signals.values():
+            signal.disconnect(receiver)
+
+    def _on_django(self, sender: Any, **details: Any) -> None:
+        self._on_request("django", None, details.get("environ") or details.get("scope") or {})
+
+    def _on_flask(self, app: Any, **details: Any) -> None:
+        self._on_request("flask", app, sys.modules["flask"].request.environ)
+
+    def _on_request(self, framework: str, app: Any, request: Mapping[str, Any]) -> None:
+        if not self._has_evidence(request):
+            return
+        # A check must not fail a request, whatever the app's routes are.
+        with suppress(Exception):
+            if subject := self.decorated_view(framework, app) or self._setups.get(framework) or self._unused_provider():
+                self._warn(subject, framework)
+        # Later requests would find the same. The calls of handlers still count.
+        signal, receiver = self._signals.pop(framework, (None, None))
+        if signal is not None:
+            signal.disconnect(receiver)
+
+    def _wrap_build(self, app_class: Any) -> None:
+        build = None if app_class is None else vars(app_class).get("build_middleware_stack")
+        if build is None or hasattr(build, _IS_WRAPPED):
+            return
+
+        @wraps(build)
+        def build_middleware_stack(app: Any, *arguments: Any, **options: Any) -> Any:
+            stack = build(app, *arguments, **options)
+            # A check must not fail the startup. Without asyncio's loop there is none.
+            with suppress(Exception):
+                self._note_pending(app)
+                # Another app of this process may be about to start.
+                if not self._is_settled and not is_test_run():
+                    sys.modules["asyncio"].get_running_loop().call_later(_PATIENCE_S, self._check_providers)
+            return stack
+
+        setattr(build_middleware_stack, _IS_WRAPPED, True)
+        app_class.build_middleware_stack = build_middleware_stack
+
+    def _note_pending(self, app: Any) -> None:
+        """Count the middleware that Starlette will create at the first request to a mounted app."""
+        for _, options in pending_queues(app):
+            self.note_middleware(options.get("provider"))
+
+    def _check_providers(self) -> None:
+        if subject := self._unused_provider():
+            self._warn(subject, "starlette")
+
+    def _unused_provider(self) -> str:
+        return "the Provider" if any(self.providers_without_purpose()) else ""
+
+    def _has_evidence(self, request: Mapping[str, Any]) -> bool:
+        """Count a request, and return whether the process is known to serve real ones."""
+        if is_test_run():
+            return False
+        if is_from_server(request):
+            return True
+
+        self._requests += 1
+        if self._requests == 1:
+            self._first_request_at = time.monotonic()
+        return self._requests >= _MIN_REQUESTS and time.monotonic() - self._first_request_at >= _PATIENCE_S
+
+    def _warn(self, subject: str, framework: str) -> None:
+        if self._is_settled:
+            return
+        self._settle()
+
+        provider = next(iter(self.unused_providers), None)
+        config = examine().config if provider is None else provider.config
+        if config is not None and not config.enabled:
+            return
+        remedy = _REMEDIES[framework].format(provider="" if provider is None else ", provider=provider")
+        text = _MISSING.format(subject=subject, remedy=remedy)
+        if provider is None:
+            _log.warning("W063: %s", text)
+        else:
+            provider.reporter.hint("W063", text)
+
+
+def _framework_of(request: Any, scope: Mapping[str, Any]) -> str:
+    """Return the framework whose router has passed a request to its view, or else "asgi" or "wsgi"."""
+    if getattr(request, "resolver_match", None) is not None:
+        return "django"
+    if getattr(request, "url_rule", None) is not None and "wsgi.input" in scope:
+        return "flask"
+    if "router" in scope:
+        return "starlette"
+    return "wsgi" if "wsgi.input" in scope else "asgi"
+
+
+THIS_PROCESS: Final = MiddlewareWatch()

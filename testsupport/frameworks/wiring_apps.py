@@ -1,0 +1,217 @@
+"""One small API in each framework, wired as a ``Setup`` says, on a real server.
+
+What has no middleware is a property of a process. So ``python -m`` this module with a framework's name reads setups
+from its input, forks for each, and prints what each has logged.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import logging
+import os
+import socket
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from dataclasses import dataclass, field
+from pathlib import Path
+from wsgiref.simple_server import WSGIRequestHandler, make_server
+
+import uvicorn
+
+from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue, set_cost, set_customer
+from ezthrottle_provider.inbound.wiring import missing_middleware
+from ezthrottle_provider.testing import FakeClock
+
+FRAMEWORKS = ("fastapi", "flask", "django", "django-asgi")
+VIEWS = {"/api/login": "POST", "/api/search": "GET", "/api/v1/health": "GET", "/news/health": "GET", "/ready": "GET"}
+CALLS = {
+    "": lambda request: None,
+    "set_customer": lambda request: set_customer(request, "acme"),
+    "set_cost": lambda request: set_cost(request, 2),
+    "plan": lambda request: set_customer(request, Customer("acme", quota="100/minute")),
+    "swapped": lambda request: set_customer("acme", request),
+}
+
+
+@dataclass(frozen=True)
+class Setup:
+    """How an app is wired, and the requests that it gets."""
+
+    config: dict = field(default_factory=dict)
+    file: str = ""  # the text of a config file
+    has_middleware: bool = True
+    provider: str = ""  # a ``Provider`` that the app creates: "passed" to the middleware, or "forgotten"
+    outer_queue: str = ""  # the ASGI or WSGI middleware around the app, with its "own" or the "same" provider
+    quota_on: str = ""  # the path of a view with a ``policy``
+    call: str = ""  # what each view does: a key of ``CALLS``
+    workers: int = 1
+    prefix: str = ""  # ``root_path`` or ``SCRIPT_NAME``
+    has_catch_all: bool = False
+    requests: tuple = (("GET", "/api/search", {}),)
+
+
+def fastapi_app(setup, options):
+    from fastapi import Depends, FastAPI, Request
+
+    from starlette_ezthrottle import FairQueueMiddleware, policy
+
+    def view(request):
+        CALLS[setup.call](request)
+
+    view.__annotations__["request"] = Request
+    app = FastAPI()
+    provider = Provider(**options) if setup.provider else None
+    if setup.has_middleware:
+        app.add_middleware(FairQueueMiddleware, **({"provider": provider} if setup.provider == "passed" else options))
+    for path, method in _views(setup, "/{rest:path}").items():
+        dependencies = [Depends(policy(quota="50/minute"))] if path == setup.quota_on else []
+        app.add_api_route(path, view, methods=[method], dependencies=dependencies)
+    return app, provider
+
+
+def flask_app(setup, options):
+    import flask
+
+    from flask_ezthrottle import FairQueue
+
+    app = flask.Flask("example")
+    provider = Provider(**options) if setup.provider else None
+    if setup.has_middleware:
+        FairQueue(app, **({"provider": provider} if setup.provider == "passed" else options))
+    for path, method in _views(setup, "/<path:rest>").items():
+
+        def view(**arguments):
+            return CALLS[setup.call](flask.request) or ""
+
+        decorated = FairQueue.policy(quota="50/minute")(view) if path == setup.quota_on else view
+        app.add_url_rule(path, path, decorated, methods=[method])
+    return app, provider
+
+
+def django_app(setup, options, *, is_asgi):
+    import django
+    from django.conf import settings
+    from django.core.handlers.asgi import ASGIHandler
+    from django.core.handlers.wsgi import WSGIHandler
+    from django.http import HttpResponse
+    from django.urls import path as route
+    from django.views import View
+
+    from django_ezthrottle import conf
+    from django_ezthrottle.decorators import policy
+
+    def handler(self, request, **arguments):
+        return HttpResponse(CALLS[setup.call](request) or "")
+
+    middleware = ["django_ezthrottle.middleware.FairQueueMiddleware"] * setup.has_middleware
+    settings.configure(ALLOWED_HOSTS=["*"], LOGGING_CONFIG=None, MIDDLEWARE=middleware, EZTHROTTLE=options)
+    django.setup()
+    urls = []
+    for path, method in _views(setup, "/<path:rest>").items():
+        view = type("Example", (View,), {method.lower(): handler}).as_view()
+        urls.append(route(path[1:], policy(quota="50/minute")(view) if path == setup.quota_on else view))
+    settings.ROOT_URLCONF = tuple(urls)
+
+    provider = {"": lambda: None, "passed": conf.provider, "forgotten": lambda: Provider(**options)}[setup.provider]()
+    return ASGIHandler() if is_asgi else WSGIHandler(), provider
+
+
+def _views(setup, catch_all):
+    return {**VIEWS, catch_all: "POST"} if setup.has_catch_all else VIEWS
+
+
+class QuietHandler(WSGIRequestHandler):
+    def log_message(self, *arguments):
+        pass
+
+
+def serve(app, prefix, *, is_asgi):
+    """Start a server in a thread, and return its port."""
+    if is_asgi:
+        listener = socket.create_server(("127.0.0.1", 0))
+        config = uvicorn.Config(app, log_config=None, proxy_headers=False, root_path=prefix, ws="none")
+        threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
+        return listener.getsockname()[1]
+
+    server = make_server("127.0.0.1", 0, app, handler_class=QuietHandler)
+    server.base_environ["SCRIPT_NAME"] = prefix
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return server.server_port
+
+
+def send(port, method, path, headers):
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
+    connection.request(method, path, headers=headers)
+    response = connection.getresponse()
+    response.read()
+    connection.close()
+    assert response.status == 200, (method, path, response.status)
+
+
+def log_of(framework, setup):
+    """Run an app for a minute of its clock, and return its warnings."""
+    from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
+
+    lines = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: lines.append(record.getMessage())
+    logging.getLogger("ezthrottle_provider").addHandler(handler)
+    os.environ["WEB_CONCURRENCY"] = str(setup.workers)
+    missing_middleware._PATIENCE_S = 0.0
+
+    clock = FakeClock()
+    options = {"clock": clock, **setup.config}
+    if setup.file:
+        options["config"] = Path(os.environ["EZTHROTTLE_STATE_DIR"], "app.toml")
+        options["config"].write_text(setup.file)
+    is_asgi = framework in ("fastapi", "django-asgi")
+    if framework.startswith("django"):
+        app, provider = django_app(setup, options, is_asgi=is_asgi)
+    else:
+        app, provider = (fastapi_app if is_asgi else flask_app)(setup, options)
+    if setup.outer_queue:
+        outer_options = {"provider": provider} if setup.outer_queue == "same" else options
+        app = (ASGIFairQueue if is_asgi else WSGIFairQueue)(app, **outer_options)
+
+    port = serve(app, setup.prefix, is_asgi=is_asgi)
+    for _ in range(3):
+        for request in setup.requests:
+            send(port, *request)
+        for one in tuple(LIVE_PROVIDERS):
+            # A response is sent before its request has ended.
+            while one.snapshot().pools[0].in_flight:
+                time.sleep(0.001)
+            if one.started:
+                one.gate.tick()
+        clock.advance(20)
+    return lines
+
+
+def log_in_child(framework, setup):
+    with tempfile.TemporaryDirectory() as folder:
+        result = Path(folder, "result")
+        if child := os.fork():
+            os.waitpid(child, 0)
+            return json.loads(result.read_text())
+        try:
+            os.environ["EZTHROTTLE_STATE_DIR"] = folder
+            result.write_text(json.dumps(log_of(framework, setup)))
+        except BaseException:  # the child must not return into its parent's loop
+            result.write_text(json.dumps([traceback.format_exc()]))
+        os._exit(0)
+
+
+if __name__ == "__main__":
+    name = sys.argv[1]
+    # The children inherit what is loaded here.
+    for module in {"fastapi": ["starlette_ezthrottle"], "flask": ["flask_ezthrottle"]}.get(
+        name, ["django_ezthrottle.middleware", "django.views.generic"]
+    ):
+        __import__(module)
+    for line in sys.stdin:
+        sys.stdout.write(json.dumps(log_in_child(name, Setup(**json.loads(line)))) + "\n")
+        sys.stdout.flush()
