@@ -5,21 +5,35 @@ Starlette's ``user_middleware`` is undocumented. Without it, the checks miss mid
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterable, Iterator
+from types import ModuleType
 from typing import Any, Final
 
 _MAX_DEPTH: Final = 100  # how many layers of wrapped apps are searched
 _QUEUE_CLASS: Final = "ASGIFairQueue"
 
 
-def pending_queues(app: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Yield each mounted app that has added our middleware but not created it yet, with the middleware's options."""
-    for mounted in mounted_apps(app):
-        for layer in layers(mounted):
+def pending_queues(apps: Iterable[Any]) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Yield each app that has added our middleware but not created it yet, with the middleware's options."""
+    for app in apps:
+        for layer in layers(app):
             is_pending = getattr(layer, "middleware_stack", None) is None
             for entry in added_middleware(layer) if is_pending else ():
                 if any(base.__name__ == _QUEUE_CLASS for base in entry.cls.__mro__):
                     yield layer, entry.kwargs
+
+
+def global_apps() -> Iterator[Any]:
+    """Yield the Starlette apps that are variables of a module, and those that are mounted in them."""
+    app_class = getattr(sys.modules.get("starlette.applications"), "Starlette", ())
+    # Neither a lazy module nor a lazy object is evaluated.
+    for module in tuple(sys.modules.values()):
+        variables = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+        for value in tuple(variables.values()):
+            if issubclass(type(value), app_class):
+                yield value
+                yield from mounted_apps(value)
 
 
 def added_middleware(app: Any) -> list[Any]:

@@ -17,17 +17,24 @@ import threading
 import time
 import traceback
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from wsgiref.simple_server import WSGIRequestHandler, make_server
 
 import uvicorn
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue, set_cost, set_customer
-from ezthrottle_provider.inbound.wiring import missing_middleware
+from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
+from ezthrottle_provider.inbound.wiring import checks, missing_middleware
 from ezthrottle_provider.testing import FakeClock
 
 FRAMEWORKS = ("fastapi", "flask", "django", "django-asgi")
 VIEWS = {"/api/login": "POST", "/api/search": "GET", "/api/v1/health": "GET", "/news/health": "GET", "/ready": "GET"}
+PRELOADED = {
+    "fastapi": ["starlette_ezthrottle"],
+    "flask": ["flask_ezthrottle"],
+    "django": ["django_ezthrottle.middleware", "django_ezthrottle.decorators", "django.views.generic"],
+}
 CALLS = {
     "": lambda request: None,
     "set_customer": lambda request: set_customer(request, "acme"),
@@ -153,18 +160,16 @@ def send(port, method, path, headers):
 
 
 def log_of(framework, setup):
-    """Run an app for a minute of its clock, and return its warnings."""
-    from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
-
+    """Send an app its requests three times, and return its warnings."""
     lines = []
     handler = logging.Handler(logging.WARNING)
     handler.emit = lambda record: lines.append(record.getMessage())
     logging.getLogger("ezthrottle_provider").addHandler(handler)
     os.environ["WEB_CONCURRENCY"] = str(setup.workers)
-    missing_middleware._PATIENCE_S = 0.0
+    # The tests in tests/inbound/wiring cover these delays.
+    missing_middleware._PATIENCE_S = checks._SURVEY_DELAY_S = 0.0
 
-    clock = FakeClock()
-    options = {"clock": clock, **setup.config}
+    options = {"clock": FakeClock(), **setup.config}
     if setup.file:
         options["config"] = Path(os.environ["EZTHROTTLE_STATE_DIR"], "app.toml")
         options["config"].write_text(setup.file)
@@ -187,7 +192,6 @@ def log_of(framework, setup):
                 time.sleep(0.001)
             if one.started:
                 one.gate.tick()
-        clock.advance(20)
     return lines
 
 
@@ -208,10 +212,9 @@ def log_in_child(framework, setup):
 if __name__ == "__main__":
     name = sys.argv[1]
     # The children inherit what is loaded here.
-    for module in {"fastapi": ["starlette_ezthrottle"], "flask": ["flask_ezthrottle"]}.get(
-        name, ["django_ezthrottle.middleware", "django.views.generic"]
-    ):
-        __import__(module)
+    for module in PRELOADED[name.removesuffix("-asgi")]:
+        import_module(module)
+    uvicorn.Config(QuietHandler, log_config=None, ws="none").load()
     for line in sys.stdin:
         sys.stdout.write(json.dumps(log_in_child(name, Setup(**json.loads(line)))) + "\n")
         sys.stdout.flush()

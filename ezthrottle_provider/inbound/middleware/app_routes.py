@@ -12,7 +12,7 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final
 
-from ezthrottle_provider.inbound.app_layers import pending_queues
+from ezthrottle_provider.inbound.app_layers import mounted_apps, pending_queues
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.route_names import UNMATCHED
 from ezthrottle_provider.inbound.routes import Override, RoutePolicy, RouteQuota, cache_by_path
@@ -56,7 +56,8 @@ class AppRoutes:
 
         views = None if self._serves_unmatched else views_of(self._app)
         own = AppViews(self._provider.config, views, has_only_known_middleware(self._app))
-        return [own, *(AppViews(None, views_of(app)) for app, _ in pending_queues(self._outer_router))]
+        others = pending_queues(mounted_apps(self._outer_router))
+        return [own, *(AppViews(None, views_of(app)) for app, _ in others)]
 
     def warm_up(self) -> None:
         """Have FastAPI build its included routes at startup: at a millisecond each, they would delay a request."""

@@ -17,6 +17,8 @@ from .starlette_support import find_router, is_mount
 _GET: Final = frozenset({"GET"})
 # One atom of a regular expression, and its quantifier.
 _ATOM: Final = re.compile(r"(\\.|\[(?:\\.|[^\]])+\]|\((?:\\.|[^()]|\([^()]*\))*\)|.)([?*+]\??|\{[\d,]*\})?", re.S)
+_PLAIN_GROUP: Final = re.compile(r"\(\?P<\w+>([^()|]*)\)(?![?*+{])")
+_END: Final = re.compile(r"(?:/\?)?(?:\$|\\Z)\Z")  # a final slash is ignored anyway
 _WITHOUT_SLASH: Final = re.compile(r"\[\^[^\]]*/[^\]]*\]|\\\.|\(\?P<\w+>")
 _MAY_MATCH_SLASH: Final = re.compile(r"/|\[\^|\\[SDW]|\.(?![^\[]*\])")
 _FLASK_CONVERTER: Final = re.compile(r"<(?!(?:int|float|uuid|string|default|any)\b)\w+(?:\(.*?\))?:\w+>")
@@ -108,14 +110,15 @@ def _django_views(entries: Iterable[Any], route: str, glob: str) -> Iterator[Vie
         if included is not None:
             yield from _django_views(included, own_route, own_glob)
         else:
-            rest = "" if regex.endswith(("$", r"\Z")) else "*"
+            rest = "" if _END.search(regex) else "*"
             yield View(django_template(own_route), own_glob + rest, _django_methods(entry.callback))
 
 
 def _glob_of_regex(regex: str) -> str:
     """Return a glob that matches at least what an expression finds at the start of a path."""
     glob = "" if regex.startswith("^") or not regex else "*"
-    for atom, quantifier in _ATOM.findall(regex.removeprefix("^").removesuffix("$").removesuffix(r"\Z")):
+    bare = _END.sub("", _PLAIN_GROUP.sub(r"\1", regex.removeprefix("^")))
+    for atom, quantifier in _ATOM.findall(bare):
         if atom in "|()" or atom.startswith("(?i"):
             return "*"
         is_literal = atom != "." and (len(atom) == 1 or (atom[0] == "\\" and not atom[1].isalnum()))
@@ -123,8 +126,7 @@ def _glob_of_regex(regex: str) -> str:
             glob += atom[-1]
         else:
             glob += "*" if _MAY_MATCH_SLASH.search(_WITHOUT_SLASH.sub("", atom)) else SEGMENT
-    # An optional slash at the end is no wildcard.
-    return glob[:-1] if regex.endswith(("/?$", r"/?\Z")) else glob
+    return glob
 
 
 def _django_methods(view: Any) -> frozenset[str] | None:

@@ -10,6 +10,7 @@ from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.checks import per_process_warnings
+from ezthrottle_provider.inbound.app_layers import global_apps
 from ezthrottle_provider.inbound.probes import is_probe
 from ezthrottle_provider.inbound.provider_core import ProviderCore
 from ezthrottle_provider.inbound.routes import RoutePolicy, RouteQuota, strip_prefix
@@ -152,6 +153,9 @@ class WiringChecks:
     def _check_other_providers(self) -> None:
         core = self._core
         THIS_PROCESS.unused_providers.discard(core)
+        if THIS_PROCESS.unused_providers:
+            THIS_PROCESS.note_pending(global_apps())
+
         # Beside a middleware without any setting, a provider with Redis is hardly that of an admin page.
         has_no_settings = core.config == InboundConfig()
         unused = tuple(THIS_PROCESS.unused_providers if has_no_settings else THIS_PROCESS.providers_without_purpose())

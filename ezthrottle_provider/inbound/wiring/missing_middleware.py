@@ -12,14 +12,14 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import wraps
 from typing import Any, Final
 from weakref import WeakSet
 
 from ezthrottle_provider.config import examine
-from ezthrottle_provider.inbound.app_layers import pending_queues
+from ezthrottle_provider.inbound.app_layers import global_apps, mounted_apps, pending_queues
 from ezthrottle_provider.inbound.provider_core import ProviderCore
 from ezthrottle_provider.inbound.scope import WSGI_TICKET, scope_or_environ
 from ezthrottle_provider.inbound.servers.traffic import is_from_server, is_test_run
@@ -62,6 +62,11 @@ class MiddlewareWatch:
             self.unused_providers.discard(provider)
         self._settle()
 
+    def note_pending(self, apps: Iterable[Any]) -> None:
+        """Count the middleware that Starlette apps have added, and will create when they are first called."""
+        for _, options in pending_queues(apps):
+            self.note_middleware(options.get("provider"))
+
     def note_provider(self, provider: ProviderCore) -> None:
         self.unused_providers.add(provider)
         self._subscribe()
@@ -86,10 +91,9 @@ class MiddlewareWatch:
         with suppress(Exception):
             scope = scope_or_environ(request)
             framework = _framework_of(request, scope)
-            if framework == "starlette":
-                self._note_pending(scope["router"])
             is_served = framework not in ("asgi", "wsgi") or is_from_server(scope)
             if is_served and WSGI_TICKET not in scope and self._has_evidence(scope):
+                self.note_pending(mounted_apps(scope.get("router")))
                 self._warn(subject, framework)
 
     def decorated_view(self, framework: str, app: Any) -> str:
@@ -145,7 +149,7 @@ class MiddlewareWatch:
             stack = build(app, *arguments, **options)
             # A check must not fail the startup. Without asyncio's loop there is none.
             with suppress(Exception):
-                self._note_pending(app)
+                self.note_pending(mounted_apps(app))
                 # Another app of this process may be about to start.
                 if not self._is_settled and not is_test_run():
                     sys.modules["asyncio"].get_running_loop().call_later(_PATIENCE_S, self._check_providers)
@@ -154,14 +158,10 @@ class MiddlewareWatch:
         setattr(build_middleware_stack, _IS_WRAPPED, True)
         app_class.build_middleware_stack = build_middleware_stack
 
-    def _note_pending(self, app: Any) -> None:
-        """Count the middleware that Starlette will create at the first request to a mounted app."""
-        for _, options in pending_queues(app):
-            self.note_middleware(options.get("provider"))
-
     def _check_providers(self) -> None:
-        if subject := self._unused_provider():
-            self._warn(subject, "starlette")
+        with suppress(Exception):
+            if subject := self._unused_provider():
+                self._warn(subject, "starlette")
 
     def _unused_provider(self) -> str:
         return "the Provider" if any(self.providers_without_purpose()) else ""
@@ -179,6 +179,8 @@ class MiddlewareWatch:
         return self._requests >= _MIN_REQUESTS and time.monotonic() - self._first_request_at >= _PATIENCE_S
 
     def _warn(self, subject: str, framework: str) -> None:
+        if not self._is_settled:
+            self.note_pending(global_apps())
         if self._is_settled:
             return
         self._settle()

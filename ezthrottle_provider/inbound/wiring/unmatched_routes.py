@@ -8,6 +8,7 @@ prefix or a typo, and which the config does not name elsewhere.
 from __future__ import annotations
 
 import json
+import operator
 import re
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
@@ -102,8 +103,8 @@ def _judge(
     # The pattern may begin with a prefix that no request has had so far, or that middleware strips.
     is_complete = all(app.is_complete for app in apps)
     may_have_prefix = not is_complete or len(apps) > 1 or any(traffic.prefixes)
-    tails = [glob[slash.start() :] for slash in re.finditer("(?<=.)/(?=[^*])", glob)]
-    if not views and any(may_overlap(tail, view.glob) for tail in tails for view in all_views):
+    tails = _tails_of(glob, all_views)
+    if tails and not views:
         if may_have_prefix:
             return
         if not any(may_overlap(tail, path) for tail in tails for path in traffic.served_paths):
@@ -132,6 +133,18 @@ def _entries_of(config: InboundConfig) -> Iterator[_Entry]:
 
 def _paths_of(config: InboundConfig | None) -> set[str] | None:
     return None if config is None else {entry.path for entry in _entries_of(config)}
+
+
+def _tails_of(glob: str, views: Sequence[View]) -> list[str]:
+    """Return the rests of a pattern that match a view, if its first segments are a prefix of the whole app."""
+    tails = []
+    for slash in re.finditer("(?<=.)/(?=[^*])", glob):
+        tail = glob[slash.start() :]
+        # A placeholder would match any view.
+        fits = operator.eq if tail[1] == SEGMENT else may_overlap
+        if any(fits(_plain(tail), _plain(view.glob)) for view in views):
+            tails.append(tail)
+    return tails
 
 
 def _why_unused(entry: _Entry, views: Sequence[View]) -> str:
