@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from ezthrottle_provider.config.path_patterns import SEGMENT, glob_of
-from ezthrottle_provider.inbound.wiring.app_views import View
+from ezthrottle_provider.inbound.wiring.app_views import ListedView
 
 from .fastapi_routes import QuotaNames, routes_with_quotas
 from .routers import django_template, find_django_or_flask
@@ -25,7 +25,7 @@ _FLASK_CONVERTER: Final = re.compile(r"<(?!(?:int|float|uuid|string|default|any)
 _FRAMEWORK_VIEWS: Final = ("django.", "rest_framework.")
 
 
-def views_of(app: Any) -> tuple[View, ...] | None:
+def views_of(app: Any) -> tuple[ListedView, ...] | None:
     """Return the views of the app that ``app`` is or wraps; None if they are unknown."""
     if (router := find_router(app)) is not None:
         return tuple(_starlette_views(router, ()))
@@ -34,17 +34,17 @@ def views_of(app: Any) -> tuple[View, ...] | None:
     return flask_views(found) if hasattr(found, "url_map") else django_views()
 
 
-def _starlette_views(router: Any, parents: tuple[int, ...]) -> Iterator[View]:
+def _starlette_views(router: Any, parents: tuple[int, ...]) -> Iterator[ListedView]:
     for route, _ in routes_with_quotas(router, QuotaNames(), ""):
         path = getattr(route, "path", None) or ""
         if is_mount(route):
             for view in _mounted_views(route.app, (*parents, id(router))):
-                yield View(path + view.template, _starlette_glob(path) + view.glob, view.methods)
+                yield ListedView(path + view.template, _starlette_glob(path) + view.glob, view.methods)
         elif path:
             methods = getattr(route, "methods", None)
-            yield View(path, _starlette_glob(path), frozenset(methods) if methods else None)
+            yield ListedView(path, _starlette_glob(path), frozenset(methods) if methods else None)
         else:
-            yield View("", "*")
+            yield ListedView("", "*")
 
 
 def _starlette_glob(path: str) -> str:
@@ -53,27 +53,27 @@ def _starlette_glob(path: str) -> str:
     return glob_of(spanning) if path else ""
 
 
-def _mounted_views(app: Any, parents: tuple[int, ...]) -> Iterable[View]:
+def _mounted_views(app: Any, parents: tuple[int, ...]) -> Iterable[ListedView]:
     router = find_router(app)
     # An app may be mounted in itself.
     if router is not None and id(router) not in parents:
         return _starlette_views(router, parents)
     if any(base.__name__ == "StaticFiles" for base in type(app).__mro__):
-        return [View("/*", "*", _GET)]
+        return [ListedView("/*", "*", _GET)]
     views = views_of(app) if router is None else None
-    return [View("/*", "*")] if views is None else views
+    return [ListedView("/*", "*")] if views is None else views
 
 
-def flask_views(app: Any) -> tuple[View, ...]:
+def flask_views(app: Any) -> tuple[ListedView, ...]:
     views = []
     for rule in app.url_map.iter_rules():
         methods = None if rule.methods is None else frozenset(rule.methods)
         # An app's own converter may match slashes.
-        views.append(View(rule.rule, glob_of(_FLASK_CONVERTER.sub("*", rule.rule)), methods))
+        views.append(ListedView(rule.rule, glob_of(_FLASK_CONVERTER.sub("*", rule.rule)), methods))
     return tuple(views)
 
 
-def django_views() -> tuple[View, ...] | None:
+def django_views() -> tuple[ListedView, ...] | None:
     """Return the views of the root URLconf; None if middleware gives requests another one."""
     settings = sys.modules["django.conf"].settings
     if any(map(_sets_urlconf, settings.MIDDLEWARE)):
@@ -95,7 +95,7 @@ def _sets_urlconf(reference: str) -> bool:
     return False
 
 
-def _django_views(entries: Iterable[Any], route: str, glob: str) -> Iterator[View]:
+def _django_views(entries: Iterable[Any], route: str, glob: str) -> Iterator[ListedView]:
     for entry in entries:
         included = getattr(entry, "url_patterns", None)
         if included is not None and hasattr(entry.pattern, "language_prefix"):
@@ -111,7 +111,7 @@ def _django_views(entries: Iterable[Any], route: str, glob: str) -> Iterator[Vie
             yield from _django_views(included, own_route, own_glob)
         else:
             rest = "" if _END.search(regex) else "*"
-            yield View(django_template(own_route), own_glob + rest, _django_methods(entry.callback))
+            yield ListedView(django_template(own_route), own_glob + rest, _django_methods(entry.callback))
 
 
 def _glob_of_regex(regex: str) -> str:

@@ -9,7 +9,7 @@ from weakref import WeakMethod
 from ezthrottle_provider.config import InboundConfig
 
 
-class View(NamedTuple):
+class ListedView(NamedTuple):
     """A route of an app. Where its paths or methods are uncertain, it claims more."""
 
     template: str  # for messages
@@ -21,7 +21,7 @@ class AppViews(NamedTuple):
     """What a middleware knows of its app."""
 
     config: InboundConfig | None  # None if the app has no provider yet
-    views: tuple[View, ...] | None  # None if they cannot be listed
+    views: tuple[ListedView, ...] | None  # None if they cannot be listed
     is_complete: bool = True  # false if the middleware also gets requests that something other than a view may serve
 
 

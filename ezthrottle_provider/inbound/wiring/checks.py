@@ -139,9 +139,9 @@ class WiringChecks:
     def _check_routes(self, config: InboundConfig) -> bool:
         """Warn of paths without a view. Return False if the requests so far do not show the app's prefix."""
         # Most configs name no path.
-        from .unmatched_routes import Traffic, unmatched_routes
+        from .unmatched_routes import SeenRequests, unmatched_routes
 
-        traffic = Traffic.of(self._core.policies)
+        traffic = SeenRequests.of(self._core.policies)
         if not traffic.prefixes:
             return False
         may_be_shared = self._is_from_file() or is_test_run()

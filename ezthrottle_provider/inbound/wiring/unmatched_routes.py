@@ -21,7 +21,7 @@ from ezthrottle_provider.config.path_patterns import SEGMENT, glob_of, may_overl
 from ezthrottle_provider.inbound.route_names import UNMATCHED, refine_template
 from ezthrottle_provider.inbound.routes import PolicyTable, strip_prefix
 
-from .app_views import AppViews, View
+from .app_views import AppViews, ListedView
 
 _MAX_PATHS_COMPARED: Final = 50
 _MIN_SIMILARITY: Final = 0.8
@@ -29,7 +29,7 @@ _MIN_METHOD_SIMILARITY: Final = 0.75
 _VERSION: Final = re.compile(r"v\d+")
 
 
-class _Entry(NamedTuple):
+class _ConfiguredPath(NamedTuple):
     """A path pattern in the config."""
 
     key: str
@@ -38,7 +38,7 @@ class _Entry(NamedTuple):
     is_optional: bool = False  # it is often listed just in case
 
 
-class Traffic(NamedTuple):
+class SeenRequests(NamedTuple):
     """What the cached policies of a provider tell of its requests."""
 
     prefixes: set[str]  # where the apps are mounted
@@ -46,7 +46,7 @@ class Traffic(NamedTuple):
     served_paths: list[str]  # some that have had a view
 
     @classmethod
-    def of(cls, policies: PolicyTable) -> Traffic:
+    def of(cls, policies: PolicyTable) -> SeenRequests:
         traffic = cls(set(), set(), [])
         for key, policy in policies.copy().items():
             # Only a key that ends with a template or an app's routes was looked up there.
@@ -60,20 +60,14 @@ class Traffic(NamedTuple):
 
 
 def unmatched_routes(
-    config: InboundConfig, apps: Sequence[AppViews], traffic: Traffic, *, may_be_shared: bool
+    config: InboundConfig, apps: Sequence[AppViews], traffic: SeenRequests, *, may_be_shared: bool
 ) -> Iterator[str]:
     """Yield a warning for each path of a config that matches no view, or "" if later requests must decide.
 
     ``may_be_shared`` means that the config may also be meant for apps outside this process.
     """
-    own = [app for app in apps if app.config is config]
-    if not own or any(app.views is None for app in own):
-        return
-
-    own_views = [view for app in own for view in app.views or ()]
-    # If a request has found a view that is not listed, then middleware rewrites paths.
-    paths = (re.sub("//+", "/", path) for path in islice(traffic.served_paths, _MAX_PATHS_COMPARED))
-    if not all(any(may_overlap(path, view.glob) for view in own_views) for path in paths):
+    own_views = _views_with(config, apps)
+    if own_views is None or _has_unlisted_views(own_views, traffic):
         return
 
     entries = list(_entries_of(config))
@@ -86,14 +80,41 @@ def unmatched_routes(
             yield from _judge(entry, users, unnamed, traffic, may_be_shared=may_be_shared)
 
 
+def _views_with(config: InboundConfig, apps: Sequence[AppViews]) -> list[ListedView] | None:
+    """Return the views of the apps that have this very config; None if any are unknown."""
+    own = [app for app in apps if app.config is config]
+    if not own or any(app.views is None for app in own):
+        return None
+    return [view for app in own for view in app.views or ()]
+
+
+def _has_unlisted_views(views: Sequence[ListedView], traffic: SeenRequests) -> bool:
+    """Return whether a request has found a view that is not listed, which shows that middleware rewrites paths."""
+    paths = (re.sub("//+", "/", path) for path in islice(traffic.served_paths, _MAX_PATHS_COMPARED))
+    return not all(any(may_overlap(path, view.glob) for view in views) for path in paths)
+
+
+def _matching(glob: str, views: Sequence[ListedView], traffic: SeenRequests) -> list[ListedView]:
+    # A pattern may also name the full path, if it begins as the prefix does.
+    prefixes = {"", *(prefix for prefix in traffic.prefixes if prefix.split("/")[1:2] == glob.split("/")[1:2])}
+    return [view for view in views if any(may_overlap(glob, prefix + view.glob) for prefix in prefixes)]
+
+
+def _was_requested(globs: Sequence[str], traffic: SeenRequests) -> bool:
+    return any(may_overlap(glob, path) for glob in globs for path in traffic.served_paths)
+
+
 def _judge(
-    entry: _Entry, apps: Sequence[AppViews], unnamed: Sequence[View], traffic: Traffic, *, may_be_shared: bool
+    entry: _ConfiguredPath,
+    apps: Sequence[AppViews],
+    unnamed: Sequence[ListedView],
+    traffic: SeenRequests,
+    *,
+    may_be_shared: bool,
 ) -> Iterator[str]:
     glob = glob_of(entry.path)
     all_views = [view for app in apps for view in app.views or ()]
-    # A pattern may also name the full path, if it begins as the prefix does.
-    prefixes = {"", *(prefix for prefix in traffic.prefixes if prefix.split("/")[1:2] == glob.split("/")[1:2])}
-    views = [view for view in all_views if any(may_overlap(glob, prefix + view.glob) for prefix in prefixes)]
+    views = _matching(glob, all_views, traffic)
     text = _why_unused(entry, views)
     if not text:
         if misspelt := _misspelt_method(entry, views):
@@ -107,35 +128,35 @@ def _judge(
     if tails and not views:
         if may_have_prefix:
             return
-        if not any(may_overlap(tail, path) for tail in tails for path in traffic.served_paths):
+        if not _was_requested(tails, traffic):
             yield ""
             return
 
-    may_be_intended = may_be_shared or entry.is_optional or entry.path in traffic.patterns
     may_be_prefix = may_have_prefix and glob.endswith("*")
+    doubts = (not is_complete, may_be_shared, may_be_prefix, entry.is_optional, entry.path in traffic.patterns)
     if advice := _advice(entry, views, unnamed):
         yield f"inbound.{entry.key} {text}. {advice}"
-    elif is_complete and not (may_be_intended or may_be_prefix):
+    elif not any(doubts):
         yield f"inbound.{entry.key} {text}. {_general_advice(views)}"
 
 
-def _entries_of(config: InboundConfig) -> Iterator[_Entry]:
+def _entries_of(config: InboundConfig) -> Iterator[_ConfiguredPath]:
     for index, route in enumerate(config.routes):
         # A quota on 404s is meant for paths without a view.
         if HTTPStatus.NOT_FOUND not in route.quota_statuses:
-            yield _Entry(f"routes[{index}]", route.path, route.methods, route.exempt)
+            yield _ConfiguredPath(f"routes[{index}]", route.path, route.methods, route.exempt)
     for path in config.exempt:
-        yield _Entry("exempt", path, is_optional=True)
+        yield _ConfiguredPath("exempt", path, is_optional=True)
     for target in () if isinstance(config.enforce, bool) else config.enforce:
         if target.startswith(("/", "*")):
-            yield _Entry("enforce", target)
+            yield _ConfiguredPath("enforce", target)
 
 
 def _paths_of(config: InboundConfig | None) -> set[str] | None:
     return None if config is None else {entry.path for entry in _entries_of(config)}
 
 
-def _tails_of(glob: str, views: Sequence[View]) -> list[str]:
+def _tails_of(glob: str, views: Sequence[ListedView]) -> list[str]:
     """Return the rests of a pattern that match a view, if its first segments are a prefix of the whole app."""
     tails = []
     for slash in re.finditer("(?<=.)/(?=[^*])", glob):
@@ -147,7 +168,7 @@ def _tails_of(glob: str, views: Sequence[View]) -> list[str]:
     return tails
 
 
-def _why_unused(entry: _Entry, views: Sequence[View]) -> str:
+def _why_unused(entry: _ConfiguredPath, views: Sequence[ListedView]) -> str:
     if not views:
         return f'has no effect: "{entry.path}" matches no view of the app'
     if entry.methods and not any(_takes(view, method) for view in views for method in entry.methods):
@@ -155,14 +176,14 @@ def _why_unused(entry: _Entry, views: Sequence[View]) -> str:
     return ""
 
 
-def _takes(view: View, method: str) -> bool:
+def _takes(view: ListedView, method: str) -> bool:
     # Frameworks answer OPTIONS themselves, and HEAD with the handler of GET.
     if view.methods is None or method == "OPTIONS":
         return True
     return method in view.methods or (method == "HEAD" and "GET" in view.methods)
 
 
-def _advice(entry: _Entry, views: Sequence[View], unnamed: Sequence[View]) -> str:
+def _advice(entry: _ConfiguredPath, views: Sequence[ListedView], unnamed: Sequence[ListedView]) -> str:
     """Return the line that corrects a near miss; "" if there is none."""
     candidates = [view for view in unnamed if view not in views]
     if entry.methods:
@@ -174,14 +195,14 @@ def _advice(entry: _Entry, views: Sequence[View], unnamed: Sequence[View]) -> st
     return _general_advice(same) if same else ""
 
 
-def _general_advice(views: Sequence[View]) -> str:
+def _general_advice(views: Sequence[ListedView]) -> str:
     if not views:
         return "Write the whole path, with the prefix of its router or blueprint, or remove the entry."
     methods = {method for view in views for method in view.methods or ()} - {"HEAD", "OPTIONS"}
     return f"Set methods = {json.dumps(sorted(methods))}, or leave methods out."
 
 
-def _near_miss(pattern: str, views: Sequence[View]) -> str:
+def _near_miss(pattern: str, views: Sequence[ListedView]) -> str:
     """Return the pattern that was probably meant, or ""."""
     glob = _plain(glob_of(pattern)).lower()
     stem = glob.removesuffix("/*")
@@ -214,7 +235,7 @@ def _is_typo(path: str, other: str) -> bool:
     return bool(get_close_matches(written, [real], cutoff=_MIN_SIMILARITY))
 
 
-def _misspelt_method(entry: _Entry, views: Sequence[View]) -> str:
+def _misspelt_method(entry: _ConfiguredPath, views: Sequence[ListedView]) -> str:
     known = {*HTTPMethod.__members__, *(method for view in views for method in view.methods or ())}
     for method in entry.methods:
         if method not in known and (meant := get_close_matches(method, known, 1, _MIN_METHOD_SIMILARITY)):
