@@ -373,7 +373,7 @@ def test_request_admitted_by_an_outer_queue_is_not_queued_again():
     outer = WSGIFairQueue(harness.app.wsgi_app, max_concurrent=1)
     harness.app.wsgi_app = outer
     harness.request().close()
-    assert [] == harness.seen.events
+    assert ["W026"] == [getattr(event, "id", event) for event in harness.seen.events]
 
 
 def test_app_mounted_inside_another_enters_the_outer_ones_queue_once():

@@ -37,7 +37,9 @@ from .streams import Streams
 __all__ = ["Capacity", "FairQueue", "Request", "slots_of_server"]
 
 # The workers give these warnings themselves, or they are about the threads and the CPU of an app's own process.
-_MUTED_HINTS: Final = frozenset({"W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W038", "W048"})
+_MUTED_HINTS: Final = frozenset(
+    {"W010", "W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W038", "W048"}
+)
 # These exempt paths are probes, the metrics and the dashboard. Other views of the app may be slow, or not thread-safe.
 _MONITORING_PATH: Final = re.compile(
     r"/-/queue(/|\Z)|/_*(health\w*|live\w*|ready|readyz|readiness|ping|up|metrics)(/|\Z)"
