@@ -22,6 +22,7 @@ from ezthrottle_provider.scheduling import Ticket
 
 from .admission import RUNNING_REQUEST
 from .metering import Meter
+from .outside_queue import note_call_outside_queue
 from .sync_or_async import Steps, run_async, run_blocking
 
 _NO_KEY: Final = object()  # None is a key: it is what a form returns for a missing field
@@ -67,6 +68,8 @@ def _take_quota(
 
     amounts = {unit: amount for unit, amount in cost.items() if amount}
     ticket = ticket_of(request)
+    if ticket is None:
+        note_call_outside_queue("take_quota", request)
     if ticket is None or not amounts:
         return
     provider = provider_of(ticket)
@@ -92,7 +95,7 @@ def _take_quota(
 def _warn_of_setup(provider: Provider, cost: KeyedCost, *, may_wait: bool) -> None:
     if provider.quotas.keyed.has_redis:
         if not may_wait:
-            provider.reporter.warn_once("W081", _BLOCKS_LOOP)
+            provider.reporter.warn_once("W068", _BLOCKS_LOOP)
     elif not provider.config.usage_db and provider.hosting.processes > 1:
         provider.reporter.warn_once("W014", _COUNTED_APART.format(cost.unit, provider.hosting.processes))
 

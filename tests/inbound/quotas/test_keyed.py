@@ -269,14 +269,14 @@ def test_invented_keys_push_out_no_count_and_get_no_more_than_the_quota(start, s
 
     for number in range(key_buckets.MAX_OWN - 1):
         assert [200, 200] == site.statuses(2, number)
-    assert "W080" not in caplog.text
+    assert "W067" not in caplog.text
     invented = [site.statuses(3, f"invented {number}") for number in range(60)]
 
     assert [200, 429] == site.statuses(2)
     assert [429] == site.statuses(1, quota=None, customer="acme")
     assert {(200, 200, 429), (429, 429, 429)} == set(map(tuple, invented))
     assert [200] == site.statuses(1, "invented 0", cost={"resets": 1})
-    assert 1 == caplog.text.count("W080")
+    assert 1 == caplog.text.count("W067")
 
 
 @pytest.mark.usefixtures("one_bucket")
@@ -361,4 +361,4 @@ async def test_concurrent_calls_in_an_event_loop_are_exact(store, is_async, capl
     queue.provider.close()
 
     assert [200] * 5 + [429] * 15 == sorted(response.status_code for response in responses)
-    assert ("redis_url" in store and not is_async) == ("W081" in caplog.text)
+    assert ("redis_url" in store and not is_async) == ("W068" in caplog.text)
