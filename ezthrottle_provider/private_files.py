@@ -122,8 +122,13 @@ def read_own(path: Path) -> bytes | None:
         os.close(descriptor)
 
 
-def write_own(path: Path, content: bytes, *, replace: bool) -> None:
-    """Write a private file atomically. Without ``replace``, an existing file is kept. Raises ``OSError``."""
+def write_own(
+    path: Path, content: bytes, *, replace: bool, is_durable: bool = True, owner: tuple[int, int] | None = None
+) -> None:
+    """Write a private file atomically. Without ``replace``, an existing file is kept. Raises ``OSError``.
+
+    ``is_durable`` waits for the disk. Root gives the file to ``owner``.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor, name = tempfile.mkstemp(prefix=path.name, dir=path.parent)
     temporary = Path(name)
@@ -131,7 +136,10 @@ def write_own(path: Path, content: bytes, *, replace: bool) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
-            os.fsync(file.fileno())
+            if owner is not None:
+                give(file.fileno(), owner)
+            if is_durable:
+                os.fsync(file.fileno())
 
         if replace:
             temporary.replace(path)

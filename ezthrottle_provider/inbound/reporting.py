@@ -21,15 +21,19 @@ class Reporter:
     """Builds and delivers events. Rejections also go to ``rejection_log``, which sums them up, and ``on_rejection``."""
 
     def __init__(
-        self, hooks: Hooks, clock: Callable[[], float], on_rejection: Callable[[events.Refused], None]
+        self,
+        hooks: Hooks,
+        clock: Callable[[], float],
+        on_rejection: Callable[[events.Refused], None],
+        name_of: Callable[[str], str],
     ) -> None:
-        self.rejection_log = RejectionLog()
+        self.rejection_log = RejectionLog(name_of=name_of)
         self._on_rejection = on_rejection
         self.shedding_advice = ""  # logged when the first request is shed
         self.muted_hints: frozenset[str] = frozenset()  # their ids
         self._hooks = hooks
         self._clock = clock
-        self._log = LoggingHook()
+        self._log = LoggingHook(name_of=name_of)
         self._warned: set[str] = set()
 
     def report(self, event: events.Event) -> None:

@@ -9,11 +9,50 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from math import floor
+from typing import Final
 
 from msgspec.structs import replace
 
 from .background import yield_gil
 from .samples import CustomerState
+
+_SUMMED_FIELDS: Final = ("in_flight", "waiting", "served", "slow_readers", "requests", "failed", "per_s", "processes")
+
+
+def merge_customers(rows: Iterable[CustomerState], sizes: Mapping[str, float]) -> list[CustomerState]:
+    """Add up the rows of several processes. ``sizes`` has each pool's slots, or its load, in all of them."""
+    merged: dict[tuple[str, str], CustomerState] = {}
+    for row in rows:
+        previous = merged.get((row.pool, row.customer))
+        merged[row.pool, row.customer] = row if previous is None else _merge_states(previous, row)
+    return [replace(row, use=_part(row.load or 0.0, sizes.get(row.pool, 0.0))) for row in merged.values()]
+
+
+def _merge_states(one: CustomerState, other: CustomerState) -> CustomerState:
+    """Combine the states of one customer in two processes."""
+    per_s = one.per_s + other.per_s
+    latency_s = one.inside_s or other.inside_s
+
+    def mean(own: float, others: float) -> float:
+        return round((own * one.per_s + others * other.per_s) / per_s, 6) if per_s else 0.0
+
+    return replace(
+        other,
+        **{name: getattr(one, name) + getattr(other, name) for name in _SUMMED_FIELDS},
+        weight=max(one.weight, other.weight),
+        # The fair share is lowest in the process that knows the most other customers.
+        share=min(one.share, other.share),
+        load=(one.load or 0.0) + (other.load or 0.0),
+        queue=one.queue or other.queue,
+        queue_weight=max(one.queue_weight, other.queue_weight),
+        unverified_share=min(one.unverified_share, other.unverified_share),
+        oldest_s=max(one.oldest_s, other.oldest_s),
+        cause=other.cause or one.cause,
+        rps=one.rps if other.rps is None else other.rps,
+        max_concurrent=one.max_concurrent if other.max_concurrent is None else other.max_concurrent,
+        inside_s=mean(one.inside_s, other.inside_s) if one.inside_s and other.inside_s else latency_s,
+        errors=mean(one.errors, other.errors),
+    )
 
 
 def with_fair_shares(rows: Sequence[CustomerState], *, is_complete: bool) -> list[CustomerState]:

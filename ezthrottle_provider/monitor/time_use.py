@@ -40,11 +40,14 @@ class TimeUseMeter:
         self._requests = {name: state.requests for name, state in customers.items()}
         if not span_s:
             return TimeUse()
+        routes = {name: route for name, route in sorted(by_route, key=by_route.__getitem__) if name in customers}
 
         # With so many running requests, their number at one instant is a good measure.
         if unlisted:
             counted = {name: state.in_flight * span_s for name, state in customers.items()}
-            return TimeUse(span_s=span_s, total_s=(len(running) + unlisted) * span_s, by_customer=counted)
+            return TimeUse(
+                span_s=span_s, total_s=(len(running) + unlisted) * span_s, by_customer=counted, routes=routes
+            )
 
         for (name, _), held_s in by_route.items():
             by_customer[name] += held_s
@@ -53,6 +56,7 @@ class TimeUseMeter:
             total_s=sum(by_customer.values()),
             by_customer={name: held_s for name, held_s in by_customer.items() if name in customers},
             largest=max(((held_s, name, route) for (name, route), held_s in by_route.items()), default=None),
+            routes=routes,
         )
 
     def _measure_routes(

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import fields
 from typing import Any
 
+from ezthrottle_provider.monitor.diagnosis import merge_findings
 from ezthrottle_provider.monitor.samples import Finding
 
-from .local_source import CustomerDetails, ProviderSource, View
+from .local_source import CustomerDetails, ProviderSource, Source, View
 
 
 class DispatcherSource:
@@ -26,7 +27,12 @@ class DispatcherSource:
         # Only the app's process knows these.
         overrides = {**view.overrides, **self._local.overrides()}
         destinations = self._local.monitor.destinations()
-        return replace(view, destinations=destinations, overrides=overrides, app_pools=self._local.app_pools())
+        app_pools = self._local.app_pools()
+        findings = merge_findings(view.findings, customers=view.customers, app_pools=app_pools, name_of=self.name_of)
+        # After an upgrade and a reload, the dispatcher may send a view that lacks newer fields.
+        known = {field.name: getattr(view, field.name) for field in fields(View) if hasattr(view, field.name)}
+        own = {"findings": findings, "destinations": destinations, "overrides": overrides, "app_pools": app_pools}
+        return View(**{**known, **own, "is_shared": True})
 
     def customer(self, name: str) -> CustomerDetails | None:
         try:
@@ -45,7 +51,7 @@ class DispatcherSource:
 class LateSource:
     """Chooses its source for each call: a dashboard is created before its provider knows the server."""
 
-    def __init__(self, current: Callable[[], DispatcherSource | ProviderSource]) -> None:
+    def __init__(self, current: Callable[[], Source]) -> None:
         self._current = current
 
     def view(self) -> View:

@@ -77,6 +77,12 @@ class OperatorLimits:
         """End the limits of all customers, in all processes."""
         self.change({customer: {} for customer in self.current})
 
+    def replace_all(self, overrides: Mapping[str, Override]) -> None:
+        """Adopt the limits of all customers, in a process that has no Redis."""
+        with self.lock:
+            if overrides != self.current:
+                self._update_locked({**{customer: {} for customer in self.current}, **overrides})
+
     def forget(self, customer: str) -> None:
         """End a customer's limits in this process, without writing its name to Redis."""
         with self.lock:

@@ -42,7 +42,7 @@ def test_a_harmless_flood_is_a_notice_that_names_its_customer() -> None:
     simulation.run(REPORTED_WITHIN_S)
     [finding] = simulation.findings
     assert ("flood", "notice", "id:scraper-7") == (finding.kind, finding.level, finding.customer)
-    assert "scraper-7 sends far more than its share; others wait less than 0.5 s for a slot" == finding.text
+    assert "scraper-7 sends far more than its share, on GET /a; others wait less than 0.5 s for a slot" == finding.text
 
 
 def test_a_customer_that_waits_for_its_own_limit_is_not_affected_by_a_flood() -> None:
@@ -149,7 +149,7 @@ def test_a_flood_ranks_above_the_slowdown_that_it_causes(slots: int | None) -> N
     effect = (
         "others wait less than 0.5 s for a slot" if slots is None else "others use GET /a, which is slower than before"
     )
-    assert {f"scraper-7 sends far more than its share; {effect}"} == reported
+    assert {f"scraper-7 sends far more than its share, on GET /a; {effect}"} == reported
 
 
 def test_a_slowdown_names_who_has_most_of_the_running_requests_and_a_full_core() -> None:

@@ -125,6 +125,17 @@ class Truth:
         share = min(self.slots) * len(self.flooders) / len({one.customer for one in self.lately})
         return max(counts) >= 2 * share
 
+    @claim(r"on GET (/\w+)")
+    def _(self, path):
+        return any(one.path == path and one.customer in self.flooders for one in self.lately)
+
+    @claim(f"([\\w ]+) has (\\d+) requests stalled on GET (/\\w+), for up to {TIME}")
+    def _(self, name, count, path, number, unit):
+        old = [one for one in self.running(self.now) if one.customer == name and self.now - one.began_s >= 2.0]
+        longest_s = max((self.now - one.began_s for one in old), default=0.0)
+        is_as_long = is_between(float(number) * UNITS_S[unit], 2.0, longest_s)
+        return path in {one.path for one in old} and is_between(int(count), 0, len(old)) and is_as_long
+
     @claim(r"others wait less than ([\d.]+) s for a slot")
     def _(self, bound_s):
         return all(wait_s < float(bound_s) for name, wait_s in self.waits(3.0).items() if name not in self.flooders)
@@ -146,6 +157,7 @@ class Truth:
 
     @claim(r"([\w, ]+?) sends? far more than (?:its|their) share")
     def _(self, names):
+        self.flooders = names_in(names)
         counts = Counter(one.customer for one in self.lately)
         return all(counts[name] > counts.total() / len(counts) for name in names_in(names))
 

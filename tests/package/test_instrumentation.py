@@ -315,7 +315,7 @@ def test_a_customers_first_rejection_is_logged_at_once_with_advice(caplog: pytes
         log.count(rejected(reason="quota"))
     log.count(rejected(reason="predicted_wait", enforced=False))
     first, shadow = caplog.messages
-    assert first.startswith("rejected 1 request of customer 'acme': quota 1. Its quota is used up: raise")
+    assert first.startswith("rejected 1 request of customer 'acme': quota 1. Its quota is used up, so")
     assert shadow.startswith("would have rejected (enforce = false) 1 request of customer 'acme': predicted_wait 1. ")
 
 

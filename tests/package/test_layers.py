@@ -28,7 +28,7 @@ LAYERS = """
     inbound.provider
     inbound.controls inbound.auto_identify inbound.deprecated
     inbound.provider_core
-    inbound.snapshot inbound.reporting
+    inbound.snapshot inbound.reporting inbound.naming inbound.worker_secret inbound.worker_thread
     inbound.rate_limit_headers
     inbound.quotas
     inbound.concurrency inbound.identity inbound.app_pools

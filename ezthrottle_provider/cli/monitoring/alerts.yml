@@ -32,7 +32,7 @@ groups:
           severity: info
         annotations:
           summary: "Requests have waited for 15 minutes, because the pool {{ $labels.pool }} is at its concurrency limit"
-          description: "If max_concurrent is set, raise it while the database and the CPU have spare capacity. Otherwise speed up or scale out the resource that the requests share."
+          description: "If the dashboard names a customer, pause or limit it. If not, and max_concurrent is set, raise it while the database and the CPU have spare capacity. Otherwise speed up or scale out the resource that the requests share."
       - alert: EzthrottleLimiterFails
         expr: "sum by (job, where) (increase(ezthrottle_inbound_limiter_failures_total[10m])) > 0"
         for: 0m

@@ -191,7 +191,8 @@ def test_the_dashboard_and_the_alert_show_the_wait_and_who_causes_it(monkeypatch
         scenario.seconds = 10.0  # so that the simulation stops during the flood
         (provider,) = scenario.run({**with_weights(flood=1), "shed_floods": sheds}).providers
         finding = provider.monitor.findings[0]
-        assert finding.text.startswith("flood sends far more than its share; requests wait about")
+        assert finding.text.startswith("flood sends far more than its share, on GET /")
+        assert "; requests wait about" in finding.text
         levels[sheds] = finding.level
         waits_s[sheds] = provider.snapshot().within_share_wait_s
 

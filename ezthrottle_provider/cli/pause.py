@@ -1,0 +1,168 @@
+"""``ezthrottle pause``, ``resume`` and ``limit``: stop or slow down one customer in all processes of an app."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.config.overrides import with_overrides
+from ezthrottle_provider.inbound.cost import account_of
+from ezthrottle_provider.monitor.commands import customer_argument
+from ezthrottle_provider.sharing.control_changes import MAX_CHANGES, AppFiles, ChangesFile, Edits
+from ezthrottle_provider.sharing.control_store import ControlStore
+
+from .common.config import SharedRedis, load_app_config
+from .common.output import CommandError, Output
+from .common.redis import ClusterReader, redis_options
+from .on_off import has_app, no_app_text
+
+_MAX_NAME_LENGTH: Final = 512
+_SEVERAL_APPS: Final = (
+    "several apps run on this machine in the namespace default, and none in this directory. Run this in the working "
+    "directory of the app. Nothing was changed."
+)
+
+
+@click.command("pause")
+@click.argument("customer")
+@redis_options
+def pause(*, customer: str, config_path: str | None, redis_url: str | None, namespace: str | None) -> None:
+    """Reject the new and queued requests of CUSTOMER with 429, until `ezthrottle resume`. This survives restarts.
+
+    CUSTOMER is an id, or an account as the dashboard's command shows it (ip:192.0.2.7). The id of "user 4" is 4.
+
+    The change reaches all processes that share the config's Redis within two seconds. Without Redis it reaches those
+    on this machine: run it in the app's directory, as the app's user or as root.
+
+    Exit code: 0 paused, 2 no running app was found, or the change cannot be stored.
+
+    \b
+    Examples:
+      ezthrottle pause acme
+      ezthrottle pause ip:192.0.2.7 --namespace shop
+    """
+    account = _account(customer)
+    _send(*load_app_config(config_path, redis_url, namespace), Edits().with_pause(account, paused=True))
+    Output().line(f"paused {account}; `ezthrottle resume {customer_argument(account)}` ends that")
+
+
+@click.command("resume")
+@click.argument("customer")
+@redis_options
+def resume(*, customer: str, config_path: str | None, redis_url: str | None, namespace: str | None) -> None:
+    """Accept the requests of CUSTOMER again, in the processes that `ezthrottle pause` reaches.
+
+    \b
+    Examples:
+      ezthrottle resume acme
+    """
+    account = _account(customer)
+    _send(*load_app_config(config_path, redis_url, namespace), Edits().with_pause(account, paused=False))
+    Output().line(f"resumed {account}")
+
+
+@click.command("limit")
+@click.argument("customer")
+@click.option("--max-concurrent", type=int, metavar="N", help="Its requests that may run at once.")
+@click.option("--rps", type=float, metavar="N", help="Its requests that may start in a second.")
+@click.option("--weight", type=float, metavar="N", help="Its share, compared with the weights of others.")
+@click.option("--undo", is_flag=True, help="Go back to its limits in the config.")
+@redis_options
+def limit(
+    *,
+    customer: str,
+    undo: bool,
+    config_path: str | None,
+    redis_url: str | None,
+    namespace: str | None,
+    **given: float | None,
+) -> None:
+    """Change the limits of CUSTOMER, in the processes that `ezthrottle pause` reaches. Its further requests wait.
+
+    The limits add to those that were set earlier. They last until --undo, or until a process rereads its config.
+    Without Redis or FairWorker, each worker applies them by itself.
+
+    \b
+    Examples:
+      ezthrottle limit acme --max-concurrent 2
+      ezthrottle limit acme --undo
+    """
+    limits = {name: value for name, value in given.items() if value is not None}
+    if undo == bool(limits):
+        raise click.UsageError("pass either --undo, or at least one of --max-concurrent, --rps and --weight")
+    account = _account(customer)
+    if account.startswith("tier:"):
+        raise click.BadParameter("the limits of a tier are set in the config", param_hint="CUSTOMER")
+
+    config, shared = load_app_config(config_path, redis_url, namespace)
+    change = {account.removeprefix("id:"): limits}
+    _, problems = with_overrides(config, change)
+    if problems:
+        option = "--" + str(problems[0].path[-1]).replace("_", "-")
+        raise click.BadParameter(problems[0].message, param_hint=option)
+
+    _send(config, shared, Edits().with_limits(change))
+    described = ", ".join(f"{name} = {value:g}" for name, value in sorted(limits.items()))
+    Output().line(f"{account} has {described or 'its limits in the config'}")
+
+
+def _account(customer: str) -> str:
+    if not 0 < len(customer) <= _MAX_NAME_LENGTH or not customer.isprintable():
+        raise click.BadParameter("no customer has this id", param_hint="CUSTOMER")
+    # The dashboard's name for the framework's user is no id.
+    kind, _, number = customer.partition(" ")
+    if kind == "user" and number.isdecimal():
+        raise click.BadParameter(f"pass the id: {number}, or what the dashboard's command has", param_hint="CUSTOMER")
+    return customer if customer.startswith("tier:") else account_of(customer)
+
+
+def _send(config: InboundConfig, shared: SharedRedis | None, edits: Edits) -> None:
+    if shared is None:
+        is_running = _send_to_files(config, edits)
+    else:
+        _send_to_redis(shared, edits)
+        is_running = has_app(config, shared)
+    if not is_running:
+        raise CommandError(f"{no_app_text(config, shared)}\nAn app that starts with this config will have the change.")
+
+
+def _send_to_redis(shared: SharedRedis, edits: Edits) -> None:
+    paused: set[str] = set()
+    with ClusterReader(shared) as redis:
+        store = ControlStore(redis.names, on_paused=paused.update)
+        # A customer's limits add to those that Redis has.
+        redis.run(lambda client, names: store.sync(client))
+        for account, is_paused in edits.pauses.items():
+            store.pause(account, is_paused)
+        for customer, change in edits.limits.items():
+            store.limit(customer, change.limits)
+        redis.run(lambda client, names: store.sync(client))
+
+    if any(is_paused and account not in paused for account, is_paused in edits.pauses.items()):
+        raise CommandError(f"{MAX_CHANGES:,} customers are paused already: resume another one first")
+
+
+def _send_to_files(config: InboundConfig, edits: Edits) -> bool:
+    """Return whether a running app follows the file."""
+    files = AppFiles(config)
+    followed = files.followed()
+    if not followed:
+        followed = files.followed(in_any_directory=True)
+        if len(followed) > 1:
+            raise CommandError(_SEVERAL_APPS)
+
+    for file in followed or [files.own()]:
+        change_file(file, edits)
+    return bool(followed)
+
+
+def change_file(file: ChangesFile, edits: Edits) -> None:
+    """Store edits. Raises ``CommandError``."""
+    try:
+        left = file.change(edits)
+    except OSError as error:
+        raise CommandError(f"Cannot write {file.path} ({error.strerror}): set state_dir.") from None
+    if left:
+        raise CommandError(f"{MAX_CHANGES:,} customers are paused or limited already: end one of these changes first")

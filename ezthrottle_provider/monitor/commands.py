@@ -1,0 +1,43 @@
+"""The commands that pause and limit a customer, as the dashboard and the log show them for pasting into a shell."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import dataclass
+from typing import Final
+
+# Any other id could be taken for an option, or for an account of another kind.
+_PLAIN_ID: Final = re.compile(r"id:(\w[^:]*)")
+
+
+@dataclass(frozen=True, slots=True)
+class Commands:
+    """``variables`` and ``options`` are the quoted words with which a command finds the app."""
+
+    variables: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+
+    def pause(self, account: str) -> str:
+        return self._line("pause", customer_argument(account))
+
+    def limit(self, account: str) -> str:
+        return self._line("limit", customer_argument(account), "--max-concurrent 2")
+
+    def resume(self, account: str) -> str:
+        return self._line("resume", customer_argument(account))
+
+    def advice(self, account: str) -> str:
+        """Return a sentence for the log."""
+        if account.startswith("tier:"):
+            return f"To stop it, run `{self.pause(account)}`."
+        return f"To stop it, run `{self.pause(account)}`; to slow it down, `{self.limit(account)}`."
+
+    def _line(self, *words: str) -> str:
+        return " ".join((*self.variables, "ezthrottle", *words, *self.options))
+
+
+def customer_argument(account: str) -> str:
+    """Return an account as an argument of a command, quoted for a shell."""
+    plain = _PLAIN_ID.fullmatch(account)
+    return shlex.quote(plain[1] if plain and not plain[1].startswith("user ") else account)

@@ -1,0 +1,206 @@
+"""Dashboard data for all workers of a server that has no Redis. They exchange it through files in ``state_dir``.
+
+A connection stays with its worker, so a flood may reach other workers than the browser does. While a dashboard is
+open, it renews the file ``.watched``, and each worker writes its own view twice a second. Only the app's user can read
+the files, because they name customers.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from hashlib import blake2b
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ezthrottle_provider.instrumentation import AppPoolSnapshot
+from ezthrottle_provider.monitor.app_pools import merge_app_pools
+from ezthrottle_provider.monitor.diagnosis import merge_findings
+from ezthrottle_provider.monitor.history import ChartPoint
+from ezthrottle_provider.monitor.route_latency import merge_routes
+from ezthrottle_provider.monitor.samples import CustomerState, Finding, RouteTiming, TimelineEntry
+from ezthrottle_provider.monitor.shares import merge_customers, with_fair_shares
+from ezthrottle_provider.private_files import own_state_file, read_own, remove_abandoned, write_own
+
+from .local_source import AdaptiveLimitRow, CustomerDetails, Source, View, merge_timelines, with_rejections
+
+_WATCHED_FOR_S: Final = 15.0
+_FRESH_S: Final = 3.0
+_GONE_AFTER_S: Final = 60.0
+# The other workers notice a dashboard within half a second.
+_FIRST_REPORTS_TIMEOUT_S: Final = 1.0
+_POLL_S: Final = 0.05
+
+
+class WorkerReport(msgspec.Struct, frozen=True):
+    """The ``View`` of one worker. The field names are a stored format."""
+
+    findings: Sequence[Finding] = ()
+    slots: int | None = None
+    running: int = 0
+    waiting: int = 0
+    longest_wait_s: float = 0.0
+    rejected: int = 0
+    charts: Sequence[Sequence[ChartPoint]] = ()
+    customers: Sequence[CustomerState] = ()
+    customers_omitted: int = 0
+    routes: Sequence[RouteTiming] = ()
+    app_pools: Sequence[AppPoolSnapshot] = ()
+    adaptive_limits: Sequence[AdaptiveLimitRow] = ()
+    timeline: Sequence[TimelineEntry] = ()
+    names: dict[str, str] = {}  # by account
+
+
+class WorkersSource:
+    """Adds the reports of the other workers to ``local``. ``app`` is the same text in all of them."""
+
+    def __init__(self, local: Source, *, state_dir: str, app: str, workers: Callable[[], int]) -> None:
+        self._local = local
+        self._state_dir = state_dir
+        self._name = blake2b(app.encode(errors="replace"), digest_size=8).hexdigest()
+        self._workers = workers
+        self._names: dict[str, str] = {}  # from the reports that were last read
+        self._has_reported = False
+
+    def report(self) -> None:
+        """Write this worker's report if a dashboard is open, and delete it afterwards."""
+        if _age_s(self._watched) > _WATCHED_FOR_S:
+            self.close()
+            return
+        content = msgspec.json.encode(self._report_of(self._local.view()))
+        self._has_reported = True
+        # The dashboard then says that it shows fewer workers.
+        with suppress(OSError):
+            write_own(self._own, content, replace=True, is_durable=False)
+
+    def close(self) -> None:
+        if self._has_reported:
+            self._has_reported = False
+            with suppress(OSError):
+                self._own.unlink()
+
+    def view(self) -> View:
+        others = self._read_others()
+        own = self._local.view()
+        self._names = {account: name for report in others for account, name in report.names.items()}
+        workers = max(len(others) + 1, self._workers())
+        origin = f"the {workers} workers on {socket.gethostname()}"
+        own = replace(own, origin=origin, is_shared=True, missing_workers=workers - len(others) - 1)
+        if not others:
+            return own
+
+        reports = [self._report_of(own), *others]
+        omitted = sum(report.customers_omitted for report in reports)
+        customers = _merge_customers(reports, is_complete=omitted <= 0)
+        app_pools = merge_app_pools(pool for report in reports for pool in report.app_pools)
+        findings = [finding for report in reports for finding in report.findings]
+        slots = [report.slots for report in reports if report.slots is not None]
+        return replace(
+            own,
+            findings=merge_findings(findings, customers=customers, app_pools=app_pools, name_of=self.name_of),
+            slots=sum(slots) if len(slots) == len(reports) else None,
+            running=sum(report.running for report in reports),
+            waiting=sum(report.waiting for report in reports),
+            longest_wait_s=max(report.longest_wait_s for report in reports),
+            rejected=sum(report.rejected for report in reports),
+            charts=[chart for report in reports for chart in report.charts],
+            customers=customers,
+            customers_omitted=omitted,
+            routes=merge_routes(row for report in reports for row in report.routes),
+            app_pools=app_pools,
+            adaptive_limits=_merge_limits(reports),
+            timeline=merge_timelines(entry for report in reports for entry in report.timeline),
+        )
+
+    def customer(self, name: str) -> CustomerDetails | None:
+        """Return a customer's state in all workers, with the details that this worker knows."""
+        view = self.view()
+        rows = [row for row in view.customers if row.customer == name]
+        details = self._local.customer(name)
+        if not rows:
+            return details
+        return replace(details or CustomerDetails(customer=name), pools=rows, slots=view.slots or view.running)
+
+    def name_of(self, account: str) -> str:
+        return self._local.name_of(account) or self._names.get(account, "")
+
+    @property
+    def _watched(self) -> Path:
+        return own_state_file(self._state_dir, self._name, ".watched")
+
+    @property
+    def _own(self) -> Path:
+        return own_state_file(self._state_dir, f"{self._name}-{os.getpid()}", ".view1")
+
+    def _report_of(self, view: View) -> WorkerReport:
+        accounts = {row.customer for row in view.customers} | {one.customer for one in view.findings}
+        accounts.update(row.customer for pool in view.app_pools for row in pool.holders)
+        fields = {name: getattr(view, name) for name in WorkerReport.__struct_fields__ if name != "names"}
+        return WorkerReport(**fields, names={one: name for one in accounts if (name := self._local.name_of(one))})
+
+    def _read_others(self) -> list[WorkerReport]:
+        was_watched = _age_s(self._watched) <= _WATCHED_FOR_S
+        try:
+            write_own(self._watched, b"", replace=True, is_durable=False)
+        except OSError:
+            return []
+
+        deadline = time.monotonic()
+        if not was_watched:
+            deadline += _FIRST_REPORTS_TIMEOUT_S
+            remove_abandoned(self._watched)
+            remove_abandoned(self._own)
+        while len(reports := self._read_reports()) < self._workers() - 1 and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+        return reports
+
+    def _read_reports(self) -> list[WorkerReport]:
+        own = self._own
+        reports = []
+        for path in own.parent.glob(f"ezthrottle-{self._name}-*{own.suffix}"):
+            # A file may vanish, or be another user's.
+            with suppress(OSError, ValueError):
+                age_s = _age_s(path)
+                if age_s > _GONE_AFTER_S:
+                    path.unlink()
+                elif path != own and age_s <= _FRESH_S:
+                    reports.append(msgspec.json.decode(read_own(path) or b"", type=WorkerReport))
+        return reports
+
+
+def _age_s(path: Path) -> float:
+    try:
+        return time.time() - path.lstat().st_mtime
+    except OSError:
+        return float("inf")
+
+
+def _merge_customers(reports: Sequence[WorkerReport], *, is_complete: bool) -> list[CustomerState]:
+    rejected: Counter[str] = Counter()
+    sizes: defaultdict[str, float] = defaultdict(float)
+    for report in reports:
+        for row in report.customers:
+            rejected[row.customer] += row.refused
+        # A customer's ``use`` is its load divided by the size of its pool in that worker.
+        own_sizes = {row.pool: row.load / row.use for row in report.customers if row.load and row.use}
+        for pool, size in (own_sizes or {"default": report.slots or 0.0}).items():
+            sizes[pool] += size
+
+    # A row without a pool has only rejections.
+    rows = merge_customers((row for report in reports for row in report.customers if row.pool), sizes)
+    return with_rejections(with_fair_shares(rows, is_complete=is_complete), +rejected)
+
+
+def _merge_limits(reports: Sequence[WorkerReport]) -> list[AdaptiveLimitRow]:
+    found: dict[str, AdaptiveLimitRow] = {}
+    for row in (row for report in reports for row in report.adaptive_limits):
+        before = found.get(row.pool, replace(row, slots=0, processes=0))
+        found[row.pool] = replace(before, slots=before.slots + row.slots, processes=before.processes + 1)
+    return list(found.values())

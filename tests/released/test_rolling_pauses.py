@@ -1,0 +1,42 @@
+"""Without Redis, a worker of a released version shares a ``state_dir`` with today's, which stores its pauses there."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from ezthrottle_provider import Provider
+from testsupport.helpers import until
+from testsupport.releases import LATEST
+
+from .programs import Programs
+
+OLD_WORKER = """
+import sys, time
+from ezthrottle_provider import Provider
+
+provider = Provider(state_dir=sys.argv[1])
+provider.pause("ip:192.0.2.1")
+while not provider.is_off:
+    provider.gate.tick()
+    time.sleep(0.02)
+print("is off, and has paused", *provider.paused)
+provider.on()
+time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize("released", [LATEST], indirect=True)
+def test_the_switch_works_both_ways_and_each_keeps_its_pauses(programs: Programs, released: Path, state_dir) -> None:
+    new = Provider(state_dir=str(state_dir))
+    new.pause("ip:192.0.2.2")
+    new.limit("ip:192.0.2.3", rps=1)
+    new.off()
+
+    old = programs.start(released, "-c", OLD_WORKER, str(state_dir))
+    until(lambda: old.finds("is off, and has paused ip:192.0.2.1\n"))
+    until(lambda: not new.is_off, new.gate.tick)
+    later = Provider(state_dir=str(state_dir))
+    assert ({"ip:192.0.2.2"}, {"ip:192.0.2.3": "rps = 1"}) == (later.paused, later.limit_overrides)
+    assert "Traceback" not in old.output
