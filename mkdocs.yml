@@ -33,6 +33,7 @@ nav:
       - docs/limits.md
       - docs/app-pools.md
       - docs/monitoring.md
+      - Runbook: docs/runbook.md
       - Gateway: docs/gateway.md
       - docs/troubleshooting.md
       - docs/testing.md
