@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import socket
 import time
+import weakref
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -67,24 +68,21 @@ class WorkersSource:
         self._name = blake2b(app.encode(errors="replace"), digest_size=8).hexdigest()
         self._workers = workers
         self._names: dict[str, str] = {}  # from the reports that were last read
-        self._has_reported = False
+        self._delete_report: Callable[[], object] | None = None  # also runs when the process exits
 
     def report(self) -> None:
         """Write this worker's report if a dashboard is open, and delete it afterwards."""
         if _age_s(self._watched) > _WATCHED_FOR_S:
-            self.close()
+            delete, self._delete_report = self._delete_report, None
+            if delete is not None:
+                delete()
             return
+
         content = msgspec.json.encode(self._report_of(self._local.view()))
-        self._has_reported = True
+        self._delete_report = self._delete_report or weakref.finalize(self, _delete, self._own)
         # The dashboard then says that it shows fewer workers.
         with suppress(OSError):
             write_own(self._own, content, replace=True, is_durable=False)
-
-    def close(self) -> None:
-        if self._has_reported:
-            self._has_reported = False
-            with suppress(OSError):
-                self._own.unlink()
 
     def view(self) -> View:
         others = self._read_others()
@@ -173,6 +171,11 @@ class WorkersSource:
                 elif path != own and age_s <= _FRESH_S:
                     reports.append(msgspec.json.decode(read_own(path) or b"", type=WorkerReport))
         return reports
+
+
+def _delete(path: Path) -> None:
+    with suppress(OSError):
+        path.unlink()
 
 
 def _age_s(path: Path) -> float:

@@ -18,6 +18,7 @@ from ezthrottle_provider.monitor.formatting import describe_occupations
 from ezthrottle_provider.monitor.samples import CustomerState, Finding
 from ezthrottle_provider.scheduling.occupancy import Occupation
 from tests.page.visits import visit_with_token
+from testsupport.dashboard.serving import TOKEN
 from testsupport.dashboard.simulation import MonitorSimulation
 
 CALM = Finding("calm", "calm", "all is well")
@@ -145,7 +146,7 @@ def test_control_a_rush_of_equal_customers_is_advised_more_slots() -> None:
 def test_the_headline_offers_buttons_or_says_how_to_get_them_and_has_the_commands(actions: bool) -> None:
     simulation = flood(namespace="shop")
     simulation.run(5.0)
-    body = visit_with_token(simulation.provider.page(actions=actions), "/").body.decode()
+    body = visit_with_token(simulation.provider.page(actions=actions, token=TOKEN), "/").body.decode()
     headline = body[body.index("<h1>") : body.index("</section>")]
     assert "ezthrottle pause acme --namespace shop" in headline
     assert "ezthrottle limit acme --max-concurrent 2 --namespace shop" in headline

@@ -29,6 +29,7 @@ def test_the_page_shows_the_name_as_text_and_the_id_only_on_the_page_of_the_cust
     for body in (overview, details):
         assert "&lt;script&gt;alert(1)" in body
         assert "<script>alert" not in body
+    overview = overview.replace(f"ezthrottle pause {ID}", "").replace(f"ezthrottle limit {ID}", "")
     assert ID not in overview.replace(f"id%3A{ID}", "").replace(f"id:{ID}", "")  # links and form fields
     assert f"<dd>{ID}</dd>" in details
 

@@ -18,6 +18,7 @@ from testsupport.dashboard.shop import ask_all_workers, shop
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timed,
+    pytest.mark.usefixtures("state_dir"),
     pytest.mark.skipif(bool(browsers.skip_reason()), reason=browsers.skip_reason()),
 ]
 
