@@ -7,14 +7,14 @@ the requests of a victim sees them pile up, and cannot know that another custome
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
 
 from .formatting import SMALL_PART, display_name, duration, on_route
-from .samples import CustomerState, Finding
+from .samples import CustomerState, Finding, Level
 
 # A finding of one of these kinds is about what its customer does to the service, and not about what it suffers.
 _BLAMING: Final = ("occupied", "flood", "stuck", "slow", "slow-readers")
@@ -102,16 +102,15 @@ def with_main_holder(
         return list(findings)
 
     repeated = [one for one in findings if one.kind in _REPEATS and one.customer == holder.customer]
+    found = _in_place_of(repeated, holder, _describe(holder, pools, name_of))
+    return [found, *(one for one in findings if one not in repeated and one.kind != "occupied")]
+
+
+def _in_place_of(repeated: Sequence[Finding], holder: MainHolder, text: str) -> Finding:
     earlier = next((one for one in repeated if one.kind == "occupied"), Finding("occupied", "notice", ""))
     is_alarm = holder.keeps_others_waiting or any(one.level == "alarm" for one in repeated)
-    found = replace(
-        earlier,
-        level="alarm" if is_alarm else "notice",
-        text=_describe(holder, pools, name_of),
-        advice=earlier.advice or _HOLDER_ADVICE,
-        customer=holder.customer,
-    )
-    return [found, *(one for one in findings if one not in repeated and one.kind != "occupied")]
+    level: Level = "alarm" if is_alarm else "notice"
+    return replace(earlier, level=level, text=text, advice=earlier.advice or _HOLDER_ADVICE, customer=holder.customer)
 
 
 def _describe(holder: MainHolder, pools: Sequence[AppPoolSnapshot], name_of: Callable[[str], str]) -> str:
@@ -137,6 +136,14 @@ def without_small_culprits(findings: Sequence[Finding], customers: Iterable[Cust
             loads[row.customer] += max(row.in_flight, row.load or 0.0)
             piles[row.customer] += max(row.in_flight, row.load or 0.0) + row.waiting
 
+    small = _small_ones(findings, loads, piles)
+    if small >= piles.keys():
+        return list(findings)
+    return [one for one in findings if culprit_of(one) not in small]
+
+
+def _small_ones(findings: Sequence[Finding], loads: Mapping[str, float], piles: Mapping[str, float]) -> set[str]:
+    """``loads`` has the running requests of each blamed customer, and ``piles`` the waiting ones too."""
     # Requests that run for long take more than their number says, so only floods are compared by their number.
     flooders = {one.customer for one in findings if one.kind == "flood"}
     least_load = SMALL_PART * max(loads.values(), default=0.0)
@@ -144,7 +151,4 @@ def without_small_culprits(findings: Sequence[Finding], customers: Iterable[Cust
     small = {name for name in piles if piles[name] < least_pile and name in flooders}
     if any(one.kind == "occupied" and loads.get(one.customer, 0.0) > least_load for one in findings):
         small |= {name for name in piles if loads[name] < least_load}
-
-    if small >= piles.keys():
-        return list(findings)
-    return [one for one in findings if culprit_of(one) not in small]
+    return small

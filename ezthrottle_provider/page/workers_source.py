@@ -16,8 +16,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
+from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -95,27 +96,10 @@ class WorkersSource:
             return own
 
         reports = [self._report_of(own), *others]
-        omitted = sum(report.customers_omitted for report in reports)
-        customers = _merge_customers(reports, is_complete=omitted <= 0)
-        app_pools = merge_app_pools(pool for report in reports for pool in report.app_pools)
+        view = _with_totals(own, reports)
         findings = [finding for report in reports for finding in report.findings]
-        slots = [report.slots for report in reports if report.slots is not None]
-        return replace(
-            own,
-            findings=merge_findings(findings, customers=customers, app_pools=app_pools, name_of=self.name_of),
-            slots=sum(slots) if len(slots) == len(reports) else None,
-            running=sum(report.running for report in reports),
-            waiting=sum(report.waiting for report in reports),
-            longest_wait_s=max(report.longest_wait_s for report in reports),
-            rejected=sum(report.rejected for report in reports),
-            charts=[chart for report in reports for chart in report.charts],
-            customers=customers,
-            customers_omitted=omitted,
-            routes=merge_routes(row for report in reports for row in report.routes),
-            app_pools=app_pools,
-            adaptive_limits=_merge_limits(reports),
-            timeline=merge_timelines(entry for report in reports for entry in report.timeline),
-        )
+        merged = merge_findings(findings, customers=view.customers, app_pools=view.app_pools, name_of=self.name_of)
+        return replace(view, findings=merged)
 
     def customer(self, name: str) -> CustomerDetails | None:
         """Return a customer's state in all workers, with the details that this worker knows."""
@@ -183,6 +167,31 @@ def _age_s(path: Path) -> float:
         return time.time() - path.lstat().st_mtime
     except OSError:
         return float("inf")
+
+
+def _with_totals(own: View, reports: Sequence[WorkerReport]) -> View:
+    def each(field: str) -> list[Any]:
+        return [getattr(report, field) for report in reports]
+
+    def rows(field: str) -> list[Any]:
+        return list(chain.from_iterable(each(field)))
+
+    omitted = sum(each("customers_omitted"))
+    return replace(
+        own,
+        slots=None if None in each("slots") else sum(each("slots")),
+        running=sum(each("running")),
+        waiting=sum(each("waiting")),
+        longest_wait_s=max(each("longest_wait_s")),
+        rejected=sum(each("rejected")),
+        charts=rows("charts"),
+        customers=_merge_customers(reports, is_complete=omitted <= 0),
+        customers_omitted=omitted,
+        routes=merge_routes(rows("routes")),
+        app_pools=merge_app_pools(rows("app_pools")),
+        adaptive_limits=_merge_limits(reports),
+        timeline=merge_timelines(rows("timeline")),
+    )
 
 
 def _merge_customers(reports: Sequence[WorkerReport], *, is_complete: bool) -> list[CustomerState]:

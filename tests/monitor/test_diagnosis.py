@@ -171,7 +171,11 @@ def test_a_rejected_bystander_is_an_alarm_even_if_its_name_is_part_of_the_floode
 
     def reported(*names: str) -> tuple[str, str]:
         rejected = {(name, "max_queue_total"): 1 for name in names}
-        first = diagnose(samples_ending_with(*[{"pools": pools, "rejected": rejected}] * 5))[0]
+        [first] = [
+            one
+            for one in diagnose(samples_ending_with(*[{"pools": pools, "rejected": rejected}] * 5))
+            if one.kind == "refused"
+        ]
         return first.level, first.text
 
     assert ("alarm", "requests of anna are rejected (max_queue_total)") == reported("id:anna", "id:anna-batch")
