@@ -148,7 +148,7 @@ class WorkersSource:
         reports = []
         for path in own.parent.glob(f"ezthrottle-{self._name}-*{own.suffix}"):
             # A file may vanish, or be another user's.
-            with suppress(OSError, ValueError):
+            with suppress(OSError, ValueError, msgspec.DecodeError):
                 age_s = _age_s(path)
                 if age_s > _GONE_AFTER_S:
                     path.unlink()

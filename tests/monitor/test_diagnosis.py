@@ -171,12 +171,9 @@ def test_a_rejected_bystander_is_an_alarm_even_if_its_name_is_part_of_the_floode
 
     def reported(*names: str) -> tuple[str, str]:
         rejected = {(name, "max_queue_total"): 1 for name in names}
-        [first] = [
-            one
-            for one in diagnose(samples_ending_with(*[{"pools": pools, "rejected": rejected}] * 5))
-            if one.kind == "refused"
-        ]
-        return first.level, first.text
+        flood, refused = diagnose(samples_ending_with(*[{"pools": pools, "rejected": rejected}] * 5))
+        assert ("id:anna-batch", refused.level) == (flood.customer, flood.level), "the flooder stands first"
+        return refused.level, refused.text
 
     assert ("alarm", "requests of anna are rejected (max_queue_total)") == reported("id:anna", "id:anna-batch")
     assert "notice" == reported("id:anna-batch")[0]

@@ -18,7 +18,7 @@ from ezthrottle_provider.inbound import worker_secret
 from ezthrottle_provider.inbound.servers.detection import HostServer
 from ezthrottle_provider.sharing import control_changes
 from ezthrottle_provider.sharing.control_changes import AppFiles, Changes, ChangesFile, Edits
-from testsupport.dashboard.shop import SERVERS, ask_all_workers, shop
+from testsupport.dashboard.shop import SERVERS, ask, ask_all_workers, shop
 from testsupport.helpers import until
 from testsupport.marks import extended_except
 
@@ -243,3 +243,20 @@ def test_workers_that_start_later_serve_no_request_of_a_paused_customer(server: 
         assert {429} == ask_all_workers(port, "acme")
         assert 0 == run("resume", "acme")[0]
         until(lambda: {200} == ask_all_workers(port, "acme"))
+
+
+@pytest.mark.slow
+@pytest.mark.timed
+def test_fair_worker_applies_a_limit_to_the_whole_server(tmp_path: Path) -> None:
+    def seconds_for_twenty() -> float:
+        began = time.monotonic()
+        with ThreadPoolExecutor(20) as threads:
+            assert {200} == {status for status, _ in threads.map(lambda _: ask(port, "acme"), range(20))}
+        return time.monotonic() - began
+
+    with shop("FairWorker", tmp_path) as (_, port):
+        ask_all_workers(port, "acme")
+        assert seconds_for_twenty() < 1.5
+        assert 0 == run("limit", "acme", "--rps", "8")[0]
+        time.sleep(2.0)
+        assert seconds_for_twenty() > 2.0
