@@ -13,6 +13,7 @@ from ezthrottle_provider import Provider
 from ezthrottle_provider.gateway.app import Gateway
 from ezthrottle_provider.instrumentation import Hinted
 from ezthrottle_provider.keys.keyring import Keyring
+from ezthrottle_provider.scheduling import State
 from ezthrottle_provider.testing import FakeClock
 from testsupport.helpers import soon
 from testsupport.inbound.usage_rows import usage_of
@@ -165,11 +166,12 @@ def test_a_proxy_is_not_advised_to_add_slots_because_it_is_idle(is_proxy: bool, 
     provider = Provider(max_concurrent=1, max_wait=600, is_proxy=is_proxy, clock=clock)
     provider.hooks.add(events.append)
     gate = provider.gate
-    caller = provider.directory.caller_of("id:anna")
+    # One customer with such a queue would be a flooder, for whom more slots are never advised.
+    callers = [provider.directory.caller_of(f"id:{number}") for number in range(10)]
     policy = provider.policies["GET", "/"]
-    tickets = [gate.acquire(clock(), caller, policy) for _ in range(700)]
-    for ticket in tickets[:650]:
+    tickets = [gate.acquire(clock(), caller, policy) for caller in 70 * callers]
+    for _ in range(650):
         clock.advance(0.1)
-        gate.release(ticket)
+        gate.release(next(ticket for ticket in tickets if ticket.state is State.GRANTED))
         gate._on_tick(clock())
     assert expected == [event.id for event in events if isinstance(event, Hinted)]

@@ -142,6 +142,7 @@ def test_control_a_rush_of_equal_customers_is_advised_more_slots() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("state_dir")
 @pytest.mark.parametrize("actions", [True, False])
 def test_the_headline_offers_buttons_or_says_how_to_get_them_and_has_the_commands(actions: bool) -> None:
     simulation = flood(namespace="shop")
