@@ -110,6 +110,7 @@ MISTAKES = {
     "a Provider without the middleware": without_middleware(provider="passed"),
     "a policy without the middleware": without_middleware(quota_on="/api/search"),
     "set_customer without the middleware": without_middleware(call="set_customer"),
+    "take_quota without the middleware": without_middleware(call="take_quota"),
     "set_cost without the middleware": without_middleware(call="set_cost"),
     "a Provider that the middleware was not given": Mistake(
         Setup(provider="forgotten"), "W063", "provider=provider", {"provider": "passed"}

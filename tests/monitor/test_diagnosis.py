@@ -42,7 +42,7 @@ def test_a_harmless_flood_is_a_notice_that_names_its_customer() -> None:
     simulation.run(REPORTED_WITHIN_S)
     [finding] = simulation.findings
     assert ("flood", "notice", "id:scraper-7") == (finding.kind, finding.level, finding.customer)
-    assert "scraper-7 sends far more than its share; others wait less than 0.5 s for a slot" == finding.text
+    assert "scraper-7 sends far more than its share, on GET /a; others wait less than 0.5 s for a slot" == finding.text
 
 
 def test_a_customer_that_waits_for_its_own_limit_is_not_affected_by_a_flood() -> None:
@@ -149,7 +149,7 @@ def test_a_flood_ranks_above_the_slowdown_that_it_causes(slots: int | None) -> N
     effect = (
         "others wait less than 0.5 s for a slot" if slots is None else "others use GET /a, which is slower than before"
     )
-    assert {f"scraper-7 sends far more than its share; {effect}"} == reported
+    assert {f"scraper-7 sends far more than its share, on GET /a; {effect}"} == reported
 
 
 def test_a_slowdown_names_who_has_most_of_the_running_requests_and_a_full_core() -> None:
@@ -171,8 +171,9 @@ def test_a_rejected_bystander_is_an_alarm_even_if_its_name_is_part_of_the_floode
 
     def reported(*names: str) -> tuple[str, str]:
         rejected = {(name, "max_queue_total"): 1 for name in names}
-        first = diagnose(samples_ending_with(*[{"pools": pools, "rejected": rejected}] * 5))[0]
-        return first.level, first.text
+        flood, refused = diagnose(samples_ending_with(*[{"pools": pools, "rejected": rejected}] * 5))
+        assert ("id:anna-batch", refused.level) == (flood.customer, flood.level), "the flooder stands first"
+        return refused.level, refused.text
 
     assert ("alarm", "requests of anna are rejected (max_queue_total)") == reported("id:anna", "id:anna-batch")
     assert "notice" == reported("id:anna-batch")[0]

@@ -23,7 +23,7 @@ from wsgiref.simple_server import WSGIRequestHandler, make_server
 
 import uvicorn
 
-from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue, set_cost, set_customer
+from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue, set_cost, set_customer, take_quota
 from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
 from ezthrottle_provider.inbound.wiring import checks, missing_middleware
 from ezthrottle_provider.testing import FakeClock
@@ -39,6 +39,7 @@ CALLS = {
     "": lambda request: None,
     "set_customer": lambda request: set_customer(request, "acme"),
     "set_cost": lambda request: set_cost(request, 2),
+    "take_quota": lambda request: take_quota(request, {"logins": 1}, key="ada", quota="100/hour"),
     "plan": lambda request: set_customer(request, Customer("acme", quota="100/minute")),
     "swapped": lambda request: set_customer("acme", request),
 }
