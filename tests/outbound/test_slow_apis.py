@@ -24,6 +24,18 @@ def test_another_users_job_starts_before_any_slow_job_has_ended(clients: Clients
     assert client.queue_and_wait(f"{destination.url}/me", user_id="ben", timeout=20).ok
 
 
+@pytest.mark.timed
+@stores("sqlite", "redis")
+@pytest.mark.parametrize(
+    ("limits", "within_s"), [({}, 6.0), ({"max_concurrent": 100}, 4.0)], ids=["estimated", "fixed"]
+)
+def test_slow_jobs_start_at_their_rate_before_any_has_ended(limits, within_s, clients: Clients, destination: API):
+    destination.always = respond_when(lambda: len(destination.calls) == 30)
+    clients(destinations={"127.0.0.1": {"rps": 20, **limits}}, grace=0).submit_many([{"url": destination.url}] * 30)
+    until(lambda: len(destination.calls) == 30)
+    assert destination.calls[-1].at - destination.calls[0].at < within_s
+
+
 def test_an_api_that_answers_nothing_gets_twice_as_many_requests_twice_a_second_up_to_a_bound() -> None:
     limiter = RateLimiter(RateSettings(rps=1_000))
     stalls = StallDetector(limiter)

@@ -88,7 +88,12 @@ class RemoteScheduler:
         """Make the store check for due jobs after a delay, unless one of this scheduler's requests finishes first."""
         if self._check_timer is not None:
             self._check_timer.cancel()
-        self._check_timer = self._engine.loop.call_later(max(0.0, seconds), self.shard.batcher.check_at, 0.0)
+        self._check_timer = self._engine.loop.call_later(max(0.0, seconds), self._check)
+
+    def _check(self) -> None:
+        # While it has running jobs, the store looks at a scheduler only if an operation concerns it.
+        self.shard.post("spare", self.name, 0, urgent=False)
+        self.shard.batcher.check_at(0.0)
 
     # --- to the store
 

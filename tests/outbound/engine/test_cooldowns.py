@@ -256,13 +256,18 @@ def test_stalled_httpx_requests_leave_slots_for_other_requests(send: Send, fake_
     fake_api.hangs = False
 
 
-def test_api_that_stalls_entirely_gets_only_two_extra_requests(clients: Clients, fake_api: FakeApi) -> None:
+def test_api_that_stalls_entirely_gets_further_requests_only_step_by_step(clients: Clients, fake_api: FakeApi) -> None:
     fake_api.bad = ""
     fake_api.hangs = True
     client = clients(rps=200)
     client.submit_many(fake_api.jobs("recipient in JSON", *OTHERS))
-    fake_api.settles_at(served=0, rejected=3, quiet_s=0.6)
+    until(lambda: fake_api.rejected >= 5)
     client.close(grace=0)
+
+    # One goes alone, two follow once that has stalled, and two more half a second later.
+    first, second, _, fourth, *_ = (call.at for call in fake_api.api.calls)
+    assert second - first > 0.25
+    assert fourth - first > 0.75
 
 
 @pytest.mark.parametrize("hangs", [False, True], ids=["rejects", "hangs"])
