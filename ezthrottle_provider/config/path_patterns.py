@@ -68,28 +68,35 @@ class PathSet:
 
 def may_overlap(glob: str, other: str) -> bool:
     """Return whether a path may match two results of ``glob_of``. If that is uncertain, return True."""
-    first, second = (_WILDCARD.sub("*", unquote(one)).rstrip("/") + "/" for one in (glob, other))
+    left = _for_comparison(glob)
+    right = _for_comparison(other)
 
     # This walks through both. A wildcard may end at any time, or take the other's next character.
     pending = [(0, 0)]
     seen = set(pending)
     while pending:
-        i, j = pending.pop()
-        mine, theirs = first[i : i + 1], second[j : j + 1]
+        left_index, right_index = pending.pop()
         # "/files/*" also matches "/files/".
-        if {first[i:], second[j:]} <= {"", "*/"}:
+        if {left[left_index:], right[right_index:]} <= {"", "*/"}:
             return True
 
+        left_char = left[left_index : left_index + 1]
+        right_char = right[right_index : right_index + 1]
         steps = set()
-        if mine in _MARKS or _takes(theirs, mine):
-            steps.add((i + 1, j))
-        if theirs in _MARKS or _takes(mine, theirs):
-            steps.add((i, j + 1))
-        if mine and mine == theirs:
-            steps.add((i + 1, j + 1))
+        if left_char in _MARKS or _takes(right_char, left_char):
+            steps.add((left_index + 1, right_index))
+        if right_char in _MARKS or _takes(left_char, right_char):
+            steps.add((left_index, right_index + 1))
+        if left_char and left_char == right_char:
+            steps.add((left_index + 1, right_index + 1))
         pending.extend(steps - seen)
         seen |= steps
     return False
+
+
+def _for_comparison(glob: str) -> str:
+    """Return a glob without percent-escapes, with ``*`` for each wildcard, and with one final slash."""
+    return _WILDCARD.sub("*", unquote(glob)).rstrip("/") + "/"
 
 
 def _takes(mark: str, character: str) -> bool:

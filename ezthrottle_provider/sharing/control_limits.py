@@ -73,10 +73,6 @@ class OperatorLimits:
                 self.unsent = {**self.unsent, **queued}
             self._update_locked({name: _add(self.current.get(name, {}), limits) for name, limits in changes.items()})
 
-    def end_all(self) -> None:
-        """End the limits of all customers, in all processes."""
-        self.change({customer: {} for customer in self.current})
-
     def replace_all(self, overrides: Mapping[str, Override]) -> None:
         """Adopt the limits of all customers, in a process that has no Redis."""
         with self.lock:

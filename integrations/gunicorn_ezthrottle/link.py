@@ -226,8 +226,9 @@ class Link:
         if provider is None or self._channel is None:
             return
         with self._lock:
+            config = provider.config
             # The dispatcher reads the switch itself, unless that is in a Redis which it cannot reach.
-            config, is_off = provider.config, provider.is_off and provider.controls.own_redis
+            is_off = provider.is_off and provider.controls.own_redis
             if self._sent is None or self._sent[0] is not config or self._sent[1] != is_off:
                 self._sent = (config, is_off)
                 self.send(_settings_of(provider, config, is_off=is_off))

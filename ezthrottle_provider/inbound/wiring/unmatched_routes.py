@@ -77,7 +77,7 @@ def unmatched_routes(
     for entry in entries:
         users = [app for app, paths in paths_by_app if paths is None or entry.path in paths]
         if all(app.views is not None for app in users):
-            yield from _judge(entry, users, unnamed, traffic, may_be_shared=may_be_shared)
+            yield from _warnings_for(entry, users, unnamed, traffic, may_be_shared=may_be_shared)
 
 
 def _views_with(config: InboundConfig, apps: Sequence[AppViews]) -> list[ListedView] | None:
@@ -104,7 +104,7 @@ def _was_requested(globs: Sequence[str], traffic: SeenRequests) -> bool:
     return any(may_overlap(glob, path) for glob in globs for path in traffic.served_paths)
 
 
-def _judge(
+def _warnings_for(
     entry: _ConfiguredPath,
     apps: Sequence[AppViews],
     unnamed: Sequence[ListedView],

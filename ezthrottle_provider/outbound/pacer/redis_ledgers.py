@@ -182,13 +182,18 @@ class RedisLedgers:
             client.close()
 
     def _wait_for_calls(self) -> list[_Call] | None:
-        """Return the next calls; none, if it is time to report without one. None means that the thread must exit."""
+        """Return the next calls, or None if the thread must exit.
+
+        An empty list means that it is time to report what was spent during an outage, although no call waits.
+        """
         with self._changed:
             if self._unreported:
                 self._changed.wait_for(lambda: self._calls, (self._breaker.probe_at or 0.0) - time.monotonic())
-            elif not self._changed.wait_for(lambda: self._calls or self._closed, _THREAD_IDLE_S) or not self._calls:
-                self._thread = None
-                return None
+            else:
+                self._changed.wait_for(lambda: self._calls or self._closed, _THREAD_IDLE_S)
+                if not self._calls:
+                    self._thread = None
+                    return None
             return [self._calls.popleft() for _ in range(min(len(self._calls), _MAX_CALLS_PER_TRIP))]
 
     def _send(self, client: RedisClient, calls: list[_Call]) -> None:

@@ -41,7 +41,8 @@ _MAX_EARLY_S: Final = 7 * 86_400.0  # within the bounds of send_times.lua
 class RoundTrip:
     """Construct and ``apply`` it under the pacer's lock; ``send`` it outside.
 
-    ``is_probe``: it tests whether Redis is back, and asks for no budget. ``takes_s``: how long the last one took.
+    ``is_probe``: Redis is down or has only just returned, so the sync reports spending and asks for no budget.
+    ``takes_s``: how long the last sync took.
     """
 
     def __init__(
@@ -148,8 +149,10 @@ class _Rates:
         self.request = ReserveRequest(_HORIZON_US + early_us, tuple(rates))
 
         # These keys may be waiting for the interval of a lower rate.
-        intervals = zip(keys, (rate.interval_us for rate in rates), strict=True)
-        self._risen = {key for key, interval_us in intervals if key.send_times.may_wait_for_old_rate(interval_us)}
+        self._risen: set[KeyState] = set()
+        for key, rate in zip(keys, rates, strict=True):
+            if key.send_times.may_wait_for_old_rate(rate.interval_us):
+                self._risen.add(key)
 
     def call(self) -> ScriptCall:
         keys = []

@@ -44,8 +44,8 @@ class Slots:
     processes: int = 1  # that Redis has last seen using the limit
     is_known: bool = False  # Redis has said what the API has announced to other processes
     blocked: OrderedDict[Any, None] = field(default_factory=OrderedDict)  # the keys that wait for a slot, in turn
-    # Older versions exchange the announced rate with their claims. It counts until a response or ``announced_rate.py``
-    # has one.
+    # Whether a response or ``announced_rate.py`` has supplied a rate. Until then, the process uses the rate in the
+    # reply to its claim, which is where older versions share the announced rate.
     knows_rate: bool = False
     _stored_limit: int = 0  # the announced limit that Redis last had
     _announces_at: float = -inf  # when to send that limit again, so that it does not expire
@@ -90,9 +90,11 @@ class Slots:
     def record_response(self, now: float, info: RateLimitInfo, limit_before: int) -> float:
         """Note what a response has announced, once the limiter has learnt it. Return when Redis must know."""
         # If the limit that Redis had were sent again, it could replace a change that another process has just seen.
-        is_news = info.max_concurrent != self._stored_limit or self._announced_limit or now >= self._announces_at
-        if info.max_concurrent and is_news:
-            self._announced_limit = self._stored_limit = info.max_concurrent
+        has_changed = info.max_concurrent != self._stored_limit
+        is_send_due = bool(self._announced_limit) or now >= self._announces_at
+        if info.max_concurrent and (has_changed or is_send_due):
+            self._announced_limit = info.max_concurrent
+            self._stored_limit = info.max_concurrent
             self._announces_at = now + _ANNOUNCE_EVERY_S
         is_first_rate = info.rps is not None and not self.knows_rate
         if info.rps is not None:

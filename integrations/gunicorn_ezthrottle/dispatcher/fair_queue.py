@@ -256,7 +256,8 @@ class FairQueue:
     def _decide_streams(self, now: float) -> None:
         provider = self.provider
         for request, reason, retry_after_s in self._streams.decide(now):
-            caller, policy = request.caller, request.policy
+            caller = request.caller
+            policy = request.policy
             assert caller is not None and policy is not None, "it has queued up"
             try:
                 if reason:
