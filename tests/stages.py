@@ -48,7 +48,6 @@ SYSTEM = (
     "outbound/retry/test_failover.py",
     "outbound/test_redirect_rates.py",
     "outbound/webhooks/test_own_events.py",
-    "package/test_branches.py",
     "package/test_import_rules.py",
     "packaging/",
     "page/test_behind_a_proxy.py",

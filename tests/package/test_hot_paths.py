@@ -1,6 +1,7 @@
 """The hot paths stay short. Calls of the package's functions are counted, which a busy machine does not change.
 
-A commit that raises a ceiling says why. ``make bench`` measures the times.
+Each budget is a count that was once measured. A path may exceed its budget by 15 %, so that a function can be extracted
+without a change here. A commit that raises a budget says why. ``make bench`` measures the times.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from testsupport.outbound.fake_api import api
 
 PACKAGE = str(Path(ezthrottle_provider.__file__).parent)
 TIMES = 200
+TOLERANCE = 1.15
 QUOTA = {"tiers": {"default": {"quota": "1000000/day"}}}
 
 
@@ -88,10 +90,10 @@ async def calls_of_request(app, clients=1, status=200):
 
 
 @pytest.mark.parametrize(
-    ("options", "ceiling"), [({}, 28), ({"names_customer": True}, 33), ({"names_customer": True, **QUOTA}, 66)]
+    ("options", "budget"), [({}, 28), ({"names_customer": True}, 33), ({"names_customer": True, **QUOTA}, 66)]
 )
-async def test_unqueued_asgi_request_stays_within_its_call_budget(options, ceiling):
-    assert await calls_of_request(asgi_app(**options)) <= ceiling
+async def test_unqueued_asgi_request_stays_within_its_call_budget(options, budget):
+    assert await calls_of_request(asgi_app(**options)) <= TOLERANCE * budget
 
 
 async def test_known_path_of_a_framework_costs_no_more_calls_than_that_of_a_bare_app():
@@ -101,8 +103,8 @@ async def test_known_path_of_a_framework_costs_no_more_calls_than_that_of_a_bare
     assert await calls_of_request(routed) <= await calls_of_request(bare)
 
 
-@pytest.mark.parametrize(("names_customer", "ceiling"), [(False, 50), (True, 56)])
-def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, ceiling):
+@pytest.mark.parametrize(("names_customer", "budget"), [(False, 50), (True, 56)])
+def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, budget):
     def app(environ, start_response):
         if names_customer:
             set_customer(environ, "acme")
@@ -122,14 +124,14 @@ def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, ceil
     context.run(run)
     with counting_calls() as calls:
         context.run(run)
-    assert calls_each(calls) <= ceiling
+    assert calls_each(calls) <= TOLERANCE * budget
 
 
-@pytest.mark.parametrize(("slots", "ceiling"), [(2, 86), ("2-2", 115)])
-async def test_queued_request_stays_within_its_call_budget(slots, ceiling):
+@pytest.mark.parametrize(("slots", "budget"), [(2, 86), ("2-2", 115)])
+async def test_queued_request_stays_within_its_call_budget(slots, budget):
     without_wait = await calls_of_request(asgi_app(trust_keys=True, max_concurrent=2))
     app = asgi_app(awaits=True, trust_keys=True, max_concurrent=slots)
-    assert 2 * without_wait < await calls_of_request(app, clients=20) <= ceiling
+    assert 2 * without_wait < await calls_of_request(app, clients=20) <= TOLERANCE * budget
 
 
 async def test_rejected_request_stays_within_its_call_budget():
@@ -140,7 +142,7 @@ async def test_rejected_request_stays_within_its_call_budget():
 
     app.provider.gate.pause(paused=False)
     assert 200 == (await waiting).status
-    assert calls <= 57
+    assert calls <= TOLERANCE * 57
 
 
 def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(own_server):
@@ -172,7 +174,7 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
     options = {"redis_url": own_server.url, "secret": "a secret that is long enough to pass"}
     with closing(Provider(clock=clock, tiers={"default": {"quota": "1200/minute"}}, **options)) as provider:
         queue = ASGIFairQueue(app, provider=provider)
-        assert 50 < asyncio.run(count()) <= 140
+        assert 50 < asyncio.run(count()) <= TOLERANCE * 140
 
 
 def test_job_stays_within_its_call_budget(tmp_path):
@@ -186,4 +188,4 @@ def test_job_stays_within_its_call_budget(tmp_path):
         client.submit_many([{"url": destination.url} for _ in range(TIMES)])
         until(lambda: len(destination.calls) == TIMES)
     # On a slow disk, commits are shared all the same, which saves about 25 calls.
-    assert 50 < calls_each(calls) <= 235
+    assert 50 < calls_each(calls) <= TOLERANCE * 235

@@ -17,5 +17,6 @@ def test_each_sample_names_a_test(file):
     assert [] == [name for name in SAMPLES[file] if f"def {name.partition('[')[0]}" not in source]
 
 
+@pytest.mark.extended  # a change to one of these lines need not update the table at once
 def test_each_planted_fault_still_applies():
     assert [] == [fault.name for fault in FAULTS if not applies(fault, ROOT)]
