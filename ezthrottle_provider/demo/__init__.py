@@ -1,8 +1,8 @@
 """``ezthrottle demo``: noisy neighbours take a real server, and fair queues keep the other customers fast.
 
-``scenario`` lists the acts: the quiet customers alone, then a flood and slow requests, each without fair queues and
-with them. The ``display``, the ``api`` and the ``load`` generator are separate ``processes`` on 127.0.0.1, so that none
-slows another. ``verdict`` judges the run. Needs the extra ``demo`` (Starlette, uvicorn, SQLAlchemy).
+Start with ``scenario``, which lists the acts: the quiet customers alone, then a flood and slow requests, each without
+fair queues and with them. The display, the API and the load generator are separate processes on 127.0.0.1, so that none
+slows another. Needs the extra ``demo`` (Starlette, uvicorn, SQLAlchemy).
 """
 
 from __future__ import annotations

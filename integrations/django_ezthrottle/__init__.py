@@ -8,9 +8,7 @@
 
     from django_ezthrottle.decorators import exempt, policy    # @exempt, @policy(cost=10)
 
-``conf`` reads the setting and creates the ``provider``. ``middleware`` queues requests, with the settings from
-``decorators``. ``checks`` is for ``manage.py check``; ``throttling`` is for Django REST framework.
-``hooks`` wraps Django's handler, and ``internals`` has the private attributes of Django that the middleware uses.
+Start with ``middleware``, which queues the requests. ``conf`` reads the setting and creates the provider.
 """
 
 from __future__ import annotations
