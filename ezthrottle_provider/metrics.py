@@ -79,20 +79,20 @@ _SCRAPED = {
     "sharing_processes": ("Last known number of processes that share Redis",),
     "exchanges_total": ("Round trips to Redis",),
     "script_calls_total": ("Lua script calls sent to Redis",),
-    "slots": ("Requests that may run at once; +Inf: no fixed or adaptive limit applies", "pool"),
+    "slots": ("Requests that may run at once; +Inf: no fixed or automatic limit applies", "pool"),
     "capacity": ("Estimated number of requests that the service can handle at once", "pool"),
-    "slots_reason": ("Always 1; labels explain the adaptive limit", "pool", "reason", "bottleneck"),
+    "slots_reason": ("Always 1; labels explain the automatic limit", "pool", "reason", "bottleneck"),
     "in_flight": ("Requests that run now", "pool"),
     "waiting": ("Requests that wait for their turn", "pool"),
     "would_wait": ("Requests that would wait, if limits were enforced", "pool"),
     "streams": ("Open streams and WebSockets", "pool"),
     "oldest_wait_seconds": ("For how long the oldest waiting request has waited",),
-    "within_share_wait_seconds": ("The longest current wait of a verified customer within its share",),
+    "within_share_wait_seconds": ("The longest current wait of an identified customer within its share",),
     "server_wait_seconds": ("How long the latest requests waited inside the WSGI server, before the middleware",),
-    "app_pool_size": ("Places of a pool inside the app: connections, threads, or a FairSemaphore", "pool"),
-    "app_pool_in_use": ("Places of a pool inside the app that are held now", "pool"),
-    "app_pool_waiting": ("Requests that wait at a pool inside the app", "pool"),
-    "customer_places": ("Places that one of the largest holders has of a pool", "pool", "customer", "route"),
+    "app_pool_size": ("Size of a connection pool, a thread pool or a FairSemaphore", "pool"),
+    "app_pool_in_use": ("Connections, threads or permits of that pool that are in use", "pool"),
+    "app_pool_waiting": ("Requests that wait at that pool", "pool"),
+    "customer_places": ("Connections, threads or permits that a top customer holds", "pool", "customer", "route"),
     "customer_place_held_seconds": ("For how long it has held the oldest of them", "pool", "customer", "route"),
 }
 _Row = tuple[str, float, *tuple[str, ...]]  # a name in ``_SCRAPED``, a value, and the values of the labels
@@ -137,7 +137,7 @@ class PrometheusHook:
         self._requests = counter("requests", "Requests by how they ended", "outcome", "tier")
         self._cost = counter("cost", "Cost charged, in the configured unit", "tier")
         self._rejected = counter("refused", "Rejected requests by the limit that they hit", "reason", "enforced")
-        self._within_share = counter("refused_within_share", "Rejections of verified customers within their share")
+        self._within_share = counter("refused_within_share", "Rejections of identified customers within their share")
         self._slow_readers = counter("slow_readers", "Transfers of slow clients, closed to make room", "closed")
         self._service = _ServiceCounters(self.registry, collector)
         self._waits = histogram("wait_seconds", "How long admitted requests waited for their turn")

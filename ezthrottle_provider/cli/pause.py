@@ -81,8 +81,8 @@ def limit(
 ) -> None:
     """Change the limits of CUSTOMER, in the processes that `ezthrottle pause` reaches. Its further requests wait.
 
-    The limits add to those that were set earlier. They last until --undo, or until a process rereads its config.
-    Without Redis or FairWorker, each worker applies them by itself.
+    A limit that you do not name keeps its value from an earlier call. The limits last until --undo, or until a
+    process rereads its config. Without Redis or FairWorker, each worker applies them by itself.
 
     \b
     Examples:

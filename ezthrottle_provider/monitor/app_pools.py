@@ -66,7 +66,7 @@ def occupations_at(pools: Iterable[AppPoolSnapshot], name_of: Callable[[str], st
 def describe_app_pool(pool: AppPoolSnapshot, name_of: Callable[[str], str]) -> str:
     """Say who holds a pool for which requests wait. ``name_of`` returns the name of an account, or ""."""
     holders = [_describe_holder(row, name_of) for row in pool.holders[:_MAX_NAMED_HOLDERS] if row.held]
-    state = f"{pool.in_use} of {pool.size} places in use, {pool.waiting} waiting"
+    state = f"{pool.in_use} of {pool.size} in use, {pool.waiting} waiting"
     return f"requests wait for {pool.name} ({state}): {'; '.join(holders)}"
 
 

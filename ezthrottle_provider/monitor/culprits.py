@@ -30,7 +30,7 @@ _LONG_S: Final = 2.0
 _LONG_WITH_WAITS_S: Final = 1.0
 _DATABASE_POOLS: Final = ("SQLAlchemy pool", "psycopg pool", "asyncpg pool")
 _THREADS: Final = "AnyIO threads"
-_HOLDER_ADVICE: Final = "Requests that have begun keep their places until they end."
+_HOLDER_ADVICE: Final = "Requests that have begun are not interrupted."
 
 
 class MainHolder(NamedTuple):
@@ -119,7 +119,7 @@ def _describe(holder: MainHolder, pools: Sequence[AppPoolSnapshot], name_of: Cal
         has_several = sum(pool.name.startswith(_DATABASE_POOLS) for pool in pools) > 1
         places = f"database connections of {display_name(name)}" if has_several else "database connections"
     else:
-        places = name if name.startswith(_THREADS) else f"places of {display_name(name)}"
+        places = name if name.startswith(_THREADS) else f"permits of {display_name(name)}"
 
     who = display_name(holder.customer, name_of(holder.customer))
     amount = f"{holder.held} of {holder.pool.size} {places}"

@@ -101,7 +101,7 @@ class Turn:
         return self._cost is not None
 
     def report(self, status: int, headers: Headers = (), body: Body = b"") -> None:
-        """Tell the limits about the response, once in each block. A 429 then pauses the other requests too.
+        """Tell the limits about the response, once in each block. A 429 then delays the other requests too.
 
         ``body`` matters only for APIs that reject requests with another status, or state the wait there.
         """

@@ -90,7 +90,7 @@ SITUATIONS = {
     "a flood, and no fixed limit": Situation(
         with_clients("scraper", connections=60), "flood busy", "scraper", AUTOMATIC, both(normal_traffic, DATABASE)
     ),
-    "a flood of 200 addresses": Situation(with_clients(*many("ip:10.0.0.", 200)), "flood", "unverified callers"),
+    "a flood of 200 addresses": Situation(with_clients(*many("ip:10.0.0.", 200)), "flood", "anonymous callers"),
     "a flood that is rejected": Situation(
         with_clients("scraper", connections=80), "flood", "scraper", {"max_queue": 20}
     ),

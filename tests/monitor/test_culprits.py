@@ -47,7 +47,7 @@ def flood(**options: object) -> MonitorSimulation:
         ),
         (pool(("id:anna", 9, 0.1), ("id:acme", 5, 2.0)), "acme holds 5 of 15 database connections"),
         (pool(("id:acme", 12, 1.0), waiting=2), "acme holds 12 of 15 database connections"),
-        (pool(("id:acme", 6, 3.0), name="GPU"), "acme holds 6 of 15 places of GPU"),
+        (pool(("id:acme", 6, 3.0), name="GPU"), "acme holds 6 of 15 permits of GPU"),
         (pool(("id:acme", 12, 0.3)), CALM.text),
         (pool(("id:acme", 2, 60.0)), CALM.text),
         (pool(("id:acme", 6, 9.0), ("id:anna", 5, 9.0), ("id:ben", 4, 9.0)), CALM.text),

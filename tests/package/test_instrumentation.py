@@ -224,7 +224,7 @@ def test_each_event_type_is_logged_at_its_level(caplog: pytest.LogCaptureFixture
 def test_a_rejection_is_logged_with_customer_reason_and_retry_delay(caplog: pytest.LogCaptureFixture):
     assert [
         "rejected customer 'acme' on '/v1/*': max_queue, position 101, retry after 2.5 s",
-        "would have rejected (shadow mode) customer 'acme' on '/v1/*': quota, retry after 2.5 s",
+        "would have rejected (dry run) customer 'acme' on '/v1/*': quota, retry after 2.5 s",
     ] == lines_of(caplog, LoggingHook(), rejected(), rejected(reason="quota", position=None, enforced=False))
 
 
@@ -237,9 +237,10 @@ def test_a_redis_outage_and_its_end_are_logged(caplog: pytest.LogCaptureFixture)
 
 def test_an_adaptive_limit_is_logged_with_its_customers_and_evidence(caplog: pytest.LogCaptureFixture):
     assert [
-        "customers 'id:acme', 'ip:192.0.2.7' and 3 more are queued: for 62 s the pool 'default' has been limited to "
+        "customers 'id:acme', 'ip:192.0.2.7' and 3 more are queued: for 62 s the route pool 'default' has been "
+        "limited to "
         "about 9 requests at once, because a request took 110 ms with 18 at once, and 55 ms with 9",
-        "the concurrency limit of the pool 'default' was lifted after 95 s",
+        "the concurrency limit of the route pool 'default' was lifted after 95 s",
     ] == lines_of(caplog, LoggingHook(), *EVENTS[-4:-2])
 
 

@@ -23,7 +23,7 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests of verified customers are rejected"
+          summary: "{{ $value | humanizePercentage }} of the requests of identified customers are rejected"
           description: "ezthrottle_inbound_refused_total has the reasons; the dashboard has the customers."
       - alert: EzthrottleSlotsAreFull
         expr: "sum by (job, pool) (ezthrottle_inbound_waiting) > 0 and sum by (job, pool) (ezthrottle_inbound_in_flight) >= sum by (job, pool) (ezthrottle_inbound_slots)"
@@ -48,7 +48,7 @@ groups:
           severity: critical
         annotations:
           summary: "The function that verifies API keys fails"
-          description: "Callers keep their cached identity, or count as unverified. The log has the error."
+          description: "Callers keep their cached identity, or count as anonymous. The log has the error."
       - alert: EzthrottleSharingLost
         expr: "min by (job, instance) (ezthrottle_inbound_sharing) == 0"
         for: 2m

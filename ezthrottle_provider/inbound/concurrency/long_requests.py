@@ -33,8 +33,8 @@ _NO_TABLE: Final = (
     "state_dir to a writable folder"
 )
 _ERRORS: Final = (
-    "other customers' requests fail since {} runs far more requests to {} than usual, so its further ones are held "
-    "back while that helps: if a backend refuses too many at once, set max_concurrent to what it takes"
+    "other customers' requests fail since {} runs far more requests to {} than usual, so its further requests "
+    "are delayed while that helps: if a backend rejects too many at once, set max_concurrent to what it accepts"
 )
 
 

@@ -10,7 +10,7 @@ from ezthrottle_provider.request_keys import key_headers
 # A single request may be somebody's login to an admin page.
 _STRAY_KEYS_TO_WARN: Final = 3
 _REQUESTS_TO_WARN: Final = 200
-_NO_KEY: Final = "no request so far has had a key {place}, so all callers are anonymous, and no plan applies. {advice}"
+_NO_KEY: Final = "no request so far has had a key {place}, so all callers are anonymous, and no tier applies. {advice}"
 
 
 class MissingKeys:

@@ -21,7 +21,7 @@ from . import limit_checks
 from .admission import RUNNING_REQUEST, Admission
 
 _BACKLOG_IS_FULL: Final = (
-    "too many background tasks of {} wait for the max_concurrent of its plan, so requests that add further ones are "
+    "too many background tasks of {} wait for the max_concurrent of its tier, so requests that add further ones are "
     "rejected: move this work to a job queue, or give the route a quota"
 )
 

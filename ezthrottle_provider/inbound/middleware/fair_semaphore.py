@@ -14,12 +14,12 @@ from .pool_waits import wait_for_place, wait_for_place_async
 
 
 class FairSemaphore:
-    """A semaphore of ``size`` places, at which customers take turns: ``with gpu:``, or ``async with gpu:``.
+    """A semaphore of ``size`` permits, at which customers take turns: ``with gpu:``, or ``async with gpu:``.
 
     The customer is that of the running request. The next place goes to the waiting customer that holds least, and heavy
-    customers leave a few places to others. Code outside requests takes its turn like one more customer. Threads and
+    customers leave a few permits to others. Code outside requests takes its turn like one more customer. Threads and
     event loops may share one semaphore, but each process has its own. ``name`` is shown on the dashboard. Entering
-    raises ``TimeoutError`` after ``timeout`` seconds without a place.
+    raises ``TimeoutError`` after ``timeout`` seconds without a permit.
     """
 
     def __init__(self, size: int, *, name: str = "FairSemaphore", timeout: float | None = None) -> None:
@@ -72,4 +72,4 @@ class FairSemaphore:
         self._claims[claim] = None
 
     def _timeout_error(self) -> TimeoutError:
-        return TimeoutError(f"no place of {self._pool.name} came free within {self._timeout_s:g} s")
+        return TimeoutError(f"no permit of {self._pool.name} came free within {self._timeout_s:g} s")

@@ -9,8 +9,8 @@ from .states import JobRecord, JobState
 
 _TEXTS: Final = {
     "turn": "waits for its turn",
-    "rate": "held by the rate limit",
-    "rate_limited": "paused by the API",
+    "rate": "delayed by the rate limit",
+    "rate_limited": "in a cooldown that the API asked for",
     "budget": "budget used up",
     "total": "the limit over all API keys is reached",
     "paused": "paused by an operator",

@@ -70,6 +70,7 @@ def order_warnings(caplog: Any, *added: tuple[Any, dict[str, Any]], identify: st
 def test_authentication_inside_the_queue_warns_once_with_the_right_order(kind: Any, caplog: Any) -> None:
     (text,) = order_warnings(caplog, LOGIN, QUEUE, identify="user", kind=kind)
     assert "AuthenticationMiddleware runs inside the fair queue" in text
+    assert "In middleware=[...], list AuthenticationMiddleware before the fair queue" in text
     assert "add AuthenticationMiddleware after the fair queue" in text
     assert [] == order_warnings(caplog, QUEUE, LOGIN, identify="user", kind=kind)
     assert [] == order_warnings(caplog, LOGIN, QUEUE, identify="ip", kind=kind)

@@ -321,7 +321,7 @@ async def test_the_snapshot_the_metrics_the_dashboard_and_the_log_say_who_holds_
     page = await Exchange("/").through(service.provider.page(authorize=lambda scope: True))
     assert b"SQLAlchemy pool: 6 of 8 in use" in page.body
     await soon(lambda: "W056" in caplog.text)
-    assert "(6 of 8 places in use, 1 waiting): heavy holds 6 on GET /hold, for up to" in caplog.text
+    assert "(6 of 8 in use, 1 waiting): heavy holds 6 on GET /hold, for up to" in caplog.text
 
 
 @pytest.mark.slow

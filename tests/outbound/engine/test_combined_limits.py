@@ -71,7 +71,7 @@ def test_an_owners_pause_is_seen_and_lifted(
         wait_for_reason(operator, job_id, "rate_limited")
     config = tmp_path / "ezthrottle.toml"
     config.write_text(as_toml("outbound", store_config | options))
-    assert "paused by the API" in CliRunner().invoke(main, ["jobs", "show", later, "--config", str(config)]).output
+    assert "that the API asked for" in CliRunner().invoke(main, ["jobs", "show", later, "--config", str(config)]).output
     assert 2 == len(destination.calls)
     operator.resume(destination.url)
     assert all_succeed(worker, rejected, later)

@@ -131,7 +131,7 @@ def test_the_commands_show_and_lift_a_pause(
     later = submit(client, destination, order_key="a")
     last = submit(client, destination, order_key="a")
     wait_for_reason(client, later, "rate_limited")
-    assert "paused by the API, until 2" in run("show", later)
+    assert "that the API asked for, until 2" in run("show", later)
     assert "behind an earlier job" in run("show", last)
     assert "1 API key" in run("resume", destination.url)
     assert all_succeed(client, later, last)
