@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 ARGS ?=
 BY_FILE := --numprocesses auto --dist loadfile --no-loadscope-reorder
 VERSIONS := tests/packaging/test_versions.py
-MANUAL := *.md docs examples loadtests/*.md loadtests/bench_*.py loadtests/chaos_*.py loadtests/noisy_neighbour.py ezthrottle_provider/outbound/ratelimit/apis.toml
+MANUAL := *.md docs examples loadtests/*.md loadtests/bench_*.py loadtests/chaos_*.py loadtests/noisy_neighbour.py ezthrottle_provider/outbound/rules/ratelimit/apis.toml
 
 # The tests start hundreds of processes, and each would compile all that it imports anew.
 unexport PYTHONDONTWRITEBYTECODE

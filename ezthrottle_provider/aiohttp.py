@@ -4,8 +4,8 @@
 
     session = aiohttp.ClientSession(middlewares=[EZThrottleMiddleware(rps=10)])
 
-Nothing is stored, unlike with jobs: the calling task waits for its turn (``outbound/turn.py``). A body that can be read
-only once is never sent twice.
+Nothing is stored, unlike with jobs: the calling task waits for its turn (``outbound/client_mode/turn.py``). A body
+that can be read only once is never sent twice.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 
-from .outbound.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
-from .outbound.call_arguments import UserId, user_id_of
-from .outbound.client_turn import ClientBinding, ClientTurn, is_stream_type
+from .outbound.client_mode.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
+from .outbound.client_mode.call_arguments import UserId, user_id_of
+from .outbound.client_mode.client_turn import ClientBinding, ClientTurn, is_stream_type
 from .outbound.http.aiohttp_compat import call_when_done_with, put_back
 from .outbound.http.models import Failure
-from .outbound.jobs.job import Job
+from .outbound.rules.job import Job
 from .token_usage import UsageReader
 
 __all__ = ["EZThrottleMiddleware"]

@@ -1,6 +1,6 @@
 """A hook for botocore and boto3: ``EZThrottleHook(rps=10).register(boto3.client("ses"))`` rate-limits that client.
 
-Each attempt waits for its turn (``outbound/turn.py``). The retries remain botocore's own.
+Each attempt waits for its turn (``outbound/client_mode/turn.py``). The retries remain botocore's own.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from contextlib import ExitStack
 from inspect import iscoroutinefunction
 from typing import Any, Final, TypeVar
 
-from .outbound.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
-from .outbound.call_arguments import UserId, header_pairs, user_id_of
-from .outbound.client_turn import ClientBinding, ClientTurn
-from .outbound.jobs.job import Job
-from .outbound.retry.wait_limits import WaitLimits
-from .outbound.urllib3_bodies import follow_body
+from .outbound.client_mode.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
+from .outbound.client_mode.call_arguments import UserId, header_pairs, user_id_of
+from .outbound.client_mode.client_turn import ClientBinding, ClientTurn
+from .outbound.client_mode.urllib3_bodies import follow_body
+from .outbound.rules.job import Job
+from .outbound.rules.retry.wait_limits import WaitLimits
 
 __all__ = ["EZThrottleHook"]
 

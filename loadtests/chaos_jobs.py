@@ -28,7 +28,7 @@ from typing import Any, Final
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
+from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.outbound.crashes import Calls, crash, stored_numbers

@@ -19,8 +19,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ezthrottle_provider.customers import Customer
-from ezthrottle_provider.outbound.backends.tenant_jobs import Tenant
-from ezthrottle_provider.outbound.stores.interface import Store
+from ezthrottle_provider.outbound.jobs.backends.tenant_jobs import Tenant
+from ezthrottle_provider.outbound.jobs.stores.interface import Store
 from ezthrottle_provider.request_keys import public_hash, strip_padding
 
 from .entries import KeyEntry, decode_entries, encode_entries, merge_entries

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from ezthrottle_provider.errors import StoreError
-from ezthrottle_provider.outbound.stores.redis.connections import Connections
-from ezthrottle_provider.outbound.stores.redis.encoding import KEYS
+from ezthrottle_provider.outbound.jobs.stores.redis.connections import Connections
+from ezthrottle_provider.outbound.jobs.stores.redis.encoding import KEYS
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.scripts import Script

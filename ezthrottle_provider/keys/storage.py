@@ -51,7 +51,7 @@ class FileKeyStorage:
 
     @cached_property
     def _in_store(self) -> bytes | None:
-        from ezthrottle_provider.outbound.stores.sqlite.backup import read_api_keys
+        from ezthrottle_provider.outbound.jobs.stores.sqlite.backup import read_api_keys
 
         return read_api_keys(self._store)
 

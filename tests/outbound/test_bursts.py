@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.httpx import EZThrottleTransport
-from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
+from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores

@@ -15,8 +15,8 @@ from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
-from ezthrottle_provider.outbound import adapters
-from ezthrottle_provider.outbound.pacer.redirects import expect_redirect, take_redirect
+from ezthrottle_provider.outbound.client_mode import adapters
+from ezthrottle_provider.outbound.client_mode.pacer.redirects import expect_redirect, take_redirect
 from ezthrottle_provider.requests import EZThrottleAdapter
 from ezthrottle_provider.testing import RedisServer
 from testsupport.outbound.fake_api import API, api

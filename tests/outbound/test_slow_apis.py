@@ -8,8 +8,8 @@ import httpx
 import pytest
 
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport
-from ezthrottle_provider.outbound.ratelimit.cooldowns import StallDetector
-from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateSettings
+from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import StallDetector
+from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateSettings
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, respond_when
 from testsupport.outbound.fixtures import Clients, stores

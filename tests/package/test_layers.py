@@ -38,26 +38,12 @@ LAYERS = """
     inbound.route_names inbound.probes inbound.app_layers
     inbound
     page
-    outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures
-    outbound.steps
-    outbound.client
-    outbound.metrics outbound.workflow_tree
-    outbound.backends
-    outbound.engine
-    outbound.throttle outbound.urllib3_bodies
-    outbound.client_turn outbound.throttled_calls
-    outbound.sdk_responses
-    outbound.turn
-    outbound.adapters outbound.call_arguments
-    outbound.host_guard
-    outbound.pacer
-    outbound.webhooks
-    outbound.stores
-    outbound.settings
-    outbound.retry
-    outbound.ratelimit
+    outbound.steps outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures
+    outbound.client outbound.metrics
     outbound.jobs
-    outbound.http outbound.threads
+    outbound.client_mode outbound.webhooks
+    outbound.rules
+    outbound.http
     outbound
     sharing
     sharing.exchange
@@ -159,9 +145,9 @@ def test_every_layer_and_every_known_cycle_still_exists(graph: Graph) -> None:
             "sharing.connect imports inbound.scope",
         ),
         (
-            "outbound/stores/rows.py",
-            "def f():\n    from ..engine import events",
-            "outbound.stores.rows imports outbound.engine.events",
+            "outbound/client_mode/turn.py",
+            "def f():\n    from ..jobs.engine import events",
+            "outbound.client_mode.turn imports outbound.jobs.engine.events",
         ),
         ("outbound/jobs/__init__.py", f"from {PACKAGE}.server.app import make_app", "outbound.jobs imports server.app"),
         ("config/inbound.py", "from ..monitor import history", "config.inbound imports monitor.history"),  # on one line

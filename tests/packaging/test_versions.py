@@ -38,7 +38,7 @@ ON_LOWEST: Final = (  # what stands on others' code
     "tests/package/test_headers.py",  # http-sf
     "tests/sharing/test_rolling_windows.py",  # limits
     "tests/sharing/test_redis_client.py",  # redis-py with a real server
-    "tests/outbound/test_client.py",  # aiohttp, cryptography
+    "tests/outbound/jobs/test_client.py",  # aiohttp, cryptography
     "tests/outbound/http/test_http1.py",  # the parts of aiohttp below its session
     "tests/docs/test_examples.py::test_starlette_example_announces_each_customers_rate",
 )

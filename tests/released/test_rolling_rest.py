@@ -10,7 +10,7 @@ import pytest
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.testing import RedisServer
-from tests.outbound.engine.redis_helpers import AUTH_HEADERS, shard_of, until_resting
+from tests.outbound.jobs.engine.redis_helpers import AUTH_HEADERS, shard_of, until_resting
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api, respond_when
 
@@ -67,7 +67,7 @@ def test_an_older_worker_does_not_take_a_resting_one_for_dead(
     programs: Programs, released: Path, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The older worker's pings would keep today's awake.
-    monkeypatch.setattr("ezthrottle_provider.outbound.stores.redis.subscription.PING_MESSAGE", b"none")
+    monkeypatch.setattr("ezthrottle_provider.outbound.jobs.stores.redis.subscription.PING_MESSAGE", b"none")
     old = programs.client(released, **options)
     old.await_start()
     with api() as called, EZThrottle(region="fra", **options) as worker:

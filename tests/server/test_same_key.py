@@ -92,7 +92,7 @@ def test_a_disconnected_client_gets_the_webhook_and_the_stored_response(
 ) -> None:
     has_left = threading.Event()
     destination.always = respond_when(has_left.is_set, 402)
-    monkeypatch.setattr("ezthrottle_provider.outbound.engine.sending.result_handler.WEBHOOK_DELAY_MS", 100)
+    monkeypatch.setattr("ezthrottle_provider.outbound.jobs.engine.sending.result_handler.WEBHOOK_DELAY_MS", 100)
     server = servers()
     fields = job(destination, receiver, body="5")
     with pytest.raises(httpx.ReadTimeout):

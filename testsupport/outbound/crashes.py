@@ -10,7 +10,7 @@ from collections import Counter
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from ezthrottle_provider.outbound.stores.sqlite.store import SQLiteStore
+from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
 from testsupport.outbound.fake_api import API
 
 # This is far more jobs than an engine completes before it is killed.

@@ -61,7 +61,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 @pytest.fixture
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a first retry wait for a twentieth of its usual time."""
-    monkeypatch.setattr("ezthrottle_provider.outbound.retry.policy._BACKOFF_BASE_S", 0.05)
+    monkeypatch.setattr("ezthrottle_provider.outbound.rules.retry.policy._BACKOFF_BASE_S", 0.05)
 
 
 @pytest.fixture

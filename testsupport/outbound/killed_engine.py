@@ -13,7 +13,7 @@ import time
 from typing import Any
 
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.outbound.stores.sqlite.group_commit import GroupCommitter
+from ezthrottle_provider.outbound.jobs.stores.sqlite.group_commit import GroupCommitter
 
 __all__ = ["workflow"]
 

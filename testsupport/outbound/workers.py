@@ -22,10 +22,10 @@ from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
-from ezthrottle_provider.outbound.backends import embedded
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.http.client import HTTPTransport
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
+from ezthrottle_provider.outbound.jobs.backends import embedded
 
 __all__ = ["Workers"]
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from ezthrottle_provider.keys.keyring import Keyring
     from ezthrottle_provider.keys.storage import RedisKeyStorage
     from ezthrottle_provider.outbound.client import EZThrottle
-    from ezthrottle_provider.outbound.stores.interface import Reader
+    from ezthrottle_provider.outbound.jobs.stores.interface import Reader
 
 Command = Callable[..., None]
 
@@ -52,7 +52,7 @@ def _given(**options: Any) -> dict[str, Any]:
 
 def open_store_reader(config_path: str | None, store: str | None) -> closing[Reader]:
     """Open the store for reading. This also works while an engine has it open."""
-    from ezthrottle_provider.outbound.backends.open_store import open_reader
+    from ezthrottle_provider.outbound.jobs.backends.open_store import open_reader
 
     return closing(open_reader(outbound_config(config_path, store=store)))
 
@@ -204,7 +204,7 @@ def read_engine_status(config_path: str | None) -> EngineStatus | None:
 
 
 def _read_redis(config: OutboundConfig) -> EngineStatus:
-    from ezthrottle_provider.outbound.stores.redis.reader import open_reader
+    from ezthrottle_provider.outbound.jobs.stores.redis.reader import open_reader
 
     with closing(open_reader(config)) as reader:
         workers = [

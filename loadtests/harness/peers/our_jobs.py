@@ -12,7 +12,6 @@ from typing import Final
 import uvloop
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.outbound.stores.sqlite import group_commit
 
 __all__: list[str] = []
 
@@ -32,6 +31,9 @@ def _complete(client: EZThrottle, url: str, jobs: int, users: int) -> None:
 
 def _main(url: str, path: str, jobs: int, users: int, *, is_serial: bool) -> None:
     if is_serial:
+        # Only this checkout runs serially. Earlier releases have the module elsewhere.
+        from ezthrottle_provider.outbound.jobs.stores.sqlite import group_commit
+
         assert group_commit._MAX_BATCH_SIZE > 1
         group_commit._MAX_BATCH_SIZE = 1
     destinations = {"127.0.0.1": {"max_concurrent": 1 if is_serial else 100}}

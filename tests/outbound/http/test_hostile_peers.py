@@ -25,8 +25,8 @@ from ezthrottle_provider.outbound.http import models as transport
 from ezthrottle_provider.outbound.jobs import waits
 from ezthrottle_provider.outbound.jobs.results import Result
 from ezthrottle_provider.outbound.jobs.states import CANCELLED, SUPERSEDED, TIMED_OUT, PendingJob
-from ezthrottle_provider.outbound.ratelimit.headers import parse_rate_limit_headers
-from ezthrottle_provider.outbound.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
+from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers
+from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
 from ezthrottle_provider.outbound.webhooks import signatures
 from testsupport.helpers import ROOT
 from testsupport.outbound.fake_api import API

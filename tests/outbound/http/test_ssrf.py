@@ -8,7 +8,7 @@ from aiohttp import web
 from ezthrottle_provider.config.outbound import examine_outbound, load_outbound
 from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.outbound.http.ssrf import AddressGuard, AddressRefusedError, is_public
-from ezthrottle_provider.outbound.settings import Settings
+from ezthrottle_provider.outbound.rules.settings import Settings
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
 

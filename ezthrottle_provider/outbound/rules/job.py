@@ -1,0 +1,214 @@
+"""The ``Job`` struct: an HTTP request with its owner, retry policy and webhooks. Field names are a stored format."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+import uuid
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, Final, Literal
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec import Meta, Struct, structs
+
+from ezthrottle_provider.outbound.http.urls import origin_of
+
+# This stands between the tenant and the user in ``Job.account``. Names cannot contain it.
+TENANT_SEPARATOR: Final = "\x1f"
+# With this ``max_retries``, a job is retried until it succeeds or its deadline passes.
+UNLIMITED_RETRIES: Final = -1
+# A job without a limit of its own is retried for this long after its first response.
+DEFAULT_RETRY_PERIOD_MS: Final = 86_400_000
+# These methods get an Idempotency-Key, which is the same in every attempt.
+KEYED_METHODS: Final = frozenset({"POST", "PATCH"})
+
+# These headers identify the API key in ``digest``. Rate limits do not use this list.
+_API_KEY_HEADERS: Final = frozenset({"authorization", "x-api-key", "api-key"})
+_IDEMPOTENT_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "PUT", "DELETE"})
+# These methods may be sent twice at once. A second DELETE would get a 404.
+_HEDGEABLE_METHODS: Final = _IDEMPOTENT_METHODS - {"DELETE"}
+# APIs commonly accept keys in this format.
+_VALID_IDEMPOTENCY_KEY: Final = re.compile(r"[!-~]{1,255}")
+
+_Name = Annotated[str, Meta(max_length=256, pattern=r"^[^\x00-\x1f\x7f]*$")]
+_Millis = Annotated[int, Meta(ge=0, le=2**53)]
+Pairs = tuple[tuple[str, str], ...]
+_Codes = tuple[Annotated[int, Meta(ge=100, le=599)], ...]
+
+
+class Webhook(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A URL that receives a job's result."""
+
+    url: str
+    has_quorum_vote: bool = True  # counts towards ``Job.webhook_quorum``
+    regions: Annotated[tuple[_Name, ...], Meta(max_length=100)] = ()  # ignored; accepted as other SDKs send it
+
+    def __repr__(self) -> str:
+        # The path is often a secret.
+        return f"<Webhook {urlsplit(self.url).hostname}>"
+
+
+class RetryPolicy(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """When and how often a job is retried."""
+
+    # Retries after the first attempt; -1: unlimited. None: four, not counting retries after a rate limit.
+    max_retries: Annotated[int, Meta(ge=UNLIMITED_RETRIES, le=100)] | None = None
+    retry_codes: _Codes = ()  # the statuses to retry, in place of 408, 429 and 5xx
+    max_reroutes: Annotated[int, Meta(ge=0, le=100)] = 10  # attempts on other routes
+    reroute_codes: _Codes = ()  # the statuses that switch to another route, in place of 5xx
+
+
+class Trigger(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """When a fallback starts: on an error, or after a timeout."""
+
+    type: Literal["on_error", "on_timeout"] = "on_error"
+    codes: _Codes = ()  # empty: any error status. A failure without a response always triggers it.
+    timeout_ms: Annotated[int, Meta(ge=1, le=2**53)] | None = None  # counted from when the request is sent
+
+
+class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The fields of ``submit_job``. Times are milliseconds since the epoch, and header names keep their case."""
+
+    url: str
+    method: str = "GET"
+    headers: tuple[tuple[str, str], ...] = ()
+    body: bytes = b""
+    user_id: _Name = ""
+    tier: _Name = ""  # selects the user's weight in fair queuing
+    priority: Annotated[int, Meta(ge=0, le=9)] = 5  # among the user's jobs; higher first
+    metadata: dict[str, Any] = {}
+    webhooks: Annotated[tuple[Webhook, ...], Meta(max_length=100)] = ()
+    webhook_quorum: Annotated[int, Meta(ge=0, le=100)] = 1  # voting webhooks that must accept the result
+    retry_policy: RetryPolicy = RetryPolicy()
+    idempotent_key: Annotated[str, Meta(max_length=512)] = ""
+    idempotent_strategy: Literal["unique", "hash"] = "unique"  # "hash": identical requests become one job
+    execute_before: _Millis | None = None  # the deadline: after it, the request is not sent
+    retry_at: _Millis | None = None  # the earliest start
+    timeout_ms: Annotated[int, Meta(ge=1, le=3_600_000)] | None = None  # for each attempt
+    cost: Annotated[dict[_Name, Annotated[float, Meta(ge=0, le=10**15)]], Meta(max_length=10)] = {}  # budget units
+    regions: Annotated[tuple[_Name, ...], Meta(max_length=100)] = ()  # where to send from, in order of preference
+    region_policy: Literal["fallback", "strict"] = "fallback"  # whether other regions may be used too
+    execution_mode: Literal["race", "fanout"] | None = None  # send in all regions; a race ends at the first success
+    fallback_job: Job | None = None  # runs in this job's place when its ``trigger`` fires
+    trigger: Trigger | None = None  # only in a ``fallback_job``
+    on_success: Job | None = None
+    on_failure: Job | None = None
+    on_failure_timeout_ms: Annotated[int, Meta(ge=1, le=2**53)] | None = None  # a time limit for the whole job
+    order_key: Annotated[str, Meta(max_length=512)] = ""  # jobs with the same key run one at a time, in order
+    order_stops: bool = False  # a failure blocks later jobs with the same ``order_key``
+    # The extra headers of each webhook, or (). Not in ``Webhook``, whose unknown fields older versions reject.
+    receiver_headers: tuple[Pairs, ...] = ()
+    # The remaining fields are internal: a submitter cannot set them. A *delivery* is a job that sends a webhook, either
+    # with another job's result or with an event of the application (``deliveries.py``).
+    delivers: str = ""  # for a delivery: the id of the job or event that it delivers
+    event: str = ""  # for an event delivery: the event type
+    secrets: tuple[str, ...] = ()  # for an event delivery: the receiver's own signing secrets
+    parent: str = ""  # the id of the job that created this one
+    stands_in: bool = False  # its outcome may become the parent's (a fallback, a racing copy, or a timeout timer)
+    known_as: str = ""  # for a fallback: the job id that its webhooks report. For a result's delivery: the webhook-id
+    tenant: _Name = ""  # the tenant whose API key submitted it to a server
+    brief: bool = False  # submitted through a server's ``POST /jobs``: its webhooks use that API's short payload
+    relayed: bool = False  # submitted to a server's ``/proxy``: any first response but an overload is its outcome
+    once: _Name = ""  # a token that deduplicates a submission which the client may have to resend
+
+    def __repr__(self) -> str:
+        # The other fields may hold secrets.
+        return f"<Job {self.method} {urlsplit(self.url).hostname}>"
+
+    @property
+    def origin(self) -> str:
+        """The scheme, host and port of the URL. Rate limits are tracked by origin."""
+        return origin_of(self.url)
+
+    @property
+    def account(self) -> str:
+        """The owner of the job's queue: the user, prefixed with the tenant if there is one."""
+        return f"{self.tenant}{TENANT_SEPARATOR}{self.user_id}" if self.tenant else self.user_id
+
+    @property
+    def is_linked(self) -> bool:
+        """Whether its outcome can finish another job, or another job's outcome can finish it (``workflows.py``)."""
+        if self.execution_mode == "race" and len(self.regions) > 1:
+            return True
+        return self.stands_in or self.fallback_job is not None or self.on_failure_timeout_ms is not None
+
+    @property
+    def needs_v2_api(self) -> bool:
+        """Whether it or a follow-up job has a field that a server of version 0.2 would silently drop."""
+        if self.order_key or self.receiver_headers:
+            return True
+        follow_ups = (self.fallback_job, self.on_success, self.on_failure)
+        return any(job.needs_v2_api for job in follow_ups if job)
+
+    @property
+    def repeatable(self) -> bool:
+        """Whether the request is safe to repeat when its outcome is unknown (RFC 9110, 9.2.2)."""
+        return self.method in _IDEMPOTENT_METHODS or bool(self.idempotent_key or self.delivers)
+
+    @property
+    def has_idempotency_header(self) -> bool:
+        """Whether the request headers include an Idempotency-Key."""
+        return any(name.lower() == "idempotency-key" for name, _ in self.headers)
+
+    def can_hedge(self, idempotent: bool) -> bool:
+        """Return whether two attempts may be in flight at once. ``idempotent``: the API honours Idempotency-Key."""
+        deduplicates = idempotent or bool(self.idempotent_key)
+        return self.method in _HEDGEABLE_METHODS or (deduplicates and self.method in KEYED_METHODS)
+
+    def with_idempotency_header(self, random_bits: Callable[[], int] = lambda: secrets.randbits(63)) -> Job:
+        """Return the job with the Idempotency-Key header that all attempts carry, also one by the submitter itself.
+
+        The value is ``idempotent_key``, so the API also recognises a copy that the application sends without this
+        package. If the job has an ``account``, the two are hashed together: two users may choose the same key.
+        """
+        if self.method not in KEYED_METHODS:
+            return self
+
+        key = self.idempotent_key
+        if not key:
+            key = str(uuid.UUID(int=random_bits() << 64 | random_bits(), version=4))
+        elif self.account or not _VALID_IDEMPOTENCY_KEY.fullmatch(key):
+            digest = hashlib.blake2b(f"{self.account}\0{key}".encode(), digest_size=16).digest()
+            key = str(uuid.UUID(bytes=digest, version=4))
+        return structs.replace(self, headers=self.headers_with_key(key))
+
+    def headers_with_key(self, key: str) -> tuple[tuple[str, str], ...]:
+        """Return the headers, plus ``key`` as Idempotency-Key for a POST or PATCH without one, except a webhook."""
+        if self.method not in KEYED_METHODS or self.has_idempotency_header or self.delivers:
+            return self.headers
+        return (*self.headers, ("Idempotency-Key", key))
+
+    @property
+    def is_deduplicated(self) -> bool:
+        """Whether a repeated submission is detected, by its idempotency key or by the request's hash."""
+        return bool(self.idempotent_key) or self.idempotent_strategy == "hash"
+
+    def digest(self) -> bytes:
+        """Return a hash of the request, to tell a repeated submission from a different one with the same key."""
+        api_key = next((value for name, value in self.headers if name.lower() in _API_KEY_HEADERS), "")
+        # Other headers are left out, because they may change between submissions.
+        parts = (self.url, self.method, self.body, self.account, api_key)
+        if self.event:
+            # So may the timestamp at the end of an event's body.
+            parts = (self.url, self.method, self.body.rpartition(b',"timestamp":')[0], self.account, "")
+        return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
+
+
+# These placeholders stand for a stored job that cannot be decoded, and for one whose encryption key this process lacks.
+CORRUPT: Final = Job(url="")
+KEY_MISSING: Final = Job(url="")
+
+
+def regions_of(job: Job, local_region: str = "") -> tuple[Sequence[str], bool]:
+    """Return the preferred regions of a request, and whether no others may be used; none if this worker is in one.
+
+    ``local_region`` is the worker's. A race or fan-out uses only its first region: the others get copies of the job.
+    """
+    if local_region and local_region in job.regions:
+        return (), False
+    if job.execution_mode is not None and job.regions:
+        return job.regions[:1], True
+    is_strict = job.region_policy == "strict" and bool(job.regions)
+    return job.regions, is_strict

@@ -1,0 +1,53 @@
+"""Lists of jobs: complete for each tenant, and without loading the results, which may be gigabytes."""
+
+from __future__ import annotations
+
+import tracemalloc
+from typing import Any
+
+from aiohttp import web
+
+from ezthrottle_provider.outbound.rules.job import Job
+from testsupport.outbound.fake_api import API
+from testsupport.outbound.fixtures import Clients
+
+SIZE = 2_000_000
+KEY = "a key of 32 bytes for this test."
+
+
+def test_list_shows_outcomes_without_loading_response_bodies(clients: Clients, destination: API) -> None:
+    client = clients(encryption_key=KEY)
+    destination.responses += [web.Response(status=status, body=b"x" * SIZE) for status in (200, 404, 201)]
+    for number in range(3):
+        client.wait(client.submit_job(url=f"{destination.url}/{number}")["job_id"], timeout=20)
+    client.wait(client.submit_job(url=f"{destination.url}/never", execute_before=1)["job_id"], timeout=20)
+    tracemalloc.start()
+    listed = client.list()
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    shown = [(one.url.rpartition("/")[2], one.status, one.response_status, one.reason) for one in listed]
+    assert shown == [
+        ("never", "failed", 0, "execution_deadline_exceeded"),
+        ("2", "completed", 201, ""),
+        ("1", "completed", 404, ""),
+        ("0", "completed", 200, ""),
+    ]
+    assert peak < SIZE / 2
+    assert [one.response_status for one in client.list(status="failed")] == [0]
+
+
+def test_tenant_list_is_complete_despite_many_newer_jobs_of_others(clients: Clients) -> None:
+    store = clients(idle=True)._backend.store  # type: ignore[union-attr]
+    own = store.submit([Job(url="https://api.example.com/own", tenant="acme", user_id="anna")] * 3)
+    store.submit([Job(url=f"https://api.example.com/{n}", tenant="other") for n in range(1_001)])
+    store.submit([Job(url="https://api.example.com/operator")])
+
+    def listed(tenant: str, **wanted: Any) -> list[str]:
+        return sorted(record.id for record in store.reader.list_records(tenant=tenant, **wanted))
+
+    assert sorted(one.id for one in own) == listed("acme") == listed("acme", status="queued")
+    assert [] == listed("acme", status="completed") == listed("acm")
+    assert len(listed("acme", limit=2)) == 2
+    assert len(listed("")) == 1
+    assert store.cancel(own[0].id)
+    assert [own[0].id] == listed("acme", status="failed")
