@@ -49,7 +49,7 @@ class DeadlineCheck:
         if may_get_refund:
             return now
 
-        turn = self._key.total_turn
-        if turn.waiter is not None and waiter.cost == turn.waiter.cost:
-            return max(waiter.starts_at, turn.answer.earliest_at)
+        permit = self._key.total_permit
+        if permit.waiter is not None and waiter.cost == permit.waiter.cost:
+            return max(waiter.starts_at, permit.answer.earliest_at)
         return waiter.starts_at

@@ -9,8 +9,8 @@ from __future__ import annotations
 from math import inf, nextafter
 
 from .key_state import KeyState
+from .permits import PREPARE_S
 from .redis_link import RedisLink
-from .turns import PREPARE_S
 from .waiting_line import PacerWaiter
 
 
@@ -30,7 +30,7 @@ class Granting:
             if key.limiter.not_before <= now:
                 key.probe.end()
             elif (at := self._probe_at_locked(key, now)) > now:
-                key.total_turn.cancel()
+                key.total_permit.cancel()
                 return at
             waiter = next(iter(key.candidates()))
             self._link.carry_cooldowns_locked(key, waiter, now)
@@ -43,7 +43,7 @@ class Granting:
                 return at
 
             # 3. Budgets and rates.
-            if key.total_turn.is_needed:
+            if key.total_permit.is_needed:
                 at = self._grant_under_total_locked(key, waiter, now)
             else:
                 at = self._grant_next_locked(key, waiter, now)
@@ -79,23 +79,23 @@ class Granting:
     def _grant_under_total_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
         """Grant a request once the key's rate, the total, and the key's budgets allow it. Return when to go on."""
         link = self._link
-        turn = key.total_turn
-        # A request that waits for its key's own budget must not keep a turn from the other keys.
+        permit = key.total_permit
+        # A request that waits for its key's own budget must not keep a permit from the other keys.
         if waiter.starts_at > now + PREPARE_S:
-            turn.cancel()
+            permit.cancel()
             return waiter.starts_at
 
-        if waiter is not turn.waiter:
-            turn.cancel()
+        if waiter is not permit.waiter:
+            permit.cancel()
             if (at := self._take_send_time_locked(key, waiter, now)) > now:
                 return at
-            turn.begin(waiter, skips_key_rate=key.skips_rate(waiter))
+            permit.begin(waiter, skips_key_rate=key.skips_rate(waiter))
 
-        previous = turn.answer
-        send_at = turn.poll(now)
-        if not turn.is_granted:
+        previous = permit.answer
+        send_at = permit.poll(now)
+        if not permit.is_granted:
             return send_at
-        if link.is_sharing and turn.answer is not previous and send_at > now:
+        if link.is_sharing and permit.answer is not previous and send_at > now:
             # Another process may have begun a cooldown during the wait.
             link.request_sync_locked(key)
 
@@ -108,7 +108,7 @@ class Granting:
         if send_at > now:
             return send_at
 
-        turn.use()
+        permit.use()
         self._grant_locked(key, waiter, now)
         return now
 

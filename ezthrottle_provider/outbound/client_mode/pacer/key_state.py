@@ -24,11 +24,11 @@ from ezthrottle_provider.outbound.rules.ratelimit.totals import Total
 from .announced_rate import AnnouncedRate
 from .key_cooldowns import CooldownProbe, CooldownSync
 from .messages import RequestCost, SharedBudget
+from .permits import KeyPermit
 from .send_times import BATCH_S, HORIZON_S, SendTimes
 from .slots import Slots
 from .spending import Spending
 from .timetable import Timetable
-from .turns import KeyTurn
 from .waiting_line import MAX_SCANNED, SILENCE_S, PacerWaiter, WaitingLine
 
 _WARNING_INTERVAL_S: Final = 60.0
@@ -50,7 +50,7 @@ class KeyState:
         budgets: Budgets,
         *,
         total: Total | None,
-        total_turn: KeyTurn,
+        total_permit: KeyPermit,
         total_slots: Slots | None,
     ) -> None:
         self.name = name
@@ -71,7 +71,7 @@ class KeyState:
 
         # The limits over all keys of the destination.
         self.total = total
-        self.total_turn = total_turn
+        self.total_permit = total_permit
         self.total_slots = total_slots  # of ``max_concurrent_total``; the keys share this object
 
         # Cooldowns and stalls.
@@ -117,8 +117,8 @@ class KeyState:
         at = -inf if self.probe.waiter is not None else self.limiter.not_before
         if self.budgets:
             at = max(at, min(waiter.starts_at for waiter in self.candidates()) - HORIZON_S)
-        if self.total_turn.waiter is not None:
-            return max(at, self.total_turn.answer.at - HORIZON_S)
+        if self.total_permit.waiter is not None:
+            return max(at, self.total_permit.answer.at - HORIZON_S)
         return at if self.send_times.reserved else max(at, self.send_times.next_request_at)
 
     def slots_wanted(self, now: float) -> int:
@@ -168,8 +168,8 @@ class KeyState:
 
         self.waiting.discard(waiter)
         self.delayed.advance(waiter, until)
-        if waiter is self.total_turn.waiter:
-            self.total_turn.cancel()
+        if waiter is self.total_permit.waiter:
+            self.total_permit.cancel()
         return True
 
     def end_delays(self, now: float) -> None:
@@ -190,13 +190,13 @@ class KeyState:
         """Return the waiters that may go next, beginning with the one whose user's turn it is."""
         if self.probe.waiter is not None:
             return (self.probe.waiter,)
-        if self.total_turn.waiter is not None:
-            return (self.total_turn.waiter,)
+        if self.total_permit.waiter is not None:
+            return (self.total_permit.waiter,)
         return self.waiting.candidates()
 
     def needing_reservation(self, now: float) -> list[PacerWaiter]:
         """Return the waiters whose costs should be requested from Redis now."""
-        if self.total_turn.is_needed and not self.total_turn.is_granted:
+        if self.total_permit.is_needed and not self.total_permit.is_granted:
             return []
         unreserved = (waiter for waiter in self.candidates() if waiter.cost is not None and waiter.reservation is None)
         return [waiter for waiter in unreserved if waiter.starts_at <= now]
@@ -216,7 +216,7 @@ class KeyState:
             return f"{len(self.delayed)} of them are like requests that it has rejected or that have stalled"
         if units := self._awaited_units(now):
             return f"{len(self.waiting)} wait for the budget of {' and '.join(units)}"
-        if self.total_turn.expected_at > now:
+        if self.total_permit.expected_at > now:
             return "all API keys together have reached rps_total or budget_total"
         if self.slot_free_at > now:
             return f"its limit of {self.in_flight} concurrent requests is reached, counting open streams"
@@ -240,7 +240,7 @@ class KeyState:
         """Estimate how much longer a request that times out now would have waited."""
         cooldown_until = max(self.limiter.not_before, self.cooldowns.limited_until(waiter.scopes()))
         queue_s = (len(self.waiting) + 1) / self.limiter.rps
-        return max(0.0, cooldown_until - now, waiter.starts_at - now, self.total_turn.expected_at - now, queue_s)
+        return max(0.0, cooldown_until - now, waiter.starts_at - now, self.total_permit.expected_at - now, queue_s)
 
     def claim_warning(self, now: float) -> bool:
         """Return whether a warning about a long wait may be logged now; if so, the next must wait."""

@@ -40,10 +40,10 @@ class Ledgers(Protocol):
     """The methods of ``Ledger`` for any total. Thread-safe; none blocks or fails. Times are monotonic."""
 
     def ask(self, total: Total, ask: Ask) -> Future[Answer]:
-        """Ask for a turn."""
+        """Ask for a permit."""
 
     def charge(self, total: Total, stamp: float, cost: Cost) -> None:
-        """Correct the cost of a turn."""
+        """Correct the cost of a permit."""
 
     def leave(self, total: Total, key: str) -> None:
         """Give up a key's place in the line."""

@@ -42,11 +42,11 @@ from .deadlines import DeadlineCheck
 from .granting import Granting
 from .key_state import KeyState, key_name
 from .ledgers import Ledgers, LocalLedgers, total_of
+from .permits import KeyPermit, check_cost
 from .redis_ledgers import RedisLedgers
 from .redis_link import THREAD_IDLE_S, RedisLink
 from .slots import Slots
 from .timetable import Timetable
-from .turns import KeyTurn, check_cost
 from .waiting_line import PacerWaiter
 
 _log = logging.getLogger("ezthrottle_provider.outbound.pacer.pacer")
@@ -138,9 +138,9 @@ class Pacer:
     def _new_key(self, name: str, origin: str, limiter: RateLimiter, budgets: Budgets) -> KeyState:
         total = total_of(self._settings, origin)
         wake = partial(self._wake_by_name, name)
-        turn = KeyTurn(self._ledgers, None if self._only_budgets else total, name, limiter, wake)
+        permit = KeyPermit(self._ledgers, None if self._only_budgets else total, name, limiter, wake)
         slots = self._total_slots_of(origin)
-        return KeyState(name, origin, limiter, budgets, total=total, total_turn=turn, total_slots=slots)
+        return KeyState(name, origin, limiter, budgets, total=total, total_permit=permit, total_slots=slots)
 
     def _total_slots_of(self, origin: str) -> Slots | None:
         limit = self._settings.for_origin(origin).max_concurrent_total
@@ -401,12 +401,12 @@ class Pacer:
                 key.ended_waits += 1
                 if waiter.reservation is not None:
                     key.spending.record_usage(waiter.reservation, NOT_SERVED, shared=self._link.is_sharing)
-                if waiter is key.total_turn.waiter:
-                    key.total_turn.cancel()
+                if waiter is key.total_permit.waiter:
+                    key.total_permit.cancel()
                 if waiter is key.probe.waiter:
                     key.probe.end()
                 if not key.waiting:
-                    key.total_turn.leave_line()
+                    key.total_permit.leave_line()
                 self._wake_locked(key)
             return waiter.gave_up
 

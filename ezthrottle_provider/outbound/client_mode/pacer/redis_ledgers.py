@@ -42,7 +42,7 @@ _CLOSE_TIMEOUT_S: Final = 1.0
 _RECHECK_S: Final = 0.5
 # The clock of Redis is taken to drift from this machine's by at most this many seconds in a second.
 _MAX_DRIFT: Final = 0.001
-# A turn that was given without Redis has this stamp. Its cost is not corrected later.
+# A permit that was given without Redis has this stamp. Its cost is not corrected later.
 _FALLBACK_STAMP: Final = -1.0
 
 
@@ -66,7 +66,7 @@ class _Share:
 
     def ask(self, now: float, total: Total, ask: Ask) -> Answer:
         share, ledger = self._own_part(total)
-        # A missed turn has been paid for.
+        # A missed permit has been paid for.
         if ask.missed:
             ask = ask._replace(cost={}, missed=0.0)
         answer = ledger.ask(now, share, ask)
@@ -75,7 +75,7 @@ class _Share:
             return answer._replace(at=min(answer.at, now + _RECHECK_S), earliest_at=now)
         for unit in {quota.unit for quota in total.budgets}:
             self.unreported[unit] = self.unreported.get(unit, 0.0) + ask.cost.get(unit, 0.0)
-        self.record_turn(total, answer.at)
+        self.record_permit(total, answer.at)
         return answer._replace(stamp=_FALLBACK_STAMP)
 
     def can_afford(self, now: float, total: Total, cost: Cost) -> bool:
@@ -96,7 +96,7 @@ class _Share:
                 window.take(self.seen_at, units / self.processes)
         return share, self.ledger
 
-    def record_turn(self, total: Total, at: float) -> None:
+    def record_permit(self, total: Total, at: float) -> None:
         self.due_at = max(self.due_at, at) + total.interval_s * self.processes
 
     def record_reply(self, now: float, processes: float, spent: Sequence[float], *, is_rejoining: bool) -> None:
@@ -109,7 +109,7 @@ class _Share:
 
 
 class RedisLedgers:
-    """Implements ``Ledgers``. ``falls_back``: give turns while Redis is unavailable. A forked child needs its own."""
+    """Implements ``Ledgers``. ``falls_back``: give permits while Redis is unavailable. A forked child needs its own."""
 
     def __init__(self, connect: Callable[[], RedisClient], *, falls_back: bool) -> None:
         self._connect = connect
@@ -124,15 +124,15 @@ class RedisLedgers:
         self._shares: OrderedDict[str, _Share] = OrderedDict()
         self._unreported: dict[Total, _Share] = {}  # the shares that have spent without Redis
         self._breaker = CircuitBreaker()
-        self._rejoined_at = -inf  # until then, a request needs both a turn from Redis and room in the share
+        self._rejoined_at = -inf  # until then, a request needs both a permit from Redis and room in the share
         self._offset_s = inf  # the monotonic clock minus that of Redis
         self._offset_at = 0.0
 
     def ask(self, total: Total, ask: Ask) -> Future[Answer]:
         answered: Future[Answer] = Future()
-        # The call cannot be cancelled, since a turn that nobody wants any more must still be refunded.
+        # The call cannot be cancelled, since a permit that nobody wants any more must still be refunded.
         answered.set_running_or_notify_cancel()
-        # Redis cannot exchange a turn that it has not given. The request has paid, and needs only a new send time.
+        # Redis cannot exchange a permit that it has not given. The request has paid, and needs only a new send time.
         if ask.missed == _FALLBACK_STAMP:
             ask = ask._replace(cost={}, missed=0.0)
         self._post(_Call("ask", total, ask, answered))
@@ -217,7 +217,7 @@ class RedisLedgers:
             offset_s = self._update_offset(sent_at, now, redis_now)
             shares[call.total].record_reply(now, processes, spent, is_rejoining=is_rejoining)
             if is_rejoining and stamp and not call.ask.missed:
-                shares[call.total].record_turn(call.total, at + offset_s)
+                shares[call.total].record_permit(call.total, at + offset_s)
                 shares[call.total].spend(at + offset_s, call.total, call.ask.cost)
             call.answered.set_result(Answer(at + offset_s, stamp, earliest_at + offset_s, expected_at + offset_s))
         self._breaker.record_success()

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from ezthrottle_provider.errors import OverBudgetError, StoreError
-from ezthrottle_provider.outbound.client_mode.pacer.turns import PREPARE_S
+from ezthrottle_provider.outbound.client_mode.pacer.permits import PREPARE_S
 from ezthrottle_provider.outbound.http.models import TOO_LATE, BeforeSend, Failure, RawResponse, Request, Transport
 from ezthrottle_provider.outbound.jobs.states import CANCELLED, JobOutcome, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
@@ -35,7 +35,7 @@ from .limits.budgets import BudgetExhaustedError, BudgetKeeper
 from .limits.cooldowns import CooldownKeeper
 from .limits.redirects import RedirectKeeper
 from .limits.saved_limits import MIN_SAVED_WAIT_S, SavedLimits
-from .limits.totals import JobTurn, TotalExhaustedError, TotalKeeper
+from .limits.totals import JobPermit, TotalExhaustedError, TotalKeeper
 from .limits.wait_notes import WaitNotes
 from .outages import OutageLog, UnsavedResults
 from .sending.attempt import Attempt, AttemptRunner, Result, unsent_attempt
@@ -67,7 +67,7 @@ class JobRunner:
         self._loop = loop
         self._running: dict[str, asyncio.Task[None]] = {}  # by job id
         self._awaiting_budget: set[str] = set()  # ids of the jobs in ``_running`` that still wait for a budget
-        self._turns: dict[str, JobTurn] = {}  # of those among them that are under a total
+        self._permits: dict[str, JobPermit] = {}  # of those among them that are under a total
         self._direct_requests: set[asyncio.Task[Result]] = set()  # see ``send_direct``
         self._draining = False
 
@@ -120,9 +120,9 @@ class JobRunner:
         return self._cooldowns
 
     def awaits_total(self, job_id: str) -> bool:
-        """Return whether a job waits in memory for its turn under a total. Thread-safe."""
-        turn = self._turns.get(job_id)
-        return turn is not None and not turn.is_granted
+        """Return whether a job waits in memory for its permit under a total. Thread-safe."""
+        permit = self._permits.get(job_id)
+        return permit is not None and not permit.is_granted
 
     def awaits_budget(self, job_id: str) -> bool:
         """Return whether a job has had its turn, and waits for a budget. Thread-safe."""
@@ -193,7 +193,7 @@ class JobRunner:
     async def _run_job(self, handle: JobHandle, pending: PendingJob, before_send: BeforeSend, at: float) -> None:
         """Send a job, whose send time is ``at``, or put it back if a cooldown or a budget makes it wait."""
         scheduler = handle.scheduler
-        turn = None
+        permit = None
         reservation = None
         delayed_until = None
         awaits_total = False
@@ -202,15 +202,15 @@ class JobRunner:
         try:
             delayed_until = self._cooldowns.delayed_until(handle, pending.job)
             if scheduler.destination.settings.has_total:
-                turn = self._new_turn(handle, pending)
-            if delayed_until is None and (turn or self._budgets.has_budgets(scheduler)):
+                permit = self._new_permit(handle, pending)
+            if delayed_until is None and (permit or self._budgets.has_budgets(scheduler)):
                 self._awaiting_budget.add(pending.id)
                 self._wait_notes.watch()
-                reservation = await self._reserve(handle, pending, turn, at)
+                reservation = await self._reserve(handle, pending, permit, at)
                 self._awaiting_budget.discard(pending.id)
                 delayed_until = self._cooldowns.delayed_until(handle, pending.job)
             if delayed_until is None:
-                attempt = await self._sender.send(handle, pending, turn or before_send, at)
+                attempt = await self._sender.send(handle, pending, permit or before_send, at)
         except asyncio.CancelledError:
             if not self._draining:
                 attempt = Attempt(Failure(CANCELLED, final=True), 0.0)
@@ -234,46 +234,46 @@ class JobRunner:
             _log.exception("an internal error made a job fail; please report it")
             attempt = Attempt(Failure("engine_error", final=True), 0.0)
         finally:
-            self._end_run(handle, pending, attempt, turn)
+            self._end_run(handle, pending, attempt, permit)
 
         if attempt.result == TOO_LATE:
             self._results.handle_unsent(handle, pending, reservation, delayed_until, awaits_total=awaits_total)
         else:
             self._results.handle_attempt(handle, pending, attempt, reservation)
 
-    def _end_run(self, handle: JobHandle, pending: PendingJob, attempt: Attempt, turn: JobTurn | None) -> None:
+    def _end_run(self, handle: JobHandle, pending: PendingJob, attempt: Attempt, permit: JobPermit | None) -> None:
         # If the job was cancelled and restarted, the entry belongs to its new task.
         if self._running.get(pending.id) is asyncio.current_task():
             del self._running[pending.id]
             self._awaiting_budget.discard(pending.id)
-        if turn is not None:
-            turn.close(is_requeued=attempt.result == TOO_LATE)
+        if permit is not None:
+            permit.close(is_requeued=attempt.result == TOO_LATE)
         handle.scheduler.finish()
         self._cooldowns.request_finished(handle, pending, got_response=isinstance(attempt.result, RawResponse))
 
-    def _new_turn(self, handle: JobHandle, pending: PendingJob) -> JobTurn | None:
+    def _new_permit(self, handle: JobHandle, pending: PendingJob) -> JobPermit | None:
         job = pending.job
         # Webhooks and timers are no calls to the API.
         if job.delivers or not job.url:
             return None
         cost = self._budgets.cost_of(handle.scheduler, job)
-        return JobTurn(self._totals, handle, job, cost, is_probe=pending.id in self._cooldowns.probe_ids)
+        return JobPermit(self._totals, handle, job, cost, is_probe=pending.id in self._cooldowns.probe_ids)
 
     async def _reserve(
-        self, handle: JobHandle, pending: PendingJob, turn: JobTurn | None, at: float
+        self, handle: JobHandle, pending: PendingJob, permit: JobPermit | None, at: float
     ) -> BudgetReservation | None:
-        """Wait for a job's turn under the total, if there is one, and then for its key's own budgets."""
-        if turn is None:
+        """Wait for a job's permit under the total, if there is one, and then for its key's own budgets."""
+        if permit is None:
             # A job may be assigned a second ahead. Charged now, it would leave the budget's window too early.
             if (early_s := at - PREPARE_S - time.monotonic()) > 0.0:
                 await asyncio.sleep(early_s)
             return await self._budgets.reserve(self.dispatcher, handle, pending.job)
 
-        self._turns[pending.id] = turn
+        self._permits[pending.id] = permit
         try:
-            return await turn.reserve(self._budgets, at)
+            return await permit.reserve(self._budgets, at)
         finally:
-            self._turns.pop(pending.id, None)
+            self._permits.pop(pending.id, None)
 
     def _wait_in_queue(self, scheduler: KeyScheduler, pending: PendingJob, error: TotalExhaustedError) -> float | None:
         """Pause a key until it must ask the total again, or return that time if only this job is to wait."""

@@ -1,11 +1,12 @@
 """Totals: the rate and the budgets that all API keys of a tenant share at one destination. No clock and no I/O.
 
-A request asks the total's *ledger* for a *turn*: a send time in the next moments, with its cost charged. If there is
-none, its key gets a place in the *line*, and is told when to ask again. ``pacer/lua/total.lua`` has the same rules.
+A request asks the total's *ledger* for a *permit*: a send time in the next moments, with its cost charged. If there is
+none, its key gets a place in the *line*, and is told when to ask again. ``pacer/lua/total.lua`` has the same rules,
+and calls a permit a "turn".
 
 Rule 1: send times are the total's interval apart, and those of one key are also that key's interval apart.
 Rule 2: a key has one place in the line and one send time ahead, however many requests and processes ask for it.
-Rule 3: a key gets a turn only if that leaves enough for the keys ahead of it. So the keys take turns.
+Rule 3: a key gets a permit only if that leaves enough for the keys ahead of it. So the keys take turns.
 Rule 4: nothing is set aside for a distant time. A key that does not come back loses its place, and costs nothing.
 """
 
@@ -19,11 +20,11 @@ from typing import Final, NamedTuple
 
 from .budgets import BudgetAmount, BudgetWindow, Cost
 
-# Turns are given this far ahead, so a process may ask this late without wasting any of the rate.
+# Permits are given this far ahead, so a process may ask this late without wasting any of the rate.
 HORIZON_S: Final = 0.1
 # At a high rate the horizon is this many intervals, which bounds the search for a free send time.
 MAX_BOOKED: Final = 100
-# A key may have its next turn this long before its last one is due.
+# A key may have its next permit this long before its last one is due.
 OVERLAP_S: Final = 0.01
 # A key keeps its place for this long after it should have asked again.
 GRACE_S: Final = 1.0
@@ -33,7 +34,7 @@ RECHECK_S: Final = 5.0
 RECHECK_PER_PLACE_S: Final = 0.1
 # The costs of this many keys at the front are added up. The others are taken to cost the same on average.
 COSTS_SAMPLED: Final = 16
-# Keys that wait for the same units get times this far apart, so that they also ask for their next turns in order.
+# Keys that wait for the same units get times this far apart, so that they also ask for their next permits in order.
 STAGGER_S: Final = 0.002
 # Times that differ by less are equal.
 EPSILON_S: Final = 1e-5
@@ -48,22 +49,22 @@ class Total(NamedTuple):
 
 
 class Ask(NamedTuple):
-    """A request for a turn."""
+    """A request for a permit."""
 
     key: str  # a hash
     key_interval_s: float
     cost: Cost
     delay_s: float = 0.0  # the request cannot be sent sooner
-    missed: float = 0.0  # the ``stamp`` of a turn that it was late for, which is exchanged without waiting in line
+    missed: float = 0.0  # the ``stamp`` of a permit that it was late for, which is exchanged without waiting in line
 
 
 class Answer(NamedTuple):
-    """A turn, or when to ask again."""
+    """A permit, or when to ask again."""
 
-    at: float  # the send time; without a turn, when to ask again
-    stamp: float = 0.0  # the send time by the ledger's own clock; 0 without a turn
-    earliest_at: float = 0.0  # without a turn: the soonest that there can be one, unless units are refunded
-    expected_at: float = 0.0  # without a turn: when there will be one if all keys ahead take theirs
+    at: float  # the send time; without a permit, when to ask again
+    stamp: float = 0.0  # the send time by the ledger's own clock; 0 without a permit
+    earliest_at: float = 0.0  # without a permit: the soonest that there can be one, unless units are refunded
+    expected_at: float = 0.0  # without a permit: when there will be one if all keys ahead take theirs
 
 
 class _Deadlines:
@@ -111,13 +112,13 @@ class Ledger:
         return found
 
     def ask(self, now: float, total: Total, ask: Ask) -> Answer:
-        """Give a request a turn, or tell it when to ask again."""
+        """Give a request a permit, or tell it when to ask again."""
         self._key_due.expire(now)
         for key in self._place_until.expire(now):
             self.leave(key)
         self._booked = [entry for entry in self._booked if entry[0] > now - total.interval_s]
 
-        # The key's rate may have risen since its last turn.
+        # The key's rate may have risen since its last permit.
         due_at = self._key_due.times.get(ask.key, now)
         last_at = max((at for at, key in self._booked if key == ask.key), default=-inf)
         latest_due_at = max(last_at, now + HORIZON_S) + ask.key_interval_s
@@ -153,7 +154,7 @@ class Ledger:
             del self._numbers[key]
 
     def charge(self, total: Total, stamp: float, cost: Cost) -> None:
-        """Add to the cost of the turn with this stamp. Negative units are a refund."""
+        """Add to the cost of the permit with this stamp. Negative units are a refund."""
         for window in self.windows(total):
             window.take(stamp, cost.get(window.quota.unit, 0.0))
 
@@ -198,8 +199,8 @@ class Ledger:
     def _exchange(self, now: float, total: Total, ask: Ask, due_at: float) -> Answer:
         self._booked = [entry for entry in self._booked if entry != (ask.missed, ask.key)]
         self.charge(total, ask.missed, {unit: -units for unit, units in ask.cost.items()})
-        has_later_turn = due_at > ask.missed + ask.key_interval_s + EPSILON_S
-        return self._book(total, ask, self._free_at(total, due_at if has_later_turn else now))
+        has_later_permit = due_at > ask.missed + ask.key_interval_s + EPSILON_S
+        return self._book(total, ask, self._free_at(total, due_at if has_later_permit else now))
 
     def _book(self, total: Total, ask: Ask, at: float) -> Answer:
         insort(self._booked, (at, ask.key))

@@ -32,7 +32,7 @@ from ezthrottle_provider.outbound.rules.settings import Settings
 
 from .budgets import BudgetKeeper
 from .cooldowns import CooldownKeeper
-from .totals import JobTurn, TotalKeeper
+from .totals import JobPermit, TotalKeeper
 
 POSTPONED: Final = Failure("redirect_postponed", maybe_sent=False)
 """A redirect's wait was ended by the job's deadline, a shutdown or a store outage. The job goes back to its queue."""
@@ -176,7 +176,7 @@ class RedirectKeeper:
         # Webhooks are no calls to the API.
         if handle.scheduler.destination.settings.has_total and not job.delivers:
             cost = self._budgets.cost_of(handle.scheduler, job)
-            await JobTurn(self._totals, handle, job, cost, is_probe=False).wait_as_redirect()
+            await JobPermit(self._totals, handle, job, cost, is_probe=False).wait_as_redirect()
 
     async def _wait_out_pause(self, handle: JobHandle, job: Job) -> None:
         while await self._is_paused(handle, job):  # noqa: ASYNC110 - another process may lift the pause

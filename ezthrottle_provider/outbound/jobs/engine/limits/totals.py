@@ -1,4 +1,4 @@
-"""Makes jobs wait for their turn under ``rps_total`` and ``budget_total`` (``ratelimit/totals.py``).
+"""Makes jobs wait for their permit under ``rps_total`` and ``budget_total`` (``ratelimit/totals.py``).
 
 A job waits in memory only briefly. Otherwise it goes back to its queue while its key keeps the place in the line, so
 that a total does not fill a worker with jobs that cannot be sent.
@@ -18,9 +18,9 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from ezthrottle_provider.outbound.client_mode.pacer.ledgers import Ledgers, LocalLedgers, SpendingStore, total_of
+from ezthrottle_provider.outbound.client_mode.pacer.permits import PREPARE_S, TotalPermit, check_cost
 from ezthrottle_provider.outbound.client_mode.pacer.redis_ledgers import RedisLedgers
 from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
-from ezthrottle_provider.outbound.client_mode.pacer.turns import PREPARE_S, TotalTurn, check_cost
 from ezthrottle_provider.outbound.http.models import TOO_LATE, TooLateError
 from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher, JobHandle
 from ezthrottle_provider.outbound.rules.job import Job
@@ -37,12 +37,12 @@ _CROWD: Final = 200
 _MAX_HOLD_IN_CROWD_S: Final = 0.4
 # A job comes back from its queue this long before its key must ask again.
 _RETURN_S: Final = 0.2
-# Pausing a key stops its unsent requests on all workers, so those that have their turn get this long to leave.
+# Pausing a key stops its unsent requests on all workers, so those that have their permit get this long to leave.
 _LINGER_S: Final = 0.1
 
 
 class TotalExhaustedError(Exception):
-    """A job must wait in its queue ``until`` a monotonic time. It has no turn before ``earliest_at``."""
+    """A job must wait in its queue ``until`` a monotonic time. It has no permit before ``earliest_at``."""
 
     def __init__(self, until: float = -inf, earliest_at: float = -inf) -> None:
         super().__init__(until)
@@ -55,11 +55,11 @@ class _KeyJobs:
     """The started jobs of one key under one total."""
 
     asking: asyncio.Lock = field(default_factory=asyncio.Lock)  # they ask one by one, in order
-    unsent: set[JobTurn] = field(default_factory=set)  # those that have their turn
+    unsent: set[JobPermit] = field(default_factory=set)  # those that have their permit
 
 
 class TotalKeeper:
-    """What the ``JobTurn`` objects of one engine share. Use it only in the engine's thread."""
+    """What the ``JobPermit`` objects of one engine share. Use it only in the engine's thread."""
 
     def __init__(
         self, settings: Settings, dispatcher: Dispatcher, saved_limits: SavedLimits, post: Callable[..., None]
@@ -90,8 +90,8 @@ class TotalKeeper:
         await delivered.wait()
 
 
-class JobTurn:
-    """A started job's turn. It is the ``BeforeSend`` of the job's requests, and keeps the key's own rate too.
+class JobPermit:
+    """A started job's permit. It is the ``BeforeSend`` of the job's requests, and keeps the key's own rate too.
 
     Raises ``OverBudgetError``. A probe is sent although its key is cooling down.
     """
@@ -111,8 +111,8 @@ class JobTurn:
         self._jobs = keeper.keys.setdefault((total.name, key), _KeyJobs())
         self._answered = asyncio.Event()
         wake = partial(keeper.post, self._answered.set)
-        self._new_turn = partial(TotalTurn, keeper.ledgers, total, key, self._limiter, wake=wake)
-        self._first = self._new_turn(cost or {})
+        self._new_permit = partial(TotalPermit, keeper.ledgers, total, key, self._limiter, wake=wake)
+        self._first = self._new_permit(cost or {})
         self._is_first_taken = False
         self._is_sent = False
 
@@ -121,7 +121,7 @@ class JobTurn:
         return self._first.is_granted
 
     async def reserve(self, budgets: BudgetKeeper, not_before: float) -> BudgetReservation | None:
-        """Wait for the turn, and then for the key's own budgets. Raises ``TotalExhaustedError``, and what they do."""
+        """Wait for the permit, and then for the key's own budgets. Raises ``TotalExhaustedError``, and what they do."""
         if self._keeper.is_crowded and self._jobs.asking.locked():
             raise TotalExhaustedError
 
@@ -131,7 +131,7 @@ class JobTurn:
             async with self._jobs.asking:
                 await self._wait_in_line()
                 self._jobs.unsent.add(self)
-                # While a job waits for its key's budgets, the next ones must not take turns that they cannot use.
+                # While a job waits for its key's budgets, the next ones must not take permits that they cannot use.
                 if self._cost:
                     return self._first.attach(await self._reserve_on_time(budgets))
         finally:
@@ -178,16 +178,16 @@ class JobTurn:
                 raise TotalExhaustedError(at - _RETURN_S, self._first.answer.earliest_at)
 
     async def __call__(self) -> None:
-        """Wait for a request's send time. A hedge or a resend takes another turn. Raises ``TooLateError``."""
-        turn = self._new_turn(self._cost or {}) if self._is_first_taken else self._first
+        """Wait for a request's send time. A hedge or a resend takes another permit. Raises ``TooLateError``."""
+        permit = self._new_permit(self._cost or {}) if self._is_first_taken else self._first
         self._is_first_taken = True
         try:
-            await self._wait_for_send_time(turn, max(_MAX_HOLD_S, 1.0 / self._limiter.rps))
+            await self._wait_for_send_time(permit, max(_MAX_HOLD_S, 1.0 / self._limiter.rps))
             if not self._is_probe:
                 self._keeper.dispatcher.reset_send_time(self._handle)
                 self._keeper.dispatcher.check_sendable(self._handle)
         except BaseException:  # also when cancelled
-            turn.cancel()
+            permit.cancel()
             raise
         self._is_sent = True
         self._jobs.unsent.discard(self)
@@ -201,10 +201,10 @@ class JobTurn:
             self._first.cancel()
             raise
 
-    async def _wait_for_send_time(self, turn: TotalTurn, max_wait_s: float) -> None:
+    async def _wait_for_send_time(self, permit: TotalPermit, max_wait_s: float) -> None:
         while True:
             now = time.monotonic()
-            at = turn.poll(now)
+            at = permit.poll(now)
             if at <= now:
                 return
             if now + max_wait_s < at < inf:
@@ -219,7 +219,7 @@ class JobTurn:
                 await self._answered.wait()
 
     def close(self, *, is_requeued: bool) -> None:
-        """End the attempt, and refund the turn unless a request was sent."""
+        """End the attempt, and refund the permit unless a request was sent."""
         self._jobs.unsent.discard(self)
         if not self._is_sent:
             self._first.cancel()

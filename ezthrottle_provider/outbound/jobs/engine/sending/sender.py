@@ -184,7 +184,7 @@ class JobSender:
     def _claim_send_time(self, handle: JobHandle, at: float) -> bool:
         """Let a request with credentials keep its send time, or move that to now. False if late ones would burst."""
         scheduler = handle.scheduler
-        # A turn under a total finds a new send time by itself.
+        # A permit under a total finds a new send time by itself.
         if scheduler.destination.settings.has_total:
             return True
 

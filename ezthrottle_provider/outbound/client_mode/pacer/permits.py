@@ -1,4 +1,4 @@
-"""One request's turn under a total (``ratelimit/totals.py``), from the first asking until its cost is settled."""
+"""One request's permit under a total (``ratelimit/totals.py``), from the first asking until its cost is settled."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from .waiting_line import PacerWaiter
 # A request is prepared this long before its send time. Only then is its key's own budget charged: a charge from before
 # the wait would leave that budget's window too early.
 PREPARE_S: Final = 0.02
-# A request that is later than this would come too close to the next, so it exchanges its turn. The tolerance doubles
+# A request that is later than this would come too close to the next, so it exchanges its permit. The tolerance doubles
 # each time, or a busy process would never send anything.
 _TOLERANCE_S: Final = 0.01
-# A turn that is older may have left the shortest window of a budget, so its request goes back into the line.
+# A permit that is older may have left the shortest window of a budget, so its request goes back into the line.
 _STALE_S: Final = 0.9
 _UNASKED: Final = Answer(-inf)
 
@@ -32,8 +32,8 @@ def check_cost(total: Total, cost: Cost | None) -> None:
         raise OverBudgetError(exceeded.unit, cost[exceeded.unit], exceeded.amount, exceeded.window_s)
 
 
-class TotalTurn:
-    """Gets a turn without blocking. Its owner polls it, again at the time returned or once ``wake`` is called."""
+class TotalPermit:
+    """Gets a permit without blocking. Its owner polls it, again at the time returned or once ``wake`` is called."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class TotalTurn:
         self._tolerance_s = _TOLERANCE_S
 
     def poll(self, now: float) -> float:
-        """Return the send time if the turn ``is_granted``, else when to poll again. Only a send time is ever past."""
+        """Return the send time if the permit ``is_granted``, else when to poll again. Only a send time is ever past."""
         if self._asking is None:
             self._ask_if_due(now)
         if self._asking is not None:
@@ -93,7 +93,7 @@ class TotalTurn:
             self._asking.add_done_callback(lambda _: self._wake())
 
     def cancel(self) -> None:
-        """Refund the turn of a request that is not sent. Its key keeps any place in the line."""
+        """Refund the permit of a request that is not sent. Its key keeps any place in the line."""
         if self._asking is None:
             self._refund(self.answer, self._cost)
         else:
@@ -121,19 +121,19 @@ class TotalTurn:
             self._ledgers.charge(self._total, answer.stamp, {unit: -units for unit, units in cost.items()})
 
 
-class KeyTurn:
-    """The turn under a total that one API key of a pacer has or asks for. It is for one waiter at a time.
+class KeyPermit:
+    """The permit under a total that one API key of a pacer has or asks for. It is for one waiter at a time.
 
-    ``total`` is None without a total, and in the job engine, which gets its turns itself.
+    ``total`` is None without a total, and in the job engine, which gets its permits itself.
     """
 
     def __init__(
         self, ledgers: Ledgers, total: Total | None, key: str, limiter: RateLimiter, wake: Callable[[], object]
     ) -> None:
         self.is_needed = total is not None
-        self.waiter: PacerWaiter | None = None  # whose turn it is
-        self.expected_at = -inf  # when the total was last expected to give this key a turn
-        self._turn: TotalTurn | None = None
+        self.waiter: PacerWaiter | None = None  # whose permit it is
+        self.expected_at = -inf  # when the total was last expected to give this key a permit
+        self._permit: TotalPermit | None = None
         self._ledgers = ledgers
         self._total = total
         self._key = key
@@ -142,18 +142,18 @@ class KeyTurn:
 
     @property
     def is_granted(self) -> bool:
-        return self._turn is not None and self._turn.is_granted
+        return self._permit is not None and self._permit.is_granted
 
     @property
     def answer(self) -> Answer:
         """The ledger's latest answer to ``waiter``."""
-        return _UNASKED if self._turn is None else self._turn.answer
+        return _UNASKED if self._permit is None else self._permit.answer
 
     def begin(self, waiter: PacerWaiter, *, skips_key_rate: bool) -> None:
-        """Ask for a turn for this waiter, from the next ``poll`` on."""
+        """Ask for a permit for this waiter, from the next ``poll`` on."""
         assert self._total is not None
         cost = waiter.cost or {}
-        self._turn = TotalTurn(
+        self._permit = TotalPermit(
             self._ledgers, self._total, self._key, self._limiter, cost, self._wake, skips_key_rate=skips_key_rate
         )
         self.waiter = waiter
@@ -161,23 +161,23 @@ class KeyTurn:
         waiter.may_borrow = False
 
     def poll(self, now: float) -> float:
-        """Return what ``TotalTurn.poll`` does."""
-        assert self._turn is not None
-        at = self._turn.poll(now)
-        self.expected_at = self._turn.answer.expected_at
+        """Return what ``TotalPermit.poll`` does."""
+        assert self._permit is not None
+        at = self._permit.poll(now)
+        self.expected_at = self._permit.answer.expected_at
         return at
 
     def use(self) -> None:
-        """Hand the turn to its waiter, which starts now."""
-        assert self._turn is not None and self.waiter is not None
-        self.waiter.reservation = self._turn.attach(self.waiter.reservation)
-        self._turn = self.waiter = None
+        """Hand the permit to its waiter, which starts now."""
+        assert self._permit is not None and self.waiter is not None
+        self.waiter.reservation = self._permit.attach(self.waiter.reservation)
+        self._permit = self.waiter = None
 
     def cancel(self) -> None:
-        """Give back the turn, if a waiter has one or is asking for one."""
-        if self._turn is not None:
-            self._turn.cancel()
-        self._turn = self.waiter = None
+        """Give back the permit, if a waiter has one or is asking for one."""
+        if self._permit is not None:
+            self._permit.cancel()
+        self._permit = self.waiter = None
 
     def leave_line(self) -> None:
         """Give up the key's place in the total's line."""
