@@ -49,6 +49,8 @@ nav:
       - docs/outbound/webhooks.md
       - docs/outbound/workflows.md
       - docs/outbound/operations.md
+      - Job server: docs/outbound/job-server.md
+      - Edge cases: docs/outbound/edge-cases.md
   - Reference:
       - docs/reference/python.md
       - docs/reference/config.md

@@ -22,6 +22,7 @@ SERVER_PAGES: Final = (
     "docs/load-testing.md",
     "docs/production.md",
     "docs/outbound/operations.md",
+    "docs/outbound/job-server.md",
 )
 LANGUAGES: Final = ("python", "toml", "bash")
 
@@ -223,6 +224,7 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/outbound/jobs.md", "def send_invoice"): Run(file="myapp/tasks.py", then=TASK_WORKERS),
     ("docs/outbound/jobs.md", "on_commit"): Run(given=f"{DJANGO}\nserve(globals())", then=ONLY_A_COMMIT_SUBMITS),
     ("docs/outbound/webhooks.md", "def is_genuine"): Run(then=SIGNATURE_IS_CHECKED),
+    ("docs/outbound/webhooks.md", "old_webhook_secret"): Run(given=f"export OLD_WEBHOOK_SECRET={32 * 'o'}"),
     ("docs/outbound/workflows.md", "fallback_job="): Run(then="assert client.wait(job['job_id'], 30).ok"),
     ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
     ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
