@@ -15,8 +15,8 @@ from math import exp, inf, log, nan
 from random import Random
 
 from ezthrottle_provider import ASGIFairQueue, set_customer
-from ezthrottle_provider.inbound.middleware.statements import timed_async
-from ezthrottle_provider.scheduling.database.neighbours import Neighbours
+from ezthrottle_provider.inbound.app_pools.statements import timed_async
+from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
 from testsupport.inbound.asgi_calls import Exchange, hello
 from testsupport.random_apps.pools import TIMEOUT_ERRORS, open_pool
 from testsupport.virtual_time import VirtualLoop

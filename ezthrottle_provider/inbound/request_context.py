@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, MutableMapping, Sequence
 from typing import Any
 
-from ezthrottle_provider.scheduling.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
 
 
 class RequestContext:
@@ -20,5 +20,5 @@ class RequestContext:
     app_values: MutableMapping[str, Any] | None = None
     # It has queued under its address, and has turned out to be a customer's (``identity/address_passes.py``).
     has_customer: bool = False
-    # Set by its first statement at a database (``middleware/statements.py``).
+    # Set by its first statement at a database (``app_pools/statements.py``).
     statement_time: StatementTime | None = None

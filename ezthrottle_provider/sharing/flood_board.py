@@ -1,4 +1,4 @@
-"""Where workers post their reports about a flood (``scheduling/flood_reports.py``): in Redis, or else in a file.
+"""Where workers post their reports about a flood (``FloodReport``): in Redis, or else in a file.
 
 There is one report for each pool, and the latest wins. Whatever is expired, damaged or implausible is ignored.
 """
@@ -16,7 +16,7 @@ import msgspec
 from ezthrottle_provider.app_identity import local_app_id
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.private_files import own_state_file, read_own, remove_abandoned, write_own
-from ezthrottle_provider.scheduling.flood_reports import MAX_FLOODERS, MAX_ROUTES, FloodReport
+from ezthrottle_provider.scheduling.protection.flood_reports import MAX_FLOODERS, MAX_ROUTES, FloodReport
 
 from .control_messages import FLOOD, ControlMessages
 

@@ -8,7 +8,7 @@ from typing import Any
 from django.db import connections
 from django.db.backends.signals import connection_created
 
-from ezthrottle_provider.inbound.middleware.statements import timed
+from ezthrottle_provider.inbound.app_pools.statements import timed
 
 __all__ = ["time_statements"]
 

@@ -29,7 +29,7 @@ from ezthrottle_provider.inbound.middleware.asgi import acquire
 from ezthrottle_provider.inbound.middleware.blocking_admission import BlockingAdmission, EarlyAdmission
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
-from ezthrottle_provider.inbound.scope import ASGI_TICKET, TURN, WSGI_TICKET, EnvironValue, Scope, scope_of
+from ezthrottle_provider.inbound.scope import ASGI_TICKET, HANDOVER, WSGI_TICKET, EnvironValue, Scope, scope_of
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 
 from .conf import provider
@@ -79,7 +79,7 @@ def _may_wait_early(current: Provider, request: HttpRequest, scope: Scope) -> bo
         return False
     # A dispatcher or an outer queue has had the request wait already. A sync worker has only one connection.
     meta = request.META
-    if TURN in meta or WSGI_TICKET in meta or ASGI_TICKET in scope or current.hosting.is_sync_worker:
+    if HANDOVER in meta or WSGI_TICKET in meta or ASGI_TICKET in scope or current.hosting.is_sync_worker:
         return False
     outer = RUNNING_REQUEST.get()
     if (outer is not None and outer.is_running) or current.is_nested_call(scope):

@@ -1,6 +1,6 @@
 """A worker's control channel: connects the app's provider to the dispatcher.
 
-A thread reads the channel, so that the dispatcher is answered while every place is busy. It calls the app's
+A thread reads the channel, so that the dispatcher is answered while every request thread is busy. It calls the app's
 ``identify`` and ``resolve`` for requests that wait, and passes the dispatcher's lines and events to the log and hooks.
 """
 
@@ -24,13 +24,13 @@ from ezthrottle_provider.inbound.scope import scope_of
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Ticket
-from ezthrottle_provider.scheduling.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
 
 from .channel import Channel
+from .handover import JobHandover, plain_customer
 from .messages import Answer, Hello, Job, Listener, NewPlace, Notes, Question, Ready, Routes, Settings
 from .reminders import Reminders
 from .sockets import socket_pair
-from .turn import JobTurn, plain_customer
 
 __all__ = ["Link"]
 
@@ -47,7 +47,7 @@ _OWN_REDIS: Final = (
 
 
 class _Current(threading.local):
-    turn: JobTurn | None = None
+    handover: JobHandover | None = None
 
 
 class Link:
@@ -89,18 +89,18 @@ class Link:
         self._routes = Routes(table, os.environ.get("SCRIPT_NAME", ""))
 
     def open(
-        self, channel: Channel, hello: Hello, listeners: Iterable[int], places: Iterable[NewPlace]
+        self, channel: Channel, hello: Hello, listeners: Iterable[int], threads: Iterable[NewPlace]
     ) -> list[Channel]:
-        """Introduce this worker on a new control channel, and return the channels of its places."""
+        """Introduce this worker on a new control channel, and return the channels of its threads."""
         channel.send(hello)
         for descriptor in listeners:
             channel.send(Listener(), descriptor)
 
         channels = []
-        for place in places:
+        for thread in threads:
             own, other = socket_pair()
             with other:
-                channel.send(place, other.fileno())
+                channel.send(thread, other.fileno())
             channels.append(Channel(own))
 
         with self._lock:
@@ -137,11 +137,11 @@ class Link:
             if self._channel is not None:
                 self._channel.send(message)
 
-    def begin_turn(self, job: Job, place: Channel) -> JobTurn:
+    def begin_handover(self, job: Job, thread_channel: Channel) -> JobHandover:
         """Make a job the current one of this thread."""
-        turn = JobTurn(job, place, self.join, self._reminders, is_introduced=self._routes is not None)
-        self.current.turn = turn
-        return turn
+        handover = JobHandover(job, thread_channel, self.join, self._reminders, is_introduced=self._routes is not None)
+        self.current.handover = handover
+        return handover
 
     def close(self) -> None:
         self._channel = None
@@ -171,32 +171,32 @@ class Link:
         return True
 
     def on_rejection(self, event: Refused) -> None:
-        if self.current.turn is not None:
-            self.current.turn.rejection = event
+        if self.current.handover is not None:
+            self.current.handover.rejection = event
 
     def on_finish(self, ticket: Ticket, cost: float | None) -> None:
-        if self.current.turn is not None:
-            self.current.turn.on_finish(ticket, cost)
+        if self.current.handover is not None:
+            self.current.handover.on_finish(ticket, cost)
 
     def note_customer(self, ticket: Ticket, account: str) -> None:
-        if self.current.turn is not None:
-            self.current.turn.note_customer(ticket, account)
+        if self.current.handover is not None:
+            self.current.handover.note_customer(ticket, account)
 
     def note_app_pool(self, ticket: Ticket) -> None:
-        if self.current.turn is not None:
-            self.current.turn.note_app_pool()
+        if self.current.handover is not None:
+            self.current.handover.note_app_pool()
 
-    def note_pool_wait(self, ticket: Ticket) -> None:
-        if self.current.turn is not None:
-            self.current.turn.note_pool_wait(ticket)
+    def note_app_pool_wait(self, ticket: Ticket) -> None:
+        if self.current.handover is not None:
+            self.current.handover.note_app_pool_wait(ticket)
 
-    def note_pool_pass(self, ticket: Ticket) -> None:
-        if self.current.turn is not None:
-            self.current.turn.note_pool_pass(ticket)
+    def note_app_pool_pass(self, ticket: Ticket) -> None:
+        if self.current.handover is not None:
+            self.current.handover.note_app_pool_pass(ticket)
 
     def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
-        if self.current.turn is not None:
-            self.current.turn.note_statement(ticket, time)
+        if self.current.handover is not None:
+            self.current.handover.note_statement(ticket, time)
 
     def app_pools(self) -> tuple[AppPoolSnapshot, ...]:
         if self._routes is not None:

@@ -1,11 +1,11 @@
 """What a worker and the dispatcher tell each other.
 
-A worker has one *control* channel, and one channel for each *place*: a thread that serves one request at a time. ::
+A worker has one *control* channel, and one channel for each thread that serves one request at a time. ::
 
     control   worker: Hello, Listener ..., NewPlace ..., Ready, and then Routes, Settings and Stop at any time
               dispatcher: Ready, and then Notes at any time
               either: Question, which the other follows with its Answer
-    place     dispatcher: Job or Leave
+    thread    dispatcher: Job or Leave
               worker: after a Job perhaps Routed, NAMED, USES_POOL, AtPool, PastPool, STATEMENTS, Mounted,
               Released or Missed, and then always Report
 """
@@ -69,9 +69,9 @@ class Listener(NamedTuple):
 
 
 class NewPlace(NamedTuple):
-    """Comes with the descriptor of the place's channel."""
+    """Announces a thread, with the descriptor of its channel. Messages are pickled, so their names stay."""
 
-    is_spare: bool = False  # it serves only probes, the metrics and the dashboard, while all other places are busy
+    is_spare: bool = False  # it serves only probes, the metrics and the dashboard, while all other threads are busy
 
 
 class Ready(NamedTuple):
@@ -135,7 +135,7 @@ class Job(NamedTuple):
 
 
 class Leave(NamedTuple):
-    """The place gets no more jobs."""
+    """The thread gets no more jobs."""
 
 
 class Routed(NamedTuple):
@@ -181,7 +181,7 @@ class Report(NamedTuple):
     account: str = ""  # the customer that the middleware has found before the app, if any
     client: str = ""  # the address that the middleware has seen
     rejection: Refused | None = None  # by a quota, a pause or ``max_streams``
-    next_job: int | None = None  # the number of the job that the place has taken from the standby, and now serves
+    next_job: int | None = None  # the number of the job that the thread has taken from the standby, and now serves
 
 
 def route_of(policy: RoutePolicy) -> tuple[Any, ...]:

@@ -28,9 +28,9 @@ from .launcher import Launcher
 from .sockets import socket_of
 
 if TYPE_CHECKING:
+    from .handover import JobHandover
     from .link import Link
     from .messages import Job
-    from .turn import JobTurn
 
 __all__ = ["FairWorker"]
 
@@ -165,7 +165,7 @@ class FairWorker(SyncWorker):
         os.register_at_fork(after_in_child=self._forget_dispatcher)
 
         app = self.wsgi
-        self.wsgi = self._with_turn(app)
+        self.wsgi = self._with_handover(app)
         try:
             self._serve_dispatchers()
         except OSError as error:
@@ -198,7 +198,7 @@ class FairWorker(SyncWorker):
             self.log.warning("The dispatcher of FairWorker has ended, and is started again")
 
     def _connect(self) -> list[Channel]:
-        """Return the channels of this worker's places, once the dispatcher has them. Start the spare one."""
+        """Return the channels of this worker's threads, once the dispatcher has them. Start the spare one."""
         from .messages import Hello, NewPlace, Stop
 
         self._server.start_dispatcher()
@@ -209,8 +209,8 @@ class FairWorker(SyncWorker):
         wanted = [NewPlace()] * self.cfg.threads
         if self.has_spare_thread:
             wanted.append(NewPlace(is_spare=True))
-        places = self._link.open(control, hello, [listener.fileno() for listener in self.sockets], wanted)
-        self._channels += places
+        thread_channels = self._link.open(control, hello, [listener.fileno() for listener in self.sockets], wanted)
+        self._channels += thread_channels
 
         descriptor = self._await_ready(control)
         if descriptor is None:
@@ -221,12 +221,12 @@ class FairWorker(SyncWorker):
         listen = partial(self._link.listen, control, self.PIPE[0], self._on_wakeup)
         threading.Thread(target=listen, name="ezthrottle-link", daemon=True).start()
         if self.has_spare_thread:
-            serve = partial(self._serve_spare, places.pop())
+            serve = partial(self._serve_spare, thread_channels.pop())
             self._spare_thread = threading.Thread(target=serve, name="ezthrottle-spare", daemon=False)
             self._spare_thread.start()
         if self._is_terminated:
             self._link.send(Stop(drains=True))
-        return places
+        return thread_channels
 
     def _await_ready(self, control: Channel) -> int | None:
         """Return the descriptor of the standby."""
@@ -259,16 +259,19 @@ class FairWorker(SyncWorker):
 
     # -- requests ------------------------------------------------------------------------------------------------
 
-    def _serve(self, places: list[Channel]) -> None:
+    def _serve(self, thread_channels: list[Channel]) -> None:
         """Return when the worker is to end. Raises ``EOFError`` or ``ConnectionError`` if the dispatcher does."""
-        if len(places) == 1:
+        if len(thread_channels) == 1:
             # As in the sync worker, the app runs in the main thread, and ``--timeout`` limits each request.
-            places[0].socket.settimeout(self.timeout or _POLL_S)
-            self._serve_place(places[0], is_main=True)
+            thread_channels[0].socket.settimeout(self.timeout or _POLL_S)
+            self._serve_thread(thread_channels[0], is_main=True)
             return
 
         # A thread that a view starts would be a daemon too, and be killed when the worker exits.
-        threads = [threading.Thread(target=self._serve_in_thread, args=(place,), daemon=False) for place in places]
+        threads = [
+            threading.Thread(target=self._serve_in_thread, args=(thread_channel,), daemon=False)
+            for thread_channel in thread_channels
+        ]
         for thread in threads:
             thread.start()
         self._await_threads(threads)
@@ -276,7 +279,7 @@ class FairWorker(SyncWorker):
             raise EOFError
 
     def _await_threads(self, threads: list[threading.Thread]) -> None:
-        """Wait for the places to end. Once the worker is to end, requests have ``--graceful-timeout`` for that."""
+        """Wait for the threads to end. Once the worker is to end, requests have ``--graceful-timeout`` for that."""
         deadline = inf
         for thread in threads:
             while thread.is_alive() and self._link.is_open and self._is_wanted():
@@ -294,18 +297,18 @@ class FairWorker(SyncWorker):
         for client in clients:
             client.hang_up()
 
-    def _serve_in_thread(self, place: Channel) -> None:
+    def _serve_in_thread(self, thread_channel: Channel) -> None:
         with suppress(EOFError, ConnectionError):
-            self._serve_place(place, is_main=False)
+            self._serve_thread(thread_channel, is_main=False)
 
-    def _serve_place(self, place: Channel, *, is_main: bool) -> None:
+    def _serve_thread(self, thread_channel: Channel, *, is_main: bool) -> None:
         from .messages import Job
 
         standby = Channel(self._standby)
         taken: tuple[Job, int | None] | None = None
         while taken is not None or not is_main or self._is_wanted():
             try:
-                job, descriptor = taken or place.receive()
+                job, descriptor = taken or thread_channel.receive()
             except TimeoutError:
                 continue
             if not isinstance(job, Job):
@@ -313,7 +316,7 @@ class FairWorker(SyncWorker):
 
             if is_main:
                 self.notify()
-            turn = self._serve_job(job, descriptor, place)
+            handover = self._serve_job(job, descriptor, thread_channel)
 
             taken = None
             if self.alive:
@@ -321,30 +324,32 @@ class FairWorker(SyncWorker):
                     taken = standby.receive()
             is_last = taken is None and self._must_leave
             next_job = None if taken is None else taken[0].number
-            place.send(turn.report(is_last=is_last, wants_events=self._link.has_hooks, next_job=next_job))
+            thread_channel.send(handover.report(is_last=is_last, wants_events=self._link.has_hooks, next_job=next_job))
             if is_last:
                 return
 
-    def _serve_spare(self, place: Channel) -> None:
-        """Serve the spare place. It takes no job from the standby, which has customers' requests."""
+    def _serve_spare(self, thread_channel: Channel) -> None:
+        """Serve the spare thread. It takes no job from the standby, which has customers' requests."""
         from .messages import Job
 
         with suppress(EOFError, ConnectionError):
             while True:
-                job, descriptor = place.receive()
+                job, descriptor = thread_channel.receive()
                 if not isinstance(job, Job):
                     return
-                turn = self._serve_job(job, descriptor, place)
-                place.send(turn.report(is_last=self._must_leave, wants_events=self._link.has_hooks, next_job=None))
+                handover = self._serve_job(job, descriptor, thread_channel)
+                thread_channel.send(
+                    handover.report(is_last=self._must_leave, wants_events=self._link.has_hooks, next_job=None)
+                )
 
     def _is_wanted(self) -> bool:
         """Tell the master that this worker is alive. Return whether the master is."""
         self.notify()
         return self.is_parent_alive()
 
-    def _serve_job(self, job: Job, descriptor: int | None, place: Channel) -> JobTurn:
+    def _serve_job(self, job: Job, descriptor: int | None, thread_channel: Channel) -> JobHandover:
         link = self._link
-        turn = link.begin_turn(job, place)
+        handover = link.begin_handover(job, thread_channel)
         if descriptor is None:
             self.log.error("A connection is lost, because this worker has too many open files")
         else:
@@ -359,24 +364,24 @@ class FairWorker(SyncWorker):
             finally:
                 self._clients.discard(client)
 
-        link.current.turn = None
+        link.current.handover = None
         if self.nr == _REQUESTS_TO_WARN and link.provider is None:
             self.log.warning(_NO_MIDDLEWARE)
-        return turn
+        return handover
 
-    def _with_turn(self, app: Callable[..., Iterable[bytes]]) -> Callable[..., Iterable[bytes]]:
-        from ezthrottle_provider.inbound.scope import REFUSAL, TURN, EnvironValue
+    def _with_handover(self, app: Callable[..., Iterable[bytes]]) -> Callable[..., Iterable[bytes]]:
+        from ezthrottle_provider.inbound.scope import HANDOVER, REFUSAL, EnvironValue
 
         has_threads = self.cfg.threads > 1
         current = self._link.current
 
         def call_app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-            turn = current.turn
-            assert turn is not None
+            handover = current.handover
+            assert handover is not None
             environ["wsgi.multithread"] = has_threads or threading.current_thread() is self._spare_thread
-            environ[TURN] = EnvironValue(turn)
-            if turn.refusal is not None:
-                environ[REFUSAL] = EnvironValue(turn.refusal)
+            environ[HANDOVER] = EnvironValue(handover)
+            if handover.refusal is not None:
+                environ[REFUSAL] = EnvironValue(handover.refusal)
             return app(environ, start_response)
 
         return call_app

@@ -24,13 +24,13 @@ from math import inf
 from typing import Any, Final
 from weakref import WeakSet
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
+from ezthrottle_provider.inbound.app_pools.app_pool import AppPool
+from ezthrottle_provider.inbound.app_pools.checkout_waits import wait_for_place_async
+from ezthrottle_provider.inbound.app_pools.checkouts import ask_for_place
+from ezthrottle_provider.inbound.app_pools.loop_checkouts import wait_for_promises
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
-from ezthrottle_provider.inbound.middleware.loop_checkouts import wait_for_promises
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
-from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
 from ezthrottle_provider.loops import running_loop
-from ezthrottle_provider.scheduling.semaphore.claims import Borrower, PlaceClaim, VisitedPool
+from ezthrottle_provider.scheduling.semaphore.claims import Borrower, PlaceClaim, VisitedSemaphore
 
 from .internals import expect_parameters
 
@@ -45,7 +45,7 @@ class _Threads:
 
     def __init__(self, limiter: Any) -> None:
         self.limiter = limiter
-        self.counted = CountedPool("AnyIO threads", 0, is_of_threads=True, keeps_last=self._keeps_last)
+        self.counted = AppPool("AnyIO threads", 0, is_of_threads=True, keeps_last=self._keeps_last)
         self._running: Counter[Hashable] = Counter()  # the calls that have a thread, by step and also by request
         self._later_calls: dict[Hashable, OrderedDict[PlaceClaim, None]] = {}  # that wait, by step
         self._spare: dict[Borrower, PlaceClaim] = {}  # the calls that have a spare thread
@@ -148,7 +148,7 @@ class _Threads:
                 return True
         return False
 
-    def _pools_held_by(self, borrower: Borrower) -> list[VisitedPool]:
+    def _pools_held_by(self, borrower: Borrower) -> list[VisitedSemaphore]:
         """Return the other pools of which a request holds a place."""
         visits = tuple(borrower.visits.items())
         return [pool for pool, visit in visits if visit.held and pool is not self.counted.state]

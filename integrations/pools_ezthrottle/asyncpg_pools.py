@@ -10,9 +10,9 @@ import asyncio
 from functools import wraps
 from typing import Any, Final
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
-from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
+from ezthrottle_provider.inbound.app_pools.app_pool import AppPool
+from ezthrottle_provider.inbound.app_pools.checkout_waits import wait_for_place_async
+from ezthrottle_provider.inbound.app_pools.checkouts import ask_for_place
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .internals import expect_attributes, expect_parameters
@@ -27,7 +27,7 @@ class _Acquisitions:
 
     def __init__(self, pool: Any) -> None:
         # Those that were taken before the adapter was connected are no places until they are back.
-        self.counted = CountedPool("asyncpg pool", pool._queue.qsize())
+        self.counted = AppPool("asyncpg pool", pool._queue.qsize())
         self.claims: dict[Any, PlaceClaim] = {}  # by the pool's holder of the connection
         self.has_all = False  # each connection is a place
 

@@ -12,10 +12,10 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any, Final
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.inbound.middleware.loop_checkouts import ask_blocking, wait_blocking
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
-from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
+from ezthrottle_provider.inbound.app_pools.app_pool import AppPool
+from ezthrottle_provider.inbound.app_pools.checkout_waits import wait_for_place_async
+from ezthrottle_provider.inbound.app_pools.checkouts import ask_for_place
+from ezthrottle_provider.inbound.app_pools.loop_checkouts import ask_blocking, wait_blocking
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .internals import expect_parameters
@@ -23,14 +23,14 @@ from .internals import expect_parameters
 __all__ = ["connect"]
 
 _CHECKOUTS: Final = "_ezthrottle"  # of a pool: its ``_PoolCheckouts``
-_PLACE: Final = "_ezthrottle_place"  # of a connection in use: the ``CountedPool`` and the claim
+_PLACE: Final = "_ezthrottle_place"  # of a connection in use: the ``AppPool`` and the claim
 
 
 class _PoolCheckouts:
     """The turns at one pool. It does not refer to the pool, which stops its threads when it is dropped."""
 
     def __init__(self, library: Any, name: str) -> None:
-        self.counted = CountedPool(f"psycopg pool {name}", 0)
+        self.counted = AppPool(f"psycopg pool {name}", 0)
         self.statistics: Counter[str] = Counter()  # to be added to the pool's own
         self._library = library
 
@@ -202,15 +202,15 @@ def _follow(pool: Any) -> None:
         checkouts.follow(pool)
 
 
-def _with_place(connection: Any, counted: CountedPool, claim: PlaceClaim) -> Any:
+def _with_place(connection: Any, counted: AppPool, claim: PlaceClaim) -> Any:
     setattr(connection, _PLACE, (counted, claim))
     return connection
 
 
-def _take_place_from(connection: Any, pool: Any) -> tuple[CountedPool, PlaceClaim] | tuple[None, None]:
+def _take_place_from(connection: Any, pool: Any) -> tuple[AppPool, PlaceClaim] | tuple[None, None]:
     """Detach the place from a connection, unless that belongs to another pool. Another thread may take it at once."""
     checkouts = getattr(pool, _CHECKOUTS, None)
-    place: tuple[CountedPool, PlaceClaim] | None = getattr(connection, _PLACE, None)
+    place: tuple[AppPool, PlaceClaim] | None = getattr(connection, _PLACE, None)
     if checkouts is None or place is None or place[0] is not checkouts.counted:
         return None, None
     delattr(connection, _PLACE)

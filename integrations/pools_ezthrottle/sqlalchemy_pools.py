@@ -11,10 +11,10 @@ from functools import wraps
 from inspect import signature
 from typing import Any, Final
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.inbound.middleware.loop_checkouts import ask_blocking, wait_blocking
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
-from ezthrottle_provider.inbound.middleware.pool_waits import wait_for_place_async
+from ezthrottle_provider.inbound.app_pools.app_pool import AppPool
+from ezthrottle_provider.inbound.app_pools.checkout_waits import wait_for_place_async
+from ezthrottle_provider.inbound.app_pools.checkouts import ask_for_place
+from ezthrottle_provider.inbound.app_pools.loop_checkouts import ask_blocking, wait_blocking
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .internals import expect_attributes, expect_parameters
@@ -29,7 +29,7 @@ class _Checkouts:
 
     def __init__(self, pool: Any) -> None:
         name = getattr(pool, "logging_name", None)
-        self.counted = CountedPool(f"SQLAlchemy pool {name}" if name else "SQLAlchemy pool", 0)
+        self.counted = AppPool(f"SQLAlchemy pool {name}" if name else "SQLAlchemy pool", 0)
         self.claims: dict[Any, PlaceClaim] = {}  # by the pool's record of the connection
         self.uncounted: int = pool.checkedout()  # those that were taken before the adapter was connected
 
@@ -62,7 +62,7 @@ def connect(library: Any) -> None:
     if not library.AsyncAdaptedQueuePool._is_asyncio:
         raise TypeError("the async pool does not say that it is one")
 
-    def wait(pool: Any, counted: CountedPool, claim: PlaceClaim) -> None:
+    def wait(pool: Any, counted: AppPool, claim: PlaceClaim) -> None:
         if pool._is_asyncio:
             has_place = await_in_greenlet(wait_for_place_async(counted, claim, pool.timeout()))
         else:

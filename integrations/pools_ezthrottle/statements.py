@@ -8,7 +8,7 @@ from __future__ import annotations
 from inspect import iscoroutinefunction, unwrap
 from typing import Any, Final
 
-from ezthrottle_provider.inbound.middleware.statements import timed, timed_async
+from ezthrottle_provider.inbound.app_pools.statements import timed, timed_async
 
 __all__ = ["connect"]
 

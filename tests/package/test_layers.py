@@ -24,19 +24,13 @@ LAYERS = """
     demo gateway replay server
     keys
     testing otel httpx requests aiohttp botocore metrics
-    inbound.middleware
-    inbound.provider
-    inbound.controls inbound.auto_identify inbound.deprecated inbound.wiring
-    inbound.provider_core
-    inbound.snapshot inbound.reporting inbound.naming inbound.worker_secret inbound.worker_thread
-    inbound.rate_limit_headers
+    inbound
     inbound.quotas
-    inbound.concurrency inbound.identity inbound.app_pools
+    inbound.concurrency inbound.identity
     inbound.servers inbound.refusals inbound.cost inbound.rollout
     inbound.route_table
     inbound.routes inbound.scope inbound.request_context
     inbound.route_names inbound.probes inbound.app_layers
-    inbound
     page
     outbound.steps outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures
     outbound.client outbound.metrics
@@ -57,8 +51,8 @@ LAYERS = """
 """
 LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}
 
-# These two layers are only the ``__init__.py``: each module or folder in them needs a line of its own.
-SUBDIVIDED = ("inbound", "outbound")
+# This layer is only the ``__init__.py``: each module or folder in it needs a line of its own.
+SUBDIVIDED = ("outbound",)
 
 # Imports that close a cycle. This set may only become smaller.
 KNOWN_CYCLES: frozenset[tuple[str, str]] = frozenset()
@@ -151,7 +145,6 @@ def test_every_layer_and_every_known_cycle_still_exists(graph: Graph) -> None:
         ),
         ("outbound/jobs/__init__.py", f"from {PACKAGE}.server.app import make_app", "outbound.jobs imports server.app"),
         ("config/inbound.py", "from ..monitor import history", "config.inbound imports monitor.history"),  # on one line
-        ("inbound/new.py", "", "inbound.new is in no layer"),
         ("new.py", "", "new is in no layer"),
     ],
 )

@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits
-from ezthrottle_provider.scheduling.headroom import ALONE_S
+from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
 from ezthrottle_provider.scheduling.semaphore.claims import Borrower, ClaimState, PlaceClaim
 from ezthrottle_provider.scheduling.semaphore.order import Order
-from ezthrottle_provider.scheduling.semaphore.reserve import PoolReserve
+from ezthrottle_provider.scheduling.semaphore.reserve import SemaphoreReserve
 from ezthrottle_provider.scheduling.semaphore.state import SemaphoreState
 from testsupport.helpers import lines_run_by
 
@@ -190,7 +190,7 @@ def test_a_heavy_customer_leaves_a_quarter_of_a_new_pool_to_whoever_comes():
 
 
 def test_control_without_the_reserve_it_takes_everything(monkeypatch):
-    monkeypatch.setattr(PoolReserve, "admits", lambda *arguments: True)
+    monkeypatch.setattr(SemaphoreReserve, "admits", lambda *arguments: True)
     assert 16 == granted(Places(16).ask_many(HEAVY, 30))
 
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.scheduling.long_requests.occupants import Span
-from ezthrottle_provider.scheduling.long_requests.witnesses import Loss, Past, slower
+from ezthrottle_provider.scheduling.protection.long_requests.occupants import Span
+from ezthrottle_provider.scheduling.protection.long_requests.witnesses import Loss, Past, slower
 
 pytestmark = pytest.mark.unit
 

@@ -9,7 +9,7 @@ from random import Random
 import anyio.to_thread
 
 from ezthrottle_provider import set_customer
-from ezthrottle_provider.inbound.middleware.statements import timed_async
+from ezthrottle_provider.inbound.app_pools.statements import timed_async
 from testsupport.inbound.asgi_calls import hello
 
 _LOGIN_S = 0.002

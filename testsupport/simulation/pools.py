@@ -6,16 +6,16 @@ from collections import deque
 from contextvars import Context
 from math import inf
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
+from ezthrottle_provider.inbound.app_pools.app_pool import AppPool
+from ezthrottle_provider.inbound.app_pools.checkout_waits import CheckoutWait
+from ezthrottle_provider.inbound.app_pools.checkouts import ask_for_place
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
-from ezthrottle_provider.inbound.middleware.pool_turns import ask_for_place
-from ezthrottle_provider.inbound.middleware.pool_waits import PoolWait
 
 
 class SimulatedPool:
     def __init__(self, loop, size):
         self._loop = loop
-        self._counted = CountedPool("simulated", size)
+        self._counted = AppPool("simulated", size)
         self._claims = {}
         # Without a queue, the places are handed out in the order of arrival.
         self._free = size
@@ -63,5 +63,5 @@ class SimulatedPool:
 
         timer = None
         claim.wake = lambda: self._loop.at(self._loop.now, step)
-        wait = PoolWait(self._counted, claim, None, self._loop.time).__enter__()
+        wait = CheckoutWait(self._counted, claim, None, self._loop.time).__enter__()
         step()

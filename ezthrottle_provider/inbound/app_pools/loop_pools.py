@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from ezthrottle_provider.loops import running_loop
 
-from .counted_pool import CountedPool
-from .promises import PoolPromises, Promise
+from .app_pool import AppPool
+from .promises import AppPoolPromises, Promise
 
 if TYPE_CHECKING:
     from ezthrottle_provider.loops import Loop
@@ -24,33 +24,33 @@ _TICK_S: Final = 0.02
 _LATE_TICK_PART: Final = 0.1
 
 
-class LoopPools:
+class LoopAppPools:
     """Finds the pools of a request, and keeps the time of their promises. ``takes_turns`` is the provider's switch."""
 
     def __init__(self, takes_turns: Callable[[], bool]) -> None:
         self._takes_turns = takes_turns
-        self._pools: WeakKeyDictionary[CountedPool, int] = WeakKeyDictionary()  # numbered as they were found
-        self._first_user: WeakKeyDictionary[CountedPool, str] = WeakKeyDictionary()
-        self._shared: WeakSet[CountedPool] = WeakSet()  # those that several customers have used
-        self._of_customer: OrderedDict[str, WeakSet[CountedPool]] = OrderedDict()
+        self._pools: WeakKeyDictionary[AppPool, int] = WeakKeyDictionary()  # numbered as they were found
+        self._first_user: WeakKeyDictionary[AppPool, str] = WeakKeyDictionary()
+        self._shared: WeakSet[AppPool] = WeakSet()  # those that several customers have used
+        self._of_customer: OrderedDict[str, WeakSet[AppPool]] = OrderedDict()
         self._found = 0
 
-        self._open: dict[PoolPromises, set[Promise]] = {}
+        self._open: dict[AppPoolPromises, set[Promise]] = {}
         self._ticking_loop: Loop | None = None
 
-    def watch(self, pool: CountedPool, timeout_s: float, account: str) -> PoolPromises:
+    def watch(self, pool: AppPool, timeout_s: float, account: str) -> AppPoolPromises:
         """Record a checkout in the loop. ``account`` is "" if the request's customer is not known."""
         if pool not in self._pools:
             self._found += 1
             self._pools[pool] = self._found
         if pool.promises is None:
-            pool.promises = PoolPromises(pool, timeout_s)
+            pool.promises = AppPoolPromises(pool, timeout_s)
         if account:
             self._note_user(pool, account)
-        promises: PoolPromises = pool.promises
+        promises: AppPoolPromises = pool.promises
         return promises
 
-    def _note_user(self, pool: CountedPool, account: str) -> None:
+    def _note_user(self, pool: AppPool, account: str) -> None:
         if self._first_user.setdefault(pool, account) != account:
             self._shared.add(pool)
 
@@ -62,7 +62,7 @@ class LoopPools:
         if len(self._of_customer) > _MAX_CUSTOMERS:
             self._of_customer.popitem(last=False)
 
-    def pools_of(self, account: str) -> list[PoolPromises]:
+    def pools_of(self, account: str) -> list[AppPoolPromises]:
         """Return the pools that a customer's request may use. All requests get them in the same order."""
         pools = set(self._of_customer.get(account, ()))
         common = self._pools if not pools and len(self._pools) <= _MAX_COMMON_POOLS else self._shared
@@ -70,7 +70,7 @@ class LoopPools:
             pools.update(common)
         return [pool.promises for pool in sorted(pools, key=self._pools.__getitem__)]
 
-    def open(self, of_pool: PoolPromises, route: str, *, checkouts: int) -> Promise:
+    def open(self, of_pool: AppPoolPromises, route: str, *, checkouts: int) -> Promise:
         """Return the promise for a request that has made so many checkouts. Call this in its loop, later ``forget``."""
         promise = Promise(of_pool, route, checkouts=checkouts)
         self._open.setdefault(of_pool, set()).add(promise)

@@ -1,7 +1,7 @@
 """Places that are *promised* to requests which will take a connection with a blocking call in the event loop.
 
 Such a call cannot wait: the requests that hold the connections need the loop to return them. So its request waits
-beforehand, in the pool's fair line, and its checkout finds the place ready (``middleware/loop_checkouts.py``).
+beforehand, in the pool's fair line, and its checkout finds the place ready (``app_pools/loop_checkouts.py``).
 
 Checkouts and returns happen in any thread, and in the garbage collector. So nothing here takes a lock, and a claim
 changes hands in one operation on a list or a dict.
@@ -13,10 +13,10 @@ from collections import OrderedDict
 from math import inf
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.scheduling.headroom import MIN_PLACES
+from ezthrottle_provider.scheduling.protection.reserve import MIN_PLACES
 from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
 
-from .counted_pool import CountedPool
+from .app_pool import AppPool
 from .route_habits import SOON_S, RouteHabits
 
 _MAX_ROUTES: Final = 2048
@@ -33,10 +33,10 @@ class _Checkout(NamedTuple):
     is_in_loop: bool
 
 
-class PoolPromises:
+class AppPoolPromises:
     """The promises of one pool."""
 
-    def __init__(self, pool: CountedPool, timeout_s: float) -> None:
+    def __init__(self, pool: AppPool, timeout_s: float) -> None:
         self.pool = pool
         self.timeout_s = timeout_s  # the pool's own
         self.idle_time = 0.0  # a clock that stands still while the loop is too busy to run a request
@@ -88,7 +88,7 @@ class PoolPromises:
 class Promise:
     """The places and checkouts of one request at one pool. It also observes a request that is promised nothing."""
 
-    def __init__(self, of_pool: PoolPromises, route: str, *, checkouts: int) -> None:
+    def __init__(self, of_pool: AppPoolPromises, route: str, *, checkouts: int) -> None:
         self.of_pool = of_pool
         self.habits = of_pool.habits_of(route)
         self.has_asked = False  # for its places

@@ -13,11 +13,11 @@ from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
 from ezthrottle_provider.monitor.app_pools import largest_holders
 from ezthrottle_provider.scheduling import Caller
 from ezthrottle_provider.scheduling.callers import NO_KEY
-from ezthrottle_provider.scheduling.holders import Holding
+from ezthrottle_provider.scheduling.protection.holders import Holding
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
-from .counted_pool import CountedPool
-from .loop_pools import LoopPools
+from .app_pool import AppPool
+from .loop_pools import LoopAppPools
 
 CurrentCaller = Callable[[Caller, str], Caller]
 """Returns who a caller on a route is known to be by now."""
@@ -26,19 +26,19 @@ CurrentCaller = Callable[[Caller, str], Caller]
 _MAX_SHOWN: Final = 20
 
 
-class PoolUsage:
+class AppPoolUsage:
     """The pools that the requests of one provider have used. It keeps none of them alive."""
 
     def __init__(self) -> None:
-        self._pools: WeakValueDictionary[int, CountedPool] = WeakValueDictionary()  # in the order of their first use
-        self.loop_pools: LoopPools | None = None  # set once a request has blocked the event loop for a checkout
+        self._pools: WeakValueDictionary[int, AppPool] = WeakValueDictionary()  # in the order of their first use
+        self.loop_pools: LoopAppPools | None = None  # set once a request has blocked the event loop for a checkout
 
-    def add(self, pool: CountedPool) -> None:
+    def add(self, pool: AppPool) -> None:
         self._pools[id(pool)] = pool
 
     def snapshots(self, current_caller: CurrentCaller) -> tuple[AppPoolSnapshot, ...]:
         """Return the busiest pools. Those with the same name are numbered."""
-        named: dict[str, CountedPool] = {}
+        named: dict[str, AppPool] = {}
         namesakes: Counter[str] = Counter()
         for reference in self._pools.valuerefs():
             if (pool := reference()) is not None:
@@ -50,7 +50,7 @@ class PoolUsage:
         return tuple(replace(snapshot_of_pool(named[name], current_caller), name=name) for name in sorted(busiest))
 
 
-def snapshot_of_pool(pool: CountedPool, current_caller: CurrentCaller) -> AppPoolSnapshot:
+def snapshot_of_pool(pool: AppPool, current_caller: CurrentCaller) -> AppPoolSnapshot:
     held, waiting = pool.holdings()
     now = pool.clock()
     customer_of = partial(_customer_of, _accounts_by_key(held), current_caller)

@@ -1,4 +1,4 @@
-"""Keeps the windows at the database (``scheduling/database/``) where they apply, and says who crowds it."""
+"""Keeps the windows at the database (``scheduling/protection/database/``) where they apply, and says who crowds it."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
 from ezthrottle_provider.monitor.formatting import describe_crowder
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, State, Ticket
-from ezthrottle_provider.scheduling.database.crowding import Crowder
-from ezthrottle_provider.scheduling.database.neighbours import Neighbours
-from ezthrottle_provider.scheduling.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.protection.database.crowding import Crowder
+from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
+from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
 
 from .gate import Gate
 

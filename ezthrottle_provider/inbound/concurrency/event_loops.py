@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 from ezthrottle_provider.loops import running_loop
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Scheduler
 
-from .greenlet_turns import GreenletTurns, current_hub
-from .loop_turns import LoopTurns
+from .greenlet_batches import GreenletBatches, current_hub
+from .loop_batches import LoopBatches
 
 if TYPE_CHECKING:
     from ezthrottle_provider.loops import Future, Loop, Timer
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from .shadow_mode import ShadowQueue
 
 TICK_S: Final = 0.25  # how often waiting requests and slow transfers are checked
-# With a lower ``max_wait``, the wait for a turn would cause rejections.
+# With a lower ``max_wait``, the wait for a batch would cause rejections.
 _MIN_WAIT_FOR_TURNS_S: Final = 1.0
 
 
@@ -63,13 +63,13 @@ class LoopWaker:
 
 
 class EventLoops:
-    """The event loops that use a gate: the ticker of each, and the turns of a busy one (``loop_turns.py``)."""
+    """The event loops that use a gate: the ticker of each, and the batches of a busy one (``loop_batches.py``)."""
 
     def __init__(self, gate: TickedGate) -> None:
         self._gate = gate
         self.tickers: dict[Loop, Ticker] = {}
-        self.turns: LoopTurns | None = None  # set while a loop lets requests start in turns
-        self._greenlets: GreenletTurns | None = None  # set once a request has come in a greenlet of gevent
+        self.batches: LoopBatches | None = None  # set while a loop lets requests start in batches
+        self._greenlets: GreenletBatches | None = None  # set once a request has come in a greenlet of gevent
         # While no loop ticks, threads do, and the next async request must call ``start``.
         self.is_ticking = False
         self.max_lag_s = 0.0  # the longest delay since ``take_max_lag_s``
@@ -105,7 +105,7 @@ class EventLoops:
 
     def _add(self, loop: Loop) -> Ticker:
         """Return a ticker for a new loop, and forget the loops that are closed."""
-        self.stop_turns()
+        self.stop_batches()
         for closed in [other for other in self.tickers if other.is_closed()]:
             del self.tickers[closed]
 
@@ -114,56 +114,56 @@ class EventLoops:
         return ticker
 
     def note_greenlet_request(self) -> None:
-        """Let gevent's loop begin or end taking turns, if the request that arrives runs in it."""
+        """Begin or end the batches of gevent's loop, if the request that arrives runs in it."""
         hub = current_hub()
         if hub is None:
             return
         if self._greenlets is None or self._greenlets.hub is not hub:
-            self.stop_turns()
+            self.stop_batches()
             clock = self._gate.clock
-            self._greenlets = GreenletTurns(hub, clock, allow_starts=self.allow_starts, update=self.update_turns)
+            self._greenlets = GreenletBatches(hub, clock, allow_starts=self.allow_starts, update=self.update_batches)
         self._greenlets.on_arrival()
 
-    def update_turns(self, turns: LoopTurns, lag_s: float) -> None:
-        """Let a loop begin or end taking turns. Several loops cannot, since they share the pools."""
+    def update_batches(self, batches: LoopBatches, lag_s: float) -> None:
+        """Begin or end the batches of a loop. Several loops have none, since they share the pools."""
         gate = self._gate
         may_delay = gate.shadow is None and gate.scheduler.max_wait >= _MIN_WAIT_FOR_TURNS_S
-        has_greenlets = self._greenlets is not None and turns is self._greenlets.turns
+        has_greenlets = self._greenlets is not None and batches is self._greenlets.batches
         if not may_delay or len(self.tickers) + has_greenlets > 1:
-            turns.stop()
+            batches.stop()
             return
 
         pools = tuple(gate.scheduler.pools.values())
         customers = sum(pool.customers_with_demand for pool in pools)
-        turns.on_tick(gate.clock(), lag_s=lag_s, customers=customers)
+        batches.on_tick(gate.clock(), lag_s=lag_s, customers=customers)
 
-    def allow_starts(self, turns: LoopTurns, number: int | None) -> None:
-        """Begin a turn in which each pool may start ``number`` requests; None ends the turns."""
+    def allow_starts(self, batches: LoopBatches, number: int | None) -> None:
+        """Begin a batch in which each pool may start ``number`` requests; None ends the batches."""
         gate = self._gate
         with gate.lock:
-            self.turns = None if number is None else turns
+            self.batches = None if number is None else batches
             for pool in gate.scheduler.pools.values():
                 if pool.name != UNENFORCED_POOL:
                     pool.allow_starts(number)
         gate.poll()
 
-    def end_turn_if_used(self) -> None:
-        """End the current turn if a pool has no starts left."""
-        turns = self.turns
-        if turns is None:
+    def end_batch_if_used(self) -> None:
+        """End the current batch if a pool has no starts left."""
+        batches = self.batches
+        if batches is None:
             return
         for pool in tuple(self._gate.scheduler.pools.values()):
             if pool.starts_left == 0:
-                turns.on_starts_used()
+                batches.on_starts_used()
                 return
 
-    def stop_turns(self) -> None:
-        """Stop taking turns, unless the current request runs in their loop. That may have ended."""
-        turns = self.turns
+    def stop_batches(self) -> None:
+        """End the batches, unless the current request runs in their loop. That may have ended."""
+        batches = self.batches
         greenlets = self._greenlets
-        is_own = greenlets is not None and turns is greenlets.turns and current_hub() is greenlets.hub
-        if turns is not None and not is_own:
-            turns.stop()
+        is_own = greenlets is not None and batches is greenlets.batches and current_hub() is greenlets.hub
+        if batches is not None and not is_own:
+            batches.stop()
 
 
 class LifespanEvent:
@@ -192,7 +192,7 @@ class LifespanEvent:
 class Ticker:
     """Calls ``Gate.tick`` in one event loop, only while there is something to do."""
 
-    __slots__ = ("_at", "_gate", "_handle", "_loop", "_loops", "_thread", "_turns", "lifespan_events", "serves_since")
+    __slots__ = ("_at", "_batches", "_gate", "_handle", "_loop", "_loops", "_thread", "lifespan_events", "serves_since")
 
     def __init__(self, gate: TickedGate, loops: EventLoops, loop: Loop) -> None:
         self._gate = gate
@@ -201,7 +201,7 @@ class Ticker:
         self._thread = get_ident()
         self._handle: Timer | None = None
         self._at = 0.0  # when the next tick is scheduled
-        self._turns = LoopTurns(loop, gate.clock, loops.allow_starts)
+        self._batches = LoopBatches(loop, gate.clock, loops.allow_starts)
         self.lifespan_events = 0  # the startups and shutdowns that are under way in the loop
         self.serves_since = inf  # the first request after the last of those
 
@@ -257,7 +257,7 @@ class Ticker:
         pause_s = self._gate.tick()
         if pause_s is not None:
             self._schedule(self._gate.clock() + pause_s)
-            self._loops.update_turns(self._turns, lag_s)
+            self._loops.update_batches(self._batches, lag_s)
         else:
-            self._turns.stop()
+            self._batches.stop()
             self._loops.note_stopped()

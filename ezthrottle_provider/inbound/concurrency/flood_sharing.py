@@ -15,7 +15,12 @@ from typing import Final
 
 from ezthrottle_provider.monitor.background import BackgroundWorker
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Pool
-from ezthrottle_provider.scheduling.flood_reports import FloodReport, apply_report, describe_flood, should_join
+from ezthrottle_provider.scheduling.protection.flood_reports import (
+    FloodReport,
+    apply_report,
+    describe_flood,
+    should_join,
+)
 from ezthrottle_provider.sharing.flood_board import FloodBoard, Posting, encode_posting, parse_posting
 
 from .gate import Gate

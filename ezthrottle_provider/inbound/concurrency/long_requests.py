@@ -1,6 +1,6 @@
 """Keeps one customer's long requests from taking the whole service, and says who sends them.
 
-Each pool has an ``Occupancy``, which holds such requests back in their queues. Sync workers have a ``WorkerReserve``.
+Each pool has an ``Occupancy``, which holds such requests back in their queues. Sync workers have a ``WorkerCap``.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_path
 from ezthrottle_provider.monitor.formatting import describe_occupations, display_name
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
-from ezthrottle_provider.scheduling.long_requests.occupants import account_of_owner
-from ezthrottle_provider.scheduling.long_requests.reserve import PRESENCE_S, is_in_burst
-from ezthrottle_provider.scheduling.occupancy import Occupancy, Occupation
+from ezthrottle_provider.scheduling.protection.long_requests.occupants import account_of_owner
+from ezthrottle_provider.scheduling.protection.long_requests.thread_cap import PRESENCE_S, is_in_burst
+from ezthrottle_provider.scheduling.protection.occupancy import Occupancy, Occupation
 
 from .gate import Gate
-from .worker_reserve import WorkerReserve
+from .worker_cap import WorkerCap
 
 _REPORT_EVERY_S: Final = 60.0
 # Another occupant is reported sooner.
@@ -56,27 +56,27 @@ class LongRequests:
         self._name_of = name_of
         self._warn = warn
         self._by_pool: dict[str, Occupancy] = {}
-        self._workers: WorkerReserve | None = None
+        self._workers: WorkerCap | None = None
         self._workers_pid = 0  # the process that has opened the table, or tried to
         self._rejected_at = -inf
         self._errors_reported_at = -inf
         self._reported = ("", -inf)  # the account, and when
 
-    def workers(self, config: InboundConfig) -> WorkerReserve | None:
+    def workers(self, config: InboundConfig) -> WorkerCap | None:
         """Return the reserve among the server's sync workers; None if this is the only one."""
         if self._workers_pid != os.getpid():
             self._workers_pid = os.getpid()
             self._workers = self._join_workers(config)
         return self._workers
 
-    def _join_workers(self, config: InboundConfig) -> WorkerReserve | None:
+    def _join_workers(self, config: InboundConfig) -> WorkerCap | None:
         workers = self._hosting.processes
         # Simulated workers have a clock of their own.
         if workers < 2 or self._gate.clock is not time.monotonic:
             return None
         try:
             path = table_path(config.state_dir, f"{local_app_id()} {config.namespace}")
-            return WorkerReserve(WorkerTable(path, workers), workers)
+            return WorkerCap(WorkerTable(path, workers), workers)
         except Exception as error:  # neither the system nor the server's module may fail a request
             self._warn("W052", _NO_TABLE.format(getattr(error, "strerror", None) or type(error).__name__))
             return None

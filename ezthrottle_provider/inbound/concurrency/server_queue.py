@@ -12,8 +12,8 @@ from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.server_wait import ServerWait
 from ezthrottle_provider.scheduling import Caller
-from ezthrottle_provider.scheduling.shedding.flood_evidence import Capacity
-from ezthrottle_provider.scheduling.shedding.shedder import ServerBacklog, Shedder
+from ezthrottle_provider.scheduling.protection.shedding.flood_evidence import Capacity
+from ezthrottle_provider.scheduling.protection.shedding.shedder import ServerBacklog, Shedder
 
 _MAX_RENDERED: Final = 256
 _NOT_MEASURED: Final = (
@@ -39,7 +39,7 @@ class RenderedRejection(NamedTuple):
 
 
 class ServerQueue:
-    """Watches the requests that come out of the server's queue. ``scheduling/shedding/shedder.py`` has the rules."""
+    """Watches the requests that come out of the server's queue. ``Shedder`` has the rules."""
 
     def __init__(
         self, hosting: Hosting, *, is_trusted_proxy: Callable[[str], bool], warn: Callable[[str, str], None]

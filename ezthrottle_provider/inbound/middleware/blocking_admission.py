@@ -11,19 +11,19 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import UploadStream
-from ezthrottle_provider.inbound.concurrency.worker_reserve import WorkerReserve, names_of
+from ezthrottle_provider.inbound.concurrency.worker_cap import WorkerCap, names_of
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import (
-    TURN,
+    HANDOVER,
     Scope,
     reported_customer,
 )
 from ezthrottle_provider.inbound.servers.connections import wsgi_disconnect_check
-from ezthrottle_provider.inbound.servers.dispatcher import DispatchedTurn
+from ezthrottle_provider.inbound.servers.dispatcher import Handover
 from ezthrottle_provider.scheduling import Caller, State, Ticket
-from ezthrottle_provider.scheduling.shedding.shedder import NOTICEABLE_WAIT_S
+from ezthrottle_provider.scheduling.protection.shedding.shedder import NOTICEABLE_WAIT_S
 
 from . import limit_checks
 from .admission import RUNNING_REQUEST, Admission
@@ -44,7 +44,7 @@ class BlockingAdmission(Admission):
         self._may_have_waited = True  # for long enough that its client may have left
         self._has_left_server = False  # an ``EarlyAdmission`` has measured its wait there
         self._watched_since: float | None = None  # when it left the server's queue, if that queue is being watched
-        self._in_table: tuple[WorkerReserve, bytes] | None = None  # on a sync worker, with its names there
+        self._in_table: tuple[WorkerCap, bytes] | None = None  # on a sync worker, with its names there
         self._outer: Admission | None = None  # the request for which the thread ran before this one
 
     def make_current(self) -> None:
@@ -76,15 +76,15 @@ class BlockingAdmission(Admission):
         provider = self.provider
         self.make_current()
         try:
-            if TURN in environ:
-                self._turn = environ[TURN].value
-                self._turn.begin(provider, self.policy)
+            if HANDOVER in environ:
+                self._handover = environ[HANDOVER].value
+                self._handover.begin(provider, self.policy)
             if self.bypasses_queue():
                 return None
             if not provider.started:
                 provider.start_blocking()
             monkey = sys.modules.get("gevent.monkey")
-            if monkey is not None and monkey.is_module_patched("threading") and self._turn is None:
+            if monkey is not None and monkey.is_module_patched("threading") and self._handover is None:
                 provider.gate.loops.note_greenlet_request()
 
             result = self.enter_from_server(environ)
@@ -106,24 +106,24 @@ class BlockingAdmission(Admission):
         gate = self.provider.gate
         self.is_disconnected = wsgi_disconnect_check(environ)
         gate.wait_blocking(ticket, self.is_disconnected)
-        if ticket.state is _GRANTED and gate.loops.turns is not None:
+        if ticket.state is _GRANTED and gate.loops.batches is not None:
             # On a busy loop, the time since the grant has gone to other greenlets.
             ticket.granted_at = gate.clock()
 
-    def _enter_in_turn(self, turn: DispatchedTurn) -> Ticket | Refusal:
-        if turn.refusal is not None:
-            return turn.refusal
+    def _enter_handed_over(self, handover: Handover) -> Ticket | Refusal:
+        if handover.refusal is not None:
+            return handover.refusal
 
         provider = self.provider
         result = self.enter(provider.identify(self.scope) or provider.resolve_blocking(self.scope))
-        if not isinstance(result, Refusal) and (rate := turn.on_ticket(result)) is not None:
+        if not isinstance(result, Refusal) and (rate := handover.on_ticket(result)) is not None:
             provider.header_builder.announce(result, rate)
         return result
 
     def enter_from_server(self, environ: Mapping[str, Any]) -> Ticket | Refusal:
         """Identify the caller of a WSGI request and ``enter``, unless the request is shed as part of a flood."""
-        if self._turn is not None:
-            return self._enter_in_turn(self._turn)
+        if self._handover is not None:
+            return self._enter_handed_over(self._handover)
         if self._has_left_server:
             return self.enter(self._identify_on_route())
 
@@ -187,7 +187,7 @@ class BlockingAdmission(Admission):
             self._in_table = (workers, names)
         return result
 
-    def _leave_worker(self, workers: WorkerReserve, names: bytes) -> None:
+    def _leave_worker(self, workers: WorkerCap, names: bytes) -> None:
         self._in_table = None
         # The app may have named the customer by now, who must not count as somebody else.
         caller = self.caller

@@ -24,7 +24,7 @@ _COUNTER: Final = struct.Struct("<QQd")  # name, units used, end in Unix time
 BUCKET_BYTES: Final = (MAX_OWN + _SHARED) * _COUNTER.size
 
 
-class Place(NamedTuple):
+class KeyCounters(NamedTuple):
     """Where a key is counted: the number of its bucket, and the names of its two counters."""
 
     bucket: int
@@ -32,7 +32,7 @@ class Place(NamedTuple):
     shared: int
 
     @classmethod
-    def of(cls, digest: str) -> Place:
+    def of(cls, digest: str) -> KeyCounters:
         """Return the place for a hash of 32 hex digits."""
         return cls(int(digest[16:24], 16) % BUCKETS, int(digest[:16], 16) | _OWN_BIT, int(digest[24:], 16) % _SHARED)
 
@@ -65,7 +65,7 @@ class Bucket:
         # Only a damaged file can have held so many.
         return packed[-BUCKET_BYTES:]
 
-    def find(self, place: Place, limit: Limit) -> Count:
+    def find(self, place: KeyCounters, limit: Limit) -> Count:
         for name in (place.own, place.shared):
             if name in self._counters:
                 used, ends = self._counters[name]
@@ -75,14 +75,14 @@ class Bucket:
         is_full = sum(name >= _OWN_BIT for name in self._counters) >= MAX_OWN
         return Count(0, limit.length_s, is_full)
 
-    def put(self, place: Place, count: Count) -> None:
+    def put(self, place: KeyCounters, count: Count) -> None:
         if count.used:
             name = place.shared if count.is_shared else place.own
             self._counters[name] = (count.used, self._now + count.left_s)
 
 
 def charge(
-    buckets: Sequence[Bucket], limits: Sequence[Limit], place: Place, amount: int, *, enforces: bool
+    buckets: Sequence[Bucket], limits: Sequence[Limit], place: KeyCounters, amount: int, *, enforces: bool
 ) -> tuple[bool, list[Count]]:
     """Charge an amount to a key in all of its quotas, or in none. Return whether it was, and the counts afterwards."""
     counts = [bucket.find(place, limit) for bucket, limit in zip(buckets, limits, strict=True)]
@@ -96,7 +96,7 @@ def charge(
     return is_charged, counts
 
 
-def adopt(bucket: Bucket, limit: Limit, place: Place, count: Count) -> None:
+def adopt(bucket: Bucket, limit: Limit, place: KeyCounters, count: Count) -> None:
     """Copy a key's count from Redis, so that it still holds if Redis becomes unavailable."""
     known = bucket.find(place, limit)
     if count.used > known.used:

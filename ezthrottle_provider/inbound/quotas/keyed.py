@@ -24,7 +24,7 @@ from .charging import NO_SHORTAGE, Shortage
 from .configured import ConfiguredQuotas
 from .counters import Quota
 from .counting import RollingCounting
-from .key_buckets import MAX_OWN, Bucket, Count, Limit, Place, adopt, charge
+from .key_buckets import MAX_OWN, Bucket, Count, KeyCounters, Limit, adopt, charge
 from .key_files import KeyFiles
 from .labels import quota_label
 from .periods import CALENDAR_UNITS, period_at
@@ -106,7 +106,7 @@ class KeyedQuotas:
         if is_random:
             secret = self._stored_secret() or secret
         # The prefix keeps the hash from equalling that of an API key, or of the same value in another unit.
-        place = Place.of(hash_key(f"quota\0{cost.unit}\0{cost.key}".encode(), secret))
+        place = KeyCounters.of(hash_key(f"quota\0{cost.unit}\0{cost.key}".encode(), secret))
 
         is_charged, counts = self._charge_in_redis(limits, place, cost.amount, enforces=enforces) or self._edit(
             limits, place, lambda buckets: charge(buckets, limits, place, cost.amount, enforces=enforces)
@@ -137,7 +137,7 @@ class KeyedQuotas:
         return Shortage(wait_s, quota=Quota(text, self._store.clock, owner=f"each key that takes {cost.unit!r}"))
 
     def _charge_in_redis(
-        self, limits: Sequence[Limit], place: Place, amount: int, *, enforces: bool
+        self, limits: Sequence[Limit], place: KeyCounters, amount: int, *, enforces: bool
     ) -> tuple[bool, list[Count]] | None:
         """Do what ``key_buckets.charge`` does. Return None without Redis, or if it is unavailable."""
         shared = self._rolling.windows.shared if self.has_redis else None
@@ -161,7 +161,7 @@ class KeyedQuotas:
         self._edit(limits, place, adopt_all)
         return bool(reply[0]), counts
 
-    def _edit(self, limits: Sequence[Limit], place: Place, change: Callable[[Sequence[Bucket]], T]) -> T:
+    def _edit(self, limits: Sequence[Limit], place: KeyCounters, change: Callable[[Sequence[Bucket]], T]) -> T:
         """Apply a change to a key's buckets: in the files if they can be used, or else in memory."""
         store = self._store
 

@@ -17,7 +17,7 @@ from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
-from ezthrottle_provider.scheduling.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
 
 _SECRET_BYTES: Final = 32
 
@@ -30,7 +30,7 @@ class FairRate(NamedTuple):
     headers: tuple[tuple[bytes, bytes], ...]
 
 
-class DispatchedTurn(Protocol):
+class Handover(Protocol):
     """One request that the dispatcher has handed to this worker."""
 
     @property
@@ -73,10 +73,10 @@ class DispatcherLink(Protocol):
     def note_app_pool(self, ticket: Ticket) -> None:
         """Record that the current request takes its turn at a pool of the app."""
 
-    def note_pool_wait(self, ticket: Ticket) -> None:
+    def note_app_pool_wait(self, ticket: Ticket) -> None:
         """Record that the current request waits at a pool of the app."""
 
-    def note_pool_pass(self, ticket: Ticket) -> None:
+    def note_app_pool_pass(self, ticket: Ticket) -> None:
         """Record that the current request has got its place there, or has given up."""
 
     def note_statement(self, ticket: Ticket, time: StatementTime) -> None:

@@ -9,7 +9,7 @@ from math import inf
 from typing import Final, Protocol
 
 from ezthrottle_provider.scheduling.callers import Caller
-from ezthrottle_provider.scheduling.holders import Holding
+from ezthrottle_provider.scheduling.protection.holders import Holding
 
 
 class ClaimState(enum.Enum):
@@ -21,7 +21,7 @@ class ClaimState(enum.Enum):
 _WAITING: Final = ClaimState.WAITING
 
 
-class VisitedPool(Protocol):
+class VisitedSemaphore(Protocol):
     """What can be told of a pool from a request's visit."""
 
     size: int
@@ -47,7 +47,7 @@ class Borrower:
     __slots__ = ("__weakref__", "visits")
 
     def __init__(self) -> None:
-        self.visits: dict[VisitedPool, Visit] = {}
+        self.visits: dict[VisitedSemaphore, Visit] = {}
 
     def named_account(self) -> str:
         """Return the account that the app has named for the request by now, or "". It is only shown."""

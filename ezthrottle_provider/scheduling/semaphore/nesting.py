@@ -10,7 +10,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final
 
-from ezthrottle_provider.scheduling.holders import Holders
+from ezthrottle_provider.scheduling.protection.holders import Holders
 
 from .claims import PlaceClaim, Visit
 

@@ -22,8 +22,8 @@ from itertools import islice
 from math import ceil, sqrt
 from typing import Final
 
-from ezthrottle_provider.scheduling.headroom import ALONE_S, MIN_PLACES, QUICK_S, competing, least_reserve
-from ezthrottle_provider.scheduling.holders import Holder, Holders, RecentLoad, StepUse
+from ezthrottle_provider.scheduling.protection.holders import Holder, Holders, RecentLoad, StepUse
+from ezthrottle_provider.scheduling.protection.reserve import ALONE_S, MIN_PLACES, QUICK_S, competing, least_reserve
 
 from .claims import PlaceClaim
 
@@ -36,7 +36,7 @@ _VERY_LONG_FACTOR: Final = 4.0
 _SMOOTHING: Final = 0.05
 
 
-class PoolReserve:
+class SemaphoreReserve:
     """Decides who may take one of the last places of a pool."""
 
     def __init__(self, holders: Holders) -> None:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Final
 
-from ezthrottle_provider.scheduling.holders import Holders
+from ezthrottle_provider.scheduling.protection.holders import Holders
 
 from .claims import ClaimState, PlaceClaim, Visit
 from .nesting import Nesting
 from .order import Order
-from .reserve import PoolReserve
+from .reserve import SemaphoreReserve
 
 _WAITING: Final = ClaimState.WAITING
 _GRANTED: Final = ClaimState.GRANTED
@@ -30,7 +30,7 @@ class SemaphoreState:
         self.keeps_last = keeps_last
         self.holders = Holders(trusts_first=True)
         self.order = Order(self.holders.root, self.holders.outside)
-        self._reserve = PoolReserve(self.holders)
+        self._reserve = SemaphoreReserve(self.holders)
         self._nesting = Nesting(self.holders)
         # The claims that go ahead of the others, at most one of each request. All of them also wait in ``order``.
         self._ahead: dict[Visit, PlaceClaim] = {}

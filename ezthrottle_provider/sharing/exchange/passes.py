@@ -1,4 +1,4 @@
-"""Keeps the reserve of a pool's total together with the other processes (``scheduling/shared_headroom.py``). No I/O.
+"""Keeps the reserve of a pool's total together with the other processes (``SharedReserve``). No I/O.
 
 In each sync a process tells Redis who holds its slots, and applies for passes. From the counts of all processes it
 divides the limit into open slots and the headroom. The open slots are the leases ``o/<pool>`` (for one customer) and
@@ -23,9 +23,9 @@ from ezthrottle_provider.scheduling import Pool, Scheduler, Ticket
 from ezthrottle_provider.scheduling.allowances import Lease
 from ezthrottle_provider.scheduling.callers import NO_KEY
 from ezthrottle_provider.scheduling.flows import Parked
-from ezthrottle_provider.scheduling.headroom import ALONE_S, QUICK_S, has_stopped, is_quick, reserve_for
-from ezthrottle_provider.scheduling.holders import Holder
-from ezthrottle_provider.scheduling.shared_headroom import Applicant, Division, SharedHeadroom
+from ezthrottle_provider.scheduling.protection.holders import Holder
+from ezthrottle_provider.scheduling.protection.reserve import ALONE_S, QUICK_S, has_stopped, is_quick, reserve_for
+from ezthrottle_provider.scheduling.protection.shared_reserve import Applicant, Division, SharedReserve
 
 from .pass_messages import Application, LastCaller, PassReply, PassRequest
 
@@ -48,7 +48,7 @@ _NAME_BYTES: Final = 6  # Lua's numbers hold 53 bits
 class PassSync:
     """Builds the pass requests of one pool, says which leases it needs, and applies the replies."""
 
-    def __init__(self, scheduler: Scheduler, pool: Pool, headroom: SharedHeadroom, process: str) -> None:
+    def __init__(self, scheduler: Scheduler, pool: Pool, headroom: SharedReserve, process: str) -> None:
         self.headroom = headroom
         # (name, lease, running requests, usable slots) of the three leases, as of the last ``build_request``
         self.limits: list[tuple[str, Lease, int, int]] = []

@@ -60,10 +60,10 @@ class Callers:
     def scope_of(self, environ: dict[str, Any]) -> Scope:
         scope = scope_of(environ)
         if (proxy := self._proxies.get(environ["REMOTE_ADDR"])) is not None:
-            header, place = proxy
+            header, thread = proxy
             addresses = _addresses_in(environ.get(header, ""))
-            if place < len(addresses):
-                scope["client"] = (addresses[place], 0)
+            if thread < len(addresses):
+                scope["client"] = (addresses[thread], 0)
         return scope
 
     def known_caller(self, scope: Scope, session_cookie: str) -> Caller | None:

@@ -1,8 +1,8 @@
 """The workers of the server, as the dispatcher sees them.
 
 A worker is *active* from its ``Ready``. After SIGTERM it is *draining*: it serves on while requests wait and no active
-worker remains. Then it is *leaving*, and each of its places is dismissed when it is idle. Connections are accepted only
-for active workers; during a restart they wait in the kernel, as they do without a dispatcher.
+worker remains. Then it is *leaving*, and each of its threads is dismissed when it is idle. Connections are accepted
+only for active workers; during a restart they wait in the kernel, as they do without a dispatcher.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from gunicorn_ezthrottle.messages import (
 from .fair_queue import Request
 from .standby import Standby
 
-__all__ = ["Crew", "Place"]
+__all__ = ["Crew", "WorkerThread"]
 
 # When the server stops, all workers get their signal within this time. Until then, one may only seem to remain.
 _SIGNAL_SPREAD_S: Final = 0.5
@@ -64,22 +64,22 @@ class _Worker:
         self.state = _State.JOINING
         self.hello = Hello(0, {})
         self.listeners: dict[object, socket.socket] = {}  # by what all workers' copies of a socket have in common
-        self.places: set[Place] = set()
-        self.idle: list[Place] = []
-        self.spare: Place | None = None  # not among ``places``, because it adds no capacity
+        self.threads: set[WorkerThread] = set()
+        self.idle: list[WorkerThread] = []
+        self.spare: WorkerThread | None = None  # not among ``threads``, because it adds no capacity
         self.settings: Settings | None = None  # None until its app has a provider
         self.configured_at = -inf
         self.stopped_at = inf
         self.questions: dict[int, asyncio.Future[Any]] = {}
 
-    def all_idle(self) -> list[Place]:
-        """Return the idle places, with the spare one if that is idle."""
+    def all_idle(self) -> list[WorkerThread]:
+        """Return the idle threads, with the spare one if that is idle."""
         if self.spare is None or self.spare.request is not None:
             return [*self.idle]
         return [*self.idle, self.spare]
 
 
-class Place:
+class WorkerThread:
     """A thread of a worker, which serves one request at a time."""
 
     def __init__(self, worker: _Worker, channel: Channel) -> None:
@@ -103,7 +103,7 @@ class Server(Protocol):
 
 
 class Crew:
-    """Talks to the workers, and knows which places are free."""
+    """Talks to the workers, and knows which threads are free."""
 
     def __init__(self, server: Server, standby: Standby) -> None:
         self._standby = standby
@@ -117,8 +117,8 @@ class Crew:
     # -- capacity ------------------------------------------------------------------------------------------------
 
     def count(self) -> tuple[int, int]:
-        """Return the numbers of workers and of places. A worker that leaves counts until its last request has ended."""
-        sizes = [len(one.places) for one in self._workers if one.places and one.state is not _State.JOINING]
+        """Return the numbers of workers and threads. A worker that leaves counts until its last request has ended."""
+        sizes = [len(one.threads) for one in self._workers if one.threads and one.state is not _State.JOINING]
         return len(sizes), sum(sizes)
 
     def settings(self, last: Settings | None) -> Settings | None:
@@ -131,7 +131,7 @@ class Crew:
         return max(configured, key=lambda worker: worker.configured_at).settings if configured else None
 
     def descriptors(self) -> int:
-        return len(self._listeners) + sum(2 + len(worker.places) for worker in self._workers)
+        return len(self._listeners) + sum(2 + len(worker.threads) for worker in self._workers)
 
     def update_listeners(self, listen_on: Callable[[list[socket.socket]], None]) -> None:
         """Pass the sockets of the active workers to ``listen_on``, and close the others."""
@@ -142,31 +142,31 @@ class Crew:
             self._listeners.pop(key).close()
 
     def running(self) -> list[Request]:
-        return [place.request for worker in self._workers for place in worker.places if place.request is not None]
+        return [thread.request for worker in self._workers for thread in worker.threads if thread.request is not None]
 
-    def free_place(self) -> Place | None:
-        """Return an idle place of the worker that has the most, because the threads of one worker share a core."""
-        best: list[Place] = []
+    def free_thread(self) -> WorkerThread | None:
+        """Return an idle thread of the worker that has the most, because the threads of one worker share a core."""
+        best: list[WorkerThread] = []
         for worker in self._workers:
             if len(worker.idle) > len(best):
                 best = worker.idle
         return best[-1] if best else None
 
-    def free_spares(self) -> list[Place]:
+    def free_spares(self) -> list[WorkerThread]:
         spares = [worker.spare for worker in self._workers if worker.state in (_State.ACTIVE, _State.DRAINING)]
-        return [place for place in spares if place is not None and place.request is None]
+        return [thread for thread in spares if thread is not None and thread.request is None]
 
-    def hand_over(self, place: Place, request: Request, job: Job) -> None:
-        if place is not place.worker.spare:
-            place.worker.idle.remove(place)
-        place.request = request
+    def hand_over(self, thread: WorkerThread, request: Request, job: Job) -> None:
+        if thread is not thread.worker.spare:
+            thread.worker.idle.remove(thread)
+        thread.request = request
         try:
-            self._send(place.channel, job, request.connection.descriptor)
+            self._send(thread.channel, job, request.connection.descriptor)
         except OSError:
-            # ``_read_place`` sees the end of the channel next.
-            place.is_unreachable = True
+            # ``_read_thread`` sees the end of the channel next.
+            thread.is_unreachable = True
             with suppress(OSError):
-                place.channel.socket.shutdown(socket.SHUT_RDWR)
+                thread.channel.socket.shutdown(socket.SHUT_RDWR)
 
     # -- stopping ------------------------------------------------------------------------------------------------
 
@@ -188,14 +188,14 @@ class Crew:
 
     def _dismiss(self, worker: _Worker) -> None:
         worker.state = _State.LEAVING
-        for place in worker.all_idle():
-            self._dismiss_place(place)
+        for thread in worker.all_idle():
+            self._dismiss_thread(thread)
         self._server.on_crew_change()
 
-    def _dismiss_place(self, place: Place) -> None:
+    def _dismiss_thread(self, thread: WorkerThread) -> None:
         with suppress(OSError):
-            place.channel.send(Leave())
-        self._close_place(place)
+            thread.channel.send(Leave())
+        self._close_thread(thread)
 
     # -- the control channel -------------------------------------------------------------------------------------
 
@@ -221,11 +221,11 @@ class Crew:
             case Listener() if descriptor is not None:
                 self._add_listener(worker, socket.socket(fileno=descriptor))
             case NewPlace(is_spare) if descriptor is not None:
-                self._add_place(worker, socket.socket(fileno=descriptor), is_spare=is_spare)
+                self._add_thread(worker, socket.socket(fileno=descriptor), is_spare=is_spare)
             case Ready():
                 self._send(worker.control, Ready(), self._standby.exit.fileno())
                 worker.state = _State.ACTIVE
-                worker.idle = list(worker.places)
+                worker.idle = list(worker.threads)
                 self._server.on_hello(worker.hello)
                 self._server.on_crew_change()
             case Settings():
@@ -249,13 +249,13 @@ class Crew:
             case Answer(number, value) if number in worker.questions and not worker.questions[number].done():
                 worker.questions[number].set_result(value)
 
-    def _add_place(self, worker: _Worker, end: socket.socket, *, is_spare: bool) -> None:
-        place = Place(worker, self._channel_of(end))
+    def _add_thread(self, worker: _Worker, end: socket.socket, *, is_spare: bool) -> None:
+        thread = WorkerThread(worker, self._channel_of(end))
         if is_spare:
-            worker.spare = place
+            worker.spare = thread
         else:
-            worker.places.add(place)
-        self._loop.add_reader(end, self._read_place, place)
+            worker.threads.add(thread)
+        self._loop.add_reader(end, self._read_thread, thread)
 
     def _add_listener(self, worker: _Worker, listener: socket.socket) -> None:
         # With --reuse-port each worker has a socket of its own, and not all systems give those an inode.
@@ -272,9 +272,9 @@ class Crew:
         for question in worker.questions.values():
             if not question.done():
                 question.set_exception(ConnectionError("the worker has ended"))
-        # A busy place ends when its own channel does.
-        for place in worker.all_idle():
-            self._close_place(place)
+        # A busy thread ends when its own channel does.
+        for thread in worker.all_idle():
+            self._close_thread(thread)
         self._server.on_crew_change()
 
     def _reachable(self) -> _Worker | None:
@@ -328,51 +328,51 @@ class Crew:
             self._send(worker.control, notes)
         return True
 
-    # -- places --------------------------------------------------------------------------------------------------
+    # -- threads --------------------------------------------------------------------------------------------------
 
-    def _read_place(self, place: Place) -> None:
+    def _read_thread(self, thread: WorkerThread) -> None:
         try:
-            messages = [place.channel.receive()[0]]
-            while place.channel.has_message:
-                messages.append(place.channel.receive()[0])
+            messages = [thread.channel.receive()[0]]
+            while thread.channel.has_message:
+                messages.append(thread.channel.receive()[0])
         except BlockingIOError:
             return
         except (EOFError, OSError) as error:
             # Linux resets a socket whose other end is closed with unread bytes.
-            self._drop_place(place, is_unread=place.is_unreachable or isinstance(error, ConnectionResetError))
+            self._drop_thread(thread, is_unread=thread.is_unreachable or isinstance(error, ConnectionResetError))
             return
 
         for message in messages:
             if isinstance(message, Report):
-                self._on_report(place, message)
-            elif place.request is not None:
-                self._server.on_progress(place.request, message)
+                self._on_report(thread, message)
+            elif thread.request is not None:
+                self._server.on_progress(thread.request, message)
 
-    def _on_report(self, place: Place, report: Report) -> None:
-        worker = place.worker
-        request = place.request
-        place.request = None if report.next_job is None else self._standby.claim(report.next_job)
+    def _on_report(self, thread: WorkerThread, report: Report) -> None:
+        worker = thread.worker
+        request = thread.request
+        thread.request = None if report.next_job is None else self._standby.claim(report.next_job)
         if report.next_job is None:
-            if place is not worker.spare:
-                worker.idle.append(place)
+            if thread is not worker.spare:
+                worker.idle.append(thread)
             if report.is_last or worker.state is _State.LEAVING:
                 self._dismiss(worker)
-        self._server.on_report(request, report, place.request)
+        self._server.on_report(request, report, thread.request)
 
-    def _drop_place(self, place: Place, *, is_unread: bool) -> None:
-        """A place ends by itself only with its worker."""
-        self._close_place(place)
-        if place.request is not None:
-            self._server.on_lost(place.request, is_unread=is_unread)
-        self._dismiss(place.worker)
+    def _drop_thread(self, thread: WorkerThread, *, is_unread: bool) -> None:
+        """A thread ends by itself only with its worker."""
+        self._close_thread(thread)
+        if thread.request is not None:
+            self._server.on_lost(thread.request, is_unread=is_unread)
+        self._dismiss(thread.worker)
 
-    def _close_place(self, place: Place) -> None:
-        if place is place.worker.spare:
-            place.worker.spare = None
-        place.worker.places.discard(place)
-        if place in place.worker.idle:
-            place.worker.idle.remove(place)
-        self._close(place.channel)
+    def _close_thread(self, thread: WorkerThread) -> None:
+        if thread is thread.worker.spare:
+            thread.worker.spare = None
+        thread.worker.threads.discard(thread)
+        if thread in thread.worker.idle:
+            thread.worker.idle.remove(thread)
+        self._close(thread.channel)
 
     # -- channels ------------------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenfo
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, FairRate
 from ezthrottle_provider.scheduling import SLOW_START_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
-from ezthrottle_provider.scheduling.headroom import QUICK_S
+from ezthrottle_provider.scheduling.protection.reserve import QUICK_S
 from gunicorn_ezthrottle import messages
 from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Released, Report, Routed, Routes, Settings
 
@@ -44,7 +44,7 @@ _MUTED_HINTS: Final = frozenset(
 _MONITORING_PATH: Final = re.compile(
     r"/-/queue(/|\Z)|/_*(health\w*|live\w*|ready|readyz|readiness|ping|up|metrics)(/|\Z)"
 )
-# Beside the requests that may wait for a slot, this part of their number may wait for a stream's place.
+# Beside the requests that may wait for a slot, this part of their number may wait for a stream's thread.
 _WAITING_STREAMS_PART: Final = 0.125
 _MIN_UNSERVED_STATUS: Final = 300
 
@@ -53,7 +53,7 @@ class Capacity(NamedTuple):
     """What the server can run and hold."""
 
     workers: int
-    places: int
+    threads: int
     max_waiting: int
 
 
@@ -96,8 +96,8 @@ class FairQueue:
         self._lookups: set[asyncio.Task[None]] = set()
         self._applied = (settings, capacity)
         self._streams: Streams[Request] = Streams()
-        self._released: set[Request] = set()  # the streams that have a place, and no slot any more
-        self._places_elsewhere = 0  # see ``Slots.fit``
+        self._released: set[Request] = set()  # the streams that have a thread, and no slot any more
+        self._threads_elsewhere = 0  # see ``Slots.fit``
 
         THIS_SERVER.secret = settings.secret
         # The workers have logged the warnings of this config.
@@ -138,12 +138,12 @@ class FairQueue:
         self._routing.forget_streams()
         self._fit_slots()
         # Between two workers, requests keep their places in the queue.
-        self.provider.gate.pause(paused=not capacity.places)
+        self.provider.gate.pause(paused=not capacity.threads)
         return True
 
     def _state_threads(self, settings: Settings, capacity: Capacity) -> None:
         has_limit = isinstance(settings.config["max_concurrent"], int)
-        self.provider.set_server_threads(capacity.places, counts_threads=not has_limit)
+        self.provider.set_server_threads(capacity.threads, counts_threads=not has_limit)
 
     def _on_configure(self) -> None:
         """Any thread may apply a config, and so undo ``_fit_slots``."""
@@ -230,7 +230,7 @@ class FairQueue:
             self._on_decided(request)
 
     def _queue_up(self, request: Request, caller: Caller, policy: RoutePolicy) -> None:
-        """Let a request wait for its slot, and a stream first for its place."""
+        """Let a request wait for its slot, and a stream first for its thread."""
         if policy.hold == "body" and not self._routing.has_streamed(request.scope):
             self._submit(request, caller, policy)
             return
@@ -251,7 +251,7 @@ class FairQueue:
     def _configure_streams(self) -> None:
         _, capacity = self._applied
         max_waiting = ceil(_WAITING_STREAMS_PART * capacity.max_waiting)
-        self._streams.configure(self.provider.config, places=capacity.places, max_waiting=max_waiting)
+        self._streams.configure(self.provider.config, threads=capacity.threads, max_waiting=max_waiting)
 
     def _decide_streams(self, now: float) -> None:
         provider = self.provider
@@ -318,12 +318,12 @@ class FairQueue:
         """Grant the next request before a slot is free, unless a limit of the config is what it waits for."""
         _, capacity = self._applied
         pool = self.provider.gate.scheduler.pools["default"]
-        places = capacity.places - len(self._released) - self._places_elsewhere
-        if pool.peers.lease is None and pool.limit >= places > 0:
+        threads = capacity.threads - len(self._released) - self._threads_elsewhere
+        if pool.peers.lease is None and pool.limit >= threads > 0:
             self.provider.gate.grant_ahead(pool)
 
     def reject_if_overdue(self, now: float, request: Request) -> bool:
-        """Apply ``max_wait`` to a granted request that gets no place, because streams or exempt requests hold them."""
+        """Apply ``max_wait`` to a granted request that gets no thread, because streams or exempt requests hold them."""
         provider = self.provider
         ticket = request.ticket
         if ticket is None or request.policy is None or provider.is_off or not provider.enforce:
@@ -360,7 +360,7 @@ class FairQueue:
         ticket = request.ticket
         if ticket is None or request.refusal is not None:
             return None
-        # The wait for the place is no work.
+        # The wait for the thread is no work.
         ticket.granted_at = now
         # Until a request has ended, only the worker can tell what one costs.
         return self.provider.header_builder.rate_of(ticket) if ticket.pool.ended else None
@@ -382,15 +382,15 @@ class FairQueue:
             case (messages.STATEMENTS, float(total_s), bool(is_running)) if ticket is not None:
                 self.provider.windows.note_reported(ticket, total_s, is_running=is_running)
             case AtPool() if ticket is not None:
-                self.provider.gate.note_pool_wait(ticket)
+                self.provider.gate.note_app_pool_wait(ticket)
             case PastPool() if ticket is not None:
-                self.provider.gate.note_pool_pass(ticket)
+                self.provider.gate.note_app_pool_pass(ticket)
             case Released(cost) if ticket is not None:
                 self._begin_stream(request, ticket)
                 self._release(request, cost)
 
     def _begin_stream(self, request: Request, ticket: Ticket) -> None:
-        """Count the place of a request that is about to give its slot back, so that no other is granted for it."""
+        """Count the thread of a request that is about to give its slot back, so that no other is granted for it."""
         if request not in self._streams:
             self._routing.note_streamed(request.scope)
             self._streams.count(request.began_at, request, ticket.caller, ticket.request_class.route)
@@ -410,15 +410,15 @@ class FairQueue:
 
     def _fit_slots(self) -> None:
         _, capacity = self._applied
-        self._slots.fit(places=capacity.places - len(self._released), elsewhere=self._places_elsewhere)
+        self._slots.fit(threads=capacity.threads - len(self._released), elsewhere=self._threads_elsewhere)
 
     def sweep(self, now: float, running: Iterable[Request]) -> None:
-        """Count the places of long requests outside the default pool, and let time pass for the streams."""
+        """Count the threads of long requests outside the default pool, and let time pass for the streams."""
         provider = self.provider
         long_ones = [one for one in running if now - one.began_at > QUICK_S and one not in self._released]
         elsewhere = sum(not self._has_default_slot(one) for one in long_ones)
-        if elsewhere != self._places_elsewhere:
-            self._places_elsewhere = elsewhere
+        if elsewhere != self._threads_elsewhere:
+            self._threads_elsewhere = elsewhere
             self._fit_slots()
             provider.gate.poll()
 
@@ -498,14 +498,14 @@ class FairQueue:
 def slots_of_server(setting: int | str | None, capacity: Capacity) -> int | str:
     """Return the ``max_concurrent`` of the whole server, for a setting that is meant for one worker."""
     workers = max(1, capacity.workers)
-    places = max(1, capacity.places)
+    threads = max(1, capacity.threads)
     if isinstance(setting, int):
-        return min(setting * workers, places)
+        return min(setting * workers, threads)
     # Workers without threads are few enough to bound what can pile up in the app.
-    if places == workers:
-        return places
+    if threads == workers:
+        return threads
 
     low, _, high = (setting or "").partition("-")
     if not high:
-        return f"1-{places}"
-    return f"{min(int(low) * workers, places)}-{min(int(high) * workers, places)}"
+        return f"1-{threads}"
+    return f"{min(int(low) * workers, threads)}-{min(int(high) * workers, threads)}"

@@ -1,7 +1,7 @@
-"""The requests that need nothing but a free place. No I/O; time is an argument.
+"""The requests that need nothing but a free thread. No I/O; time is an argument.
 
-The fair queue grants no more requests than there are places, so usually each gets one at once. But exempt requests and
-rejections take places too. Each of the three kinds has a line, and while several lines wait, they share the places'
+The fair queue grants no more requests than there are threads, so usually each gets one at once. But exempt requests and
+rejections take threads too. Each of the three kinds has a line, and while several lines wait, they share the threads'
 time by weight. So a flood of health checks or of rejections cannot shut customers out, and a health check is next in a
 flood.
 """
@@ -25,7 +25,7 @@ class Line(Generic[T]):
     def __init__(self, weight: float) -> None:
         self.waiting: OrderedDict[T, None] = OrderedDict()
         self.weight = weight
-        self.used_s = 0.0  # the places' time, divided by the weight
+        self.used_s = 0.0  # the threads' time, divided by the weight
         self.mean_s = 0.0  # of its requests
 
 
@@ -50,7 +50,7 @@ class Lines(Generic[T]):
             line.waiting.pop(request, None)
 
     def take(self, now: float) -> T | None:
-        """Return the request that gets the next place. Call ``finish`` when it has ended."""
+        """Return the request that gets the next thread. Call ``finish`` when it has ended."""
         turn = None
         for line in self._all:
             if line.waiting and (turn is None or line.used_s < turn.used_s):
@@ -64,7 +64,7 @@ class Lines(Generic[T]):
         return request
 
     def take_out_of_turn(self, now: float, line: Line[T], request: T) -> None:
-        """Like ``take``, for a request that gets a place which no other could."""
+        """Like ``take``, for a request that gets a thread which no other could."""
         del line.waiting[request]
         self._start(now, line, request)
 
@@ -73,7 +73,7 @@ class Lines(Generic[T]):
         self._running[request] = (line, now, line.mean_s)
 
     def restart(self, now: float, request: T) -> None:
-        """Record that a request has got its place only now."""
+        """Record that a request has got its thread only now."""
         line, _, estimate_s = self._running[request]
         self._running[request] = (line, now, estimate_s)
 

@@ -1,12 +1,12 @@
-"""Joins the parts of the dispatcher: a request goes from its connection through the fair queue and a line to a place.
+"""Joins the parts of the dispatcher: a request goes from its connection through the fair queue and a line to a thread.
 
 While no worker has the middleware's config, requests are served in the order of their arrival, and none is
 rejected. The app renders a rejection, so that its own 429 and its CORS headers apply. Only if no worker is free for
 that in time does the dispatcher send the default response itself.
 
-A wave of long requests can take all places, which is when operators most need the metrics and the dashboard, and
-when a failed probe would have the server restarted. So such a request that gets no place goes to a worker's *spare*
-place.
+A wave of long requests can take all threads, which is when operators most need the metrics and the dashboard, and
+when a failed probe would have the server restarted. So such a request that gets no thread goes to a worker's *spare*
+thread.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _SWEEP_S: Final = 0.1
 _SHORT_S: Final = 0.025
 _MAX_STANDBY: Final = 4
 _MAX_RENDER_WAIT_S: Final = 0.5
-# A spare place runs the app beside another request, so it is used only after this wait for an ordinary one.
+# A spare thread runs the app beside another request, so it is used only after this wait for an ordinary one.
 _MIN_WAIT_FOR_SPARE_S: Final = 0.1
 # A client that closes sooner has not left because of a wait, and gunicorn's own workers would serve it too.
 _MIN_WAIT_TO_LEAVE_S: Final = 0.02
@@ -150,8 +150,8 @@ class _Server:
                     self._on_decided(request)
             return
 
-        workers, places = self._crew.count()
-        capacity = Capacity(workers, places, max(1, int(_WAITING_PART * self._connections.limit) - places))
+        workers, threads = self._crew.count()
+        capacity = Capacity(workers, threads, max(1, int(_WAITING_PART * self._connections.limit) - threads))
         if self._queue is None or not self._queue.configure(settings, capacity):
             self._open_queue(settings, capacity, self._close_queue())
         if settings.wants_events:
@@ -207,7 +207,7 @@ class _Server:
             self._on_decided(request)
         else:
             self._queue.enter(request)
-        self._fill_places()
+        self._fill_threads()
 
     def _on_decided(self, request: Request) -> None:
         lines = self._lines
@@ -227,21 +227,21 @@ class _Server:
 
     def _fill_as_scheduled(self) -> None:
         self._is_fill_scheduled = False
-        self._fill_places()
+        self._fill_threads()
 
-    def _fill_places(self) -> None:
+    def _fill_threads(self) -> None:
         now = time.monotonic()
-        if self._standby.offers and self._crew.free_place() is not None:
+        if self._standby.offers and self._crew.free_thread() is not None:
             self._recall()
-        while (place := self._crew.free_place()) is not None and (request := self._next_request(now)) is not None:
-            self._crew.hand_over(place, request, self._job_of(now, request))
+        while (thread := self._crew.free_thread()) is not None and (request := self._next_request(now)) is not None:
+            self._crew.hand_over(thread, request, self._job_of(now, request))
             self._unpark(request)
-        if place is None and self._parked and self._lines.mean_s < _SHORT_S:
+        if thread is None and self._parked and self._lines.mean_s < _SHORT_S:
             self._fill_standby(now)
 
     def _fill_standby(self, now: float) -> None:
-        _, places = self._crew.count()
-        while len(self._standby.offers) < min(places, _MAX_STANDBY):
+        _, threads = self._crew.count()
+        while len(self._standby.offers) < min(threads, _MAX_STANDBY):
             if self._queue is not None and not self._lines.granted.waiting:
                 self._queue.grant_ahead()
             request = self._next_request(now)
@@ -328,7 +328,7 @@ class _Server:
                 queue.enter(other)
 
     def on_report(self, request: Request | None, report: Report, next_request: Request | None) -> None:
-        """``request`` is None if it was taken for lost. The place has gone on with ``next_request``, if any."""
+        """``request`` is None if it was taken for lost. The thread has gone on with ``next_request``, if any."""
         now = time.monotonic()
         # The gate's decisions need not schedule the fill that follows anyway.
         was_scheduled, self._is_fill_scheduled = self._is_fill_scheduled, True
@@ -341,7 +341,7 @@ class _Server:
                 self._finish(now, request, report)
         finally:
             self._is_fill_scheduled = was_scheduled
-            self._fill_places()
+            self._fill_threads()
 
     def _finish(self, now: float, request: Request, report: Report) -> None:
         self._lines.finish(now, request)
@@ -392,7 +392,7 @@ class _Server:
             self._schedule_sweep()
 
     def _recall_stale(self, now: float) -> None:
-        """While all places are busy for long, the clients of the jobs on standby may leave, or wait too long."""
+        """While all threads are busy for long, the clients of the jobs on standby may leave, or wait too long."""
         if any(now - offered_at > _SWEEP_S for _, offered_at in self._standby.offers.values()):
             self._recall()
             for unreported in self._standby.take_unreported(now):
@@ -403,9 +403,9 @@ class _Server:
         line = self._lines.unqueued
         monitoring = [request for request in line.waiting if request.is_monitoring]
         overdue = [request for request in monitoring if now - request.arrived_at >= _MIN_WAIT_FOR_SPARE_S]
-        for request, place in zip(overdue, self._crew.free_spares(), strict=False):
+        for request, thread in zip(overdue, self._crew.free_spares(), strict=False):
             self._lines.take_out_of_turn(now, line, request)
-            self._crew.hand_over(place, request, self._job_of(now, request))
+            self._crew.hand_over(thread, request, self._job_of(now, request))
             self._unpark(request)
 
     def _end_overdue_waits(self, now: float) -> None:

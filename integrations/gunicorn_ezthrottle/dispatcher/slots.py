@@ -1,7 +1,7 @@
-"""Fits the slots of the pools to the places that are left for them.
+"""Fits the slots of the pools to the threads that are left for them.
 
-A slot without a place is no use: its request would wait in a line that is not fair, and a reserve of such slots would
-protect nobody. So each place that is taken without a slot of a pool lowers that pool's limit.
+A slot without a thread is no use: its request would wait in a line that is not fair, and a reserve of such slots would
+protect nobody. So each thread that is taken without a slot of a pool lowers that pool's limit.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ class Slots:
             self._configured = {pool: _configured_of(pool) for pool in pools}
             self._config = provider.config
 
-    def fit(self, *, places: int, elsewhere: int) -> None:
-        """Share the ``places`` that no stream has. Long requests outside the default pool have ``elsewhere`` of them.
+    def fit(self, *, threads: int, elsewhere: int) -> None:
+        """Share the ``threads`` that no stream has. Long requests outside the default pool have ``elsewhere`` of them.
 
-        Those requests take whatever places the default pool leaves, so it yields only half to them.
+        Those requests take whatever threads the default pool leaves, so it yields only half to them.
         """
         gate = self._provider.gate
         with gate.lock:
@@ -51,7 +51,7 @@ class Slots:
             if self._provider.config is not self._config:
                 return
             for pool, configured in self._configured.items():
-                left = max(places - elsewhere, ceil(places / 2)) if pool.name == "default" else places
+                left = max(threads - elsewhere, ceil(threads / 2)) if pool.name == "default" else threads
                 limit = max(1, min(configured.limit, left))
                 if limit != pool.limit:
                     _set_limit_locked(gate.clock(), pool, limit, configured)
@@ -62,7 +62,7 @@ def _configured_of(pool: Pool) -> _Configured:
 
 
 def _set_limit_locked(now: float, pool: Pool, limit: int, configured: _Configured) -> None:
-    # The last few places of a server need their reserve most, although so small a pool would have none.
+    # The last few threads of a server need their reserve most, although so small a pool would have none.
     if configured.has_reserve:
         pool.room.size = limit
     if pool.adaptive is None:

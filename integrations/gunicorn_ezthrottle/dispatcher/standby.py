@@ -1,8 +1,8 @@
-"""The next few jobs, laid out for whichever place is free first.
+"""The next few jobs, laid out for whichever thread is free first.
 
 A worker that waits for the dispatcher's answer to its report idles for up to a millisecond, which matters for short
 requests. So their turns are decided a little ahead. The jobs lie in a datagram socket from which all workers and the
-dispatcher can read, so exactly one of them gets each. No job is bound to a place whose request turns out to be long.
+dispatcher can read, so exactly one of them gets each. No job is bound to a thread whose request turns out to be long.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""The places that streams may take. No I/O; time is an argument.
+"""The threads that streams may take. No I/O; time is an argument.
 
-A *stream* is a request whose route has a ``hold``. It gives its slot back early, but keeps its place, perhaps for days.
-So before it queues for a slot, it queues for a place in a fair queue of its own, where it delays no other request.
+A *stream* is a request whose route has a ``hold``. It gives its slot back early, but keeps its thread, perhaps for
+days. So before it queues for a slot, it queues for a thread in a fair queue of its own, where it delays no other
+request.
 
-1. That queue has the usual reserve, so one customer's streams leave places to those of others.
-2. All streams together leave a tenth of the places to other requests, unless streams are seen to end soon.
+1. That queue has the usual reserve, so one customer's streams leave threads to those of others.
+2. All streams together leave a tenth of the threads to other requests, unless streams are seen to end soon.
 3. The limits of a plan do not apply here. They apply to the slot.
 """
 
@@ -18,14 +19,14 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, Ticket
-from ezthrottle_provider.scheduling.headroom import MIN_PLACES
+from ezthrottle_provider.scheduling.protection.reserve import MIN_PLACES
 
 __all__ = ["Streams", "Verdict"]
 
 T = TypeVar("T")
 
 _PLACES_PER_KEPT: Final = 10
-# Behind streams that end within this time, a request gets a place well before the default ``max_wait``.
+# Behind streams that end within this time, a request gets a thread well before the default ``max_wait``.
 _SOON_S: Final = 5.0
 _MAX_ROUTES: Final = 1024
 
@@ -34,7 +35,7 @@ class Verdict(NamedTuple, Generic[T]):
     """The end of a stream's wait."""
 
     stream: T
-    reason: str  # for its rejection; "" if it may take a place
+    reason: str  # for its rejection; "" if it may take a thread
     retry_after_s: float
 
 
@@ -45,7 +46,7 @@ class Streams(Generic[T]):
         self._scheduler = Scheduler(slots=1)
         self._pool = self._scheduler.pools["default"]
         self._pool.require_checks()
-        self._places = 1
+        self._threads = 1
         self._keeps_reserve = True
 
         self._tickets: dict[T, Ticket] = {}
@@ -60,16 +61,16 @@ class Streams(Generic[T]):
     def __len__(self) -> int:
         return len(self._tickets)
 
-    def configure(self, config: InboundConfig, *, places: int, max_waiting: int) -> None:
-        self._places = max(1, places)
+    def configure(self, config: InboundConfig, *, threads: int, max_waiting: int) -> None:
+        self._threads = max(1, threads)
         self._keeps_reserve = config.reserve
         scheduler = self._scheduler
         scheduler.set_limits(max_queue=config.max_queue, max_wait=config.max_wait, max_wait_in_outage=0.0)
-        scheduler.set_places(min(config.max_queue_total, max_waiting), 0)
+        scheduler.set_backlog_limit(min(config.max_queue_total, max_waiting), 0)
         scheduler.set_unverified_share(config.unverified_share)
 
     def submit(self, now: float, stream: T, caller: Caller, route: str) -> None:
-        """Queue a stream for a place."""
+        """Queue a stream for a thread."""
         self._note_route(stream, route)
         self._resize(now)
         ticket = self._tickets[stream] = self._scheduler.submit(now, _without_limits(caller), RequestClass(route))
@@ -78,7 +79,7 @@ class Streams(Generic[T]):
             self._decided_at_once.append(ticket)
 
     def count(self, now: float, stream: T, caller: Caller, route: str) -> None:
-        """Count a stream that takes a place without waiting for one. It gets no verdict."""
+        """Count a stream that takes a thread without waiting for one. It gets no verdict."""
         self._note_route(stream, route)
         self._tickets[stream] = self._scheduler.start(
             now, _without_limits(caller), RequestClass(route), submitted_at=now
@@ -91,7 +92,7 @@ class Streams(Generic[T]):
             self._decided_at_once.append(ticket)
 
     def remove(self, now: float, stream: T, *, was_served: bool) -> None:
-        """Forget a stream, whether it waits or has a place."""
+        """Forget a stream, whether it waits or has a thread."""
         ticket = self._tickets.pop(stream)
         self._undecided.pop(ticket, None)
         self._may_last.discard(stream)
@@ -120,7 +121,7 @@ class Streams(Generic[T]):
         return verdicts
 
     def _note_route(self, stream: T, route: str) -> None:
-        if self._ended_soon.get(route, 0) < self._places:
+        if self._ended_soon.get(route, 0) < self._threads:
             self._may_last.add(stream)
 
     def _note_duration(self, route: str, seconds: float) -> None:
@@ -132,10 +133,10 @@ class Streams(Generic[T]):
         pool = self._pool
         oldest = next(iter(pool.running), None)
         may_last = self._may_last or (oldest is not None and now - oldest.granted_at > _SOON_S)
-        has_reserve = self._keeps_reserve and self._places >= MIN_PLACES
-        kept = max(1, self._places // _PLACES_PER_KEPT) if has_reserve and may_last else 0
+        has_reserve = self._keeps_reserve and self._threads >= MIN_PLACES
+        kept = max(1, self._threads // _PLACES_PER_KEPT) if has_reserve and may_last else 0
 
-        pool.resize(self._places - kept)
+        pool.resize(self._threads - kept)
         pool.keep_reserve(is_kept=has_reserve, is_fixed=False)
 
 

@@ -28,7 +28,7 @@ from ezthrottle_provider import Customer, nested_headers
 from ezthrottle_provider.inbound.scope import scope_of
 from ezthrottle_provider.inbound.servers.detection import HostServer, find_server
 from ezthrottle_provider.instrumentation import Finished
-from ezthrottle_provider.scheduling.adaptive.adaptive_limit import LimitState
+from ezthrottle_provider.scheduling.protection.adaptive.adaptive_limit import LimitState
 from tests.inbound.middleware.wsgi_harness import AppHarness, Response, environ, hello
 
 pytestmark = pytest.mark.unit
@@ -540,9 +540,9 @@ def limited(harness, window):
 def test_all_threads_may_run_until_the_adaptive_limit_applies():
     harness = AppHarness(max_concurrent=None, threads=32)
     scheduler = harness.provider.gate.scheduler
-    assert (32, 10_000, 0) == (scheduler.pools["default"].limit, scheduler.max_queue_total, scheduler.reserved_places)
+    assert (32, 10_000, 0) == (scheduler.pools["default"].limit, scheduler.max_queue_total, scheduler.reserved_backlog)
     limited(harness, 8)
-    assert (32 - 8, 4) == (scheduler.max_queue_total, scheduler.reserved_places)
+    assert (32 - 8, 4) == (scheduler.max_queue_total, scheduler.reserved_backlog)
 
 
 def test_late_server_detection_updates_the_limit():
@@ -555,7 +555,7 @@ def test_gevent_queue_is_capped_by_worker_connections():
     harness = AppHarness(max_concurrent=None)
     harness.provider.hosting.detect(frame_of(gunicorn("gevent", worker_connections=80)))
     scheduler = limited(harness, 32)
-    assert (80 - 32, 10) == (scheduler.max_queue_total, scheduler.reserved_places)
+    assert (80 - 32, 10) == (scheduler.max_queue_total, scheduler.reserved_backlog)
 
 
 @pytest.mark.parametrize(

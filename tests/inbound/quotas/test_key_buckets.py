@@ -9,7 +9,15 @@ from itertools import count, islice
 import pytest
 import redis
 
-from ezthrottle_provider.inbound.quotas.key_buckets import BUCKET_BYTES, BUCKETS, MAX_OWN, Bucket, Limit, Place, charge
+from ezthrottle_provider.inbound.quotas.key_buckets import (
+    BUCKET_BYTES,
+    BUCKETS,
+    MAX_OWN,
+    Bucket,
+    KeyCounters,
+    Limit,
+    charge,
+)
 from ezthrottle_provider.request_keys import hash_key
 from ezthrottle_provider.sharing.connection.scripts import read_lua
 
@@ -17,7 +25,7 @@ LIMITS = (Limit("short", 4, 10.0), Limit("long", 9, 60.0))
 
 
 def place_of(key):
-    return Place.of(hash_key(str(key).encode(), b"secret"))
+    return KeyCounters.of(hash_key(str(key).encode(), b"secret"))
 
 
 class Table:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from ezthrottle_provider.inbound.concurrency.worker_reserve import WorkerReserve
+from ezthrottle_provider.inbound.concurrency.worker_cap import WorkerCap
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, pack_names, table_path, unpack_names
 
 EXPORT = pack_names("id:noisy", "", "GET /export")
@@ -36,7 +36,7 @@ def start_exporting():
 
 def last_worker(path, customer):
     """Return the third of three workers, which has served a customer's short requests."""
-    reserve = WorkerReserve(WorkerTable(path, 3), 3)
+    reserve = WorkerCap(WorkerTable(path, 3), 3)
     names = pack_names(customer, "", "GET /items")
     for at in range(90, 103):
         reserve.table.begin(at, names)

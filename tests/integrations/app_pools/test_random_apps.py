@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from ezthrottle_provider.scheduling.semaphore.reserve import PoolReserve
+from ezthrottle_provider.scheduling.semaphore.reserve import SemaphoreReserve
 from testsupport.random_apps.outages import Outage, run_outage
 from testsupport.random_apps.shapes import Route, draw_app
 from testsupport.random_apps.verdicts import judge
@@ -41,7 +41,7 @@ def test_a_random_app_is_not_harmed(seed, request):
 
 
 def test_control_a_reserve_that_is_never_lent_is_found(request, monkeypatch):
-    monkeypatch.setattr(PoolReserve, "admits", lambda self, now, claim, size: claim.holder.held < 0.75 * size)
+    monkeypatch.setattr(SemaphoreReserve, "admits", lambda self, now, claim, size: claim.holder.held < 0.75 * size)
     assert verdict_on(app_with("query", customers=1, clients=20), request).harms
 
 

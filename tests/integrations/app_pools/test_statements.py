@@ -119,7 +119,7 @@ def test_requests_behind_a_lock_wait_in_the_dispatcher(app, reserve, tmp_path):
 NEIGHBOUR = """
 import asyncio, sys, time
 from ezthrottle_provider import ASGIFairQueue
-from ezthrottle_provider.inbound.middleware.statements import timed
+from ezthrottle_provider.inbound.app_pools.statements import timed
 from testsupport.inbound.asgi_calls import Exchange, hello
 
 async def app(scope, receive, send):

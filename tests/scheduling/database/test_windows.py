@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ezthrottle_provider.scheduling import Caller, Limits
-from ezthrottle_provider.scheduling.database.crowding import Crowding
-from ezthrottle_provider.scheduling.database.neighbours import Neighbours
-from ezthrottle_provider.scheduling.database.statement_time import StatementTime
-from ezthrottle_provider.scheduling.database.window import CustomerWindow
-from ezthrottle_provider.scheduling.database.witnesses import Hearing, Strain
+from ezthrottle_provider.scheduling.protection.database.crowding import Crowding
+from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
+from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.protection.database.window import CustomerWindow
+from ezthrottle_provider.scheduling.protection.database.witnesses import Hearing, Strain
 
 USUAL_S = 0.05
 TICK_S = 0.1

@@ -9,7 +9,7 @@ from math import inf
 from random import Random
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
-from ezthrottle_provider.scheduling.shared_headroom import SharedHeadroom
+from ezthrottle_provider.scheduling.protection.shared_reserve import SharedReserve
 from ezthrottle_provider.sharing.connection.scripts import CHARGE, LEASE, PASSES
 from ezthrottle_provider.sharing.exchange.messages import ChargeReply, LeaseReply, SyncReply
 from ezthrottle_provider.sharing.exchange.pass_messages import PassReply
@@ -38,7 +38,7 @@ class Worker:
         self.state = ProcessState(self.scheduler, process=name, totals={"default": total})
         self.pool = self.scheduler.pools["default"]
         if keeps_reserve:
-            self.scheduler.keep_shared_reserve(self.pool, SharedHeadroom(self.pool.peers.lease))
+            self.scheduler.keep_shared_reserve(self.pool, SharedReserve(self.pool.peers.lease))
         self.polls_at = inf
         self.probes_at = -inf
         self.is_syncing = self.is_woken = self.is_dead = False

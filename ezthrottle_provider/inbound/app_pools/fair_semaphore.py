@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
+from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
-from .admission import RUNNING_REQUEST
-from .pool_turns import ask_for_place
-from .pool_waits import wait_for_place, wait_for_place_async
+from .app_pool import AppPool
+from .checkout_waits import wait_for_place, wait_for_place_async
+from .checkouts import ask_for_place
 
 
 class FairSemaphore:
@@ -27,7 +27,7 @@ class FairSemaphore:
             raise ValueError("size must be a whole number of at least 1")
         if timeout is not None and not timeout >= 0:
             raise ValueError("timeout must be a number of seconds, or None")
-        self._pool = CountedPool(name, size, has_own_limit=False)
+        self._pool = AppPool(name, size, has_own_limit=False)
         self._timeout_s = timeout
         self._claims: dict[PlaceClaim, None] = {}  # of the blocks that are being run, the oldest first
 

@@ -13,7 +13,7 @@ from math import exp, sqrt
 from statistics import median
 from typing import Final
 
-from ezthrottle_provider.scheduling.adaptive.surges import MEMORY_S, WARM_UP_S
+from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S, WARM_UP_S
 
 from .occupants import MIN_LONG_S, Occupant, Span, find_oversized, find_stuck
 from .witnesses import Past

@@ -15,7 +15,7 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Final
 
-from ezthrottle_provider.scheduling.shedding.flood_evidence import UNVERIFIED
+from ezthrottle_provider.scheduling.protection.shedding.flood_evidence import UNVERIFIED
 
 from .background import yield_gil
 from .formatting import SMALL_PART, display_name, duration, on_route
@@ -64,7 +64,7 @@ def main_route(pools: Sequence[PoolSample], customer: str) -> str:
     return max(used_s, key=used_s.__getitem__, default="")
 
 
-class PoolAnalysis:
+class AppPoolAnalysis:
     """Computes the findings for one pool from the samples of the last seconds."""
 
     def __init__(self, name: str, recent: Sequence[Sample]) -> None:

@@ -6,10 +6,9 @@ from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
+from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
 from ezthrottle_provider.scheduling import State
-from ezthrottle_provider.scheduling.database.statement_time import StatementTime
-
-from .admission import RUNNING_REQUEST, Admission
+from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -18,11 +18,12 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Final
 
+from ezthrottle_provider.scheduling.callers import Caller
+from ezthrottle_provider.scheduling.flows import Ticket
+from ezthrottle_provider.scheduling.pools import Pool
+
 from .adaptive.latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
 from .adaptive.window import Slowdown
-from .callers import Caller
-from .flows import Ticket
-from .pools import Pool
 
 MAX_FLOODERS: Final = 8
 MAX_ROUTES: Final = 16

@@ -73,7 +73,7 @@ def headroom_of(reserve: int, size: int) -> int:
     return min(reserve, ceil(size * _INITIAL_PART), ceil(sqrt(size)))
 
 
-class Headroom:
+class Reserve:
     """Decides who may take one of the last slots of a limit."""
 
     def __init__(self, holders: Holders) -> None:

@@ -1,4 +1,4 @@
-"""The rules that keep one customer's long requests from taking a service. ``scheduling/occupancy.py`` applies them.
+"""The rules that keep one customer's long requests from taking a service. ``occupancy.py`` applies them.
 
 ``occupants`` finds whose requests they are, and ``bulkheads`` caps those. Where a server's places can be counted,
 ``reserve`` sets the cap. Where they are hidden in the app, ``hidden_places`` does, also for streams and errors:

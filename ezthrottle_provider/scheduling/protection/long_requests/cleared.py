@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.scheduling.adaptive.surges import MEMORY_S
+from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S
 
 from .occupants import Occupant, Span
 from .usual_levels import chance_peak

@@ -16,7 +16,7 @@ from itertools import islice
 from math import exp, inf
 from typing import Final
 
-from .callers import EQUAL_WEIGHT, NO_KEY, Caller, Limits
+from ezthrottle_provider.scheduling.callers import EQUAL_WEIGHT, NO_KEY, Caller, Limits
 
 LOAD_MEMORY_S: Final = 10.0
 """The time constant of a ``RecentLoad``."""

@@ -1,6 +1,6 @@
 """Whether there is room for a request although a slot is free. There are three reasons why there may be none.
 
-1. The last slots of a limit are a reserve for other customers (``headroom.py``, ``shared_headroom.py``).
+1. The last slots of a limit are a reserve for other customers (``reserve.py``, ``shared_reserve.py``).
 2. Its customer's requests on that route are stalled at a pool inside the app (``app_pool_waits.py``).
 3. Its customer's window at the database is full (``database/``).
 
@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
+from ezthrottle_provider.scheduling.callers import Caller
+
 from .app_pool_waits import AppPoolWaits
-from .callers import Caller
 from .database.crowding import Crowding
-from .headroom import MIN_PLACES, Headroom
 from .holders import Holders, Holding
-from .shared_headroom import SharedHeadroom
+from .reserve import MIN_PLACES, Reserve
+from .shared_reserve import SharedReserve
 
 
 class Room:
@@ -28,9 +29,9 @@ class Room:
         self.database: Crowding | None = None  # set once a request has run a statement
 
         self.size = 0  # the slots of which a reserve is kept; 0: none is
-        self.shared: SharedHeadroom | None = None  # the reserve of a limit that several processes share
+        self.shared: SharedReserve | None = None  # the reserve of a limit that several processes share
         self._holders = Holders()
-        self._headroom = Headroom(self._holders)
+        self._reserve = Reserve(self._holders)
         self._holdings: dict[Hashable, Holding] = {}
 
     def admits(self, now: float, caller: Caller, route: str, *, has_window: bool = True) -> bool:
@@ -41,7 +42,7 @@ class Room:
             return False
         if self.shared is not None and not self.shared.admits(now, caller, route):
             return False
-        return not self.size or self._headroom.admits(now, self._holders.find(now, caller), route, self.size)
+        return not self.size or self._reserve.admits(now, self._holders.find(now, caller), route, self.size)
 
     def note_start(self, now: float, request: Hashable, caller: Caller, route: str) -> None:
         """Record that a request holds a slot."""
@@ -58,7 +59,7 @@ class Room:
             holding.step = route
             holding.holder = self._holders.find(now, caller)
             self._holders.take(now, holding)
-            self._headroom.note_taken(now, holding)
+            self._reserve.note_taken(now, holding)
 
     def note_release(self, now: float, request: Hashable, caller: Caller, route: str, *, has_failed: bool) -> None:
         """Record that a request holds its slot no longer."""
@@ -68,7 +69,7 @@ class Room:
             self.shared.note_release(request)
         if (holding := self._holdings.pop(request, None)) is not None:
             self._holders.give_back(holding)
-            self._headroom.note_given_back(holding)
+            self._reserve.note_given_back(holding)
         if self.pool_waits.is_active:
             self.pool_waits.note_release(request, caller, route, has_failed=has_failed)
 
@@ -78,7 +79,7 @@ class Room:
             self.shared.note_end(now, caller, route, held_s, requests=requests)
         if self.size:
             self._holders.measure(now, self._holders.find(now, caller), route, held_s, places=requests)
-            self._headroom.note_duration(now, held_s)
+            self._reserve.note_duration(now, held_s)
 
     # -- the reserve ---------------------------------------------------------------------------------------------
 
@@ -91,13 +92,13 @@ class Room:
         is_new = bool(size) != bool(self.size) or is_fixed != self._holders.trusts_first
         if is_new:
             self._holders = Holders(trusts_first=is_fixed)
-            self._headroom = Headroom(self._holders)
+            self._reserve = Reserve(self._holders)
             self._holdings = {}
         self.size = size
         self._update_checks()
         return is_new
 
-    def set_shared(self, shared: SharedHeadroom | None) -> None:
+    def set_shared(self, shared: SharedReserve | None) -> None:
         self.shared = shared
         self._update_checks()
 

@@ -1,4 +1,4 @@
-"""Lets customers take turns on gevent's loop, as ``loop_turns.py`` does on asyncio's.
+"""Lets customers take turns on gevent's loop, as ``loop_batches.py`` does on asyncio's.
 
 A WSGI request has no ticker that could notice a lag. So the requests that arrive look at a timer of gevent's hub. That
 also works while one pass of the loop takes seconds. gevent is never imported here.
@@ -11,13 +11,13 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from .loop_turns import LoopTurns
+from .loop_batches import LoopBatches
 
 _SAMPLE_EVERY_S: Final = 0.25
 
 
 def current_hub() -> Any:
-    """Return the hub that runs the current greenlet; None if there is none, or if a wait for a turn would block it."""
+    """Return the hub that runs the current greenlet; None if there is none, or if a wait for a batch would block it."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
         return None
@@ -29,19 +29,19 @@ def current_hub() -> Any:
     return parent if is_usable else None
 
 
-class GreenletTurns:
-    """The turns of one hub. ``update`` gets them with each sample of the lag."""
+class GreenletBatches:
+    """The batches of one hub. ``update`` gets them with each sample of the lag."""
 
     def __init__(
         self,
         hub: Any,
         clock: Callable[[], float],
         *,
-        allow_starts: Callable[[LoopTurns, int | None], None],
-        update: Callable[[LoopTurns, float], None],
+        allow_starts: Callable[[LoopBatches, int | None], None],
+        update: Callable[[LoopBatches, float], None],
     ) -> None:
         self.hub = hub
-        self.turns = LoopTurns(self, clock, allow_starts)
+        self.batches = LoopBatches(self, clock, allow_starts)
         self._clock = clock
         self._update = update
         self._due_at = inf
@@ -59,7 +59,7 @@ class GreenletTurns:
         lag_s = min(now, self._fired_at) - self._due_at
         if self._fired_at < inf:
             self._start_timer(now)
-        self._update(self.turns, lag_s)
+        self._update(self.batches, lag_s)
 
     def _start_timer(self, now: float) -> None:
         self._due_at = now + _SAMPLE_EVERY_S

@@ -104,7 +104,7 @@ class QueueGrowth:
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class PoolOverload:
+class PoolQueueSigns:
     """The signs of an overload in all queues of a pool."""
 
     until: float = -inf  # the end of the episode that a growing queue has begun
@@ -129,7 +129,7 @@ class PoolOverload:
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class CustomerOverload:
+class CustomerQueueSigns:
     """The signs of an overload in one customer's queue. A customer has none until it shows one."""
 
     lifo_until: float = 0.0  # its newest requests are served first until this time
@@ -145,7 +145,7 @@ class CustomerOverload:
         self._unserved = 0
         self._peak = 0
 
-    def note_arrival(self, pool: PoolOverload, *, running: int, waited_s: float) -> None:
+    def note_arrival(self, pool: PoolQueueSigns, *, running: int, waited_s: float) -> None:
         """Count a request that cannot start at once. A queue that still grows joins the episode of its pool."""
         self._unserved += 1
         if self._unserved + running <= self._peak:
@@ -154,12 +154,12 @@ class CustomerOverload:
         if self.has_queue and waited_s > _BATCH_S:
             self.lifo_until = max(self.lifo_until, pool.until)
 
-    def note_wait_over(self, pool: PoolOverload) -> None:
+    def note_wait_over(self, pool: PoolQueueSigns) -> None:
         """Count the end of a wait, also in the pool."""
         self._unserved -= 1
         pool.note_wait_over()
 
-    def note_abandoned(self, now: float, pool: PoolOverload) -> None:
+    def note_abandoned(self, now: float, pool: PoolQueueSigns) -> None:
         """Count a disconnect or timeout. Switch to LIFO if the customer's abandon rate or the pool's is high."""
         is_overloaded = self.abandon_rate.add(now)
         is_pool_overloaded = pool.abandon_rate.add(now)

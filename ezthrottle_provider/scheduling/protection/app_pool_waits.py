@@ -15,7 +15,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final
 
-from .callers import NO_KEY, Caller
+from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 
 STALLED_S: Final = 10.0
 

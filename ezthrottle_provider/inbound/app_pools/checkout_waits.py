@@ -1,7 +1,8 @@
 """How a thread or a task waits for its place at one of the app's pools.
 
 A waiter sleeps until it is woken or its timeout ends. Only the pool's *timekeeper* also wakes at intervals, to do what
-depends on time. The gate is told of each wait, which is no sign of overload (``scheduling/app_pool_waits.py``).
+depends on time. The gate is told of each wait, which is no sign of overload
+(``scheduling/protection/app_pool_waits.py``).
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ from contextlib import suppress
 from math import inf
 from typing import Final, Self
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.inbound.app_pools.usage import snapshot_of_pool
+from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.loops import Signal, is_in_loop, running_loop
 from ezthrottle_provider.monitor.app_pools import describe_app_pool
 from ezthrottle_provider.scheduling import Ticket
 from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
 
-from .admission import RUNNING_REQUEST
-from .pool_turns import takes_turns
+from .app_pool import AppPool
+from .checkouts import takes_turns
+from .usage import snapshot_of_pool
 
 # A claim is overdue after half of its timeout, and at the latest after this long.
 _MAX_OVERDUE_S: Final = 10.0
@@ -32,7 +33,7 @@ _REPORT_AFTER_S: Final = 1.0
 _REPORT_EVERY_S: Final = 60.0
 
 
-def wait_for_place(pool: CountedPool, claim: PlaceClaim, timeout_s: float | None) -> bool:
+def wait_for_place(pool: AppPool, claim: PlaceClaim, timeout_s: float | None) -> bool:
     """Block until a claim is granted. Return False after the timeout."""
     # The tasks that hold the places cannot return them while their event loop is blocked.
     if is_in_loop() and (pool.has_own_limit or pool.state.in_use < pool.state.size):
@@ -48,15 +49,15 @@ def wait_for_place(pool: CountedPool, claim: PlaceClaim, timeout_s: float | None
             wakeup.release()
 
     claim.wake = wake
-    with PoolWait(pool, claim, timeout_s, time.monotonic) as wait:
+    with CheckoutWait(pool, claim, timeout_s, time.monotonic) as wait:
         while sleep_s := wait.next_sleep_s():
             wakeup.acquire(timeout=sleep_s if sleep_s < threading.TIMEOUT_MAX else -1)
     return claim.state is ClaimState.GRANTED
 
 
-async def wait_for_place_async(pool: CountedPool, claim: PlaceClaim, timeout_s: float | None) -> bool:
+async def wait_for_place_async(pool: AppPool, claim: PlaceClaim, timeout_s: float | None) -> bool:
     """Like ``wait_for_place``, in an event loop."""
-    with PoolWait(pool, claim, timeout_s, running_loop().time) as wait:
+    with CheckoutWait(pool, claim, timeout_s, running_loop().time) as wait:
         while True:
             signal = Signal()
             claim.wake = signal.wake
@@ -66,12 +67,10 @@ async def wait_for_place_async(pool: CountedPool, claim: PlaceClaim, timeout_s: 
             await signal.wait(None if sleep_s == inf else sleep_s)
 
 
-class PoolWait:
+class CheckoutWait:
     """One wait for a place. Its timeout is measured by ``clock``. The gate knows of it until the block ends."""
 
-    def __init__(
-        self, pool: CountedPool, claim: PlaceClaim, timeout_s: float | None, clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, pool: AppPool, claim: PlaceClaim, timeout_s: float | None, clock: Callable[[], float]) -> None:
         self._pool = pool
         self._claim = claim
         self._clock = clock
@@ -98,13 +97,13 @@ class PoolWait:
             self._pool.hurry(claim)
         elif request.ticket is not None:
             self._ticket = request.ticket
-            provider.note_pool_wait(request.ticket)
+            provider.note_app_pool_wait(request.ticket)
         return self
 
     def __exit__(self, *details: object) -> None:
         self._claim.wake = None
         if self._request is not None and self._ticket is not None:
-            self._request.provider.note_pool_pass(self._ticket)
+            self._request.provider.note_app_pool_pass(self._ticket)
 
     def next_sleep_s(self) -> float:
         """Return for how long to wait for the claim's ``wake``, which must be set by now; 0 if the wait is over."""
@@ -123,7 +122,7 @@ class PoolWait:
         return min(left_s, self._own_review_s, _REVIEW_S if is_timekeeper else inf)
 
 
-def _review(pool: CountedPool) -> None:
+def _review(pool: AppPool) -> None:
     provider: Provider | None = pool.provider()
     if provider is None or not takes_turns(provider):
         pool.open_reserve()

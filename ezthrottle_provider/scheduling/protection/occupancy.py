@@ -14,14 +14,15 @@ from math import ceil, exp, inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from ezthrottle_provider.scheduling.callers import Caller
+from ezthrottle_provider.scheduling.flows import Answer, Ticket
+from ezthrottle_provider.scheduling.pools import Pool
+
 from .adaptive.harm import Harm
-from .callers import Caller
-from .flows import Answer, Ticket
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.hidden_places import HiddenPlaces, PoolTick
 from .long_requests.occupants import MIN_LONG_S, Occupant, Span, account_of_owner, owners_of
-from .long_requests.reserve import PRESENCE_S, RECENT_S, find_reserve, would_block
-from .pools import Pool
+from .long_requests.thread_cap import PRESENCE_S, RECENT_S, find_thread_cap, would_block
 
 _MIN_INTERVAL_S: Final = 0.19
 _URGENT_INTERVAL_S: Final = 0.09  # while slow start waits for evidence
@@ -219,7 +220,7 @@ class Occupancy:
         # Far below the limit, a bulkhead would only close the fast path.
         if 2 * (pool.in_flight + 1) < places and not self._reserved:
             return None
-        reserve = find_reserve(now, spans, self._reserved, places=places, per_s=self._per_s)
+        reserve = find_thread_cap(now, spans, self._reserved, places=places, per_s=self._per_s)
         self._reserved = frozenset() if reserve is None else reserve.occupants
         if reserve is None or 2 * len(reserve.long) < reserve.cap:
             return None

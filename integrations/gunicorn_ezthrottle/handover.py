@@ -1,4 +1,4 @@
-"""The request that a place serves: what the dispatcher has decided, and what the middleware finds out about it."""
+"""The request that a thread serves: what the dispatcher has decided, and what the middleware finds out about it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ezthrottle_provider.inbound.scope import Scope, User, reported_customer
 from ezthrottle_provider.inbound.servers.dispatcher import FairRate
 from ezthrottle_provider.instrumentation import Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
-from ezthrottle_provider.scheduling.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
 
 from .channel import Channel
 from .messages import (
@@ -35,11 +35,11 @@ from .messages import (
 )
 from .reminders import Reminders
 
-__all__ = ["JobTurn", "plain_customer"]
+__all__ = ["JobHandover", "plain_customer"]
 
 
-class JobTurn:
-    """The ``DispatchedTurn`` of a job. ``join`` is ``Link.join``, and the other arguments are the link's."""
+class JobHandover:
+    """The ``Handover`` of a job. ``join`` is ``Link.join``, and the other arguments are the link's."""
 
     def __init__(
         self, job: Job, channel: Channel, join: Callable[[Provider], bool], reminders: Reminders, *, is_introduced: bool
@@ -126,11 +126,11 @@ class JobTurn:
         if self._is_introduced:
             self._send((USES_POOL,))
 
-    def note_pool_wait(self, ticket: Ticket) -> None:
+    def note_app_pool_wait(self, ticket: Ticket) -> None:
         if self._is_introduced and ticket is self._ticket:
             self._send(AtPool())
 
-    def note_pool_pass(self, ticket: Ticket) -> None:
+    def note_app_pool_pass(self, ticket: Ticket) -> None:
         if self._is_introduced and ticket is self._ticket:
             self._send(PastPool())
 
@@ -154,7 +154,7 @@ class JobTurn:
             self._statement_time = None
 
     def report(self, *, is_last: bool, wants_events: bool, next_job: int | None) -> Report:
-        """End the turn."""
+        """End the handover."""
         if self._is_introduced and self._job.account and not self._has_reached:
             self._send(Missed())
         self._end_statements()

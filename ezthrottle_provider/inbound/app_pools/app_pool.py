@@ -18,7 +18,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from ezthrottle_provider.process_hooks import register_at_fork
-from ezthrottle_provider.scheduling.holders import Holding
+from ezthrottle_provider.scheduling.protection.holders import Holding
 from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
 from ezthrottle_provider.scheduling.semaphore.state import SemaphoreState
 
@@ -26,11 +26,11 @@ _MAX_LISTED_WAITERS: Final = 100
 
 # ``_is_owned`` is private, but has no public equivalent. ``threading.Condition`` relies on it too.
 _lock: Any = threading.RLock()
-_ending: Final[deque[tuple[CountedPool, PlaceClaim]]] = deque()
-_pools: Final[WeakSet[CountedPool]] = WeakSet()
+_ending: Final[deque[tuple[AppPool, PlaceClaim]]] = deque()
+_pools: Final[WeakSet[AppPool]] = WeakSet()
 
 
-class CountedPool:
+class AppPool:
     """Hands out places in fair turns. Thread-safe.
 
     ``has_own_limit``: a library's pool stands behind it, which never gives out more than it has. Code that counts for

@@ -3,12 +3,12 @@
 Such a handler ends before the server hands over the next request, so the gate sees one request at a time, and no queue.
 The requests wait in the loop's list of ready callbacks instead, in the order of their arrival.
 
-So while the loop lags, requests start in *turns*. Only a few may start in each (``Pool.starts_left``), and the others
-wait in the scheduler as they would for a slot. A turn lasts several passes of the loop, because a server needs several
+So while the loop lags, requests start in *batches*. Only a few may start in each (``Pool.starts_left``), and the others
+wait in the scheduler as they would for a slot. A batch lasts several passes of the loop, because a server needs several
 to bring a new request from its socket to the gate.
 
-The number of starts is fitted to the time that they add to a turn. If something else keeps the loop busy, requests add
-little, so their number grows until none is held back. Then the turns *rest*, as they keep requests off the fast path.
+The number of starts is fitted to the time that they add to a batch. If something else keeps the loop busy, requests add
+little, so their number grows until none is held back. Then the batches *rest*, as they keep requests off the fast path.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from typing import Final, Protocol
 _LAG_S: Final = 0.025
 # This many ticks in a row must be late, since a single one may be a garbage collection.
 _LATE_TICKS: Final = 2
-# Turns end when none was needed for this long.
+# Batches end when none was needed for this long.
 _UNUSED_S: Final = 10.0
 # After this time without a second customer, there is nobody to protect.
 _ALONE_S: Final = 60.0
 
-_TURN_S: Final = 0.01
+_BATCH_S: Final = 0.01
 _MIN_PASSES: Final = 3
 _MAX_PASSES: Final = 8
 # Passes beyond the minimum are waited for only if they take less than this in all.
@@ -41,19 +41,19 @@ _AMPLE_FOR_S: Final = 0.5
 _REST_S: Final = 10.0
 
 
-class TurningLoop(Protocol):
-    """The part of an event loop that its turns use."""
+class BatchedLoop(Protocol):
+    """The part of an event loop that its batches use."""
 
     def call_soon(self, function: Callable[[], object], /) -> object: ...
 
     def call_soon_threadsafe(self, function: Callable[[], object], /) -> object: ...
 
 
-class LoopTurns:
-    """The turns of one loop. ``allow_starts`` sets how many requests may start (None: any number), and starts them."""
+class LoopBatches:
+    """The batches of one loop. ``allow_starts`` sets how many requests may start (None: all), and starts them."""
 
     def __init__(
-        self, loop: TurningLoop, clock: Callable[[], float], allow_starts: Callable[[LoopTurns, int | None], None]
+        self, loop: BatchedLoop, clock: Callable[[], float], allow_starts: Callable[[LoopBatches, int | None], None]
     ) -> None:
         self.is_on = False
         self._loop = loop
@@ -70,7 +70,7 @@ class LoopTurns:
         self._quickest_pass_s = inf
 
     def on_tick(self, now: float, *, lag_s: float, customers: int) -> None:
-        """Begin or end taking turns. ``lag_s`` is how late this tick is."""
+        """Begin or end the batches. ``lag_s`` is how late this tick is."""
         self._late_ticks = self._late_ticks + 1 if lag_s > _LAG_S else 0
         if customers > 1:
             self._shared_at = now
@@ -110,13 +110,13 @@ class LoopTurns:
 
     def _after_pass(self) -> None:
         now = self._clock()
-        # The first pass began before the turn did.
+        # The first pass began before the batch did.
         if self._passes:
             self._quickest_pass_s = min(self._quickest_pass_s, now - self._pass_began_at)
         self._pass_began_at = now
         self._passes += 1
 
-        # The quickest pass shows what the loop takes without the requests of this turn.
+        # The quickest pass shows what the loop takes without the requests of this batch.
         overhead_s = self._passes * self._quickest_pass_s
         is_cheap = self._passes < _MAX_PASSES and overhead_s < _SPARE_PASSES_S
         if self._passes < _MIN_PASSES or is_cheap:
@@ -129,6 +129,6 @@ class LoopTurns:
             self._allow_starts(self, int(self._starts))
 
     def _fit_starts(self, work_s: float, overhead_s: float) -> None:
-        wanted_s = max(_TURN_S, _WORK_PER_OVERHEAD * overhead_s)
+        wanted_s = max(_BATCH_S, _WORK_PER_OVERHEAD * overhead_s)
         factor = 2.0 if work_s < wanted_s / 2 else wanted_s / work_s
         self._starts = min(max(1.0, self._starts * factor), _MAX_STARTS)

@@ -17,7 +17,7 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.scheduling.adaptive.harm import Harm
+from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
 
 from .occupants import MIN_LONG_S, Occupant, Span
 from .usual_levels import chance_peak

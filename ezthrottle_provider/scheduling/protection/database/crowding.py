@@ -13,7 +13,7 @@ from math import exp, inf, log
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
-from ezthrottle_provider.scheduling.headroom import ALONE_S
+from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
 
 from .customers import CustomerUse, Run, is_quick
 from .neighbours import Neighbours

@@ -30,7 +30,7 @@ _BRIEF_S: Final = 0.5  # a wait that clients do not mind
 _MAX_BURST_WAITS: Final = 0.5
 
 
-class WaitingRoom(FlowTable):
+class QueueLimits(FlowTable):
     """The waiting requests and their limits. The ``Scheduler`` takes requests out of it."""
 
     def __init__(self, *, unverified_share: float, min_cost: float, unit: Unit) -> None:
@@ -41,7 +41,7 @@ class WaitingRoom(FlowTable):
         # Victims may wait for this long, if it is more than ``max_wait``.
         self.max_wait_in_outage = 0.0
         # This part of max_queue_total is kept for customers that have only just begun to wait.
-        self.reserved_places = 0
+        self.reserved_backlog = 0
         # If the server hides disconnects, ``cancel`` is not called for them.
         self.sees_disconnects = True
 
@@ -55,14 +55,14 @@ class WaitingRoom(FlowTable):
         self.max_wait = max_wait
         self.max_wait_in_outage = max_wait_in_outage
 
-    def set_places(self, total: int, reserved: int) -> None:
+    def set_backlog_limit(self, total: int, reserved: int) -> None:
         """Set how many requests may wait in all pools, and how many of these places are reserved."""
         self.max_queue_total = total
-        self.reserved_places = reserved
+        self.reserved_backlog = reserved
 
     def trim(self, now: float, pool: Pool) -> bool:
         """Reject requests of the longest queues, which came before their places were reduced. Return whether any."""
-        while self.backlog.count > max(0, self.max_queue_total - self.reserved_places):
+        while self.backlog.count > max(0, self.max_queue_total - self.reserved_backlog):
             longest = pool.root.backlog_index.heaviest() or pool.unverified_flow
             if longest.waiting < pool.unverified_flow.waiting:
                 longest = pool.unverified_flow
@@ -91,7 +91,7 @@ class WaitingRoom(FlowTable):
         ticket.expected_s = 0.0 if customer.profile is None else customer.profile.held_s(ticket.request_class.route)
         find_reason = self._rejection_reason if pool.room.database is None else self._rejection_reason_beside_windows
         reason = find_reason(now, ticket, pool)
-        is_full = self.backlog.count >= self.max_queue_total - self.reserved_places
+        is_full = self.backlog.count >= self.max_queue_total - self.reserved_backlog
         if is_full and not reason and not self._find_place(now, ticket, pool):
             reason = "max_queue_total"
 
@@ -137,7 +137,7 @@ class WaitingRoom(FlowTable):
     def _find_place(self, now: float, ticket: Ticket, pool: Pool) -> bool:
         """Return whether a request may wait although the backlog is full. This may reject another in its place."""
         # Places are reserved only where threads bound the backlog anyway.
-        if self.reserved_places and is_victim(ticket):
+        if self.reserved_backlog and is_victim(ticket):
             return True
         if pool.containment.bulkheads and pool.containment.is_capped_occupant(ticket):
             return False
@@ -196,12 +196,12 @@ class WaitingRoom(FlowTable):
         return True
 
     def _may_use_reserve(self, now: float, customer: Flow) -> bool:
-        """Return whether a customer may use ``reserved_places``: it has no other request, or has just begun to wait.
+        """Return whether a customer may use ``reserved_backlog``: it has no other request, or has just begun to wait.
 
         Unverified callers do not qualify while verified customers have recent requests: new addresses are easy to get.
         """
         pool = customer.pool
-        if not self.reserved_places:
+        if not self.reserved_backlog:
             return False
         if not customer.verified:
             verified_weight, _ = demand_weights(pool)

@@ -1,4 +1,4 @@
-"""The reserve of ``max_concurrent_total``, which all processes keep together. ``headroom.py`` has that of one process.
+"""The reserve of ``max_concurrent_total``, which all processes keep together. ``reserve.py`` has that of one process.
 
 A process sees only its own requests, and what it hears of the others is a sync old. So no rule rests on hearsay alone.
 
@@ -26,10 +26,11 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, Final
 
-from .allowances import Lease
-from .callers import Caller
-from .headroom import ALONE_S, QUICK_S, Headroom, competing, headroom_of, least_reserve
+from ezthrottle_provider.scheduling.allowances import Lease
+from ezthrottle_provider.scheduling.callers import Caller
+
 from .holders import Holder, Holders, Holding
+from .reserve import ALONE_S, QUICK_S, Reserve, competing, headroom_of, least_reserve
 
 # One for the first pass of a customer that then takes the open part elsewhere, and one for the others.
 _MIN_RESERVE: Final = 2
@@ -64,7 +65,7 @@ class Applicant:
     has_asked: bool = False  # for a pass
 
 
-class SharedHeadroom:
+class SharedReserve:
     """Decides who may take a slot of ``total``, this process's lease on the limit. It has the methods of ``Room``."""
 
     def __init__(self, total: Lease) -> None:
@@ -87,7 +88,7 @@ class SharedHeadroom:
 
         self._holdings: dict[Hashable, Holding] = {}
         self._waiting: dict[Hashable, Holder] = {}
-        self._own_part = Headroom(self.holders)
+        self._own_part = Reserve(self.holders)
 
     def rival_of(self, now: float, leaf: Holder) -> Holder:
         return competing(now, leaf) or leaf

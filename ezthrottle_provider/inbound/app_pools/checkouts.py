@@ -1,7 +1,7 @@
 """How a request asks for a place at one of the app's pools. The adapters and ``FairSemaphore`` call this.
 
 The request is found in a context variable, so the tasks that it starts and its background tasks count for its customer
-too. If the claim is not granted at once, ``pool_waits.py`` follows.
+too. If the claim is not granted at once, ``checkout_waits.py`` follows.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from dataclasses import replace
 from typing import Any
 from weakref import ref
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
+from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.scope import CUSTOMER
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
 from ezthrottle_provider.scheduling.callers import NO_KEY
 from ezthrottle_provider.scheduling.semaphore.claims import Borrower, PlaceClaim
 
-from .admission import RUNNING_REQUEST, Admission
+from .app_pool import AppPool
 
 
 class RequestBorrower(Borrower):
@@ -40,7 +40,7 @@ class RequestBorrower(Borrower):
         return "" if request is None else request.named_account()
 
 
-def ask_for_place(pool: CountedPool, *, joins_line: bool = False) -> PlaceClaim:
+def ask_for_place(pool: AppPool, *, joins_line: bool = False) -> PlaceClaim:
     """Ask for a place for the running request. Wait if the claim ``is_waiting``, and always call ``pool.end``."""
     request = RUNNING_REQUEST.get()
     claim = PlaceClaim(Borrower(), None, "", is_limited=False) if request is None else _claim_for(request, pool)
@@ -53,7 +53,7 @@ def takes_turns(provider: Provider) -> bool:
     return provider.enforce and not provider.is_off and provider.config.fair_pools
 
 
-def _claim_for(request: Admission, pool: CountedPool) -> PlaceClaim:
+def _claim_for(request: Admission, pool: AppPool) -> PlaceClaim:
     provider = request.provider
     if pool.provider() is not provider:
         pool.provider = ref(provider)

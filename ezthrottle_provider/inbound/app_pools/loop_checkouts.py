@@ -11,17 +11,17 @@ from collections import OrderedDict
 from typing import Final
 from weakref import ref
 
-from ezthrottle_provider.inbound.app_pools.counted_pool import CountedPool
-from ezthrottle_provider.inbound.app_pools.loop_pools import LoopPools
-from ezthrottle_provider.inbound.app_pools.promises import PoolPromises, Promise
+from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.loops import is_in_loop
 from ezthrottle_provider.scheduling import UNENFORCED_POOL
 from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
 
-from .admission import RUNNING_REQUEST, Admission
-from .pool_turns import ask_for_place, takes_turns
-from .pool_waits import wait_for_place, wait_for_place_async
+from .app_pool import AppPool
+from .checkout_waits import wait_for_place, wait_for_place_async
+from .checkouts import ask_for_place, takes_turns
+from .loop_pools import LoopAppPools
+from .promises import AppPoolPromises, Promise
 
 _BLOCKS_LOOP: Final = (
     "{route} takes a connection of {pool} with a blocking call in the event loop, which would freeze the worker once "
@@ -35,12 +35,12 @@ _MIN_TIMEOUT_S: Final = 1.0
 class RequestPromises:
     """The promises of one request, by pool."""
 
-    def __init__(self, pools: LoopPools) -> None:
-        self.by_pool: dict[CountedPool, Promise] = {}
+    def __init__(self, pools: LoopAppPools) -> None:
+        self.by_pool: dict[AppPool, Promise] = {}
         self.has_succeeded = False  # the app has begun a response that is no error
         self._pools = pools
 
-    def open(self, of_pool: PoolPromises, route: str, *, checkouts: int = 0) -> Promise:
+    def open(self, of_pool: AppPoolPromises, route: str, *, checkouts: int = 0) -> Promise:
         promise = self.by_pool.get(of_pool.pool)
         if promise is None:
             promise = self.by_pool[of_pool.pool] = self._pools.open(of_pool, route, checkouts=checkouts)
@@ -79,7 +79,7 @@ async def wait_for_promises(request: Admission, *, has_begun: bool = False) -> b
     return any(promise.has_waited for promise in asking)
 
 
-def _promises_to_fill(request: Admission, pools: LoopPools, *, may_guess: bool) -> list[Promise]:
+def _promises_to_fill(request: Admission, pools: LoopAppPools, *, may_guess: bool) -> list[Promise]:
     """Begin to observe a request at the pools that it may use. Return the promises that lack places."""
     candidates = pools.pools_of(_account_of(request))
     # A request that has a connection must not wait for another here.
@@ -151,7 +151,7 @@ async def _wait_while_moving(promise: Promise, claim: PlaceClaim) -> None:
 # -- the checkout ------------------------------------------------------------------------------------------------
 
 
-def ask_blocking(pool: CountedPool, timeout_s: float) -> PlaceClaim:
+def ask_blocking(pool: AppPool, timeout_s: float) -> PlaceClaim:
     """Like ``ask_for_place``, for a call that blocks. If the claim ``is_waiting``, call ``wait_blocking``."""
     request = RUNNING_REQUEST.get()
     in_loop = request is not None and is_in_loop()
@@ -168,7 +168,7 @@ def ask_blocking(pool: CountedPool, timeout_s: float) -> PlaceClaim:
     return claim
 
 
-def wait_blocking(pool: CountedPool, claim: PlaceClaim, timeout_s: float | None) -> bool:
+def wait_blocking(pool: AppPool, claim: PlaceClaim, timeout_s: float | None) -> bool:
     """Like ``wait_for_place``. A request does not block the loop if it has already waited for the whole timeout."""
     promise = _promise_at(RUNNING_REQUEST.get(), pool)
     if promise is not None and promise.has_timed_out and is_in_loop():
@@ -179,12 +179,12 @@ def wait_blocking(pool: CountedPool, claim: PlaceClaim, timeout_s: float | None)
     return wait_for_place(pool, claim, timeout_s)
 
 
-def _promise_at(request: Admission | None, pool: CountedPool) -> Promise | None:
+def _promise_at(request: Admission | None, pool: AppPool) -> Promise | None:
     promises: RequestPromises | None = None if request is None else request.promises
     return None if promises is None else promises.by_pool.get(pool)
 
 
-def _promise_in_loop(request: Admission, pool: CountedPool, timeout_s: float) -> Promise | None:
+def _promise_in_loop(request: Admission, pool: AppPool, timeout_s: float) -> Promise | None:
     provider = request.provider
     # A view on a WSGI server may run a loop of its own, which no other request needs.
     if request.has_ended or not provider.gate.loops.tickers or not takes_turns(provider):
@@ -201,13 +201,13 @@ def _promise_in_loop(request: Admission, pool: CountedPool, timeout_s: float) ->
     return _promises_of(request, usage.loop_pools).open(of_pool, route, checkouts=0 if visit is None else visit.asked)
 
 
-def _new_loop_pools(provider: Provider) -> LoopPools:
+def _new_loop_pools(provider: Provider) -> LoopAppPools:
     # The app's pools must not keep the provider alive.
     reference = ref(provider)
-    return LoopPools(lambda: (alive := reference()) is not None and takes_turns(alive))
+    return LoopAppPools(lambda: (alive := reference()) is not None and takes_turns(alive))
 
 
-def _promises_of(request: Admission, pools: LoopPools) -> RequestPromises:
+def _promises_of(request: Admission, pools: LoopAppPools) -> RequestPromises:
     if request.promises is None:
         request.promises = RequestPromises(pools)
     promises: RequestPromises = request.promises

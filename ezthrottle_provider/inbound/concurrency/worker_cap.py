@@ -12,16 +12,16 @@ from typing import Final
 
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, pack_names, unpack_names
 from ezthrottle_provider.scheduling import Caller
-from ezthrottle_provider.scheduling.long_requests.occupants import Span, owners_of
-from ezthrottle_provider.scheduling.long_requests.reserve import (
+from ezthrottle_provider.scheduling.protection.long_requests.occupants import Span, owners_of
+from ezthrottle_provider.scheduling.protection.long_requests.thread_cap import (
     LONG_WAIT_S,
     PRESENCE_S,
     RECENT_S,
-    Reserve,
-    find_reserve,
+    ThreadCap,
+    find_thread_cap,
     would_block,
 )
-from ezthrottle_provider.scheduling.occupancy import Occupation, occupations_of
+from ezthrottle_provider.scheduling.protection.occupancy import Occupation, occupations_of
 
 _UPDATE_EVERY_S: Final = 0.25
 
@@ -35,7 +35,7 @@ def names_of(caller: Caller, route: str) -> bytes:
     return pack_names(customer, group, route)
 
 
-class WorkerReserve:
+class WorkerCap:
     """One worker's decisions. Call ``wait_s``, and for a request that runs ``table.begin`` and then ``finish``."""
 
     def __init__(self, table: WorkerTable, workers: int) -> None:
@@ -43,7 +43,7 @@ class WorkerReserve:
         self._workers = workers
         self._lock = threading.Lock()  # the monitor's thread asks too
         self._rows: list[int] = []
-        self._reserve: Reserve | None = None
+        self._reserve: ThreadCap | None = None
         self._updated_at = -inf
         self._watches_until = -inf
         self._all_short_until = -inf  # no running request can be long before this
@@ -90,7 +90,7 @@ class WorkerReserve:
         found = occupations_of([*self.table.running(now, self._rows), *ended], reserve.occupants)
         return found if 2 * sum(one.running for one in found) >= reserve.cap else []
 
-    def _current(self, now: float) -> Reserve | None:
+    def _current(self, now: float) -> ThreadCap | None:
         self._all_short_until = now - self.table.longest_s(now) + LONG_WAIT_S
         if self._watches_until < now <= self._all_short_until:
             return None
@@ -113,6 +113,6 @@ class WorkerReserve:
         # A worker has no row until its first request.
         places = max(self._workers, len(self._rows))
         known = () if self._reserve is None else self._reserve.occupants
-        self._reserve = find_reserve(now, spans, known, places=places, per_s=per_s)
+        self._reserve = find_thread_cap(now, spans, known, places=places, per_s=per_s)
         if self._reserve is not None and would_block(self._reserve.long, places):
             self.note_long_wait(now)

@@ -8,7 +8,7 @@ from math import inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.scheduling.headroom import QUICK_S, places_for
+from ezthrottle_provider.scheduling.protection.reserve import QUICK_S, places_for
 
 from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, find_stuck, typical_s
 
@@ -30,7 +30,7 @@ _MAX_BURST_WAIT_S: Final = 15.0
 _PAUSE_S: Final = 0.5
 
 
-class Reserve(NamedTuple):
+class ThreadCap(NamedTuple):
     """Who must leave places to others."""
 
     occupants: frozenset[Occupant]
@@ -42,9 +42,9 @@ class Reserve(NamedTuple):
         return fmean(span.seconds for span in self.long)
 
 
-def find_reserve(
+def find_thread_cap(
     now: float, spans: Sequence[Span], known: Collection[Occupant], *, places: int, per_s: float
-) -> Reserve | None:
+) -> ThreadCap | None:
     """Return the reserve, if one is needed. ``spans`` has the running requests and a sample of the ended ones.
 
     ``per_s`` is the rate at which requests end. ``known`` has the occupants of the previous reserve.
@@ -65,7 +65,7 @@ def find_reserve(
     if not load:
         return None
     cap = max(1, int(_MIN_PLACES * places), places - places_for(load, places) - taken)
-    return Reserve(frozenset(occupants), cap, long)
+    return ThreadCap(frozenset(occupants), cap, long)
 
 
 def _seconds_of_others(now: float, ended: Sequence[Span], heavy: set[str], long_s: float) -> float:
