@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider import instrumentation as events
 from ezthrottle_provider.errors import Problem
 from ezthrottle_provider.instrumentation import Hooks, describe_error
 from ezthrottle_provider.logs import LoggingHook, RejectionLog
 
-from .quotas.enforcement import QuotaLeft
 from .routes import RouteQuota
+
+if TYPE_CHECKING:
+    from .quotas.enforcement import QuotaLeft
 
 # The texts of ``warn_once`` may come from the app, so their number needs a bound.
 _MAX_WARNINGS: Final = 100

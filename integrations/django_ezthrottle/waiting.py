@@ -249,6 +249,7 @@ def _is_blocked(current: Provider, caller: Caller, policy: RoutePolicy) -> bool:
     """Return whether a pause or a quota is likely to reject a request, which then should not queue first."""
     if limit_checks.is_paused(current, caller):
         return True
-    quotas = current.quotas
-    has_quota = quotas.active or policy.quota
-    return bool(has_quota) and quotas.check(quotas.find(caller, policy.quota), policy) is not None
+    if not current.counts_all_requests and not policy.quota:
+        return False
+    quotas = current.quotas or current.require_quotas()
+    return quotas.check(quotas.find(caller, policy.quota), policy) is not None

@@ -30,7 +30,7 @@ LAYERS = """
     inbound.servers inbound.refusals inbound.cost inbound.rollout
     inbound.route_table
     inbound.routes inbound.scope inbound.request_context
-    inbound.route_names inbound.probes inbound.app_layers
+    inbound.route_names inbound.probes inbound.app_layers inbound.optional_parts
     page
     outbound.steps outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures
     outbound.client outbound.metrics

@@ -1,45 +1,132 @@
-"""A worker loads only the modules that its configuration uses."""
+"""A worker loads only the parts that its app uses, and loads them before its requests."""
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-SERVE_ONE_REQUEST = """
-import sys
-from ezthrottle_provider import WSGIFairQueue
+from tests.package.served_app import DOORS
 
-def app(environ, start_response):
-    start_response("200 OK", [])
-    return []
+pytestmark = pytest.mark.slow
 
-queue = WSGIFairQueue(app, {options})
-queue({{"REQUEST_METHOD": "GET", "PATH_INFO": "/", "HTTP_X_API_KEY": "key"}}, lambda *arguments: None).close()
-print(*sys.modules)
-"""
+INBOUND = "ezthrottle_provider.inbound"
+QUOTAS = f"{INBOUND}.quotas.enforcement"
+# Frameworks import modules of their own in a request. Only this library asks for these packages.
+OUR_PACKAGES = ("http_sf", "limits", "msgspec", "redis", "difflib", "sqlite3", "tomllib")
 OPTIONAL = {
-    "sqlite3": 'usage_db="usage.db"',
-    "tomllib": 'config="ezthrottle.toml"',
-    "http_sf": 'tiers={"unverified": {"quota": "5/day"}}',
-    "ezthrottle_provider.inbound.identity.resolver": "resolve=lambda key: None",
-    "ezthrottle_provider.inbound.concurrency.shadow_mode": "enforce=False",
+    *("aiohttp", "http_sf", "limits", "redis", "tomllib"),
+    *("ezthrottle_provider.page", "ezthrottle_provider.outbound", "ezthrottle_provider.sharing.sync_thread"),
+    *(QUOTAS, f"{INBOUND}.quotas.counters", f"{INBOUND}.quotas.usage_db"),
+    *(f"{INBOUND}.identity.resolver", f"{INBOUND}.concurrency.shadow_mode", f"{INBOUND}.wiring.unmatched_routes"),
 }
-NEVER = ("redis", "limits", "aiohttp", "click", "jinja2", "difflib", "ezthrottle_provider.inbound.quotas.billing")
+ONLY_WITH_A_FRAMEWORK = {"anyio", "click", "difflib", "django", "fastapi", "flask", "jinja2", "sqlite3", "starlette"}
+
+# The first request runs, the second queues, the third finds the queue full, and the fourth runs.
+USUAL = [200, 200, 429, 200]
+OVER_QUOTA = [200, 200, 429, 429]
+TWO_A_DAY = {"tiers": {"unverified": {"quota": "2/day"}}}
+ROLLING = {"quota": "2/hour", "strategy": "moving-window"}
+TAKE_QUOTA = {
+    "setup": "from ezthrottle_provider import take_quota",
+    "handler": 'take_quota(request, {"logins": 1}, key="ada", quota="2/hour")',
+}
+APP_POOL = {
+    "setup": "import sqlalchemy; engine = sqlalchemy.create_engine('sqlite:///app.db'); engine.connect().close()",
+    "handler": "with engine.connect() as connection: connection.exec_driver_sql('select 1')",
+}
+RESOLVE = "from ezthrottle_provider import Customer\ndef resolve(key): return Customer('acme', quota='2/day')"
 
 
-def modules_after_a_request(options, folder):
-    command = [sys.executable, "-c", SERVE_ONE_REQUEST.format(options=options)]
-    return set(subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout.split())
+def run(folder, door, **case):
+    command = [sys.executable, Path(__file__).with_name("served_app.py"), door, json.dumps(case)]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
+    assert 0 == done.returncode, done.stderr
+    return json.loads(done.stdout)
 
 
-@pytest.mark.slow
-def test_default_configuration_loads_no_optional_module(tmp_path):
-    assert set() == modules_after_a_request("", tmp_path) & {*OPTIONAL, *NEVER}
+def imported_in_requests(result):
+    """Return the modules that this library has asked for during the requests."""
+    return [name for name in result["in_requests"] if "ezthrottle" in name or name.startswith(OUR_PACKAGES)]
 
 
-@pytest.mark.slow
-def test_control_each_optional_module_is_loaded_when_it_is_used(tmp_path):
+@pytest.mark.parametrize("door", DOORS)
+def test_default_app_loads_no_optional_part_and_nothing_in_a_request(tmp_path, door):
+    result = run(tmp_path, door)
+
+    unwanted = OPTIONAL | ONLY_WITH_A_FRAMEWORK if door.startswith("bare") else OPTIONAL
+    assert set() == unwanted & set(result["at_startup"])
+    assert (USUAL, []) == (result["statuses"], imported_in_requests(result))
+
+
+@pytest.mark.parametrize(
+    ("door", "case", "module", "statuses"),
+    [
+        *((door, {"config": TWO_A_DAY}, QUOTAS, OVER_QUOTA) for door in ("bare_wsgi", "bare_asgi")),
+        *((door, {"policy": ROLLING}, "limits", OVER_QUOTA) for door in ("fastapi", "flask", "django_wsgi")),
+        *((door, TAKE_QUOTA, QUOTAS, OVER_QUOTA) for door in ("bare_wsgi", "fastapi")),
+        *((door, APP_POOL, "pools_ezthrottle.sqlalchemy_pools", USUAL) for door in DOORS),
+        *(
+            (door, {"config": {"exempt": ["/wrok"]}}, f"{INBOUND}.wiring.unmatched_routes", USUAL)
+            for door in ("fastapi", "flask", "django_wsgi")
+        ),
+    ],
+)
+def test_part_is_loaded_at_startup_and_nothing_in_a_request(tmp_path, door, case, module, statuses):
+    result = run(tmp_path, door, **case)
+    assert module in result["at_startup"]
+    assert (statuses, []) == (result["statuses"], imported_in_requests(result))
+
+
+SETTINGS = {
+    "a tier's limit": ({"config": {"tiers": {"unverified": {"max_concurrent": 5}}}}, "http_sf", USUAL),
+    "a tier's strategy": ({"config": {"tiers": {"unverified": ROLLING}}}, "limits", OVER_QUOTA),
+    "a path's quota": ({"config": {"routes": [{"path": "/work", "quota": "2/day"}]}}, QUOTAS, OVER_QUOTA),
+    "usage_db": ({"config": {"usage_db": "usage.db"}, **TAKE_QUOTA}, "sqlite3", OVER_QUOTA),
+    "a dry run": ({"config": {"enforce": False}}, f"{INBOUND}.concurrency.shadow_mode", [200] * 4),
+    "the dashboard": ({"change": "provider.page(token='a token that is long')"}, "ezthrottle_provider.page", USUAL),
+    "an update": ({"change": f"provider.update(**{TWO_A_DAY})"}, QUOTAS, OVER_QUOTA),
+    "resolve": ({"setup": RESOLVE, "change": "provider.update(resolve=resolve)"}, QUOTAS, OVER_QUOTA),
+    "an operator's limit": ({"change": "provider.limit('acme', rps=5)"}, "http_sf", USUAL),
+    "a pause": ({"change": "provider.pause('acme')"}, QUOTAS, USUAL),
+    "a new plan": ({"setup": RESOLVE, "change": "provider.change(resolve(''))"}, QUOTAS, USUAL),
+    "set_customer": (
+        {
+            "setup": "from ezthrottle_provider import Customer, set_customer",
+            "handler": "set_customer(request, Customer('acme', quota='2/day')); provider.usage('acme')",
+        },
+        QUOTAS,
+        OVER_QUOTA,
+    ),
+}
+
+
+@pytest.mark.parametrize(("case", "module", "statuses"), SETTINGS.values(), ids=SETTINGS)
+def test_setting_loads_its_part_before_the_next_request(tmp_path, case, module, statuses):
+    # A pause or a limit must not reach the next test through the default folder.
+    config = {"state_dir": str(tmp_path), **case.get("config", {})}
+    result = run(tmp_path, "bare_wsgi", **{**case, "config": config})
+    assert module in result["at_startup"]
+    assert (statuses, []) == (result["statuses"], result["in_requests"])
+
+
+def test_redis_is_loaded_at_startup_and_nothing_in_a_request(tmp_path, own_server):
+    config = {"redis_url": own_server.url, "secret": "a secret that is long enough to pass", **TWO_A_DAY}
+    result = run(tmp_path, "bare_wsgi", config=config)
+    assert "redis" in result["at_startup"]
+    assert (OVER_QUOTA, []) == (result["statuses"], imported_in_requests(result))
+
+
+def test_config_file_loads_its_parser(tmp_path, monkeypatch):
     (tmp_path / "ezthrottle.toml").write_text("[inbound]\n")
-    assert set(OPTIONAL) <= modules_after_a_request(", ".join(OPTIONAL.values()), tmp_path)
+    monkeypatch.setenv("EZTHROTTLE_CONFIG", "ezthrottle.toml")
+    assert "tomllib" in run(tmp_path, "flask")["at_startup"]
+
+
+@pytest.mark.parametrize("door", ["bare_asgi", "flask"])
+def test_control_a_part_that_a_handler_imports_is_found(tmp_path, door):
+    result = run(tmp_path, door, handler="from ezthrottle_provider import take_quota")
+    assert {QUOTAS, "http_sf"} <= set(imported_in_requests(result))

@@ -132,7 +132,7 @@ class TokenMeter:
             await send({"type": "http.response.body", "body": rest, "more_body": True})
 
     def _charge(self, scope: Scope, tokens: int) -> None:
-        quotas = self._provider.quotas
+        quotas = self._provider.require_quotas()
         if (ticket := ticket_of(scope)) is not None:
             quotas.count_request(ticket.caller, over_quota=False, number=0, tokens=tokens)
         if quotas.has_unit("tokens") or self._provider.config.cost == "tokens":

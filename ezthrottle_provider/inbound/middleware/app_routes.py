@@ -51,7 +51,7 @@ class AppRoutes:
 
     def _list_views(self) -> list[AppViews]:
         """Return the views of this app, and of the mounted ones beside it that have not created their middleware."""
-        # Most configs name no path.
+        # This is an optional part (``inbound/optional_parts.py``).
         from .view_listing import views_of
 
         views = None if self._serves_unmatched else views_of(self._app)

@@ -93,7 +93,7 @@ def _take_quota(
 
 
 def _warn_of_setup(provider: Provider, cost: KeyedCost, *, may_wait: bool) -> None:
-    if provider.quotas.keyed.has_redis:
+    if provider.require_quotas().keyed.has_redis:
         if not may_wait:
             provider.reporter.warn_once("W068", _BLOCKS_LOOP)
     elif not provider.config.usage_db and provider.hosting.processes > 1:

@@ -217,8 +217,3 @@ class Charges(list[Charge]):
         self.probations = tuple(charge.quota.probation_of(charge.counter) for charge in self)
         for probation in self.probations:
             probation.running += 1
-
-
-def is_customer(caller: Caller) -> bool:
-    """Return whether a caller is identified by more than its address; a client can use any number of addresses."""
-    return caller.verified and not caller.is_anonymous

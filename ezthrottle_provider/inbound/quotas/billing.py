@@ -19,9 +19,8 @@ from ezthrottle_provider.sharing.connection.key_names import CREDIT
 from ezthrottle_provider.sharing.exchange.plans import Plan, plan_fields
 
 from .account import Account
-from .counters import Counter, Quota, SharedCounter, Window
+from .counters import Counter, Quota, QuotaUse, SharedCounter, Window
 from .enforcement import QuotaLeft, Quotas, quota_left
-from .usage_db import QuotaUse
 
 _NO_ROLLING_WINDOWS: Final = "Redis cannot be used for the quotas that have a strategy"
 

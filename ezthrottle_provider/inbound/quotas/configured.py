@@ -28,13 +28,15 @@ _UNSET_CALENDAR: Final = ("", None)
 class ConfiguredQuotas:
     """The parsed quotas of tiers, customers and routes."""
 
-    def __init__(self, clock: Callable[[], float], on_replaced: Callable[[RouteQuota], None]) -> None:
+    def __init__(
+        self, clock: Callable[[], float], on_replaced: Callable[[RouteQuota], None], reported: ReportedUnits
+    ) -> None:
         self._clock = clock
         self._on_replaced = on_replaced  # gets a view's quota that replaces another one
         self.has_post_paid = False  # whether a quota that needs the response was ever configured
         self.has_rolling = False
         self.units: set[str] = set()  # of all quotas so far
-        self.reported = ReportedUnits()
+        self.reported = reported
         self.calendar = DEFAULT_CALENDAR
         self.version = 0  # grows when the quotas are replaced
         self._longest_window_s = 0

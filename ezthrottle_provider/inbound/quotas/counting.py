@@ -15,7 +15,8 @@ from ezthrottle_provider.scheduling import Caller, RequestClass
 
 from .account import Account
 from .configured import ConfiguredQuotas, RouteUnits
-from .counters import Charge, Counter, Presumption, Quota, Window
+from .counters import Charge, Counter, Quota, Window
+from .presumptions import Presumption
 from .probation import RUNNING_RETRY_S
 from .store import QuotaStore
 
@@ -124,7 +125,7 @@ class RollingCounting:
 
     @cached_property
     def windows(self) -> RollingWindows:
-        # That module imports ``limits``, which most apps do not need.
+        # This is an optional part (``inbound/optional_parts.py``).
         from .strategies import RollingWindows
 
         # All threads must get the same object.

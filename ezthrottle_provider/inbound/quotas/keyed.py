@@ -20,7 +20,6 @@ from typing import Final, NamedTuple, TypeVar
 from ezthrottle_provider.quota_notation import UNIT, Quotas, parse_quota, split_quotas
 from ezthrottle_provider.request_keys import hash_key
 
-from .charging import NO_SHORTAGE, Shortage
 from .configured import ConfiguredQuotas
 from .counters import Quota
 from .counting import RollingCounting
@@ -28,6 +27,7 @@ from .key_buckets import MAX_OWN, Bucket, Count, KeyCounters, Limit, adopt, char
 from .key_files import KeyFiles
 from .labels import quota_label
 from .periods import CALENDAR_UNITS, period_at
+from .shortage import NO_SHORTAGE, Shortage
 from .store import QuotaStore
 
 # Each pair of a unit and a period has buckets of its own.

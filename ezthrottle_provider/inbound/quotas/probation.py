@@ -16,9 +16,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
 from ezthrottle_provider.inbound.identity.key_owners import AUTH_FAILURES
+
+from .presumptions import Claim
 
 # This allows for a few stale or mistyped keys behind one address.
 _BURST: Final = 5
@@ -29,18 +31,6 @@ RUNNING_RETRY_S: Final = 1.0  # retry delay if only the outcome of running reque
 _MAX_FAILED: Final = 16
 _MAX_CLOSED: Final = 32
 _ANY_ROUTE: Final = ""
-
-
-class Claim(NamedTuple):
-    """A request with a credential that the app has yet to check, and what is known about both."""
-
-    kind: str  # "token" or "cookie"
-    fingerprint: int
-    route: str
-    is_safe: bool  # its response can be replaced by a 429
-    was_accepted: bool  # the app has named a customer for this credential before
-    route_checks: bool  # the app has named a customer for a credential of this kind on this route
-    app_checks: bool  # the app has named a customer anywhere
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

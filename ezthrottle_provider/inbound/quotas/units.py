@@ -10,9 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from .counters import Charge, Quota
+# A provider records the units before it has loaded the quotas.
+if TYPE_CHECKING:
+    from .counters import Charge, Quota
 
 # A unit is warned of after this many successful requests without it, to routes whose own quota has it.
 _MAX_ROUTE_MISSES: Final = 20

@@ -11,6 +11,7 @@ from typing import Final
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.checks import per_process_warnings
 from ezthrottle_provider.inbound.app_layers import global_apps
+from ezthrottle_provider.inbound.optional_parts import names_paths
 from ezthrottle_provider.inbound.probes import is_probe
 from ezthrottle_provider.inbound.provider_core import ProviderCore
 from ezthrottle_provider.inbound.routes import RoutePolicy, RouteQuota, strip_prefix
@@ -100,7 +101,7 @@ class WiringChecks:
 
     def on_tick(self, now: float) -> None:
         core = self._core
-        if not self._has_warned_of_workers and (self._quota or core.quotas.has_plans):
+        if not self._has_warned_of_workers and (self._quota or core.has_customer_quotas):
             self._check_workers()
 
         config = core.config
@@ -128,9 +129,8 @@ class WiringChecks:
             core.reporter.hint("W014", _COUNTED_APART.format(subject=subject, processes=processes))
 
     def _survey(self, config: InboundConfig, paths: object) -> None:
-        has_paths = config.routes or config.exempt or not isinstance(config.enforce, bool)
         surveyed, self._surveyed = self._surveyed, paths
-        if has_paths and not self._check_routes(config):
+        if names_paths(config) and not self._check_routes(config):
             self._surveyed = surveyed
             self._survey_delay_s = min(2 * self._survey_delay_s, _MAX_SURVEY_DELAY_S)
         if not is_test_run():
@@ -138,7 +138,7 @@ class WiringChecks:
 
     def _check_routes(self, config: InboundConfig) -> bool:
         """Warn of paths without a view. Return False if the requests so far do not show the app's prefix."""
-        # Most configs name no path.
+        # This is an optional part (``inbound/optional_parts.py``).
         from .unmatched_routes import SeenRequests, unmatched_routes
 
         traffic = SeenRequests.of(self._core.policies)

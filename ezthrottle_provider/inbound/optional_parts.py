@@ -1,0 +1,66 @@
+"""The parts that an app with the default config does without, and the settings that load them.
+
+The code that uses such a part imports it inside a function, which a request may call. So ``load`` imports the part
+beforehand: when a config is applied, when a view is decorated, or when the app imports ``set_customer``. Then no
+request waits for an import.
+
+Redis, the dashboard, ``resolve``, ``usage_db`` and the dry run are not listed. Each is imported where its object is
+created, which is never in a request. ``app_pools/libraries.py`` loads the adapters for the app's pools.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Final, TypeAlias
+
+from ezthrottle_provider.config import CustomerEntry, InboundConfig, Route, Tier
+
+Part: TypeAlias = tuple[str, ...]
+"""The modules of a part. A name that starts with a dot is relative to ``inbound``."""
+
+# The RateLimit headers state a customer's limits and quotas.
+LIMIT_HEADERS: Final[Part] = ("http_sf",)
+QUOTAS: Final[Part] = (".quotas.enforcement", ".quotas.billing", *LIMIT_HEADERS)
+# These are the strategies other than "fixed-window".
+ROLLING_WINDOWS: Final[Part] = (".quotas.strategies",)
+# These warn of a path in the config that no view has.
+PATH_CHECKS: Final[Part] = (".wiring.unmatched_routes", ".middleware.view_listing", "difflib")
+
+
+def load(part: Part) -> None:
+    """Import the modules of a part, unless they are imported already."""
+    for module in part:
+        import_module(module, __package__)
+
+
+def parts_of(config: InboundConfig) -> Iterator[Part]:
+    """Yield the parts that requests may need under a config."""
+    if any(plan.rps or plan.max_concurrent for plan in _plans_of(config)):
+        yield LIMIT_HEADERS
+    # ``resolve`` may return a ``Customer`` with a quota.
+    if uses_quotas(config) or config.resolve is not None:
+        yield QUOTAS
+    if any(entry.strategy not in (None, "fixed-window") for entry in _entries_of(config)):
+        yield ROLLING_WINDOWS
+    if names_paths(config):
+        yield PATH_CHECKS
+
+
+def uses_quotas(config: InboundConfig) -> bool:
+    """Return whether a config has a quota, or counts requests for the usage report."""
+    return bool(config.usage_db) or any(entry.quota for entry in _entries_of(config))
+
+
+def names_paths(config: InboundConfig) -> bool:
+    """Return whether a config may name paths of the app."""
+    return bool(config.routes or config.exempt) or not isinstance(config.enforce, bool)
+
+
+def _plans_of(config: InboundConfig) -> list[Tier | CustomerEntry]:
+    return [*config.tiers.values(), *config.customers.values()]
+
+
+def _entries_of(config: InboundConfig) -> list[Tier | CustomerEntry | Route]:
+    """Return all tables that can have a quota."""
+    return [*_plans_of(config), *config.routes]

@@ -1,0 +1,29 @@
+"""Why a request cannot be charged. The middleware needs this type before the quotas are loaded."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from .counters import Quota
+
+
+class Shortage(NamedTuple):
+    """The result of an attempt to charge a request."""
+
+    wait_s: float  # until the caller may retry; 0 if no quota rejects the request
+    is_temporary: bool = False  # it may end with the holds or attempts of other requests, or with the next sync
+    gets_probation: bool = False  # the request may run, to let the app name its customer
+    quota: Quota | None = None  # the one that asks for ``wait_s``
+    awaits_attempts: bool = False  # only open attempts take the room
+
+    @property
+    def description(self) -> str:
+        """The quota, as the log names it."""
+        if self.quota is None:
+            return ""
+        note = " (counting requests that still run)" if self.awaits_attempts else ""
+        return self.quota.description + note
+
+
+NO_SHORTAGE: Final = Shortage(0.0)
