@@ -269,8 +269,8 @@ async def test_routes_without_a_quota_stay_on_the_fast_path():
     api = service(routes=[LOGIN])
 
     assert not api.provider.has_custom_costs
-    assert api.provider.policies["GET", "/x", ""].fast_path
-    assert not api.provider.policies["GET", "/login", ""].fast_path
+    assert api.provider.policies["GET", "/x", ""].skips_checks
+    assert not api.provider.policies["GET", "/login", ""].skips_checks
 
 
 async def test_credit_refunds_a_customer_or_an_address():
