@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+import redis
 
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.stores.redis import heartbeat, sender, subscriber
@@ -98,6 +99,26 @@ def test_a_resting_worker_needs_under_two_commands_a_second(clients: Clients, ow
     assert 2 == renewal
     assert renewal / 3 + housekeeping / 10 + 1 / subscriber._QUIET_S + batch / heartbeat.MAX_REST_S < 2
     assert batch / heartbeat.HEARTBEAT_S > 2, "control: a worker that is awake"
+
+
+@pytest.mark.usefixtures("no_renewals")
+def test_a_renewal_tells_a_worker_of_the_first_release_from_the_others(clients: Clients, own_server: OwnServer) -> None:
+    client = clients()
+    until_resting(client)
+    shard = shard_of(client)
+    batch_sender = shard.batcher.sender
+
+    def renew_beside(left_s: float) -> heartbeat.Renewal:
+        shard.batcher.execute("forget", 0, 1, urgent=False).result()  # starts a new rest, however slow the test is
+        expires_ms = batch_sender.clock.to_store_ms(time.monotonic() + left_s)
+        with redis.Redis.from_url(own_server.url) as server:
+            [alive] = server.keys("*alive*")
+            server.zadd(alive, {"other": expires_ms})
+        return batch_sender.renew()
+
+    assert heartbeat.Renewal.ALL_ALIVE == renew_beside(5.0)
+    assert heartbeat.Renewal.EXPIRES_SOON == renew_beside(1.5)
+    assert heartbeat.Renewal.NEEDS_BATCH == renew_beside(-0.1)
 
 
 @pytest.mark.timed

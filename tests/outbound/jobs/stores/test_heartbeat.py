@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from ezthrottle_provider.outbound.jobs.stores.redis.heartbeat import Heartbeat
+from ezthrottle_provider.outbound.jobs.stores.redis.heartbeat import Heartbeat, Renewal
 
 pytestmark = pytest.mark.unit
 
@@ -34,22 +34,34 @@ def test_a_worker_checks_once_more_after_it_has_begun_to_rest() -> None:
     heartbeat = Heartbeat()
     send_batch(heartbeat, 0.0)
     assert 0.6 == heartbeat.renewal_at
-    heartbeat.record_renewal(1.0, needs_batch=False)
+    heartbeat.record_renewal(1.0, Renewal.ALL_ALIVE)
     assert heartbeat.batch_at <= 1.0
 
 
-@pytest.mark.parametrize("needs_batch", [True, False])
-def test_a_renewal_that_finds_something_is_followed_by_a_batch(resting: Heartbeat, needs_batch: bool) -> None:
-    resting.record_renewal(4.0, needs_batch=needs_batch)
-    assert needs_batch == (resting.batch_at <= 4.0)
+@pytest.mark.parametrize("found", Renewal)
+def test_a_renewal_that_finds_something_is_followed_by_a_batch(resting: Heartbeat, found: Renewal) -> None:
+    resting.record_renewal(4.0, found)
+    assert (found is Renewal.NEEDS_BATCH) == (resting.batch_at <= 4.0)
+
+
+def test_renewals_come_early_only_while_a_short_registration_exists(resting: Heartbeat) -> None:
+    resting.record_renewal(4.0, Renewal.EXPIRES_SOON)
+    assert pytest.approx(5.2) == resting.renewal_at
+
+    resting.record_renewal(5.2, Renewal.NEEDS_BATCH)
+    send_batch(resting, 5.2)
+    assert pytest.approx(6.4) == resting.renewal_at
+
+    resting.record_renewal(6.4, Renewal.ALL_ALIVE)
+    assert pytest.approx(9.4) == resting.renewal_at
 
 
 def test_a_watcher_sends_a_batch_only_when_the_signs_of_life_stop(resting: Heartbeat) -> None:
     resting.watch(3.5)
-    resting.record_renewal(4.0, needs_batch=False)
+    resting.record_renewal(4.0, Renewal.ALL_ALIVE)
     resting.watch(4.0)
     assert (91.0, 4.6) == (resting.batch_at, resting.renewal_at)
-    resting.record_renewal(5.0, needs_batch=False)
+    resting.record_renewal(5.0, Renewal.ALL_ALIVE)
     assert resting.batch_at <= 5.0
 
 

@@ -157,9 +157,9 @@ class CommandBatcher:
 
     def _renew(self) -> None:
         started_at = time.monotonic()
-        may_rest_on = self.sender.renew()
+        found = self.sender.renew()
         with self._changed:
-            self._heartbeat.record_renewal(started_at, needs_batch=not may_rest_on)
+            self._heartbeat.record_renewal(started_at, found)
 
     def _send_next_batch(self) -> None:
         with self._changed:

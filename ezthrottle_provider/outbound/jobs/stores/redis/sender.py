@@ -12,7 +12,7 @@ from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUn
 
 from .connections import ScriptCaller
 from .encoding import Encoding
-from .heartbeat import RESTING_MARK_MS, RESTING_TTL_S
+from .heartbeat import RESTING_MARK_MS, RESTING_TTL_S, Renewal
 from .scripts import BATCH
 
 Command = Sequence["str | bytes | int | float"]
@@ -23,6 +23,8 @@ Command = Sequence["str | bytes | int | float"]
 # the shorter ``UNSUBSCRIBED_TTL_MS`` in lua/dispatch.lua applies instead.
 _PROCESS_TTL_S: Final = 1.5
 _WORKER_TTL_S: Final = 5.0
+# This is above ``_PROCESS_TTL_S`` by a round trip, and below what a resting worker has left before its renewal.
+_SHORT_TTL_S: Final = 1.58
 # For this long after a batch, Redis certainly gives none of the worker's jobs to another.
 _LEASE_S: Final = 1.0
 # The same holds for this long after a resting worker has renewed its registration, but only for jobs that are so new.
@@ -118,26 +120,32 @@ class BatchSender:
             self._lease_since = sent_at - _LEASE_S / 2 if was_resting else sent_at
         self._lease_until = sent_at + _LEASE_S
 
-    def renew(self) -> bool:
-        """Renew the registration of a resting worker. Return whether it may rest on; if not, it must send a batch."""
+    def renew(self) -> Renewal:
+        """Renew the registration of a resting worker, and look at the registration that expires first."""
         sent_at = time.monotonic()
         if sent_at >= self._resting_lease_until:
-            return False
+            return Renewal.NEEDS_BATCH
 
         alive = self._encoding.key["alive"]
         now_ms = self.clock.to_store_ms(sent_at)
         expires_ms = now_ms + round(RESTING_TTL_S * 1000) + RESTING_MARK_MS
         renew = ("ZADD", alive, "XX", "CH", str(expires_ms), self.process_id)
-        count_expired = ("ZCOUNT", alive, "-inf", str(now_ms))
+        read_first = ("ZRANGE", alive, "0", "0", "WITHSCORES")
         try:
             # A retry would hide the end of an outage from the script, which then gives no worker time to reconnect.
-            is_registered, expired_count = self._caller.client.run(alive, renew, count_expired)
+            is_registered, first = self._caller.client.run(alive, renew, read_first)
         except (BadReplyError, RedisUnavailableError):
-            return False
+            return Renewal.NEEDS_BATCH
+        # The worker may also have been removed between the two commands.
+        if not is_registered or not first:
+            return Renewal.NEEDS_BATCH
 
-        if is_registered:
-            self._resting_lease_until = sent_at + _RESTING_LEASE_S
-        return bool(is_registered) and not expired_count
+        self._resting_lease_until = sent_at + _RESTING_LEASE_S
+        _, first_expires_ms = first
+        left_s = (float(first_expires_ms) - now_ms) / 1000
+        if left_s <= 0:
+            return Renewal.NEEDS_BATCH
+        return Renewal.EXPIRES_SOON if left_s <= _SHORT_TTL_S else Renewal.ALL_ALIVE
 
 
 # Two clocks are assumed to drift apart by at most 0.1 ms per second.
