@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import re
 import shlex
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 # Any other id could be taken for an option, or for an account of another kind.
 _PLAIN_ID: Final = re.compile(r"id:(\w[^:]*)")
 
 
-@dataclass(frozen=True, slots=True)
-class Commands:
+class Commands(Struct, frozen=True):
     """``variables`` and ``options`` are the quoted words with which a command finds the app."""
 
     variables: tuple[str, ...] = ()

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
 
@@ -33,7 +35,7 @@ _THREADS: Final = "AnyIO threads"
 _HOLDER_ADVICE: Final = "Requests that have begun are not interrupted."
 
 
-class MainHolder(NamedTuple):
+class MainHolder(Struct, frozen=True):
     """The customer that holds most of one of the app's pools."""
 
     pool: AppPoolSnapshot

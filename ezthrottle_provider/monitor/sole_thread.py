@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from .samples import Sample
 from .time_use import recent_uses
@@ -15,7 +17,7 @@ _MOST: Final = 2 / 3
 _MIN_SPAN_S: Final = 3.0
 
 
-class MainUser(NamedTuple):
+class MainUser(Struct, frozen=True):
     customer: str
     route: str
     part: float  # of the time

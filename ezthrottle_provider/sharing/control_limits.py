@@ -40,7 +40,7 @@ class LimitChange(NamedTuple):
         return operation + customer, msgspec.json.encode(self.limits).decode()
 
 
-class _LimitField(NamedTuple):
+class _LimitField(msgspec.Struct, frozen=True):
     revision: int
     limits: Override
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from ezthrottle_provider.monitor.diagnosis import diagnose, merge_findings
 from ezthrottle_provider.monitor.samples import Finding

@@ -7,16 +7,17 @@ the app runs. So the events of these requests are kept here until the response s
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from threading import RLock
+
+from msgspec import Struct
 
 from ezthrottle_provider.instrumentation import Event, Finished, Hooks, Refused
 from ezthrottle_provider.scheduling import State, Ticket
 from ezthrottle_provider.scheduling.fast_path import charge_ended
 
 
-@dataclass(slots=True)
-class _Outcome:
+class _Outcome(Struct):
     rejection: Refused | None = None
     is_reported: bool = False  # the rejection is final
     finished: Finished | None = None  # set when the slot is released, if there are hooks

@@ -16,6 +16,8 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import Final
 
+from msgspec import Struct
+
 from ezthrottle_provider.scheduling import Caller, Limits, State, Ticket
 from ezthrottle_provider.scheduling.callers import NO_KEY
 
@@ -26,8 +28,7 @@ _MAX_ADDRESSES: Final = 10_000
 _MAX_PASSES_PER_ADDRESS: Final = 32
 
 
-@dataclass(frozen=True, slots=True)
-class _Pass:
+class _Pass(Struct, frozen=True):
     payer: Ticket  # the request that has started under the anonymous limits
     customer: Caller  # whose request has last had it
     expires_at: float

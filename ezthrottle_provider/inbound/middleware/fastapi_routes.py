@@ -15,6 +15,8 @@ from collections.abc import Iterator, Sequence
 from os.path import commonprefix
 from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
+
 from ezthrottle_provider.inbound.routes import RouteQuota
 
 QUOTA_ATTRIBUTE: Final = "ezthrottle_quota"  # of a dependency: its ``RouteQuota``
@@ -27,7 +29,7 @@ class DeclaredQuota(NamedTuple):
     calls: tuple[Any, ...]  # the dependencies that lead to it, and last itself
 
 
-class _Router(NamedTuple):
+class _Router(Struct, frozen=True):
     identity: object
     prefix: str
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from msgspec import Struct
 
 from ezthrottle_provider.scheduling import Caller
 
 
-class Claim(NamedTuple):
+class Claim(Struct, frozen=True):
     """A request with a credential that the app has yet to check, and what is known about both."""
 
     kind: str  # "token" or "cookie"
@@ -19,7 +19,7 @@ class Claim(NamedTuple):
     app_checks: bool  # the app has named a customer anywhere
 
 
-class Presumption(NamedTuple):
+class Presumption(Struct, frozen=True):
     """Describes a request whose caller the app may yet replace (``inbound/middleware/metering.py``)."""
 
     credential: str  # what may prove it to be someone else's: "token", "cookie", "account" (a known key), or ""

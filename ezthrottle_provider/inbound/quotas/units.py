@@ -9,8 +9,9 @@ A used-up stand-in does not block a route that has never succeeded, which may be
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
 
 # A provider records the units before it has loaded the quotas.
 if TYPE_CHECKING:
@@ -33,8 +34,7 @@ _REPORTED_LATE: Final = (
 )
 
 
-@dataclass(slots=True)
-class _Misses:
+class _Misses(Struct):
     """The successful requests that have not reported a unit of their quotas."""
 
     first_at: float

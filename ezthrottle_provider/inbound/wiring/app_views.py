@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 from weakref import WeakMethod
+
+from msgspec import Struct
 
 from ezthrottle_provider.config import InboundConfig
 
 
-class ListedView(NamedTuple):
+class ListedView(Struct, frozen=True):
     """A route of an app. Where its paths or methods are uncertain, it claims more."""
 
     template: str  # for messages
@@ -17,7 +19,7 @@ class ListedView(NamedTuple):
     methods: frozenset[str] | None = None  # None: all
 
 
-class AppViews(NamedTuple):
+class AppViews(Struct, frozen=True):
     """What a middleware knows of its app."""
 
     config: InboundConfig | None  # None if the app has no provider yet
