@@ -1,4 +1,4 @@
-"""The backend that runs the engine and its store in this process. ``remote.Remote`` has the same interface."""
+"""The backend that runs the engine and its store in this process."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -17,7 +17,7 @@ from msgspec import structs
 
 from ezthrottle_provider.config import Config
 from ezthrottle_provider.config.outbound import load_outbound
-from ezthrottle_provider.errors import JobError, JobNotFoundError, StoreError, StoreInUseError
+from ezthrottle_provider.errors import JobError, JobNotFoundError, StoreError
 from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.client_mode.pacer.resuming import resume_transports
 from ezthrottle_provider.outbound.http.client import HTTPTransport
@@ -42,6 +42,7 @@ from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption, parse_destination
 from ezthrottle_provider.outbound.rules.settings import Settings
 
+from .interface import BackendBase, SubmitCallback
 from .open_store import open_store
 from .receipts import build_receipts
 from .tracing import NO_TRACING, Tracing
@@ -52,8 +53,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("ezthrottle_provider.outbound.backends.embedded")
 
-SubmitCallback = Callable[[Sequence[Accepted], BaseException | None], Any]
-
 _NO_FOLLOW_UPS: Final[dict[str, Any]] = {"webhooks": (), "fallback_job": None, "on_success": None, "on_failure": None}
 # ``forget`` cancels a customer's jobs this many times before it gives up on new ones.
 _MAX_CANCEL_ROUNDS: Final = 8
@@ -62,34 +61,11 @@ _POLL_S: Final = 0.02
 _RECEIVERS_MAX_AGE_S: Final = 1.0
 
 
-class ForkedError(StoreInUseError, RuntimeError):
-    """A client is used in a forked child, which lacks its threads. Programs may catch either base class."""
+class Embedded(BackendBase):
+    """Implements ``Backend`` with an engine and its store. A server also passes a ``tenant`` to some methods.
 
-
-class Backend:
-    """What ``Embedded`` and ``Remote`` share: they work in the process that created them, until they are closed."""
-
-    # This is true only for a backend that waits to take over the engine (``shared_sqlite.StorePeer``).
-    stands_by = False
-
-    def __init__(self) -> None:
-        # This lock keeps the event loop from stopping while work is handed to it.
-        self._use_lock = threading.RLock()
-        self._pid = os.getpid()
-        self._closed = False
-
-    def check_open(self) -> None:
-        """Raise if the backend is closed, or was created before the process was forked."""
-        if self._closed:
-            raise RuntimeError("the client is closed")
-        if self._pid != os.getpid():
-            raise ForkedError("this client was created before the process was forked; create one in each worker")
-
-
-class Embedded(Backend):
-    """An engine and its store. With ``idle`` it only stores jobs; the next engine that opens the store sends them.
-
-    Thread-safe. Raises ``ConfigError``, and ``StoreInUseError`` if another engine has locked the file.
+    With ``idle`` it only stores jobs; the next engine that opens the store sends them.
+    Raises ``ConfigError``, and ``StoreInUseError`` if another engine has locked the file.
     """
 
     def __init__(
@@ -132,11 +108,9 @@ class Embedded(Backend):
 
     @property
     def waiting(self) -> int:
-        """The number of unfinished jobs."""
         return self.store.pending_count
 
     def trace(self, tracing: Tracing) -> None:
-        """Trace all further submissions, and the requests that this process sends."""
         if tracing is not self._tracing:
             self._tracing = tracing
             self.engine.wrap_transport(tracing.wrap)
@@ -149,21 +123,17 @@ class Embedded(Backend):
         return self._idle or bool(job.order_key) or self.settings.entry(job.origin).headers is not None
 
     def submit(self, jobs: Sequence[Job]) -> Sequence[Accepted]:
-        """Store jobs atomically."""
         self.check_open()
         return self.store.submit(self._tracing.with_context(jobs))
 
     def submit_nowait(self, jobs: Sequence[Job], done: SubmitCallback) -> None:
-        """Store jobs atomically without blocking. ``done`` is called from another thread."""
         self.check_open()
         self.store.submit_nowait(self._tracing.with_context(jobs), done)
 
     def statuses(self, job_ids: Sequence[str]) -> dict[str, Status]:
-        """Return the status of each of these jobs that is stored, by id."""
         return {record.id: record.status for record in self.store.reader.find_many(job_ids)}
 
     def status(self, job_id: str) -> JobStatus:
-        """Return a job's status, without loading its response (``brief``). Raises ``JobNotFoundError``."""
         return self._statuses([self._record(job_id, brief=True)])[0]
 
     def _statuses(self, records: Sequence[JobRecord]) -> Sequence[JobStatus]:
@@ -175,7 +145,6 @@ class Embedded(Backend):
             raise
 
     def find(self, job_id: str) -> tuple[JobStatus, JobOutcome | None]:
-        """Return a job's status and, if it has finished, its outcome. Raises ``JobNotFoundError``."""
         record = self._record(job_id, brief=False)
         return JobStatus.of(record), record.outcome
 
@@ -192,16 +161,13 @@ class Embedded(Backend):
         return record
 
     def list(self, status: Status | None, limit: int) -> Sequence[JobStatus]:
-        """Return the newest jobs, optionally filtered by status."""
         self.check_open()
         return self._statuses(self.store.reader.list_records(status, limit=limit))
 
     def cancel(self, job_id: str) -> bool:
-        """Cancel an unfinished job and abort its request. Return whether there was such a job."""
         return bool(self.cancel_many([job_id]))
 
     def cancel_many(self, job_ids: Sequence[str]) -> int:
-        """Cancel jobs together, and abort their requests. Return how many of them were unfinished."""
         self.check_open()
         cancelled = self.store.cancel(*job_ids)
         if not self._idle:
@@ -209,7 +175,6 @@ class Embedded(Backend):
         return len({*cancelled} & {job_id.lower() for job_id in job_ids})
 
     def retry(self, job_id: str) -> bool:
-        """Queue a finished job again. Return whether there was such a job."""
         self.check_open()
         record = self.store.reader.find(job_id, brief=True)
         if record is None or record.finished_at is None:
@@ -230,12 +195,10 @@ class Embedded(Backend):
             return self.engine.has_unsaved_run(job_id)
 
     def release(self, job_ids: Sequence[str]) -> int:
-        """Let jobs run that wait after a restore (no ids: all), or behind a failed job on its order key. Count them."""
         self.check_open()
         return self.store.release(job_ids)
 
     def forget(self, name: str) -> int:
-        """Cancel and delete the jobs, usage counts and secrets of a user or a tenant. Return the number of jobs."""
         self.check_open()
         if not name:
             raise ValueError("name a user or a tenant")
@@ -256,7 +219,6 @@ class Embedded(Backend):
         raise StoreError("jobs for this customer are still being submitted: stop the submitter and try again")
 
     def send_event(self, raw: Mapping[str, Any], tenant: str = "") -> Sequence[dict[str, Any]]:
-        """Atomically store a webhook job for each receiver of an application's event, and return the receipts."""
         jobs = parse_event(raw, tenant, time.time())
         secrets = self.secrets
         unsigned = next((index for index, job in enumerate(jobs) if not job.secrets), None)
@@ -275,7 +237,6 @@ class Embedded(Backend):
         return receipts
 
     def receiver(self, raw: object, tenant: str = "") -> ReceiverStatus:
-        """Return the status of a webhook receiver."""
         self.check_open()
         receiver = find_receiver(self.store, raw, tenant)
         self.engine.receivers.refresh()
@@ -284,12 +245,10 @@ class Embedded(Backend):
     def deliveries(
         self, raw: object, status: Status | None, limit: int, tenant: str | None = None
     ) -> Sequence[JobStatus]:
-        """Return the newest webhooks of a receiver."""
         self.check_open()
         return self.waits.jobs(list_deliveries(self.store, raw, status, limit, tenant))
 
     def resend_events(self, raw: object, since: object, tenant: str = "") -> int:
-        """Reactivate a receiver and requeue the events that it missed after ``since``. Return their number."""
         since_ms = to_epoch_ms("since", 0 if since is None else since)
         self.check_open()
         receiver = find_receiver(self.store, raw, tenant)
@@ -311,11 +270,7 @@ class Embedded(Backend):
         self.engine.receivers.mark_gone(find_receiver(self.store, raw, tenant))
 
     def listen(self, job_id: str, listener: Listener, *, client_waiting: bool = False) -> None:
-        """Call ``listener`` with a job's events, from another thread.
-
-        ``client_waiting``: a client will get the result through the listener, so the job's webhooks are delayed.
-        If another process runs the job (Redis store), the listener gets only the final event.
-        """
+        """``client_waiting``: a client will get the result through the listener, so the job's webhooks are delayed."""
         self.check_open()
         events = self.engine.events
         with self._use_lock:
@@ -327,7 +282,6 @@ class Embedded(Backend):
                 shard.watch(job_id, partial(events.emit_finished, job_id), attended=client_waiting)
 
     def unlisten(self, job_id: str, listener: Listener, *, client_waiting: bool = False) -> None:
-        """Stop calling a listener."""
         events = self.engine.events
         with self._use_lock:
             events.unlisten(job_id, listener)
@@ -340,11 +294,6 @@ class Embedded(Backend):
     def report_direct_call(
         self, job_id: str, outcome: JobOutcome | None, *, due: int = 0, skip_follow_ups: bool = False
     ) -> None:
-        """Record the outcome of a request that the submitter sent itself (see "Direct calls" in ``jobs/workflows.py``).
-
-        With no outcome, queue the job for the engine, not before ``due`` (ms since the epoch). With ``skip_follow_ups``
-        the engine creates no webhooks, fallback or chained jobs.
-        """
         record = self._record(job_id, brief=False)
         # The job no longer waits for this report if it was cancelled, or an engine took it.
         if not record.next_at:
@@ -369,7 +318,6 @@ class Embedded(Backend):
             self.engine.report_direct_call(pending, finished)
 
     def send_direct(self, request: Request) -> Future[RawResponse | Failure]:
-        """Send a request without storing it as a job."""
         if self._idle:
             raise RuntimeError("an idle client sends no requests: submit a job, or create the client without idle=True")
         with self._use_lock:
@@ -389,7 +337,6 @@ class Embedded(Backend):
         return self.waits.destinations(known, self.paused or frozenset())
 
     def resume(self, destination: str) -> int:
-        """End a destination's pauses, and return the number of API keys that had one. Raises ``ValueError``."""
         order = Resumption(parse_destination(destination))
         self.check_open()
         with self._resume_lock:
@@ -405,7 +352,6 @@ class Embedded(Backend):
         return paused_keys
 
     def pause(self, origins: frozenset[str]) -> None:
-        """Replace the set of paused origins. Requests in flight may complete."""
         self.check_open()
         self.engine.pause(origins)
         self.paused = origins

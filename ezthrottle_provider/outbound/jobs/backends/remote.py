@@ -39,7 +39,7 @@ from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
 from ezthrottle_provider.request_keys import strip_padding
 
-from .embedded import Backend, SubmitCallback
+from .interface import BackendBase, SubmitCallback
 from .tracing import NO_TRACING, Tracing
 
 T = TypeVar("T")
@@ -65,13 +65,15 @@ class JobReply(msgspec.Struct, frozen=True):
     ending: JobOutcome | None  # the outcome; the field name is part of the wire format
 
 
-class Remote(Backend):
-    """An HTTP client with the interface of ``Embedded``, where the methods are documented.
+class Remote(BackendBase):
+    """Implements ``Backend`` as an HTTP client. I/O runs on an event loop in its own thread.
 
-    It also raises ``AccessDeniedError`` and ``ServerUnreachableError``. I/O runs on an event loop in its own thread.
     With ``socket_path`` it connects to that Unix socket instead of the URL's host. ``guard`` checks the requests of
     ``send_direct``; without one they may go anywhere, as they are this application's own.
     """
+
+    store = None
+    paused = None
 
     def __init__(
         self, url: str, api_key: str, *, socket_path: Path | None = None, guard: AddressGuard | None = None
@@ -175,6 +177,9 @@ class Remote(Backend):
 
     def forget(self, name: str) -> int:
         return self.request("POST", "/client/forget", int, name)
+
+    def pause(self, origins: frozenset[str]) -> None:
+        raise ValueError("only the process that runs the engine can pause a destination")
 
     def resume(self, destination: str) -> int:
         return self.request("POST", "/client/resume", int, parse_destination(destination))
@@ -396,7 +401,7 @@ class Remote(Backend):
 
 
 class _RemoteSecrets:
-    """The interface of ``WebhookSecrets``, for this tenant's secrets on the server."""
+    """Implements ``Secrets``, for this tenant's secrets on the server."""
 
     def __init__(self, remote: Remote) -> None:
         self._remote = remote

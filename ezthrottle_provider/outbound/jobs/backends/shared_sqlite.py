@@ -11,7 +11,6 @@ An ``idle`` backend only stores jobs. It owns the file only while no engine want
 from __future__ import annotations
 
 import asyncio
-import atexit
 import logging
 import os
 import secrets
@@ -23,18 +22,17 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import aiohttp
 from msgspec import structs
 
 from ezthrottle_provider.config import Config
 from ezthrottle_provider.config.outbound import OutboundConfig, is_set, load_outbound
-from ezthrottle_provider.errors import EZThrottleError, ServerUnreachableError, StoreError, StoreInUseError
+from ezthrottle_provider.errors import ServerUnreachableError, StoreError, StoreInUseError
 from ezthrottle_provider.extras import install_hint
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
 from ezthrottle_provider.outbound.jobs.engine.loop import Mailbox, has_real_threads, new_loop, run_loop
-from ezthrottle_provider.outbound.jobs.engine.outages import OutageLog
 from ezthrottle_provider.outbound.jobs.states import Accepted
 from ezthrottle_provider.outbound.jobs.stores.sqlite.schema import describe_error, lock_path
 from ezthrottle_provider.outbound.rules.job import Job
@@ -42,15 +40,17 @@ from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.private_files import lock_file
 
 from .embedded import Embedded
+from .handle import BackendHandle
+from .interface import Backend
 from .local_sockets import ask_for_handover, check_owner, handover_socket_of, has_idle_owner, listening, peer_socket_of
 from .remote import Remote
-from .switching import SwitchingBackend
+from .standby import Standby
 from .tracing import NO_TRACING, Tracing
 
 _log = logging.getLogger("ezthrottle_provider.outbound.backends.shared_sqlite")
 
 _HANDOVER_POLL_S: Final = 0.02
-_OPEN_RETRY_S: Final = 0.2
+_HANDOVER_READ_S: Final = 0.2  # how long an idle owner waits for the byte that asks for the store
 _OPEN_TIMEOUT_S: Final = 5.0  # how long a call waits for a store that could not be opened yet
 _TAKEOVER_TIMEOUT_S: Final = 10.0  # how long a peer's call waits for the next owner
 _OWNER_CHECK_TIMEOUT_S: Final = 2.0  # how long a direct request waits for the settings of a new owner
@@ -58,20 +58,34 @@ _PROTECTIONS: Final = ("encryption_key", "webhook_secret", "allow_hosts", "deny_
 _OTHER_SETTINGS: Final = "the engine of %s keeps its own %s, not this client's: pass the same, or close its owner first"
 _UNSET_SETTINGS: Final = "the engine of %s keeps its own %s; if this process takes over, the defaults apply instead"
 
-# An engine gets the tracing before it starts, as it sends the stored jobs at once.
-_Connect = Callable[[Tracing], Embedded | Remote | None]
 
-
-def open_backend(*, config: Config, idle: bool, **options: Any) -> Embedded | Remote:
+def open_backend(*, config: Config, idle: bool, **options: Any) -> Backend:
     """Open the store, or connect to its owner. If Redis or the owner does not answer, keep trying in the background."""
     loaded = load_outbound(config, **options)
     sets_allow_private = loaded.allow_private or is_set("allow_private", config, options)
-
     open_peer = partial(StorePeer, config=loaded, idle=idle, sets_allow_private=sets_allow_private)
+    new_handle = partial(BackendHandle, loaded.location, open_timeout_s=_OPEN_TIMEOUT_S)
 
-    def connect(tracing: Tracing) -> Embedded | Remote:
+    def open_idle_owner(handle: BackendHandle) -> Backend | Standby:
+        # When an engine wants the file, the client goes on as that engine's peer.
+        hand_over = partial(handle.replace, partial(open_peer, Path(loaded.location), awaits_owner=True))
+        return _open_or_stand_by(partial(StoreOwner, config=loaded, on_wanted=hand_over), open_peer)
+
+    # Without an event loop, a client can neither serve peers nor become one.
+    if idle and not loaded.in_redis and has_real_threads():
+        return new_handle(open_idle_owner)
+
+    open_store = partial(Embedded, config=loaded, idle=True) if idle else partial(open_engine, loaded)
+    opened = _open_or_stand_by(open_store, open_peer)
+    return new_handle(lambda _: opened) if isinstance(opened, Standby) else opened
+
+
+def _open_or_stand_by(open_store: Callable[..., Embedded], open_peer: Callable[[Path], StorePeer]) -> Backend | Standby:
+    """Open the store, or connect to its owner. If neither is possible now, return a standby that keeps trying."""
+
+    def connect(tracing: Tracing) -> Backend:
         try:
-            return _open_idle(loaded, tracing, open_peer) if idle else open_engine(loaded, tracing=tracing)
+            return open_store(tracing=tracing)
         except StoreInUseError as error:
             # The owner may be starting or exiting.
             with suppress(ServerUnreachableError):
@@ -81,67 +95,7 @@ def open_backend(*, config: Config, idle: bool, **options: Any) -> Embedded | Re
     try:
         return connect(NO_TRACING)
     except (StoreInUseError, ServerUnreachableError) as error:
-        return cast("Remote", PendingBackend(connect, loaded.location, error))
-
-
-class PendingBackend:
-    """Calls ``connect`` in a thread until it returns a backend, and then stands in for that backend."""
-
-    def __init__(self, connect: _Connect, location: str, error: Exception) -> None:
-        self.location = location
-        self._error = error
-        self.backend: Embedded | Remote | None = None
-        self._tracing = NO_TRACING
-        self._tracing_lock = threading.Lock()
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, args=(connect,), name="ezthrottle-standby", daemon=True)
-        self._thread.start()
-        atexit.register(self.close, 0.0, notify=False)
-
-    def __getattr__(self, name: str) -> Any:
-        self._thread.join(_OPEN_TIMEOUT_S)
-        if self.backend is not None:
-            return getattr(self.backend, name)
-        if self._closed.is_set():
-            raise RuntimeError("the client is closed")
-        raise self._error.with_traceback(None)
-
-    def trace(self, tracing: Tracing) -> None:
-        """Trace the backend, now or from when it is open. Does not wait for it."""
-        with self._tracing_lock:
-            self._tracing = tracing
-            if self.backend is not None:
-                self.backend.trace(tracing)
-
-    def _adopt(self, backend: Embedded | Remote) -> None:
-        # ``trace`` may have been called while the backend was being opened.
-        with self._tracing_lock:
-            backend.trace(self._tracing)
-            self.backend = backend
-
-    def close(self, drain_s: float, grace_s: float | None = None, *, notify: bool = True) -> None:
-        self._closed.set()
-        self._thread.join()
-        atexit.unregister(self.close)
-        if self.backend is not None:
-            self.backend.close(drain_s, grace_s, notify=notify)
-
-    def _run(self, connect: _Connect) -> None:
-        # The outage log keeps a recurring error from flooding the log.
-        outage = OutageLog()
-        while self.backend is None and not self._closed.wait(_OPEN_RETRY_S):
-            try:
-                if (backend := connect(self._tracing)) is not None:
-                    self._adopt(backend)
-            except EZThrottleError as error:
-                self._error = error
-                # It is no failure if another process was faster.
-                if not isinstance(error, StoreInUseError):
-                    outage.record_failure(error)
-
-        # The backend's exit handler would run before those that the application has added since.
-        if self.backend is not None:
-            atexit.unregister(self.backend.close)
+        return Standby(connect, error)
 
 
 def open_engine(config: OutboundConfig, *, tracing: Tracing = NO_TRACING) -> Embedded:
@@ -161,19 +115,6 @@ def open_engine(config: OutboundConfig, *, tracing: Tracing = NO_TRACING) -> Emb
             if has_engine or time.monotonic() > deadline:
                 raise
         time.sleep(_HANDOVER_POLL_S)
-
-
-def _open_idle(config: OutboundConfig, tracing: Tracing, open_peer: Callable[..., StorePeer]) -> Embedded | Remote:
-    """Open the store for an idle client. Raises ``StoreInUseError`` if the SQLite file has an owner."""
-    # Without an event loop, a client can neither serve peers nor become one.
-    if config.in_redis or not has_real_threads():
-        return Embedded(config=config, idle=True, tracing=tracing)
-
-    def open_owner(on_wanted: Callable[[], None]) -> StoreOwner:
-        return StoreOwner(config=config, tracing=tracing, on_wanted=on_wanted)
-
-    backend = SwitchingBackend(open_owner, partial(open_peer, Path(config.location), awaits_owner=True))
-    return cast("Remote", backend)
 
 
 class StoreOwner(Embedded):
@@ -216,7 +157,7 @@ class StoreOwner(Embedded):
 
     def _accept_handover_request(self, listener: socket.socket) -> None:
         with suppress(OSError), listener.accept()[0] as connection:
-            connection.settimeout(_OPEN_RETRY_S)
+            connection.settimeout(_HANDOVER_READ_S)
             if connection.recv(1) and self._on_wanted is not None:
                 threading.Thread(target=self._on_wanted, name="ezthrottle-handover", daemon=True).start()
                 self._on_wanted = None
@@ -277,7 +218,7 @@ class StorePeer(Remote):
         self._owner_since = 0  # when the owner whose settings were last compared created its socket, in ns
         self._dropped: list[str] = []  # the protective settings of this client that the owner does not share
         self._has_owners_key = True  # without it, an idle client must not store jobs itself
-        self._standby: PendingBackend | None = None
+        self._standby: Standby | None = None  # has the engine after a takeover; calls still go to its socket
         self._standby_lock = threading.RLock()
 
         try:
@@ -292,7 +233,7 @@ class StorePeer(Remote):
         self.stands_by = True  # until this process takes over the engine
         self.retry_timeout_s = _TAKEOVER_TIMEOUT_S
         with self._standby_lock:
-            self._standby = PendingBackend(self._take_over, self.location, StoreError())
+            self._standby = Standby(self._take_over)
 
     def trace(self, tracing: Tracing) -> None:
         """Also trace the engine that this process runs after a takeover."""
@@ -394,7 +335,7 @@ class StorePeer(Remote):
         with self._standby_lock:
             if self._standby is not None:
                 self._standby.close(0.0)
-                self._standby = PendingBackend(self._take_over, self.location, StoreError())
+                self._standby = Standby(self._take_over)
                 self._standby.trace(self._tracing)
 
 

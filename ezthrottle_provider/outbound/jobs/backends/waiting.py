@@ -17,9 +17,9 @@ from ezthrottle_provider.outbound.jobs.stores.interface import settle
 from ezthrottle_provider.outbound.jobs.threads import DaemonPool
 from ezthrottle_provider.outbound.rules.job import Job
 
-from .embedded import Embedded
+from .handle import BackendHandle
+from .interface import Backend
 from .receipts import Receipt, build_receipts
-from .remote import Remote
 
 T = TypeVar("T")
 
@@ -39,11 +39,10 @@ async def in_thread(function: Callable[..., T], /, *args: Any, **kwargs: Any) ->
     return await future
 
 
-async def opened(backend: Embedded | Remote) -> Embedded | Remote:
+async def opened(backend: Backend) -> Backend:
     """Wait in a thread for a backend that is still being opened, as its first use would block the event loop."""
-    # A ``shared_sqlite.PendingBackend`` has no ``backend`` until it is open.
-    if getattr(backend, "backend", backend) is None:
-        await in_thread(lambda: backend.check_open())
+    if isinstance(backend, BackendHandle) and backend.target is None:
+        await in_thread(backend.check_open)
     return backend
 
 
@@ -73,7 +72,7 @@ class AwaitableList(Sequence[T]):
         return repr(self._future.result())
 
 
-async def submit_async(backend: Embedded | Remote, jobs: Sequence[Job]) -> Sequence[Accepted]:
+async def submit_async(backend: Backend, jobs: Sequence[Job]) -> Sequence[Accepted]:
     """Store jobs atomically without blocking the event loop. They are durable when this returns."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[Sequence[Accepted]] = loop.create_future()
@@ -82,18 +81,14 @@ async def submit_async(backend: Embedded | Remote, jobs: Sequence[Job]) -> Seque
     return await future
 
 
-async def receipts_async(
-    backend: Embedded | Remote, accepted: Sequence[Accepted], jobs: Sequence[Job]
-) -> list[Receipt]:
+async def receipts_async(backend: Backend, accepted: Sequence[Accepted], jobs: Sequence[Job]) -> list[Receipt]:
     """Return the receipts of stored jobs without blocking the event loop. Only duplicates need a thread."""
     if any(one.duplicate for one in accepted):
         return await in_thread(build_receipts, accepted, jobs, backend.statuses)
     return build_receipts(accepted, jobs, backend.statuses)
 
 
-async def follow_async(
-    backend: Embedded | Remote, job_id: str, *, final_only: bool = False
-) -> AsyncGenerator[JobEvent, None]:
+async def follow_async(backend: Backend, job_id: str, *, final_only: bool = False) -> AsyncGenerator[JobEvent, None]:
     """Yield a job's events from now until it finishes (``final_only``: just the last). Raises ``JobNotFoundError``."""
     loop = asyncio.get_running_loop()
     events: asyncio.Queue[JobEvent] = asyncio.Queue()
@@ -119,7 +114,7 @@ async def follow_async(
         backend.unlisten(job_id, on_event)
 
 
-def follow(backend: Embedded | Remote, job_id: str, timeout: float | None = None) -> Generator[JobEvent, None, None]:
+def follow(backend: Backend, job_id: str, timeout: float | None = None) -> Generator[JobEvent, None, None]:
     """The blocking version of ``follow_async``. Raises ``TimeoutError`` after ``timeout`` seconds."""
     events: queue.SimpleQueue[JobEvent] = queue.SimpleQueue()
     deadline = None if timeout is None else time.monotonic() + timeout

@@ -126,7 +126,7 @@ async def test_client_created_during_redis_outage_starts_when_redis_returns(dest
             # The submission waits, but the event loop does not.
             assert not submitted.done()
             redis.restart()
-            await asyncio.to_thread(until, lambda: client._backend.backend)  # type: ignore[union-attr]
+            await asyncio.to_thread(until, lambda: client._backend.target)  # type: ignore[union-attr]
             await asyncio.wait([submitted])
             # On a slow machine the submission has timed out.
             submitted.exception()

@@ -229,6 +229,6 @@ def test_the_settings_of_each_new_owner_are_compared(clients: Clients, destinati
     clients()
     # The idle peer may own the store for a moment, until it has handed it over.
     until(lambda: peer_socket_of(store).exists() and not handover_socket_of(store).exists())
-    peer._backend.retry_timeout_s = 0.5  # type: ignore[union-attr]
+    peer._backend.target.retry_timeout_s = 0.5  # type: ignore[union-attr]
     with pytest.raises(StoreInUseError, match="encryption_key"):
         peer.submit_job(url=destination.url)

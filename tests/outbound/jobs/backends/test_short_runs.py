@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.errors import ServerUnreachableError
 from ezthrottle_provider.outbound.jobs.backends.shared_sqlite import in_use
+from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
 from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
@@ -110,6 +112,27 @@ def test_an_idle_client_loses_and_doubles_nothing_while_it_hands_over(clients: C
     assert sorted(["/first", *(path for one in submitting for path in one.result())]) == sorted(destination.paths)
 
 
+def test_an_idle_client_that_opened_the_file_late_hands_it_over(
+    clients: Clients, destination: API, store_config: dict[str, Any]
+) -> None:
+    # This owner has the file's lock, but serves no peers.
+    with closing(SQLiteStore(store_config["store"].removeprefix("sqlite:///"))):
+        app = clients(idle=True)
+        assert app._backend.target is None  # type: ignore[attr-defined]
+
+    job_id = app.submit_job(url=destination.url)["job_id"]
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(app.wait, job_id, 60)
+        until(lambda: app._backend.target.engine.events.has_listener(job_id))  # type: ignore[attr-defined]
+        worker = clients()
+        assert waiting.result().ok
+
+    assert (True, False) == (app.stands_by, worker.stands_by)
+    app.close()
+    with pytest.raises(RuntimeError, match="closed"):
+        app.status(job_id)
+
+
 def test_only_an_engine_counts_as_using_the_store(clients: Clients, store_config: dict[str, Any]) -> None:
     clients(idle=True)
     assert not in_use(load_outbound(**store_config))
@@ -124,7 +147,7 @@ def test_an_idle_client_without_the_engines_key_stores_nothing_unencrypted(
     worker = EZThrottle(store=store, encryption_key="k" * 32)
     with EZThrottle(store=store, idle=True) as app:
         worker.close()
-        monkeypatch.setattr(app._backend, "retry_timeout_s", 1.0)
+        monkeypatch.setattr(app._backend.target, "retry_timeout_s", 1.0)
         began_at = time.monotonic()
         with pytest.raises(ServerUnreachableError):
             app.submit_job(url=destination.url)

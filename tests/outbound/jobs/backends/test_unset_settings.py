@@ -89,7 +89,8 @@ def test_a_client_that_forbids_private_addresses_in_any_source_is_refused(
         peers.append(bare_clients())
 
         for peer in peers:
-            peer._backend.retry_timeout_s = 0.0
+            # The command's client is idle, so it has a handle.
+            getattr(peer._backend, "target", peer._backend).retry_timeout_s = 0.0
             with pytest.raises(StoreInUseError, match="allow_private"):
                 peer.submit_job(url=destination.url)
             assert "address_refused" == call_directly(peer, destination.url)
