@@ -15,6 +15,7 @@ import uvicorn
 from matplotlib import pyplot
 
 from ezthrottle_provider import ASGIFairQueue
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.helpers import ROOT, unused_port
 
 _FLOOD_FROM_S: Final = 15.0
@@ -68,7 +69,9 @@ class Recording:
     async def _read(self) -> None:
         pool = self._queue.provider.gate.scheduler.pools["default"]
         while self._now() < _END_S:
-            self.readings.append(Reading(self._now(), pool.adaptive.window.size, pool.in_flight, pool.waiting))
+            self.readings.append(
+                Reading(self._now(), protection_of(pool).adaptive.window.size, pool.in_flight, pool.waiting)
+            )
             await asyncio.sleep(0.1)
 
 

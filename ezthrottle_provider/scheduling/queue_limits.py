@@ -1,6 +1,6 @@
 """What becomes of a request that cannot start at once: it waits in its queue, or one of the queue limits rejects it.
 
-A *victim* waits because of another customer's long requests. No prediction rejects it, and nor does a lack of threads.
+The protection may exempt a request from some of these limits (``seam.py``).
 """
 
 from __future__ import annotations
@@ -8,15 +8,19 @@ from __future__ import annotations
 from typing import Final
 
 from .backlog import Backlog, choose_victim, is_lifo, note_arrival
-from .flow_table import FlowTable, Unit
-from .flows import Flow, Parked, PoolState, State, Ticket, demand_weights
+from .flow_table import FlowTable, Protect, Unit
+from .flows import Flow, State, Ticket, demand_weights
 from .pools import Pool
+from .seam import Parked, Patience
 from .shared_queues import is_capped, note_waiting
 from .wait_prediction import predict_wait, service_time_s
 
 # These are looked up once, because each access to an enum member costs 40 ns.
 _WAITING: Final = State.WAITING
 _REJECTED: Final = State.REJECTED
+_UNLIMITED: Final = Patience.UNLIMITED
+_NO_PREDICTION: Final = Patience.NO_PREDICTION
+_NO_PATIENCE: Final = Patience.NONE
 
 # Retry-After is capped at the larger of 60 s and 6 * max_wait: a predicted wait is as noisy as the costs behind it.
 _MAX_RETRY_AFTER_S: Final = 60.0
@@ -33,12 +37,12 @@ _MAX_BURST_WAITS: Final = 0.5
 class QueueLimits(FlowTable):
     """The waiting requests and their limits. The ``Scheduler`` takes requests out of it."""
 
-    def __init__(self, *, unverified_share: float, min_cost: float, unit: Unit) -> None:
-        super().__init__(unverified_share=unverified_share, min_cost=min_cost, unit=unit)
+    def __init__(self, *, unverified_share: float, min_cost: float, unit: Unit, protect: Protect | None) -> None:
+        super().__init__(unverified_share=unverified_share, min_cost=min_cost, unit=unit, protect=protect)
         self.max_queue = 0  # waiting requests per key
         self.max_queue_total = 0  # waiting requests in all pools
         self.max_wait = 0.0  # seconds
-        # Victims may wait for this long, if it is more than ``max_wait``.
+        # The protection may extend a wait to this time, if that is more than ``max_wait``.
         self.max_wait_in_outage = 0.0
         # This part of max_queue_total is kept for customers that have only just begun to wait.
         self.reserved_backlog = 0
@@ -56,12 +60,12 @@ class QueueLimits(FlowTable):
         self.max_wait_in_outage = max_wait_in_outage
 
     def set_backlog_limit(self, total: int, reserved: int) -> None:
-        """Set how many requests may wait in all pools, and how many of these places are reserved."""
+        """Set how many requests may wait in all pools, and how many of those are reserved."""
         self.max_queue_total = total
         self.reserved_backlog = reserved
 
     def trim(self, now: float, pool: Pool) -> bool:
-        """Reject requests of the longest queues, which came before their places were reduced. Return whether any."""
+        """Reject requests of the longest queues, which came before that limit was lowered. Return whether any."""
         while self.backlog.count > max(0, self.max_queue_total - self.reserved_backlog):
             longest = pool.root.backlog_index.heaviest() or pool.unverified_flow
             if longest.waiting < pool.unverified_flow.waiting:
@@ -89,10 +93,9 @@ class QueueLimits(FlowTable):
             self._reject_late(now, leaf)
 
         ticket.expected_s = 0.0 if customer.profile is None else customer.profile.held_s(ticket.request_class.route)
-        find_reason = self._rejection_reason if pool.room.database is None else self._rejection_reason_beside_windows
-        reason = find_reason(now, ticket, pool)
+        reason = self._rejection_reason(now, ticket, pool)
         is_full = self.backlog.count >= self.max_queue_total - self.reserved_backlog
-        if is_full and not reason and not self._find_place(now, ticket, pool):
+        if is_full and not reason and not self._fits_full_backlog(now, ticket, pool):
             reason = "max_queue_total"
 
         if reason:
@@ -134,12 +137,12 @@ class QueueLimits(FlowTable):
             else:
                 pool.activate(customer)
 
-    def _find_place(self, now: float, ticket: Ticket, pool: Pool) -> bool:
+    def _fits_full_backlog(self, now: float, ticket: Ticket, pool: Pool) -> bool:
         """Return whether a request may wait although the backlog is full. This may reject another in its place."""
-        # Places are reserved only where threads bound the backlog anyway.
-        if self.reserved_backlog and is_victim(ticket):
+        # A part of the backlog is reserved only where threads bound the backlog anyway.
+        if self.reserved_backlog and pool.protection.is_victim(ticket):
             return True
-        if pool.containment.bulkheads and pool.containment.is_capped_occupant(ticket):
+        if pool.protection.is_culprit(ticket):
             return False
         return self._may_use_reserve(now, ticket.flow.customer) or self._evict_for(now, ticket.flow)
 
@@ -147,15 +150,14 @@ class QueueLimits(FlowTable):
         """Return the per-customer queue limit that a new request would exceed, or ""."""
         leaf = ticket.flow
         limits = leaf.customer.limits
-        if pool.containment.bulkheads and pool.containment.full_bulkheads_of(ticket):
-            return self._occupant_rejection_reason(now, ticket, pool)
-        # While no lasting overload has been found, more requests may be allowed to run soon.
-        may_run_soon = pool.adaptive is not None and not pool.adaptive.may_reject and pool.in_flight < pool.limit
-        if may_run_soon and pool.has_room_for(now, ticket):
+        patience = pool.protection.patience_with(now, ticket)
+        if patience is _UNLIMITED:
             return ""
+        if patience is _NO_PATIENCE:
+            return "fair_share"
         if leaf.waiting >= self.max_queue:
             return "max_queue"
-        if leaf.customer.waiting < _MIN_PREDICTED_QUEUE or is_victim(ticket):
+        if leaf.customer.waiting < _MIN_PREDICTED_QUEUE or patience is _NO_PREDICTION:
             return ""
 
         max_s = _PREDICTION_MARGIN * self.max_wait
@@ -167,20 +169,6 @@ class QueueLimits(FlowTable):
         if may_be_late and predict_wait(leaf, leaf.waiting + 1, service_time_s(ticket)) > max_s:
             return "predicted_wait"
         return ""
-
-    def _rejection_reason_beside_windows(self, now: float, ticket: Ticket, pool: Pool) -> str:
-        """A window that has found no harm yet may open soon."""
-        if not pool.has_room_for(now, ticket) and waits_for_unproven_window(now, ticket):
-            return ""
-        return self._rejection_reason(now, ticket, pool)
-
-    def _occupant_rejection_reason(self, now: float, ticket: Ticket, pool: Pool) -> str:
-        if is_on_trial(ticket, pool):
-            return ""
-        if lacks_thread(ticket, pool):
-            pool.containment.note_shed(now)
-            return "fair_share"
-        return "max_queue" if ticket.flow.waiting >= self.max_queue else ""
 
     def _evict_for(self, now: float, leaf: Flow) -> bool:
         """Reject a waiting request to make room in the full backlog for ``leaf``; return False if that is unfair."""
@@ -220,7 +208,7 @@ class QueueLimits(FlowTable):
     def _reject_late(self, now: float, leaf: Flow) -> None:
         """Reject the oldest requests of a key served newest first, if its queue is full or they would time out."""
         max_s = _PREDICTION_MARGIN * self.max_wait
-        while (oldest := leaf.head) is not None and not is_spared(now, oldest):
+        while (oldest := leaf.head) is not None and oldest.pool.protection.may_reject(now, oldest):
             is_full = leaf.waiting >= self.max_queue
             if not is_full:
                 may_predict = leaf.customer.waiting >= _MIN_PREDICTED_QUEUE
@@ -241,8 +229,8 @@ class QueueLimits(FlowTable):
             service_s = pool.costs.held_s
 
         wait_s = predict_wait(leaf, leaf.waiting + 1, service_s)
-        for bulkhead in pool.containment.full_bulkheads_of(ticket) if pool.containment.bulkheads else ():
-            wait_s = max(wait_s, bulkhead.wait_s(leaf.customer.waiting))
+        if pool.protection.may_block:
+            wait_s = max(wait_s, pool.protection.predict_wait_s(ticket))
         ticket.predicted_s = min(wait_s, max(_MAX_RETRY_AFTER_S, _MAX_RETRY_AFTER_WAITS * self.max_wait))
         ticket.reason = reason
         ticket.state = _REJECTED
@@ -263,30 +251,3 @@ class QueueLimits(FlowTable):
         if not customer.waiting and customer.is_active:
             pool.deactivate(customer)
         pool.note_withdrawn(now, leaf)
-
-
-def lacks_thread(ticket: Ticket, pool: Pool) -> bool:
-    """Return whether an occupant's request would wait on a thread that other customers need."""
-    return any(len(one.running) + pool.waiting >= one.max_present for one in pool.containment.full_bulkheads_of(ticket))
-
-
-def is_on_trial(ticket: Ticket, pool: PoolState) -> bool:
-    """Return whether no bulkhead that holds a request back has evidence enough to reject it."""
-    return not any(bulkhead.may_reject for bulkhead in pool.containment.full_bulkheads_of(ticket))
-
-
-def waits_for_unproven_window(now: float, ticket: Ticket) -> bool:
-    """Return whether a request's customer is held back by its window at the database, without having done harm."""
-    database = ticket.pool.room.database
-    return database is not None and database.holds_without_evidence(now, ticket.caller)
-
-
-def is_spared(now: float, ticket: Ticket) -> bool:
-    """Return whether a long wait is no reason to reject a request."""
-    return is_victim(ticket) or waits_for_unproven_window(now, ticket)
-
-
-def is_victim(ticket: Ticket) -> bool:
-    """Return whether a request came while other customers' long requests held the service up."""
-    containment = ticket.pool.containment
-    return ticket.submitted_at < containment.spares_others_until and not containment.is_capped_occupant(ticket)

@@ -13,6 +13,7 @@ from ezthrottle_provider.scheduling.protection.adaptive.experiments import Exper
 from ezthrottle_provider.scheduling.protection.adaptive.latency_baseline import LogMean, RouteLatency
 from ezthrottle_provider.scheduling.protection.adaptive.window import Slowdown
 from ezthrottle_provider.scheduling.protection.flood_reports import FloodReport, RouteBaseline
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.sharing.flood_board import Posting, RedisBoard, encode_posting, parse_posting
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, lognormal
 
@@ -157,7 +158,7 @@ def test_a_flood_at_night_is_limited_as_soon_as_others_return():
     simulation = Simulation(DATABASE, USUAL_FLOODS["at night"], queue=NOTHING_SET)
     simulation.run(252.0)
     (provider,) = simulation.providers
-    assert provider.gate.scheduler.pools["default"].adaptive.window.size < 2 * DATABASE.capacity
+    assert protection_of(provider.gate.scheduler.pools["default"]).adaptive.window.size < 2 * DATABASE.capacity
 
 
 @pytest.mark.parametrize("path", ["/", "/export"])

@@ -9,6 +9,7 @@ from ezthrottle_provider.config import load
 from ezthrottle_provider.monitor.sampler import wait_cause
 from ezthrottle_provider.scheduling.protection.long_requests.occupants import Span
 from ezthrottle_provider.scheduling.protection.long_requests.thread_cap import is_in_burst
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.marks import each_value_once, extended_except
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, SentRequest, Service, Simulation, Summary, uniform
 
@@ -185,7 +186,7 @@ def test_the_culprit_is_named_while_it_lasts(server, caplog):
     simulation.run(ENDS_S + 15)
     assert [] == provider.long_requests.occupations(provider.gate.clock())
     simulation.run(ENDS_S + 60)
-    assert () == provider.gate.scheduler.pools["default"].containment.bulkheads
+    assert () == protection_of(provider.gate.scheduler.pools["default"]).containment.bulkheads
 
 
 @pytest.mark.parametrize("incident", [exports, stuck])

@@ -20,6 +20,7 @@ from ezthrottle_provider.inbound.quotas.usage_db import read_usage
 from ezthrottle_provider.instrumentation import Hooks
 from ezthrottle_provider.scheduling import Scheduler
 from ezthrottle_provider.scheduling.callers import Caller, Limits
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 from ezthrottle_provider.sharing.exchange.messages import UnsentUsage, UsageReply, UsageRequest
 from ezthrottle_provider.sharing.exchange.quota_counts import QuotaSync
 from ezthrottle_provider.testing import FakeClock
@@ -53,7 +54,7 @@ class Process:
         self.name = name
         self._store = store
         self._clock = clock
-        scheduler = Scheduler(slots=1, unit="requests")
+        scheduler = Scheduler(protect=PoolProtection, slots=1, unit="requests")
         scheduler.share_limits({})
         self.gate = Gate(scheduler, hooks=Hooks(), clock=clock)
         self.quotas = Quotas({"pro": tier, "unverified": tier}, usage_db=str(usage_db), clock=clock)

@@ -7,6 +7,7 @@ import random
 from collections import Counter
 
 from ezthrottle_provider.scheduling import Caller, Limits, Scheduler, State
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 
 __all__ = ["ClosedLoop", "callers", "count_objects", "in_batches", "one_after_another"]
 
@@ -29,7 +30,7 @@ class ClosedLoop:
 
     def __init__(self, customers, *, scheduler=None, seed=1):
         self.scheduler = scheduler or Scheduler(
-            slots=1, max_queue_total=len(customers) + 1, max_wait=float("inf"), unit="requests"
+            protect=PoolProtection, slots=1, max_queue_total=len(customers) + 1, max_wait=float("inf"), unit="requests"
         )
         self._random = random.Random(seed)
         self._costs = [self._random.uniform(0.5, 1.5) for _ in range(1024)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 
 __all__ = ["EQUAL", "SchedulerHarness", "caller", "unverified_caller"]
 
@@ -21,7 +22,7 @@ class SchedulerHarness:
     """A scheduler whose every step is followed by ``dispatch``, as in the gate; the time is what the test says."""
 
     def __init__(self, slots=1, **options):
-        self.scheduler = Scheduler(slots=slots, **options)
+        self.scheduler = Scheduler(protect=PoolProtection, slots=slots, **options)
         self.pool = self.scheduler.pools["default"]
         self.now = 100.0
 

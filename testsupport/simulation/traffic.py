@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
 from ezthrottle_provider.replay import simulation
 from ezthrottle_provider.replay.simulation import Outcome, SimulatedRequest, model
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.simulation.pools import SimulatedPool
 
 Draw = Callable[[Random], float]
@@ -377,8 +378,8 @@ class Simulation(simulation.Simulation):
     def _set_wall_clocks(self) -> None:
         for provider in self.providers:
             for pool in provider.gate.scheduler.pools.values():
-                if pool.adaptive is not None:
-                    pool.adaptive.epoch_s = self._phase_s
+                if protection_of(pool).adaptive is not None:
+                    protection_of(pool).adaptive.epoch_s = self._phase_s
 
     def _add(self, source: Traffic, random: Random) -> None:
         if isinstance(source, ClosedLoop):

@@ -17,6 +17,7 @@ from ezthrottle_provider.scheduling import UNENFORCED_POOL, State, Ticket
 from ezthrottle_provider.scheduling.protection.database.crowding import Crowder
 from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
 from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 
 from .gate import Gate
 
@@ -52,7 +53,7 @@ class DatabaseWindows:
             return
         with self._gate.lock:
             for pool in self._gate.scheduler.pools.values():
-                pool.room.forget_database()
+                protection_of(pool).forget_database()
 
     def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
         """Record that a running request begins its first statement."""
@@ -63,7 +64,7 @@ class DatabaseWindows:
             return
         with gate.lock:
             if ticket.state is State.GRANTED and self._are_kept:
-                gate.scheduler.pools[name].note_statement(gate.clock(), ticket, time)
+                protection_of(gate.scheduler.pools[name]).note_statement(gate.clock(), ticket, time)
 
     def note_reported(self, ticket: Ticket, total_s: float, *, is_running: bool) -> None:
         """In a dispatcher, record what a worker says about a request's time in statements."""
@@ -74,12 +75,12 @@ class DatabaseWindows:
         time.copy_from(self._gate.clock(), total_s, is_running=is_running)
 
     def crowders(self, now: float) -> list[Crowder]:
-        databases = [pool.room.database for pool in tuple(self._gate.scheduler.pools.values())]
+        databases = [protection_of(pool).database for pool in tuple(self._gate.scheduler.pools.values())]
         found = [one for database in databases if database is not None for one in database.crowders(now)]
         return [one._replace(name=self._name_of(one.customer)) for one in found]
 
     def on_tick(self, now: float, config: InboundConfig) -> None:
-        database = self._gate.scheduler.pools["default"].room.database
+        database = protection_of(self._gate.scheduler.pools["default"]).database
         if database is not None:
             self._join_neighbours(config)
             database.neighbours = self.neighbours

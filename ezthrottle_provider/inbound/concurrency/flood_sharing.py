@@ -21,6 +21,7 @@ from ezthrottle_provider.scheduling.protection.flood_reports import (
     describe_flood,
     should_join,
 )
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.sharing.flood_board import FloodBoard, Posting, encode_posting, parse_posting
 
 from .gate import Gate
@@ -65,7 +66,7 @@ class FloodSharing:
         if self._gate.shadow is not None:
             return []
         pools = tuple(self._gate.scheduler.pools.values())
-        automatic = [pool for pool in pools if pool.adaptive is not None and pool.name != UNENFORCED_POOL]
+        automatic = [pool for pool in pools if protection_of(pool).adaptive and pool.name != UNENFORCED_POOL]
         return [pool for pool in automatic if pool.in_flight + pool.waiting >= _BUSY_REQUESTS]
 
     def _exchange(self) -> None:

@@ -20,6 +20,7 @@ from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
 from ezthrottle_provider.scheduling.protection.long_requests.occupants import account_of_owner
 from ezthrottle_provider.scheduling.protection.long_requests.thread_cap import PRESENCE_S, is_in_burst
 from ezthrottle_provider.scheduling.protection.occupancy import Occupancy, Occupation
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 
 from .gate import Gate
 from .worker_cap import WorkerCap
@@ -143,7 +144,7 @@ class LongRequests:
         """Return whether a waiting request may be able to start."""
         scheduler = self._gate.scheduler
         threads = self._hosting.max_requests(config) or inf
-        held_back = [pool for pool in scheduler.pools.values() if pool.containment.bulkheads]
+        held_back = [pool for pool in scheduler.pools.values() if protection_of(pool).containment.bulkheads]
         for name, pool in scheduler.pools.items():
             # All requests to a model server are long, and its pool keeps a slot free by a rule of its own.
             is_watched = pool.servers is None and name != UNENFORCED_POOL and threads > 1
@@ -152,8 +153,8 @@ class LongRequests:
                     self._by_pool[name] = Occupancy(pool, now, self._current_caller)
                 self._by_pool[name].update(now, threads=threads, may_cap=config.reserve, may_shed=config.shed_floods)
             elif self._by_pool.pop(name, None) is not None:
-                pool.set_occupants(frozenset(), (), {})
+                protection_of(pool).set_occupants(frozenset(), (), {})
 
         for pool in held_back:
-            scheduler.parking.unpark_occupants(pool)
+            protection_of(pool).unpark_occupants()
         return bool(held_back)

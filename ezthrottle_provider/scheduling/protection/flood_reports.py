@@ -24,6 +24,7 @@ from ezthrottle_provider.scheduling.pools import Pool
 
 from .adaptive.latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
 from .adaptive.window import Slowdown
+from .rules import protection_of
 
 MAX_FLOODERS: Final = 8
 MAX_ROUTES: Final = 16
@@ -54,14 +55,15 @@ class FloodReport:
 
 def describe_flood(pool: Pool) -> FloodReport | None:
     """Return a report if the pool's adaptive limit has been holding customers back for some seconds."""
-    adaptive = pool.adaptive
-    if adaptive is None or not adaptive.is_confirmed or not pool.waiting:
+    limit = protection_of(pool).limit
+    if limit is None or not limit.adaptive.is_confirmed or not pool.waiting:
         return None
 
+    adaptive = limit.adaptive
     flooders: Counter[str] = Counter()
     for ticket in islice(pool.running, _MAX_INSPECTED):
         waiting = ticket.flow.customer.contender.waiting
-        if waiting and ticket.run is not None and ticket.run.is_excess:
+        if waiting and ticket in limit.runs and limit.runs[ticket].is_excess:
             flooders[_digest_of_customer(ticket.caller)] = waiting
 
     limited = [name for name, route in adaptive.routes.items() if route.is_limited and route.baseline.weight]
@@ -79,7 +81,7 @@ def describe_flood(pool: Pool) -> FloodReport | None:
 
 def should_join(pool: Pool, report: FloodReport) -> bool:
     """Return whether a reported flood is in this pool too, and not yet contained."""
-    adaptive = pool.adaptive
+    adaptive = protection_of(pool).adaptive
     if adaptive is None or adaptive.surges.single_tenant:
         return False
     flood = _running_flood(pool, report)
@@ -107,10 +109,11 @@ def _are_others_slow(routes: dict[str, RouteLatency], report: FloodReport) -> bo
 
 def apply_report(now: float, pool: Pool, report: FloodReport) -> None:
     """Take the window and the baselines from a report, and treat its flooders' requests as excess."""
-    adaptive = pool.adaptive
-    if adaptive is None:
+    limit = protection_of(pool).limit
+    if limit is None:
         return
-    flood = [ticket.run for ticket in _running_flood(pool, report) if ticket.run is not None]
+    adaptive = limit.adaptive
+    flood = [limit.runs[ticket] for ticket in _running_flood(pool, report) if ticket in limit.runs]
 
     routes = set()
     for name, route in adaptive.routes.items():

@@ -1,6 +1,6 @@
 """Keeps long requests from taking all of a pool: samples its requests, applies both rules, and sets its bulkheads.
 
-The rules are ``reserve`` for places that can be counted, and ``hidden_places`` for those inside the app. The latter
+The rules are ``thread_cap`` for places that can be counted, and ``hidden_places`` for those inside the app. The latter
 also tells the adaptive limit whether a surge does harm. A request that does not wait only leaves a record as it ends.
 The rest happens in ticks, on samples of a bounded size.
 """
@@ -15,14 +15,16 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.callers import Caller
-from ezthrottle_provider.scheduling.flows import Answer, Ticket
+from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.pools import Pool
+from ezthrottle_provider.scheduling.seam import Answer
 
 from .adaptive.harm import Harm
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.hidden_places import HiddenPlaces, PoolTick
 from .long_requests.occupants import MIN_LONG_S, Occupant, Span, account_of_owner, owners_of
 from .long_requests.thread_cap import PRESENCE_S, RECENT_S, find_thread_cap, would_block
+from .rules import protection_of
 
 _MIN_INTERVAL_S: Final = 0.19
 _URGENT_INTERVAL_S: Final = 0.09  # while slow start waits for evidence
@@ -69,12 +71,13 @@ class Occupancy:
         self._current_caller = current_caller
         self._occupations: Sequence[Occupation] = ()
         self._pool = pool
+        self._rules = protection_of(pool)
         self._hidden = HiddenPlaces()
         self._history: deque[Span] = deque(maxlen=_HISTORY)
         self._updated_at = now
         self._ended = pool.ended
         self._per_s = 0.0
-        self._reserved: frozenset[Occupant] = frozenset()
+        self._capped: frozenset[Occupant] = frozenset()
         self._blocked_at = -inf  # when requests were last known to wait long for a thread
 
     def note_long_wait(self, now: float) -> None:
@@ -83,7 +86,7 @@ class Occupancy:
 
     def occupations(self) -> Sequence[Occupation]:
         """Return who is known to occupy the pool. An idle server with threads has no ticks to end that."""
-        return self._occupations if any(one.running for one in self._pool.containment.bulkheads) else ()
+        return self._occupations if any(one.running for one in self._rules.containment.bulkheads) else ()
 
     def causes_of_errors(self) -> frozenset[Occupant]:
         """Return those who are capped because other customers' requests have begun to fail beside theirs."""
@@ -92,7 +95,9 @@ class Occupancy:
     def spans_of_occupants(self, now: float) -> list[Span]:
         """Return the running and the latest requests of those whom a bulkhead caps."""
         spans = [*self._sample_running(now).values(), *self._history]
-        return [span for span in spans if any(bulkhead.contains(span) for bulkhead in self._pool.containment.bulkheads)]
+        return [
+            span for span in spans if any(bulkhead.contains(span) for bulkhead in self._rules.containment.bulkheads)
+        ]
 
     def update(self, now: float, *, threads: float, may_cap: bool, may_shed: bool) -> None:
         """Judge the pool's surges, and set its bulkheads if it ``may_cap``.
@@ -104,7 +109,6 @@ class Occupancy:
         if elapsed_s < (_URGENT_INTERVAL_S if is_urgent else _MIN_INTERVAL_S):
             return
 
-        pool = self._pool
         by_ticket = self._sample_running(now)
         running = list(by_ticket.values())
         self._judge(now, elapsed_s, running, threads=threads, may_cap=may_cap)
@@ -113,16 +117,16 @@ class Occupancy:
         has_long = any(span.seconds > MIN_LONG_S for span in running[:1])
         spans = [*running, *self._history]
         bulkheads: tuple[Bulkhead, ...] = ()
-        if may_cap and (has_long or pool.containment.bulkheads or self._hidden.cap is not None):
+        if may_cap and (has_long or self._rules.containment.bulkheads or self._hidden.cap is not None):
             hidden = self._hidden_bulkhead(now, spans, threads)
             counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
             bulkheads = tuple(filter(None, (hidden, counted)))
-        pool.set_occupants(self._hidden.spared, bulkheads, by_ticket)
+        self._rules.set_occupants(self._hidden.spared, bulkheads, by_ticket)
 
         cap = self._hidden.cap
         is_outage = cap is not None and cap.is_confirmed and cap.is_draining
         if is_outage or any(one.may_reject and len(one.running) > one.cap for one in bulkheads):
-            pool.containment.spare_others(now + _AFTERMATH_S)
+            self._rules.outage_until = now + _AFTERMATH_S
         self._occupations = _blame(now, spans, self._for_long_requests(bulkheads))
 
     def _for_long_requests(self, bulkheads: Sequence[Bulkhead]) -> list[Bulkhead]:
@@ -131,7 +135,7 @@ class Occupancy:
 
     def _judge(self, now: float, elapsed_s: float, running: Sequence[Span], *, threads: float, may_cap: bool) -> None:
         hidden = self._hidden
-        adaptive = self._pool.adaptive
+        adaptive = self._rules.adaptive
         had_long_requests = hidden.has_long_requests
         is_full = self._pool.in_flight + 1 >= min(threads, self._pool.limit)
         ended, stride = self._take_ended(now)
@@ -149,24 +153,24 @@ class Occupancy:
             adaptive.remove_window()
 
     def _report_flooders(self, running: Mapping[Ticket, Span]) -> None:
-        adaptive = self._pool.adaptive
+        limit = self._rules.limit
         flooders = self._hidden.likely_flooders
-        if adaptive is None or not flooders:
+        if limit is None or not flooders:
             return
         for ticket, span in running.items():
-            if ticket.run is not None and span.occupant_in(flooders):
-                adaptive.note_likely_flood(ticket.run)
+            if ticket in limit.runs and span.occupant_in(flooders):
+                limit.adaptive.note_likely_flood(limit.runs[ticket])
 
     def _sample_running(self, now: float) -> dict[Ticket, Span]:
         pool = self._pool
         pool.charge_pending()
         tickets = dict.fromkeys((*islice(pool.running, _MAX_RUNNING), *islice(reversed(pool.running), _MAX_RUNNING)))
-        for bulkhead in pool.containment.bulkheads:
+        for bulkhead in self._rules.containment.bulkheads:
             tickets |= bulkhead.running
         return {
             one: self._span_of(one.caller, one.request_class.route, one.granted_at, now, one.answer, is_running=True)
             for one in tickets
-            if not pool.room.is_left_to_window(now, one.caller, one.request_class.route)
+            if not self._rules.is_left_to_window(now, one.caller, one.request_class.route)
         }
 
     def _span_of(
@@ -193,7 +197,8 @@ class Occupancy:
         self._updated_at = now
         self._ended = pool.ended
 
-        records = [one for one in pool.take_just_ended() if not pool.room.is_left_to_window(now, *one[:2])]
+        records = [one for one in self._rules.just_ended if not self._rules.is_left_to_window(now, *one[:2])]
+        self._rules.just_ended.clear()
         ended = [self._span_of(*record, is_running=False) for record in records]
         self._history.extend(ended[:: ceil(len(ended) / _NEW_PER_UPDATE) or 1])
         return ended, max(1, round(count / max(1, len(ended))))
@@ -203,7 +208,7 @@ class Occupancy:
         if cap is None:
             return None
         # A wait at a counted pool of the app proves nothing about hidden places, unless it holds one of few threads.
-        is_explained = self._pool.room.pool_waits.is_active and threads == inf
+        is_explained = self._rules.app_pool_waits.is_active and threads == inf
         return Bulkhead(
             occupants=self._hidden.capped,
             cap=cap.size,
@@ -218,26 +223,26 @@ class Occupancy:
         pool = self._pool
         places = pool.limit if pool.peers.lease is None else min(pool.limit, pool.peers.lease.limit)
         # Far below the limit, a bulkhead would only close the fast path.
-        if 2 * (pool.in_flight + 1) < places and not self._reserved:
+        if 2 * (pool.in_flight + 1) < places and not self._capped:
             return None
-        reserve = find_thread_cap(now, spans, self._reserved, places=places, per_s=self._per_s)
-        self._reserved = frozenset() if reserve is None else reserve.occupants
-        if reserve is None or 2 * len(reserve.long) < reserve.cap:
+        found = find_thread_cap(now, spans, self._capped, places=places, per_s=self._per_s)
+        self._capped = frozenset() if found is None else found.occupants
+        if found is None or 2 * len(found.long) < found.cap:
             return None
 
         # Without spare threads a request cannot wait, and a rejection needs more reason than a wait does.
         if places >= threads:
-            if would_block(reserve.long, places):
+            if would_block(found.long, places):
                 self._blocked_at = now
-            if not may_shed or now - max(self._blocked_at, pool.containment.shed_at) > PRESENCE_S:
+            if not may_shed or now - max(self._blocked_at, self._rules.containment.shed_at) > PRESENCE_S:
                 return None
 
         return Bulkhead(
-            occupants=reserve.occupants,
-            cap=reserve.cap,
-            max_present=reserve.cap if places >= threads else _max_present(reserve.cap, threads),
+            occupants=found.occupants,
+            cap=found.cap,
+            max_present=found.cap if places >= threads else _max_present(found.cap, threads),
             may_reject=True,
-            request_s=reserve.request_s,
+            request_s=found.request_s,
         )
 
 

@@ -117,7 +117,7 @@ class SharedReserve:
     # -- running requests ----------------------------------------------------------------------------------------
 
     def note_start(self, now: float, request: Hashable, caller: Caller, route: str) -> None:
-        # ``Pool.keep_reserve`` repeats the starts of the running requests.
+        # ``keep_shared_reserve`` reports the running requests, which this reserve may know already.
         if request in self._holdings:
             return
         holding = self._holdings[request] = Holding()

@@ -1,7 +1,7 @@
 """Keeps the reserve of a pool's total together with the other processes (``SharedReserve``). No I/O.
 
 In each sync a process tells Redis who holds its slots, and applies for passes. From the counts of all processes it
-divides the limit into open slots and the headroom. The open slots are the leases ``o/<pool>`` (for one customer) and
+divides the limit into open slots and the reserve. The open slots are the leases ``o/<pool>`` (for one customer) and
 ``a/<pool>`` (for all). If processes differ on their number, the lowest applies.
 
 Every request also needs a slot of the lease ``t/<pool>``, which alone keeps the total, also beside older releases. A
@@ -22,10 +22,11 @@ from typing import Final, TypeVar
 from ezthrottle_provider.scheduling import Pool, Scheduler, Ticket
 from ezthrottle_provider.scheduling.allowances import Lease
 from ezthrottle_provider.scheduling.callers import NO_KEY
-from ezthrottle_provider.scheduling.flows import Parked
 from ezthrottle_provider.scheduling.protection.holders import Holder
 from ezthrottle_provider.scheduling.protection.reserve import ALONE_S, QUICK_S, has_stopped, is_quick, reserve_for
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.scheduling.protection.shared_reserve import Applicant, Division, SharedReserve
+from ezthrottle_provider.scheduling.seam import Parked
 
 from .pass_messages import Application, LastCaller, PassReply, PassRequest
 
@@ -48,8 +49,8 @@ _NAME_BYTES: Final = 6  # Lua's numbers hold 53 bits
 class PassSync:
     """Builds the pass requests of one pool, says which leases it needs, and applies the replies."""
 
-    def __init__(self, scheduler: Scheduler, pool: Pool, headroom: SharedReserve, process: str) -> None:
-        self.headroom = headroom
+    def __init__(self, scheduler: Scheduler, pool: Pool, reserve: SharedReserve, process: str) -> None:
+        self.reserve = reserve
         # (name, lease, running requests, usable slots) of the three leases, as of the last ``build_request``
         self.limits: list[tuple[str, Lease, int, int]] = []
         self._scheduler = scheduler
@@ -71,14 +72,14 @@ class PassSync:
         self, now: float, *, sequence: int, ttl_ms: int, processes: int, may_ask: bool
     ) -> PassRequest | None:
         """Return the next message, and set ``limits``; None if there is nothing to tell."""
-        headroom = self.headroom
-        headroom.needs_sync = False
+        reserve = self.reserve
+        reserve.needs_sync = False
         self._is_short &= may_ask
         self._drop_unused_passes(now)
         waiting = self._next_applicants()
 
-        rivals = dict.fromkeys(headroom.rival_of(now, one.holder) for one in headroom.holders.holdings)
-        rivals |= dict.fromkeys(headroom.rival_of(now, leaf) for leaf, _ in waiting)
+        rivals = dict.fromkeys(reserve.rival_of(now, one.holder) for one in reserve.holders.holdings)
+        rivals |= dict.fromkeys(reserve.rival_of(now, leaf) for leaf, _ in waiting)
         heaviest = max(rivals, key=_demand, default=None)
         self._divide(now, heaviest)
 
@@ -87,7 +88,7 @@ class PassSync:
         applications, expected_passes = self._apply_for_passes(now, waiting if may_apply else [])
         used = self._plan_leases(now, list(rivals), processes=processes, expected_passes=expected_passes)
 
-        is_active = bool(rivals or headroom.for_one.held or headroom.for_all.held or headroom.total.held)
+        is_active = bool(rivals or reserve.for_one.held or reserve.for_all.held or reserve.total.held)
         if not is_active and not self._is_registered:
             return None
         self._is_registered = is_active
@@ -95,43 +96,43 @@ class PassSync:
         counts = (("used", used), ("wanted", self._sent_wanted), *self._count_holders(now, heaviest))
         last_caller = self._last_caller()
         self._sent_at = now
-        size = headroom.total.limit
+        size = reserve.total.limit
         return PassRequest(self._pool.name, self._process, sequence, ttl_ms, size, counts, last_caller, applications)
 
     def apply_reply(self, now: float, reply: PassReply) -> bool:
         """Apply a reply, after that of the leases. Return whether the next sync is urgent."""
-        headroom = self.headroom
+        reserve = self.reserve
         was_informed = self._is_informed(self._sent_at)
         self._counts = reply
         self._counted_at = now
-        headroom.is_in_line = reply.is_in_line
-        headroom.is_exhausted = reply.wanted >= headroom.division.for_one
-        headroom.holders.note_rival_elsewhere(now - reply.group_changed_ms / 1000)
-        if headroom.largest is not None and _number_of(headroom.largest) != reply.largest:
-            headroom.largest = None
+        reserve.is_in_line = reply.is_in_line
+        reserve.is_exhausted = reply.wanted >= reserve.division.for_one
+        reserve.holders.note_rival_elsewhere(now - reply.group_changed_ms / 1000)
+        if reserve.largest is not None and _number_of(reserve.largest) != reply.largest:
+            reserve.largest = None
 
         parking = self._scheduler.parking
         for (leaf, ticket), passes in zip(self._applicants, reply.passes, strict=True):
             if passes:
-                headroom.passes.setdefault(leaf, []).extend([now] * passes)
+                reserve.passes.setdefault(leaf, []).extend([now] * passes)
             for flow in (ticket.flow, ticket.flow.customer):
-                if flow.parked == Parked.ROOM:
+                if flow.parked == Parked.RESERVED:
                     parking.unpark(flow, self._pool)
         self._applicants = []
-        parking.unpark_for_room(self._pool)
-        headroom.move_to_open_slots(now)
+        protection_of(self._pool).unpark_reserved()
+        reserve.move_to_open_slots(now)
 
         # The lease on the total follows the open ones and the passes, so it is those that tell whether it is short.
-        open_leases = (headroom.for_one, headroom.for_all)
+        open_leases = (reserve.for_one, reserve.for_all)
         granted = (*(lease.allowed(now) for lease in open_leases), sum(reply.passes))
         has_followed = was_informed and self._expected == granted
         if has_followed:
             self._is_short = any(lease.is_short or lease.requested == lease.limit for lease in open_leases)
-        headroom.total.is_short |= self._is_short and self._pool.waiting > 0
+        reserve.total.is_short |= self._is_short and self._pool.waiting > 0
 
-        if now < headroom.total.frozen_until:
+        if now < reserve.total.frozen_until:
             return False
-        return headroom.needs_sync or (self._pool.waiting > 0 and not has_followed)
+        return reserve.needs_sync or (self._pool.waiting > 0 and not has_followed)
 
     def _is_informed(self, now: float) -> bool:
         return now - self._counted_at < _COUNTS_VALID_S
@@ -140,44 +141,44 @@ class PassSync:
 
     def _divide(self, now: float, heaviest: Holder | None) -> None:
         """Size the reserve by the load of all but the rival that holds most, or is about to."""
-        headroom = self.headroom
-        size = headroom.total.limit
+        reserve = self.reserve
+        size = reserve.total.limit
         counts = self._counts
         if counts is None:
-            headroom.division = Division.of(size, 0)
+            reserve.division = Division.of(size, 0)
             return
 
-        changed_at = max(headroom.holders.caller_changed_at, self._counted_at - counts.caller_changed_ms / 1000)
+        changed_at = max(reserve.holders.caller_changed_at, self._counted_at - counts.caller_changed_ms / 1000)
         if now - changed_at >= ALONE_S:
-            headroom.division = Division.of(size, 0, long_passes=counts.long_passes)
+            reserve.division = Division.of(size, 0, long_passes=counts.long_passes)
             return
 
         own_load = counts.largest_load / _LOAD_UNITS
         is_stuck = False
         if heaviest is not None and _number_of(heaviest) == counts.largest:
-            headroom.largest = heaviest
+            reserve.largest = heaviest
             is_stuck = any(has_stopped(now, use) for use in heaviest.steps.values())
         elif heaviest is not None and heaviest.waiting > max(1, counts.largest_held):
             own_load = min(own_load, heaviest.load.at(now))
 
         load = max(0.0, counts.load / _LOAD_UNITS - own_load)
-        reserve = reserve_for(load, size, measured_s=counts.measured_ms / 1000, is_stuck=is_stuck)
-        headroom.division = Division.of(size, reserve, long_passes=counts.long_passes)
+        kept = reserve_for(load, size, measured_s=counts.measured_ms / 1000, is_stuck=is_stuck)
+        reserve.division = Division.of(size, kept, long_passes=counts.long_passes)
 
     def _plan_leases(self, now: float, rivals: list[Holder], *, processes: int, expected_passes: int) -> int:
         """Set ``limits``, and return the slots of the total that this process may fill."""
-        headroom = self.headroom
+        reserve = self.reserve
         pool = self._pool
-        for_one, for_all, total = headroom.for_one, headroom.for_all, headroom.total
+        for_one, for_all, total = reserve.for_one, reserve.for_all, reserve.total
         busy = pool.in_flight + pool.waiting
-        on_pass = len(headroom.on_pass)
+        on_pass = len(reserve.on_pass)
 
-        holdings = headroom.holders.holdings
-        in_open_slots = Counter(headroom.rival_of(now, one.holder) for one in holdings if one not in headroom.on_pass)
+        holdings = reserve.holders.holdings
+        in_open_slots = Counter(reserve.rival_of(now, one.holder) for one in holdings if one not in reserve.on_pass)
         of_one = max(in_open_slots.values(), default=0)
         of_all = in_open_slots.total()
-        _set_limit(for_one, headroom.division.for_one, running=of_one)
-        _set_limit(for_all, headroom.division.for_all, running=of_all)
+        _set_limit(for_one, reserve.division.for_one, running=of_one)
+        _set_limit(for_all, reserve.division.for_all, running=of_all)
 
         # Spare slots save the next request a sync, but must not keep others waiting.
         is_scarce = for_one.is_scarce = for_all.is_scarce = total.is_scarce = self._is_scarce(now, busy, processes)
@@ -196,7 +197,7 @@ class PassSync:
         self._expected = (one_gets, all_get, expected_passes)
 
         in_open = max(of_all, min(all_get, all_want - on_pass))
-        used = in_open + on_pass + sum(map(len, headroom.passes.values()))
+        used = in_open + on_pass + sum(map(len, reserve.passes.values()))
         self.limits = [
             ("o/" + pool.name, for_one, of_one, one_wants),
             ("a/" + pool.name, for_all, of_all, all_want),
@@ -206,31 +207,31 @@ class PassSync:
 
     def _is_scarce(self, now: float, busy: int, processes: int) -> bool:
         """Return whether the open slots may not suffice for all requests, and a spare one in each process."""
-        headroom = self.headroom
+        reserve = self.reserve
         if self._counts is None or not self._is_informed(now):
             return True
-        if _is_denied(now, headroom.for_one) or _is_denied(now, headroom.for_all):
+        if _is_denied(now, reserve.for_one) or _is_denied(now, reserve.for_all):
             return True
-        return self._counts.wanted - self._sent_wanted + busy + processes > headroom.division.for_all
+        return self._counts.wanted - self._sent_wanted + busy + processes > reserve.division.for_all
 
     # -- passes --------------------------------------------------------------------------------------------------
 
     def _drop_unused_passes(self, now: float) -> None:
-        passes = self.headroom.passes
+        passes = self.reserve.passes
         for leaf in tuple(passes):
             passes[leaf] = [at for at in passes[leaf] if now - at < _UNUSED_PASS_S][: leaf.waiting]
             if not passes[leaf]:
                 del passes[leaf]
 
     def _next_applicants(self) -> list[tuple[Holder, Applicant]]:
-        groups = _take_turns(self.headroom.applicants, _MAX_GROUPS)
+        groups = _take_turns(self.reserve.applicants, _MAX_GROUPS)
         return [one for _, members in groups for one in _take_turns(members, _MAX_APPLICATIONS // len(groups))]
 
     def _apply_for_passes(
         self, now: float, waiting: list[tuple[Holder, Applicant]]
     ) -> tuple[tuple[Application, ...], int]:
         """Return the applications, and how many passes they are likely to get."""
-        headroom = self.headroom
+        reserve = self.reserve
         pool = self._pool
         room = pool.limit - pool.in_flight
         applications = []
@@ -238,32 +239,32 @@ class PassSync:
         self._applicants = []
         for leaf, applicant in waiting:
             ticket: Ticket = next(iter(applicant.requests))
-            wanted = min(leaf.waiting, room) - len(headroom.passes.get(leaf, ()))
+            wanted = min(leaf.waiting, room) - len(reserve.passes.get(leaf, ()))
             if wanted > 0 and not self._waits_for_other_limit(ticket):
                 applications.append(self._application(now, leaf, ticket, wanted))
                 self._applicants.append((leaf, ticket))
                 newcomers += not applicant.has_asked and not leaf.held
                 applicant.has_asked = True
 
-        likely = 0 if headroom.is_in_line else min(newcomers, max(1, headroom.division.headroom))
+        likely = 0 if reserve.is_in_line else min(newcomers, max(1, reserve.division.reserve))
         return tuple(applications), likely
 
     def _waits_for_other_limit(self, ticket: Ticket) -> bool:
         customer = ticket.flow.customer
-        if any(flow.parked not in (Parked.NONE, Parked.ROOM) for flow in (customer, customer.contender)):
+        if any(flow.parked not in (Parked.NONE, Parked.RESERVED) for flow in (customer, customer.contender)):
             return True
-        waits = self._pool.room.pool_waits
+        waits = protection_of(self._pool).app_pool_waits
         return waits.is_active and waits.is_stalled(ticket.caller, ticket.request_class.route)
 
     def _application(self, now: float, leaf: Holder, ticket: Ticket, wanted: int) -> Application:
-        division = self.headroom.division
-        rival = self.headroom.rival_of(now, leaf)
+        division = self.reserve.division
+        rival = self.reserve.rival_of(now, leaf)
         use = rival.steps.get(ticket.request_class.route)
         return Application(
             rival=_number_of(rival),
             key=_number_of_key(ticket.caller.key),
             wanted=wanted,
-            leave=1 if use is not None and is_quick(now, use) else max(1, division.headroom),
+            leave=1 if use is not None and is_quick(now, use) else max(1, division.reserve),
             # Even with all open slots, a rival leaves one.
             most=max(0, division.reserve - 1),
             # One credential must not shut out the others of its address, which could then never be named.
@@ -273,18 +274,18 @@ class PassSync:
     # -- what the others are told --------------------------------------------------------------------------------
 
     def _count_holders(self, now: float, heaviest: Holder | None) -> Iterator[tuple[str, int]]:
-        headroom = self.headroom
+        reserve = self.reserve
         held = Counter[Holder]()
         passes = Counter[Holder]()
         by_key = Counter[str]()
-        for holding in headroom.holders.holdings:
-            rival = headroom.rival_of(now, holding.holder)
+        for holding in reserve.holders.holdings:
+            rival = reserve.rival_of(now, holding.holder)
             held[rival] += 1
-            passes[rival] += holding in headroom.on_pass
+            passes[rival] += holding in reserve.on_pass
             by_key[NO_KEY if holding.caller is None else holding.caller.key] += 1
-        for leaf, unused in headroom.passes.items():
-            held[headroom.rival_of(now, leaf)] += len(unused)
-            passes[headroom.rival_of(now, leaf)] += len(unused)
+        for leaf, unused in reserve.passes.items():
+            held[reserve.rival_of(now, leaf)] += len(unused)
+            passes[reserve.rival_of(now, leaf)] += len(unused)
         del by_key[NO_KEY]
 
         for rival in nlargest(_MAX_NAMED, held, key=lambda one: (passes[one], held[one])):
@@ -293,13 +294,13 @@ class PassSync:
         for key, slots in by_key.most_common(_MAX_NAMED):
             yield f"k{_number_of_key(key)}", slots
 
-        yield "long", sum(now - one.taken_at > QUICK_S for one in headroom.on_pass)
-        yield "load", round(headroom.holders.load.at(now) * _LOAD_UNITS)
-        for rival in {one for one in (heaviest, headroom.largest) if one is not None}:
+        yield "long", sum(now - one.taken_at > QUICK_S for one in reserve.on_pass)
+        yield "load", round(reserve.holders.load.at(now) * _LOAD_UNITS)
+        for rival in {one for one in (heaviest, reserve.largest) if one is not None}:
             yield f"l{_number_of(rival)}", round(rival.load.at(now) * _LOAD_UNITS)
 
     def _last_caller(self) -> LastCaller:
-        holders = self.headroom.holders
+        holders = self.reserve.holders
         group = leaf = holders.root.last_member
         if group is None or leaf is None:
             return LastCaller()

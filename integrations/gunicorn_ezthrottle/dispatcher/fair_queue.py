@@ -23,7 +23,7 @@ from ezthrottle_provider.inbound.refusals import reject_caller, reject_ticket
 from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenforced
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, FairRate
-from ezthrottle_provider.scheduling import SLOW_START_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
+from ezthrottle_provider.scheduling import MIN_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
 from ezthrottle_provider.scheduling.protection.reserve import QUICK_S
 from gunicorn_ezthrottle import messages
 from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Released, Report, Routed, Routes, Settings
@@ -290,7 +290,7 @@ class FairQueue:
             is_waiting = ticket.state is State.WAITING
             if is_waiting:
                 ticket.waker = partial(self._wake, request, ticket)
-                due = min(now + SLOW_START_TICK_S, gate.scheduler.next_due() or inf)
+                due = min(now + MIN_TICK_S, gate.scheduler.next_due() or inf)
         if is_waiting:
             gate.tick_by(due)
         else:
@@ -378,13 +378,13 @@ class FairQueue:
             case (messages.NAMED, str(account)) if ticket is not None:
                 self.provider.note_customer(ticket, account)
             case (messages.USES_POOL,) if ticket is not None:
-                self.provider.gate.note_app_pool(ticket)
+                self.provider.app_pool_notes.note_app_pool(ticket)
             case (messages.STATEMENTS, float(total_s), bool(is_running)) if ticket is not None:
                 self.provider.windows.note_reported(ticket, total_s, is_running=is_running)
             case AtPool() if ticket is not None:
-                self.provider.gate.note_app_pool_wait(ticket)
+                self.provider.app_pool_notes.note_app_pool_wait(ticket)
             case PastPool() if ticket is not None:
-                self.provider.gate.note_app_pool_pass(ticket)
+                self.provider.app_pool_notes.note_app_pool_pass(ticket)
             case Released(cost) if ticket is not None:
                 self._begin_stream(request, ticket)
                 self._release(request, cost)

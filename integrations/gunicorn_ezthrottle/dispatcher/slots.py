@@ -12,6 +12,7 @@ from typing import NamedTuple
 from ezthrottle_provider import Provider
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Pool
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 
 __all__ = ["Slots"]
 
@@ -58,14 +59,17 @@ class Slots:
 
 
 def _configured_of(pool: Pool) -> _Configured:
-    return _Configured(pool.limit, 1 if pool.adaptive is None else pool.adaptive.minimum, pool.room.size > 0)
+    protection = protection_of(pool)
+    minimum = 1 if protection.adaptive is None else protection.adaptive.minimum
+    return _Configured(pool.limit, minimum, protection.reserve.size > 0)
 
 
 def _set_limit_locked(now: float, pool: Pool, limit: int, configured: _Configured) -> None:
+    protection = protection_of(pool)
     # The last few threads of a server need their reserve most, although so small a pool would have none.
     if configured.has_reserve:
-        pool.room.size = limit
-    if pool.adaptive is None:
+        protection.reserve.size = limit
+    if protection.adaptive is None:
         pool.resize(limit)
     else:
-        pool.set_adaptive(now, (min(configured.minimum, limit), limit))
+        protection.set_adaptive(now, (min(configured.minimum, limit), limit))

@@ -20,6 +20,7 @@ from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, Ticket
 from ezthrottle_provider.scheduling.protection.reserve import MIN_PLACES
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 
 __all__ = ["Streams", "Verdict"]
 
@@ -43,7 +44,7 @@ class Streams(Generic[T]):
     """The streams of one server. Call ``decide`` after each change, and as time passes."""
 
     def __init__(self) -> None:
-        self._scheduler = Scheduler(slots=1)
+        self._scheduler = Scheduler(protect=PoolProtection, slots=1)
         self._pool = self._scheduler.pools["default"]
         self._pool.require_checks()
         self._threads = 1
@@ -106,7 +107,7 @@ class Streams(Generic[T]):
     def decide(self, now: float) -> list[Verdict[T]]:
         """Return the verdicts that are due."""
         self._resize(now)
-        self._scheduler.review_room(now)
+        protection_of(self._pool).review_blocked(now)
         decided, self._decided_at_once = self._decided_at_once, []
         decided += self._scheduler.dispatch(now)
 
@@ -137,7 +138,7 @@ class Streams(Generic[T]):
         kept = max(1, self._threads // _PLACES_PER_KEPT) if has_reserve and may_last else 0
 
         pool.resize(self._threads - kept)
-        pool.keep_reserve(is_kept=has_reserve, is_fixed=False)
+        protection_of(pool).keep_reserve(is_kept=has_reserve, is_fixed=False)
 
 
 def _without_limits(caller: Caller) -> Caller:

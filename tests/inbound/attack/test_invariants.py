@@ -21,6 +21,7 @@ from hypothesis.stateful import (
 )
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, finish_fast
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 
 CUSTOMERS = ("verified1", "verified2", "stranger1", "stranger2")
 MAX_QUEUE = 4
@@ -72,6 +73,7 @@ class SchedulerMachine(RuleBasedStateMachine):
     def begin(self, slots, exports, unit, share):
         self.now = 100.0
         self.scheduler = Scheduler(
+            protect=PoolProtection,
             slots=slots,
             pools={"exports": exports},
             max_queue=MAX_QUEUE,

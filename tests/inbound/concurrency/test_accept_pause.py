@@ -8,6 +8,7 @@ from ezthrottle_provider.inbound.concurrency.accept_pause import AcceptPause
 from ezthrottle_provider.inbound.concurrency.gate import Gate
 from ezthrottle_provider.instrumentation import Hooks
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 
 pytestmark = pytest.mark.unit
 
@@ -20,7 +21,7 @@ class PauseHarness:
 
     def __init__(self, busy: float = 1.0) -> None:
         self.now = 100.0
-        self.gate = Gate(Scheduler(slots=2), hooks=Hooks(), clock=lambda: self.now)
+        self.gate = Gate(Scheduler(protect=PoolProtection, slots=2), hooks=Hooks(), clock=lambda: self.now)
         self.busy = busy
         self.accept_pause = AcceptPause(self.gate)
         self.caller = Caller("acme", "key", verified=True, limits=Limits())

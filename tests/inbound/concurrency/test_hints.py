@@ -9,6 +9,7 @@ from ezthrottle_provider.inbound.concurrency.tuning_hints import TuningHints
 from ezthrottle_provider.instrumentation import Hinted, Hooks
 from ezthrottle_provider.monitor.history import Monitor
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 
 pytestmark = pytest.mark.unit
 
@@ -20,7 +21,7 @@ MANY = 3 * SLOTS
 def hinted(*windows: tuple[int, float], cpu: float, route: str = "/{seconds}") -> list[Hinted]:
     """Return the hints after some half minutes: in each, so many requests at a time, which take so many seconds."""
     found: list[Hinted] = []
-    scheduler = Scheduler(slots=SLOTS)
+    scheduler = Scheduler(protect=PoolProtection, slots=SLOTS)
     now = 0.0
     gate = Gate(scheduler, hooks=Hooks(), clock=lambda: now)
     monitor = Monitor(gate, sending={}, state=lambda: (True, False), cost_is_time=True, on_error=pytest.fail)
@@ -73,7 +74,7 @@ def test_process_too_busy_to_accept_requests_is_reported(expected: list[str], bu
     found: list[str] = []
     now = 0.0
     hints = TuningHints(
-        Scheduler(slots=SLOTS),
+        Scheduler(protect=PoolProtection, slots=SLOTS),
         lambda hint: found.append(hint.id),
         cpu_s=lambda: busy * now,
         disconnects=lambda: 100 + (skipped if now else 0),
@@ -88,9 +89,9 @@ def test_process_too_busy_to_accept_requests_is_reported(expected: list[str], bu
 )
 def test_server_with_too_few_threads_is_reported(threads: int, cpu: float, expected: list[str]) -> None:
     found: list[Hinted] = []
-    scheduler = Scheduler(slots=SLOTS)
+    scheduler = Scheduler(protect=PoolProtection, slots=SLOTS)
     now = 0.0
-    scheduler.pools["default"].set_adaptive(now, (1, 1000))
+    protection_of(scheduler.pools["default"]).set_adaptive(now, (1, 1000))
     hints = TuningHints(scheduler, found.append, cpu_s=lambda: cpu * now)
     hints.threads = threads
     for number in range(FEW):

@@ -4,6 +4,7 @@ import pytest
 from werkzeug.test import Client
 
 from ezthrottle_provider import ASGIFairQueue, Provider, WSGIFairQueue
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.testing import FakeClock
 from testsupport.inbound.asgi_calls import Exchange
 
@@ -13,7 +14,7 @@ STATUSES = pytest.mark.parametrize(("status", "has_failed"), [(200, False), (404
 def record_of(provider):
     pool = provider.gate.scheduler.pools["default"]
     pool.charge_pending()
-    [(_, _, began_at, ended_at, (headers_s, first_byte_s, has_failed))] = pool.just_ended
+    [(_, _, began_at, ended_at, (headers_s, first_byte_s, has_failed))] = protection_of(pool).just_ended
     return headers_s, first_byte_s, ended_at - began_at, has_failed
 
 

@@ -29,6 +29,7 @@ from ezthrottle_provider.inbound.scope import scope_of
 from ezthrottle_provider.inbound.servers.detection import HostServer, find_server
 from ezthrottle_provider.instrumentation import Finished
 from ezthrottle_provider.scheduling.protection.adaptive.adaptive_limit import LimitState
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from tests.inbound.middleware.wsgi_harness import AppHarness, Response, environ, hello
 
 pytestmark = pytest.mark.unit
@@ -530,7 +531,7 @@ def test_uwsgi_and_mod_wsgi_thread_counts_are_detected(name, module, server, mon
 def limited(harness, window):
     """Set the adaptive limit to ``window``, and return the scheduler."""
     scheduler = harness.provider.gate.scheduler
-    adaptive = scheduler.pools["default"].adaptive
+    adaptive = protection_of(scheduler.pools["default"]).adaptive
     adaptive.state = LimitState.LIMITED
     adaptive.window.size = float(window)
     harness.provider.update(max_wait=5.0)  # a reload recomputes the queue's size

@@ -9,6 +9,7 @@ from math import inf
 from random import Random
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 from ezthrottle_provider.scheduling.protection.shared_reserve import SharedReserve
 from ezthrottle_provider.sharing.connection.scripts import CHARGE, LEASE, PASSES
 from ezthrottle_provider.sharing.exchange.messages import ChargeReply, LeaseReply, SyncReply
@@ -34,11 +35,11 @@ def unnamed(name, address="192.0.2.1"):
 class Worker:
     def __init__(self, name, total, *, keeps_reserve):
         self.name = name
-        self.scheduler = Scheduler(slots=total, max_wait=10.0, max_queue=1_000)
+        self.scheduler = Scheduler(protect=PoolProtection, slots=total, max_wait=10.0, max_queue=1_000)
         self.state = ProcessState(self.scheduler, process=name, totals={"default": total})
         self.pool = self.scheduler.pools["default"]
         if keeps_reserve:
-            self.scheduler.keep_shared_reserve(self.pool, SharedReserve(self.pool.peers.lease))
+            protection_of(self.pool).keep_shared_reserve(SharedReserve(self.pool.peers.lease))
         self.polls_at = inf
         self.probes_at = -inf
         self.is_syncing = self.is_woken = self.is_dead = False
@@ -122,7 +123,7 @@ class Fleet:
         heappush(self._events, (time, next(self._order), act, worker, arguments))
 
     def _tick(self, worker):
-        worker.scheduler.review_room(self.now)
+        protection_of(worker.pool).review_blocked(self.now)
         self._at(self.now + TICK_S, self._tick, worker)
 
     def _poll(self, worker):

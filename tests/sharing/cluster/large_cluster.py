@@ -15,6 +15,7 @@ from random import Random
 import redis
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 from ezthrottle_provider.sharing.connection.scripts import CHARGE, LEASE
 from ezthrottle_provider.sharing.exchange.messages import ChargeReply, LeaseReply, SyncReply
 from ezthrottle_provider.sharing.exchange.state import ProcessState
@@ -28,7 +29,7 @@ NETWORK_DELAY_S = 0.001  # of a wake, and between two syncs
 class Process:
     def __init__(self, name, total, slots):
         self.name = name
-        self.scheduler = Scheduler(slots=slots, max_wait=30.0)
+        self.scheduler = Scheduler(protect=PoolProtection, slots=slots, max_wait=30.0)
         self.state = ProcessState(self.scheduler, process=name, totals={"default": total})
         self.ticks_at = inf
         self.synced_at = -inf

@@ -9,6 +9,7 @@ import pytest
 import redis
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 from ezthrottle_provider.sharing.connection.scripts import LEASE
 from ezthrottle_provider.sharing.exchange import redis_load
 from ezthrottle_provider.sharing.exchange.messages import LeaseReply, LeaseRequest, LimitDemand, SyncReply
@@ -93,7 +94,7 @@ def test_a_hundred_processes_keep_the_total_and_the_shares(client):
 @cache
 def sent_among(processes):
     """Return the charge messages per second, and the accounts in each, of one of ``processes`` with 50 customers."""
-    scheduler = Scheduler(slots=1)
+    scheduler = Scheduler(protect=PoolProtection, slots=1)
     store = Store()
     state = ProcessState(scheduler, process="p")
     running = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, announced_slots_of, share_of
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 from ezthrottle_provider.sharing.exchange.messages import SyncReply
 from ezthrottle_provider.sharing.exchange.state import ProcessState
 
@@ -20,7 +21,7 @@ class Cluster:
     def __init__(self, processes=2, *, slots=4, totals=None, is_contended=True, **options):
         self.now = 1_000.0
         self.store = Store()
-        self.schedulers = [Scheduler(slots=slots, **options) for _ in range(processes)]
+        self.schedulers = [Scheduler(protect=PoolProtection, slots=slots, **options) for _ in range(processes)]
         self.states = [
             ProcessState(scheduler, process=f"p{number}", totals=totals)
             for number, scheduler in enumerate(self.schedulers)
@@ -270,7 +271,7 @@ def test_concurrency_limit_holds_while_slots_move_between_processes():
 
 def test_control_concurrency_limit_is_exceeded_without_sharing():
     capped = Limits(max_concurrent=3)
-    schedulers = [Scheduler(slots=4), Scheduler(slots=4)]
+    schedulers = [Scheduler(protect=PoolProtection, slots=4), Scheduler(protect=PoolProtection, slots=4)]
     caller = Caller("acme", "key", True, capped)
     assert 6 == sum(s.submit(0.0, caller).state is State.GRANTED for s in schedulers for _ in range(4))
 

@@ -6,9 +6,11 @@ from collections.abc import Iterable
 from math import exp, inf, log
 from typing import Final
 
+from ezthrottle_provider.scheduling.seam import MIN_TICK_S
+
 from .latency_baseline import RouteLatency
 
-SLOW_START_TICK_S: Final = 0.1
+SLOW_START_TICK_S: Final = MIN_TICK_S
 """The tick interval while requests wait in slow start, and the shortest doubling time."""
 
 MIN_SURGE: Final = 4

@@ -10,7 +10,7 @@ from .occupants import Occupant, Span
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Bulkhead:
-    """A pool has one for ``reserve`` and one for ``hidden_places``, while it is needed."""
+    """A pool has one for ``thread_cap`` and one for ``hidden_places``, while it is needed."""
 
     occupants: frozenset[Occupant]
     cap: int

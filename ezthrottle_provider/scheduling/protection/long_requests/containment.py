@@ -1,4 +1,4 @@
-"""What ``occupancy.py`` has decided about the long requests of a pool, in the form that the queue consults."""
+"""What ``occupancy.py`` has decided about the long requests of a pool, in the form that ``rules.py`` consults."""
 
 from __future__ import annotations
 
@@ -26,10 +26,6 @@ class Containment:
     bulkheads: tuple[Bulkhead, ...] = ()
     occupants: frozenset[Occupant] = frozenset()  # those whom the adaptive limit spares, see ``hidden_places``
     shed_at: float = -inf  # when a bulkhead last rejected a request for lack of threads
-    spares_others_until: float = -inf  # until then, other customers wait because of occupants
-
-    def spare_others(self, until: float) -> None:
-        self.spares_others_until = until
 
     def note_shed(self, now: float) -> None:
         self.shed_at = now
@@ -39,9 +35,6 @@ class Containment:
 
     def bulkheads_of(self, request: _Queued) -> list[Bulkhead]:
         return [one for one in self.bulkheads if is_among(one.occupants, request.caller, request.request_class.route)]
-
-    def is_capped_occupant(self, request: _Queued) -> bool:
-        return bool(self.bulkheads_of(request))
 
     def full_bulkheads_of(self, request: _Queued) -> list[Bulkhead]:
         return [one for one in self.bulkheads_of(request) if one.is_full]

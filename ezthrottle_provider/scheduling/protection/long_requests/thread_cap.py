@@ -1,4 +1,4 @@
-"""The *reserve*: where places can be counted, occupants leave room for what other customers have recently needed."""
+"""The *thread cap*: where places can be counted, occupants leave room for what other customers have recently needed."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ class ThreadCap(NamedTuple):
 def find_thread_cap(
     now: float, spans: Sequence[Span], known: Collection[Occupant], *, places: int, per_s: float
 ) -> ThreadCap | None:
-    """Return the reserve, if one is needed. ``spans`` has the running requests and a sample of the ended ones.
+    """Return the cap, if one is needed. ``spans`` has the running requests and a sample of the ended ones.
 
-    ``per_s`` is the rate at which requests end. ``known`` has the occupants of the previous reserve.
+    ``per_s`` is the rate at which requests end. ``known`` has the occupants of the previous cap.
     """
     ended = [span for span in spans if not span.is_running]
     long_s = max(QUICK_S, LONG_FACTOR * typical_s(ended))

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits, State
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.inbound.scheduler_harness import SchedulerHarness, caller
 
 pytestmark = pytest.mark.unit
@@ -17,7 +18,7 @@ HEAVY, QUIET = caller("heavy", "h"), caller("quiet", "q")
 
 def with_reserve(slots=8, *, is_fixed=True, is_kept=True):
     queue = SchedulerHarness(slots, max_queue=1_000, max_wait=1_000.0)
-    queue.pool.keep_reserve(is_kept=is_kept, is_fixed=is_fixed)
+    protection_of(queue.pool).keep_reserve(is_kept=is_kept, is_fixed=is_fixed)
     return queue
 
 
@@ -38,7 +39,7 @@ def running(tickets):
 
 def tick(queue, after_s=0.1):
     queue.now += after_s
-    queue.scheduler.review_room(queue.now)
+    protection_of(queue.pool).review_blocked(queue.now)
     return queue.dispatch()
 
 
@@ -137,7 +138,7 @@ def test_invented_keys_gain_no_slot():
 
 def test_a_credential_skips_the_slow_start_of_the_flooder_of_its_address():
     queue = with_reserve(is_kept=False)
-    queue.pool.set_adaptive(queue.now, (1, float("inf")))
+    protection_of(queue.pool).set_adaptive(queue.now, (1, float("inf")))
     flood = submit(queue, unnamed("flooder"), 50)
     invented = [queue.submit(unnamed(str(number))) for number in range(50)]
     assert len(running(flood)) < 15
@@ -149,12 +150,12 @@ def test_a_credential_skips_the_slow_start_of_the_flooder_of_its_address():
 
 def start_waiting(queue, who=HEAVY):
     ticket = queue.submit(who, route=EXPORT)
-    queue.scheduler.note_app_pool_wait(queue.now, ticket)
+    protection_of(queue.pool).note_app_pool_wait(queue.now, ticket)
     return ticket
 
 
 def stop_waiting(queue, ticket, status):
-    queue.scheduler.note_app_pool_pass(queue.now, ticket)
+    protection_of(queue.pool).app_pool_waits.end(queue.now, ticket)
     ticket.note_status(status)
     return queue.finish(ticket)
 
@@ -204,21 +205,21 @@ def test_a_request_that_ends_while_it_waits_at_the_pool_is_forgotten():
     queue, waiter = after_timeout()
     queue.finish(waiter)
     tick(queue, 3.0)
-    assert (False, 0) == (queue.pool.room.is_checked, queue.pool.room.pool_waits.waiting)
+    assert (False, 0) == (protection_of(queue.pool).is_reserving, protection_of(queue.pool).app_pool_waits.waiting)
 
 
 def test_waits_that_overlap_count_once():
     queue = with_reserve(1_000, is_kept=False)
     ticket = start_waiting(queue)
-    queue.scheduler.note_app_pool_wait(queue.now + 1.0, ticket)
+    protection_of(queue.pool).note_app_pool_wait(queue.now + 1.0, ticket)
     for after_s in (2.0, 3.0):
-        queue.scheduler.note_app_pool_pass(queue.now + after_s, ticket)
-    assert 3.0 == queue.pool.room.pool_waits.waited_s(queue.now + 9.0, ticket)
+        protection_of(queue.pool).app_pool_waits.end(queue.now + after_s, ticket)
+    assert 3.0 == protection_of(queue.pool).app_pool_waits.waited_s(queue.now + 9.0, ticket)
 
 
 def test_max_wait_and_max_queue_hold_under_an_automatic_limit_too():
     queue, _ = after_timeout()
-    queue.pool.set_adaptive(queue.now, (1, float("inf")))
+    protection_of(queue.pool).set_adaptive(queue.now, (1, float("inf")))
     queue.scheduler.set_limits(max_queue=2, max_wait=10.0, max_wait_in_outage=60.0)
     further = submit(queue, HEAVY, 3)
     tick(queue, 10.0)
@@ -238,7 +239,7 @@ def test_whatever_happens_every_request_is_decided_and_every_slot_comes_back(see
     queue = with_reserve(random.choice([2, 4, 9]), is_fixed=bool(seed % 2))
     scheduler = queue.scheduler
     if seed % 3 == 0:
-        queue.pool.set_adaptive(queue.now, (1, queue.pool.limit))
+        protection_of(queue.pool).set_adaptive(queue.now, (1, queue.pool.limit))
     callers = [HEAVY, QUIET, caller("heavy", "second key"), *map(unnamed, "-hxy")]
     callers += [Caller(name, name, True, Limits(), tier="free", account_queue=False) for name in "ab"]
 
@@ -251,19 +252,19 @@ def test_whatever_happens_every_request_is_decided_and_every_slot_comes_back(see
         if action < 0.45 or ticket is None:
             tickets.append(queue.submit(random.choice(callers), route=random.choice([EXPORT, ITEMS])))
         elif action < 0.5:
-            queue.pool.update_limit(queue.now, 1)
+            protection_of(queue.pool).update_limit(queue.now, 1)
             tick(queue)
         elif action < 0.52:
-            queue.pool.keep_reserve(is_kept=random.random() < 0.7, is_fixed=False)
+            protection_of(queue.pool).keep_reserve(is_kept=random.random() < 0.7, is_fixed=False)
             scheduler.parking.unpark_all()
         elif ticket.state is State.WAITING and action < 0.6:
             scheduler.reassign(queue.now, ticket, random.choice(callers))
         elif ticket.state is State.WAITING:
             scheduler.cancel(queue.now, ticket)
         elif action < 0.62:
-            scheduler.note_app_pool_wait(queue.now, ticket)
+            protection_of(queue.pool).note_app_pool_wait(queue.now, ticket)
         elif action < 0.7:
-            scheduler.note_app_pool_pass(queue.now, ticket)
+            protection_of(queue.pool).app_pool_waits.end(queue.now, ticket)
         else:
             ticket.note_status(random.choice([200, 500, 500]))
             queue.finish(ticket)
@@ -272,6 +273,10 @@ def test_whatever_happens_every_request_is_decided_and_every_slot_comes_back(see
     for _ in range(2 * len(tickets) + 30):
         for ticket in running(tickets):
             queue.finish(ticket)
-        queue.pool.update_limit(queue.now, 1)
+        protection_of(queue.pool).update_limit(queue.now, 1)
         tick(queue)
-    assert (0, 0, False) == (queue.pool.in_flight, queue.pool.waiting, queue.pool.room.pool_waits.is_active)
+    assert (0, 0, False) == (
+        queue.pool.in_flight,
+        queue.pool.waiting,
+        protection_of(queue.pool).app_pool_waits.is_active,
+    )

@@ -1,0 +1,113 @@
+"""Applies the adaptive limit (``adaptive/``) to a pool: which requests start, and how many slots it has."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import islice
+from typing import Final
+
+from ezthrottle_provider.scheduling.flows import Ticket
+from ezthrottle_provider.scheduling.pools import Pool
+
+from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
+from .adaptive.announced_window import INITIAL_WINDOW, AnnouncedWindow
+from .adaptive.slow_start import MIN_SURGE
+
+NO_LIMIT: Final = 2**30
+MAX_INSPECTED: Final = 1_000
+"""A tick looks at this many of the running requests."""
+
+# Shares and credit need a number, so ``slots`` is at least this until a capacity is found.
+_NOMINAL_SLOTS: Final = 32
+# The ``AnnouncedWindow`` observes the customers of this many of the latest running requests.
+_WINDOW_SAMPLE_SIZE: Final = 32
+_NEWCOMER_SAMPLE_SIZE: Final = 64  # the latest running requests
+
+
+class AppliedLimit:
+    """The adaptive limit of one pool. ``epoch_s`` is the wall clock minus ``now``."""
+
+    def __init__(self, pool: Pool, now: float, epoch_s: float) -> None:
+        self.adaptive = AdaptiveLimit(now, epoch_s)
+        # The limit's record of each request that it counts. Requests that another rule is in charge of have none.
+        self.runs: dict[Ticket, RunningRequest] = {}
+        self._announced = AnnouncedWindow(now)
+        self._pool = pool
+
+    def set_bounds(self, minimum: int, maximum: float) -> None:
+        self.adaptive.minimum = minimum
+        self.adaptive.maximum = maximum
+        self._resize_pool()
+
+    def admits(self, now: float, ticket: Ticket, *, in_turn: bool) -> bool:
+        """Return whether a request may start.
+
+        The limit favours callers that send little, which each of a scraper's addresses does. So beside customers,
+        unverified callers count as one, and overtake no customer. The members of a shared queue always count as one.
+        """
+        adaptive = self.adaptive
+        pool = self._pool
+        route = ticket.request_class.route
+        customer = ticket.flow.customer
+        contender = customer.contender
+        if customer.verified or not pool.root.demand or not adaptive.loads.find(now, route).is_limited:
+            if adaptive.admits(now, contender.id, route, contender.in_flight):
+                return True
+            return ticket.flow is not customer and self._is_newcomer(ticket)
+
+        if pool.has_waiting_customers and not in_turn:
+            return False
+        return adaptive.admits(now, contender.id, route, pool.unverified_flow.in_flight)
+
+    def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
+        """Return whether the waiting requests of a customer are throttled for another route or credential."""
+        adaptive = self.adaptive
+        if adaptive.is_limited != adaptive.loads.find(now, ticket.request_class.route).is_limited:
+            return True
+        return not ticket.flow.waiting and self._is_newcomer(ticket)
+
+    def _is_newcomer(self, ticket: Ticket) -> bool:
+        """Return whether a credential that runs nothing may skip the slow start of the others of its address.
+
+        Otherwise it would wait behind a flooder until the app has named that. Invented keys run one request each, and
+        so leave no room for newcomers.
+        """
+        leaf = ticket.flow
+        address = leaf.customer
+        if leaf is address or leaf.running or self.adaptive.is_limited or not ticket.caller.is_unnamed:
+            return False
+        latest = islice(reversed(self._pool.running), _NEWCOMER_SAMPLE_SIZE)
+        by_key = Counter(other.caller.key for other in latest if other.flow.customer is address)
+        return sum(running == 1 for running in by_key.values()) < MIN_SURGE
+
+    def forget(self, ticket: Ticket) -> None:
+        """Stop counting a running request, since another rule is in charge of it from now on."""
+        if (run := self.runs.pop(ticket, None)) is not None:
+            self.adaptive.count(run, -1)
+
+    def tick(self, now: float, processes: int, *, has_backlog: bool) -> None:
+        """Adjust the limit. So many ``processes`` have a limit like this one."""
+        adaptive = self.adaptive
+        pool = self._pool
+        if adaptive.suspicion.has_reason:
+            runs = [self.runs[ticket] for ticket in islice(pool.running, MAX_INSPECTED) if ticket in self.runs]
+            adaptive.run_experiment(now, processes, runs, pool.waiting)
+        adaptive.tick(now, has_backlog=has_backlog)
+
+        for ticket in islice(reversed(pool.running), _WINDOW_SAMPLE_SIZE):
+            contender = ticket.flow.customer.contender
+            self._announced.observe(contender.in_flight, contender.limits.weight)
+        self._announced.update(now, adaptive.probes.step_s, adaptive.routes.values())
+        self._resize_pool()
+
+    def _resize_pool(self) -> None:
+        """Derive the pool's ``slots``, ``announced_slots`` and ``limit``."""
+        adaptive = self.adaptive
+        pool = self._pool
+        slots = adaptive.capacity if adaptive.is_limited else max(_NOMINAL_SLOTS, 2 * pool.charged_in_flight)
+        pool.resize(round(min(adaptive.maximum, max(adaptive.minimum, slots))))
+        if not adaptive.is_limited:
+            size = self._announced.size * (pool.root.demand + pool.unverified.demand)
+            pool.announced_slots = round(min(adaptive.maximum, max(adaptive.minimum, INITIAL_WINDOW, size)))
+        pool.limit = int(min(adaptive.maximum, NO_LIMIT))
+        pool.update_fast_path()

@@ -1,0 +1,488 @@
+"""The rules that protect one pool, in the order in which they apply. They answer the questions of ``seam.py``.
+
+A request for which a slot is free is *blocked* if
+
+1. its customer's long requests fill their bulkhead (``long_requests/``; ``occupancy.py`` sets the bulkheads),
+2. its customer's window at the database is full (``database/``),
+3. its customer's requests on that route are stalled at one of the app's pools (``app_pool_waits.py``), or
+4. it would take a slot of the reserve (``slot_reserve.py``).
+
+It is *throttled* if the adaptive limit does not admit it (``applied_limit.py``). That limit is the fallback: it leaves
+alone the requests that one of the rules above is in charge of.
+
+Rule 2 and the adaptive limit may only suspect a customer. A suspicion delays requests, but rejects none.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from itertools import islice
+from math import ceil, inf
+from typing import Final
+
+from ezthrottle_provider.scheduling.backlog import waiting_tickets_of
+from ezthrottle_provider.scheduling.callers import Caller
+from ezthrottle_provider.scheduling.flows import Flow, PoolState, State, Ticket
+from ezthrottle_provider.scheduling.parking import Parking
+from ezthrottle_provider.scheduling.pools import Pool
+from ezthrottle_provider.scheduling.seam import MIN_TICK_S, Answer, EndedRequest, Parked, Patience, Protection
+
+from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
+from .app_pool_waits import AppPoolWaits
+from .applied_limit import MAX_INSPECTED, NO_LIMIT, AppliedLimit
+from .database.crowding import Crowding
+from .database.statement_time import StatementTime
+from .long_requests.bulkheads import Bulkhead
+from .long_requests.containment import Containment
+from .long_requests.occupants import Occupant, Span, is_among
+from .shared_reserve import SharedReserve
+from .slot_reserve import SlotReserve
+
+# When there may be room again, so many of the customers that have waited longest for it compete in the round robin.
+_MAX_UNPARKED: Final = 16
+_MAX_JUST_ENDED: Final = 64
+_IDLE_TICK_S: Final = 1.0  # while waits at the app's pools are remembered
+
+
+class PoolProtection(Protection[Ticket, Flow]):
+    """Pass this class to a ``Scheduler`` as ``protect``. Each rule is off until its ``set_`` or ``keep_`` method."""
+
+    def __init__(self, pool: Pool, parking: Parking) -> None:
+        self._pool = pool
+        self._parking = parking
+
+        self.containment = Containment()
+        self.database: Crowding | None = None  # set once a request has run a statement
+        self.app_pool_waits = AppPoolWaits()
+        self.reserve = SlotReserve()
+        self.limit: AppliedLimit | None = None  # None: the pool has a fixed limit
+
+        # (caller, route, start, end, answer) of the latest measured requests, until ``Occupancy`` takes them
+        self.just_ended: deque[tuple[Caller, str, float, float, Answer]] = deque(maxlen=_MAX_JUST_ENDED)
+        self.is_reserving = False  # one of the rules 2 to 4 is on
+        self._may_spare = False  # the adaptive limit may have to leave a request to another rule
+
+    @property
+    def adaptive(self) -> AdaptiveLimit | None:
+        """The adaptive limit; None under a fixed one. May be read without the gate's lock."""
+        limit = self.limit
+        return None if limit is None else limit.adaptive
+
+    @property
+    def is_capacity_known(self) -> bool:
+        """Whether the pool has a fixed limit, or an adaptive one that has found an overload."""
+        adaptive = self.adaptive
+        return adaptive is None or adaptive.is_limited
+
+    def _update_flags(self) -> None:
+        reserve = self.reserve
+        self.is_reserving = bool(reserve.size or reserve.shared or self.app_pool_waits.is_active or self.database)
+        self.may_block = self.is_reserving or bool(self.containment.bulkheads)
+        self.may_throttle = self.limit is not None
+        self.manages_lease = reserve.shared is not None
+        self._may_spare = bool(self.containment.occupants or self.database)
+
+    # -- blocking ------------------------------------------------------------------------------------------------
+
+    def blocks(self, now: float, ticket: Ticket) -> int:
+        if self.containment.bulkheads and self.containment.full_bulkheads_of(ticket):
+            return Parked.BULKHEAD
+        if self.is_reserving and not self._has_room(now, ticket):
+            return Parked.RESERVED
+        return Parked.NONE
+
+    def _has_room(self, now: float, ticket: Ticket, *, has_window: bool = True) -> bool:
+        """Apply the rules 2 to 4. Unless the request ``has_window``, leave rule 2 out."""
+        caller = ticket.caller
+        route = ticket.request_class.route
+        if self.database is not None and has_window and not self.database.admits(now, caller, route):
+            return False
+        if self.app_pool_waits.is_active and self.app_pool_waits.is_stalled(caller, route):
+            return False
+        return self.reserve.admits(now, caller, route)
+
+    def starts_instead_of_waiting(self, ticket: Ticket) -> bool:
+        return self._lacks_thread(ticket) and self._is_on_trial(ticket)
+
+    def note_queued(self, ticket: Ticket) -> None:
+        if self.reserve.shared is not None:
+            self.reserve.shared.note_queued(ticket.submitted_at, ticket, ticket.caller)
+
+    def note_unqueued(self, ticket: Ticket) -> None:
+        if self.reserve.shared is not None:
+            self.reserve.shared.note_unqueued(ticket)
+
+    def note_slot_freed(self) -> None:
+        bulkheads = self.containment.bulkheads
+        if bulkheads and not all(bulkhead.is_full for bulkhead in bulkheads):
+            self.unpark_occupants()
+        if self.is_reserving:
+            self.unpark_reserved()
+
+    def unpark_occupants(self) -> None:
+        """Unpark the customers that have waited longest for a bulkhead; all of them if the pool has none left."""
+        self._parking.unpark_oldest(self._pool, Parked.BULKHEAD, _MAX_UNPARKED if self.containment.bulkheads else inf)
+
+    def unpark_reserved(self) -> None:
+        """Unpark the flows that the rules 2 to 4 have blocked longest; all of them if these rules are off."""
+        self._parking.unpark_oldest(self._pool, Parked.RESERVED, _MAX_UNPARKED if self.is_reserving else inf)
+
+    def needs_sync(self) -> bool:
+        return self.reserve.shared is not None and self.reserve.shared.needs_sync
+
+    # -- throttling ----------------------------------------------------------------------------------------------
+
+    def admits(self, now: float, ticket: Ticket, *, in_turn: bool) -> bool:
+        limit = self.limit
+        if limit is None or (self._may_spare and self._is_left_to_other_rule(now, ticket)):
+            return True
+
+        # Where customers take turns at one of the app's pools, they need no slow start.
+        waits = self.app_pool_waits
+        is_slow_start = waits.is_active and not limit.adaptive.is_limited
+        if is_slow_start and waits.is_bottleneck(ticket.caller, ticket.request_class.route):
+            return True
+        # The limit cannot take back a flood that waits at the app's pool, so it would only delay the others.
+        customer = ticket.flow.customer
+        if waits.waiting and customer.verified and not customer.contender.in_flight:
+            return True
+        return limit.admits(now, ticket, in_turn=in_turn)
+
+    def _is_left_to_other_rule(self, now: float, ticket: Ticket) -> bool:
+        if self.containment.occupants and self.containment.is_occupant(ticket):
+            return True
+        return self.is_left_to_window(now, ticket.caller, ticket.request_class.route)
+
+    def is_left_to_window(self, now: float, caller: Caller, route: str) -> bool:
+        """Return whether the rules for hidden bottlenecks are to ignore a request, since its window judges it."""
+        return self.database is not None and self.database.governs(now, caller, route)
+
+    def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
+        return self.limit is not None and self.limit.may_overtake_own(now, ticket)
+
+    def is_saturated(self) -> bool:
+        adaptive = self.adaptive
+        return adaptive is not None and not adaptive.fast_path_budget
+
+    # -- waiting and rejecting -----------------------------------------------------------------------------------
+
+    def patience_with(self, now: float, ticket: Ticket) -> Patience:
+        # A window that has found no harm yet may open soon.
+        if self.database is not None and not self._has_room(now, ticket) and self._has_unproven_window(now, ticket):
+            return Patience.UNLIMITED
+        if self.containment.bulkheads and self.containment.full_bulkheads_of(ticket):
+            return self._patience_with_occupant(now, ticket)
+
+        # While no lasting overload has been found, more requests may be allowed to run soon.
+        pool = self._pool
+        may_run_soon = self.limit is not None and not self.limit.adaptive.may_reject and pool.in_flight < pool.limit
+        if may_run_soon and (not self.is_reserving or self._has_room(now, ticket)):
+            return Patience.UNLIMITED
+        is_victim = ticket.submitted_at < self.outage_until and self.is_victim(ticket)
+        return Patience.NO_PREDICTION if is_victim else Patience.USUAL
+
+    def _patience_with_occupant(self, now: float, ticket: Ticket) -> Patience:
+        if self._is_on_trial(ticket):
+            return Patience.UNLIMITED
+        if self._lacks_thread(ticket):
+            self.containment.note_shed(now)
+            return Patience.NONE
+        return Patience.NO_PREDICTION
+
+    def is_victim(self, ticket: Ticket) -> bool:
+        return ticket.submitted_at < self.outage_until and not self.is_culprit(ticket)
+
+    def is_culprit(self, ticket: Ticket) -> bool:
+        return bool(self.containment.bulkheads and self.containment.bulkheads_of(ticket))
+
+    def may_reject(self, now: float, ticket: Ticket) -> bool:
+        return not self.is_victim(ticket) and not self._has_unproven_window(now, ticket)
+
+    def extends_wait(self, now: float, ticket: Ticket) -> bool:
+        # A bulkhead on trial would show nothing if requests started in spite of it.
+        if ticket.flow.customer.parked == Parked.BULKHEAD and self._is_on_trial(ticket):
+            return True
+        return not self.may_reject(now, ticket)
+
+    def delays_without_evidence(self, now: float, ticket: Ticket) -> bool:
+        customer = ticket.flow.customer
+        pool = self._pool
+        if self.is_reserving and not self._has_room(now, ticket):
+            if not self._has_unproven_window(now, ticket):
+                return False
+            has_no_other_limit = self._parking.blocking_limit(now, customer, pool, ticket) == Parked.RESERVED
+            return self._has_room(now, ticket, has_window=False) and has_no_other_limit
+
+        if customer.parked == Parked.BULKHEAD:
+            blocked_by = self._parking.blocking_limit(now, customer, pool, ticket)
+            return blocked_by in (Parked.NONE, Parked.BULKHEAD) and self._is_on_trial(ticket)
+
+        if self.limit is None or (self.limit.adaptive.may_reject and not self.is_victim(ticket)):
+            return False
+        return not customer.parked and not self._parking.is_blocked(now, customer, pool)
+
+    def predict_wait_s(self, ticket: Ticket) -> float:
+        if not self.containment.bulkheads:
+            return 0.0
+        ahead = ticket.flow.customer.waiting
+        return max((bulkhead.wait_s(ahead) for bulkhead in self.containment.full_bulkheads_of(ticket)), default=0.0)
+
+    def _lacks_thread(self, ticket: Ticket) -> bool:
+        """Return whether an occupant's request would wait on a thread that other customers need."""
+        full = self.containment.full_bulkheads_of(ticket)
+        return any(len(bulkhead.running) + self._pool.waiting >= bulkhead.max_present for bulkhead in full)
+
+    def _is_on_trial(self, ticket: Ticket) -> bool:
+        """Return whether no bulkhead that blocks a request has evidence enough to reject it."""
+        return not any(bulkhead.may_reject for bulkhead in self.containment.full_bulkheads_of(ticket))
+
+    def _has_unproven_window(self, now: float, ticket: Ticket) -> bool:
+        """Return whether a request's customer is blocked by its window at the database, without having done harm."""
+        return self.database is not None and self.database.holds_without_evidence(now, ticket.caller)
+
+    # -- running -------------------------------------------------------------------------------------------------
+
+    def started(self, ticket: Ticket) -> None:
+        limit = self.limit
+        if limit is not None:
+            now = ticket.granted_at
+            contender = ticket.flow.customer.contender
+            if self._may_spare and self._is_left_to_other_rule(now, ticket):
+                # The limit learns nothing from the request but its rate.
+                limit.adaptive.surges.learn_spared(now, contender.id, 1)
+            else:
+                route = ticket.request_class.route
+                run = limit.adaptive.begin(now, contender.id, route, has_backlog=contender.waiting > 0)
+                limit.runs[ticket] = run
+                limit.adaptive.count(run, 1)
+        if self.may_block:
+            self._count_holder(ticket)
+
+    def attached(self, ticket: Ticket) -> None:
+        self._count_holder(ticket)
+        if self.limit is not None and (run := self.limit.runs.get(ticket)) is not None:
+            self.limit.adaptive.count(run, 1)
+
+    def detached(self, now: float, ticket: Ticket) -> None:
+        self._uncount_holder(now, ticket)
+        if self.limit is not None and (run := self.limit.runs.get(ticket)) is not None:
+            self.limit.adaptive.count(run, -1)
+        self._measure_slot(now, ticket)
+
+    def ended(self, now: float, ticket: Ticket, *, has_run: bool) -> None:
+        if has_run:
+            answer = (ticket.headers_s, ticket.first_byte_s, ticket.has_failed)
+            self.just_ended.append((ticket.caller, ticket.request_class.route, ticket.granted_at, now, answer))
+            if self.is_reserving and ticket.holds_slot:
+                self._measure_slot(now, ticket)
+
+        limit = self.limit
+        if limit is not None and (run := limit.runs.pop(ticket, None)) is not None:
+            if has_run:
+                self._measure_latency(now, ticket, limit.adaptive, run)
+            if ticket.holds_slot:
+                limit.adaptive.count(run, -1)
+        if self.may_block and ticket.holds_slot:
+            self._uncount_holder(now, ticket)
+
+    def ended_fast(self, request: EndedRequest[Flow], requests: int) -> None:
+        flow, caller, request_class, granted_at, ended_at, answer, others = request
+        route = request_class.route
+        held_s = ended_at - granted_at
+        self.just_ended.append((caller, route, granted_at, ended_at, answer))
+        if self.reserve.size:
+            self.reserve.note_duration(ended_at, caller, route, held_s, requests=requests)
+        if self.limit is None:
+            return
+
+        if self.containment.occupants and is_among(self.containment.occupants, caller, route):
+            self.limit.adaptive.surges.learn_spared(ended_at, flow.id, requests)
+        else:
+            _, _, has_failed = answer
+            self.limit.adaptive.observe(ended_at, flow.id, route, None if has_failed else held_s, requests, others)
+
+    def _count_holder(self, ticket: Ticket) -> None:
+        """Tell the blocking rules that a request holds a slot."""
+        caller = ticket.caller
+        route = ticket.request_class.route
+        if self.app_pool_waits.is_active:
+            self.app_pool_waits.note_start(caller, route)
+        if self.database is not None:
+            self.database.note_start(ticket.granted_at, ticket, caller, route)
+        self.reserve.note_start(ticket.granted_at, ticket, caller, route)
+        if self.containment.bulkheads:
+            for bulkhead in self.containment.bulkheads_of(ticket):
+                bulkhead.running[ticket] = None
+
+    def _uncount_holder(self, now: float, ticket: Ticket) -> None:
+        if self.database is not None:
+            self.database.note_end(now, ticket, has_failed=ticket.has_failed)
+        self.reserve.note_release(ticket)
+        if self.app_pool_waits.is_active:
+            route = ticket.request_class.route
+            self.app_pool_waits.note_release(ticket, ticket.caller, route, has_failed=ticket.has_failed)
+        for bulkhead in self.containment.bulkheads:
+            bulkhead.running.pop(ticket, None)
+
+    def _measure_slot(self, now: float, ticket: Ticket) -> None:
+        # A customer with a backlog takes what it gets, which says nothing about what it needs.
+        requests = 0 if ticket.flow.customer.waiting else 1
+        held_s = now - ticket.granted_at
+        self.reserve.note_duration(now, ticket.caller, ticket.request_class.route, held_s, requests=requests)
+
+    def _measure_latency(self, now: float, ticket: Ticket, adaptive: AdaptiveLimit, run: RunningRequest) -> None:
+        """A wait at one of the app's pools is no sign of a hidden bottleneck, so it is left out."""
+        waits = self.app_pool_waits
+        latency_s = now - ticket.granted_at
+        is_at_pool = False
+        if waits.is_active:
+            latency_s -= waits.waited_s(now, ticket)
+            is_at_pool = waits.is_bottleneck(ticket.caller, ticket.request_class.route)
+        adaptive.end(now, run, latency_s, has_failed=ticket.has_failed, is_bound_by_pool=is_at_pool)
+
+    def fast_path_limit(self, limit: int) -> int:
+        # These rules must see the end of each request.
+        if self.containment.bulkheads or self.app_pool_waits.is_active or self.database is not None:
+            return 0
+        if self.limit is not None:
+            budget = self.limit.adaptive.fast_path_budget
+            limit = ceil(min(limit, self._pool.charged_in_flight + budget)) if budget else 0
+        # A reserve is at most half of the slots.
+        return min(limit, self.reserve.size // 2) if self.reserve.size else limit
+
+    def needs_tick_in_s(self) -> float:
+        if self.database is not None and self.database.is_busy:
+            return MIN_TICK_S
+        return _IDLE_TICK_S if self.app_pool_waits.is_active else inf
+
+    # -- what the app reports ------------------------------------------------------------------------------------
+
+    def note_app_pool(self) -> None:
+        """Record that a running request takes its turn at one of the app's pools, other than its threads."""
+        if self.limit is not None:
+            self.limit.adaptive.note_app_pool()
+
+    def note_app_pool_wait(self, now: float, ticket: Ticket) -> None:
+        """Record that a running request waits at one of the app's pools. ``app_pool_waits.end`` follows."""
+        self._pool.close_fast_path()
+        if ticket.state is State.GRANTED and ticket.holds_slot:
+            self.app_pool_waits.begin(now, ticket, ticket.caller, ticket.request_class.route)
+            self._update_flags()
+        self._pool.update_fast_path()
+
+    def note_statement(self, now: float, ticket: Ticket, time: StatementTime) -> None:
+        """Record a running request's first statement. From the first of all on, customers have windows."""
+        if self.database is None:
+            self._pool.close_fast_path()
+            self.database = Crowding(now, self.app_pool_waits.waited_s)
+            self._update_flags()
+            for running in self._pool.running:
+                self.database.note_start(running.granted_at, running, running.caller, running.request_class.route)
+        self.database.note_statement(ticket, time)
+
+    # -- turning rules on and off --------------------------------------------------------------------------------
+
+    def set_adaptive(self, now: float, bounds: tuple[int, float] | None, *, epoch_s: float = 0.0) -> None:
+        """Use an adaptive limit within (min, max) ``bounds``; None: fixed slots. ``epoch_s``: wall clock - ``now``."""
+        if bounds is None:
+            self.limit = None
+        else:
+            self.limit = self.limit or AppliedLimit(self._pool, now, epoch_s)
+            self.limit.set_bounds(*bounds)
+        self._update_flags()
+
+    def keep_reserve(self, *, is_kept: bool, is_fixed: bool) -> None:
+        """Keep a reserve of the slots, or not. Call this again after a change of the pool's limit."""
+        pool = self._pool
+        size = pool.limit if is_kept and pool.limit < NO_LIMIT else 0
+        if self.reserve.resize(size, is_fixed=is_fixed):
+            for ticket in pool.running:
+                self.reserve.note_start(ticket.granted_at, ticket, ticket.caller, ticket.request_class.route)
+        self._update_flags()
+        pool.update_fast_path()
+
+    def keep_shared_reserve(self, reserve: SharedReserve | None) -> None:
+        """Keep the reserve of a limit that the pool shares with other processes; None: keep none."""
+        pool = self._pool
+        self.reserve.shared = reserve
+        self._update_flags()
+        if (shared_limits := self._parking.shared) is not None:
+            shared_limits.set_open_leases(pool.name, () if reserve is None else (reserve.for_one, reserve.for_all))
+        if reserve is None:
+            return
+
+        for ticket in pool.running:
+            reserve.note_start(ticket.granted_at, ticket, ticket.caller, ticket.request_class.route)
+        for level in pool.levels:
+            for customer in level.children.values():
+                for ticket in waiting_tickets_of(customer):
+                    reserve.note_queued(ticket.submitted_at, ticket, ticket.caller)
+
+    def set_occupants(
+        self, occupants: frozenset[Occupant], bulkheads: tuple[Bulkhead, ...], running: Mapping[Ticket, Span]
+    ) -> None:
+        """Replace the bulkheads, and the occupants that the adaptive limit ignores, also for ``running`` requests."""
+        self.containment.bulkheads = bulkheads
+        self.containment.occupants = occupants
+        self._update_flags()
+        self._pool.update_fast_path()
+
+        for ticket, span in running.items():
+            for bulkhead in bulkheads:
+                if bulkhead.contains(span):
+                    bulkhead.running[ticket] = None
+            if self.limit is not None and ticket in self.limit.runs and span.occupant_in(occupants):
+                self.limit.forget(ticket)
+
+    def forget_database(self) -> None:
+        self.database = None
+        self._update_flags()
+
+    # -- time ----------------------------------------------------------------------------------------------------
+
+    def update_limit(self, now: float, processes: int) -> bool:
+        """Update the adaptive limit; return whether a waiting request may be able to start.
+
+        ``processes`` is the number of workers on this machine. The count from Redis is used if it is higher.
+        """
+        limit = self.limit
+        pool = self._pool
+        if limit is None or now - limit.adaptive.ticked_at <= MIN_TICK_S / 2:
+            return False
+
+        pool.charge_pending()
+        # A flood's first requests began before their customer had a window.
+        if self.database is not None and self.database.is_busy:
+            for ticket in islice(pool.running, MAX_INSPECTED):
+                if ticket in limit.runs and self.is_left_to_window(now, ticket.caller, ticket.request_class.route):
+                    limit.forget(ticket)
+
+        if pool.peers.cluster is not None:
+            processes = max(processes, pool.peers.cluster.processes)
+        limit.tick(now, processes, has_backlog=pool.root.active_count > 0 or bool(self.containment.bulkheads))
+        return pool.root.active_count > 0
+
+    def review_blocked(self, now: float) -> bool:
+        """Let time pass for the rules 2 to 4; return whether a waiting request may be able to start."""
+        if not self.is_reserving:
+            return False
+
+        self.app_pool_waits.tick(now)
+        if self.database is not None:
+            self.database.processes = self._pool.peers.processes_in_all
+            self.database.tick(now)
+        if self.reserve.shared is not None:
+            self.reserve.shared.tick(now)
+        self._update_flags()
+
+        self.unpark_reserved()
+        self._pool.update_fast_path()
+        return self._pool.root.active_count > 0
+
+
+def protection_of(pool: PoolState) -> PoolProtection:
+    """Return the rules of a pool, for the code that sets them or reports on them."""
+    protection = pool.protection
+    assert isinstance(protection, PoolProtection), "the scheduler was created without protect=PoolProtection"
+    return protection
