@@ -46,6 +46,8 @@ LAYERS = """
     request_keys
     customers
     instrumentation quota_notation private_files token_usage worker_totals app_identity
+    scheduling.semaphore
+    scheduling.protection
     loops scheduling headers process_hooks
     errors extras
 """
@@ -145,6 +147,11 @@ def test_every_layer_and_every_known_cycle_still_exists(graph: Graph) -> None:
         ),
         ("outbound/jobs/__init__.py", f"from {PACKAGE}.server.app import make_app", "outbound.jobs imports server.app"),
         ("config/inbound.py", "from ..monitor import history", "config.inbound imports monitor.history"),  # on one line
+        (
+            "scheduling/pools.py",
+            "from .protection.rules import PoolProtection",
+            "scheduling.pools imports scheduling.protection.rules",
+        ),
         ("new.py", "", "new is in no layer"),
     ],
 )
@@ -155,3 +162,7 @@ def test_control_a_planted_violation_is_found(sources: dict[str, str], path: str
 def test_control_a_planted_cycle_within_a_layer_is_found() -> None:
     planted = graph_of({"page/a.py": "from .b import B", "page/b.py": "def f():\n    from . import a"})
     assert ([], {"page.a", "page.b"}) == (violations(planted), cycle_in(planted))
+
+
+def test_the_gate_knows_the_rules_against_overload_only_through_the_seam(graph: Graph) -> None:
+    assert [] == [target for target in graph["inbound.concurrency.gate"] if layer_of(target) == "scheduling.protection"]
