@@ -1,4 +1,4 @@
-"""Applies the reserve (``long_requests/reserve.py``) to the sync workers of one server, through their shared table.
+"""Applies the thread cap (``thread_cap.py``) to the sync workers of one server, through their shared table.
 
 A request cannot wait in such a worker. So an occupant's is rejected if it would take a worker that others need.
 """

@@ -66,7 +66,7 @@ class Applicant:
 
 
 class SharedReserve:
-    """Decides who may take a slot of ``total``, this process's lease on the limit. It has the methods of ``Room``."""
+    """Decides who may take a slot of ``total``, this process's lease on the limit. ``SlotReserve`` calls it."""
 
     def __init__(self, total: Lease) -> None:
         self.total = total
