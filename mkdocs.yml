@@ -23,34 +23,44 @@ theme:
 nav:
   - Overview: README.md
   - Contents: docs/README.md
-  - Protect your API:
+  - docs/glossary.md
+  - "Inbound: protect your API":
       - docs/provider-guide.md
       - docs/checklist.md
-      - docs/frameworks.md
-      - docs/rest-framework.md
-      - docs/customers.md
-      - docs/production.md
-      - docs/limits.md
-      - docs/app-pools.md
-      - docs/monitoring.md
-      - Runbook: docs/runbook.md
-      - Gateway: docs/gateway.md
-      - docs/troubleshooting.md
-      - docs/testing.md
-      - Load testing: docs/load-testing.md
-      - Migrating: docs/migrating.md
-      - For your customers: docs/client-guide.md
+      - Set it up:
+          - docs/frameworks.md
+          - docs/customers.md
+          - docs/rest-framework.md
+          - docs/pgbouncer.md
+          - Migrating: docs/migrating.md
+      - Share the capacity:
+          - docs/app-pools.md
+          - docs/limits.md
+          - docs/quotas.md
+          - docs/logins.md
+      - Run it:
+          - docs/production.md
+          - docs/monitoring.md
+          - Runbook: docs/runbook.md
+          - docs/troubleshooting.md
+          - docs/testing.md
+          - Load testing: docs/load-testing.md
+          - For your customers: docs/client-guide.md
       - docs/how-it-works.md
-  - Call other APIs:
+      - Edge cases: docs/edge-cases.md
+  - "Outbound: call other APIs":
       - docs/outbound/client-mode.md
       - docs/outbound/sdks.md
       - docs/outbound/rate-limits.md
+      - Edge cases: docs/outbound/edge-cases.md
+  - Jobs, webhooks and workflows:
       - docs/outbound/jobs.md
       - docs/outbound/webhooks.md
       - docs/outbound/workflows.md
       - docs/outbound/operations.md
       - Job server: docs/outbound/job-server.md
-      - Edge cases: docs/outbound/edge-cases.md
+  - The gateway:
+      - Gateway: docs/gateway.md
   - Reference:
       - docs/reference/python.md
       - docs/reference/config.md

@@ -73,6 +73,47 @@ queue.provider_of(app).pause("anna")
 rejected = ask(app, "/export", x_api_key="key-of-anna")
 assert {"limit": "paused", "retry_in": int(rejected.headers["retry-after"])} == rejected.json()
 """
+# A middleware stack is built at the first request, so the page's handler needs a new one.
+FASTAPI_REJECTS: Final = """
+app.middleware_stack = None
+provider.pause("anna")
+rejection = ask(app, "/export", x_api_key="key-of-anna")
+assert (429, {"limit": "paused"}) == (rejection.status_code, rejection.json())
+assert int(rejection.headers["retry-after"]) > 0
+provider.resume("anna")
+
+def own_rejection():
+    raise HTTPException(429, "mine")
+
+app.get("/own")(own_rejection)
+assert {"detail": "mine"} == ask(app, "/own").json()
+"""
+CORS_IS_OUTERMOST: Final = """
+assert [CORSMiddleware, FairQueueMiddleware] == [entry.cls for entry in app.user_middleware]
+"""
+DJANGO_REJECTS: Final = """
+from django.test import Client, override_settings
+with override_settings(EZTHROTTLE={**EZTHROTTLE, "tiers": {"unverified": {"quota": "0/minute"}}}):
+    rejection = Client().get("/")
+assert (429, {"limit": "quota"}) == (rejection.status_code, rejection.json())
+assert int(rejection.headers["retry-after"]) > 0
+"""
+# The page's settings, on a database that needs no server.
+BEHIND_PGBOUNCER: Final = """
+del DATABASES
+serve(globals())
+knows_users()
+urlpatterns = []
+"""
+ORGANISATION_IS_THE_CUSTOMER: Final = """
+from django.contrib.auth.models import User
+from django.test import Client, override_settings
+User.organisation_id = 7
+with override_settings(MIDDLEWARE=[*MIDDLEWARE, "myapp.middleware.OrganisationMiddleware"]):
+    client = Client()
+    client.force_login(User.objects.get())
+    assert "anna id:org-7" == client.get("/").text
+"""
 DJANGO_VIEWS: Final = """
 assert {"export": True, "ping": False} == site_of(export=export, ping=ping)
 """
@@ -146,13 +187,10 @@ assert [True, False] == [is_genuine(body, signed) for body in (b"{}", b"[]")]
 ANNAS_EXPORTS_COUNT: Final = """
 until curl -H "x-api-key: key-of-anna" http://localhost:8000/usage | grep '"used":2,"left":998'; do sleep 0.2; done
 """
-# The deadline is far below the minute after which the workers would read the new plan anyway.
 BEN_IS_UPGRADED: Final = """
-import httpx, time
-deadline = time.monotonic() + 20
-ben = {"x-api-key": "key-of-ben"}
-while "q=5000" not in httpx.get("http://localhost:8000/items", headers=ben).headers["ratelimit-policy"]:
-    assert time.monotonic() < deadline
+import httpx
+response = httpx.get("http://localhost:8000/items", headers={"x-api-key": "key-of-ben"})
+assert "q=5000" in response.headers["ratelimit-policy"]
 """
 
 # One file for both servers of the page.
@@ -176,13 +214,20 @@ sleep 2
 until curl http://localhost:8000/ && ezthrottle status; do sleep 0.2; done
 """
 DRY_MAKE: Final = f'make() {{ command make --dry-run -C "{ROOT}" "$@"; }}'
+# Behind Ben's exports, each of her four requests would take seconds.
+ANNA_DOES_NOT_WAIT: Final = """
+test 4 = "$(grep -c '"done" in [01]\\.' responses)"
+grep 'W056.*ben holds' "$DOCS_MACHINE"/server-*.log
+test -z "$(grep -E '^W[0-9]+' "$DOCS_MACHINE"/server-*.log | grep -v W056)"
+"""
 RECORDED_CURL: Final = 'rm -f responses; curl() { command curl --no-fail "$@" | tee -a responses; }'
+# The guide's first block has made the environment in a folder of its own.
+IN_A_SECOND_TERMINAL: Final = f"ln -s shop/venv venv; unset EZTHROTTLE_SECRET REDIS_URL; {RECORDED_CURL}"
 
 SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("README.md", "make demo"): Run(given=DRY_MAKE),
     ("README.md", "make loadtest"): Run(given=DRY_MAKE),
-    ("README.md", "curl -i"): Run(given=RECORDED_CURL, then="grep x-ezthrottle-rps responses"),
-    ("README.md", "curl -sZ"): Run(given=RECORDED_CURL, then="grep 'id:anna\"} in' responses"),
+    ("README.md", "curl -Z"): Run(given=RECORDED_CURL, then=ANNA_DOES_NOT_WAIT),
     ("README.md", "FairQueueMiddleware"): Run(file="app.py"),
     ("docs/client-guide.md", "def get("): Run(then="assert get('https://api.example.com/items', 'key').ok"),
     ("docs/customers.md", "def authenticate"): Run(given=PLANS, then=PLAN_APPLIES),
@@ -191,6 +236,11 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ),
     ("docs/customers.md", "def key_of"): Run(then="assert 'anna' == key_of([], {'query_string': b'api_key=anna'})"),
     ("docs/frameworks.md", "FastAPI()"): Run(given=ACCOUNTS, then=EXPORTS_FOR_ANNA),
+    ("docs/frameworks.md", "refusal_of"): Run(then=FASTAPI_REJECTS),
+    ("docs/frameworks.md", "middleware=["): Run(then=CORS_IS_OUTERMOST),
+    ("docs/frameworks.md", "app = Starlette()"): Run(then=CORS_IS_OUTERMOST),
+    ("docs/frameworks.md", "def rejected(request, rejection)"): Run(file="myapp/views.py"),
+    ("docs/frameworks.md", "on_refusal"): Run(then=DJANGO_REJECTS),
     ("docs/frameworks.md", "MIDDLEWARE +="): Run(given=DJANGO, then="serve(globals())\nknows_users()", alone=True),
     ("docs/frameworks.md", "@exempt"): Run(then=DJANGO_VIEWS),
     ("docs/frameworks.md", "get_asgi_application()"): Run(then="assert 200 == ask(application).status_code"),
@@ -198,11 +248,9 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/frameworks.md", "WSGIFairQueue"): Run(
         given=f"{FASTAPI}\nasgi_app = app\n{FLASK}\nwsgi_app = app", then="verifies(asgi_app)\nverifies(wsgi_app)"
     ),
-    ("docs/limits.md", "LoginView"): Run(given=f"{DJANGO}\nserve(globals())"),
-    ("docs/limits.md", "def export"): Run(then=EXPORTS_DEPEND_ON_THE_PLAN),
-    ("docs/limits.md", "def summarize"): Run(then=UNITS_ARE_CHARGED),
     ("docs/load-testing.md", "make loadtest"): Run(given=DRY_MAKE),
-    ("docs/load-testing.md", "--app-dir"): Run(given=f'ln -s "{ROOT}/examples" "{ROOT}/loadtests" .'),
+    ("docs/load-testing.md", "--app-dir"): Run(given=f'ln -s "{ROOT}" ../ezthrottle-provider'),
+    ("docs/logins.md", "LoginView"): Run(given=f"{DJANGO}\nserve(globals())"),
     ("docs/migrating.md", "@api_view"): Run(given=f"{DJANGO}\nserve(globals())"),
     ("docs/monitoring.md", "app.mount("): Run(given=FASTAPI, then=MOUNTED),
     ("docs/monitoring.md", "urlpatterns +="): Run(
@@ -226,6 +274,8 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/outbound/webhooks.md", "def is_genuine"): Run(then=SIGNATURE_IS_CHECKED),
     ("docs/outbound/webhooks.md", "old_webhook_secret"): Run(given=f"export OLD_WEBHOOK_SECRET={32 * 'o'}"),
     ("docs/outbound/workflows.md", "fallback_job="): Run(then="assert client.wait(job['job_id'], 30).ok"),
+    ("docs/pgbouncer.md", "DATABASES"): Run(given=DJANGO, then=BEHIND_PGBOUNCER),
+    ("docs/pgbouncer.md", "class Organisation"): Run(file="myapp/middleware.py", then=ORGANISATION_IS_THE_CUSTOMER),
     ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
     ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
     ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
@@ -235,6 +285,9 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/provider-guide.md", "for attempt"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429'"),
     ("docs/provider-guide.md", "sleep 1"): Run(then=ANNAS_EXPORTS_COUNT),
     ("docs/provider-guide.md", "UPDATE accounts"): Run(then=BEN_IS_UPGRADED, alone=True),
+    ("docs/provider-guide.md", "ezthrottle pause"): Run(given=IN_A_SECOND_TERMINAL, then="grep 429 responses"),
+    ("docs/quotas.md", "def export"): Run(then=EXPORTS_DEPEND_ON_THE_PLAN),
+    ("docs/quotas.md", "def summarize"): Run(then=UNITS_ARE_CHARGED),
     ("docs/reference/redis.md", "import Sentinel"): Run(then="provider.close()"),
     ("docs/rest-framework.md", "for user"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429 200'"),
     ("docs/testing.md", "FakeClock"): Run(then="test_daily_quota()"),

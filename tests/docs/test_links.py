@@ -53,7 +53,8 @@ def test_no_link_is_broken(page: str) -> None:
 
 
 def test_the_table_of_contents_leads_to_every_page() -> None:
-    assert {"docs/README.md"} == set(PAGES) - {link.partition("#")[0] for link in links_of("docs/README.md")}
+    linked = {link.partition("#")[0] for link in links_of("docs/README.md")}
+    assert set() == set(PAGES) - linked - {"docs/README.md"}
 
 
 def test_architecture_names_only_existing_modules():

@@ -46,7 +46,7 @@ from ezthrottle_provider import Provider
 from ezthrottle_provider.metrics import MetricsApp
 from starlette_ezthrottle import FairQueueMiddleware
 
-app, provider = FastAPI(), Provider(max_concurrent=2)
+app, provider = FastAPI(), Provider(max_concurrent=2, resolve="myapp.auth:customer")
 app.add_middleware(FairQueueMiddleware, provider=provider)
 app.add_route("/metrics", MetricsApp(provider))
 
@@ -62,7 +62,7 @@ from ezthrottle_provider.metrics import MetricsApp
 from flask_ezthrottle import FairQueue
 
 app = Flask("shop")
-queue = FairQueue(app, max_concurrent=2)
+queue = FairQueue(app, max_concurrent=2, resolve="myapp.auth:customer")
 app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/metrics": MetricsApp(queue.provider_of(app))})
 
 @app.get("/busy/<int:ms>")
@@ -115,7 +115,7 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, own_server: OwnServer) 
     files = {
         "app.py": APPS[request.param],
         "myapp/auth.py": AUTH,
-        "ezthrottle.toml": from_page("```toml\n(.*?)```"),
+        "ezthrottle.toml": from_page("Save this as `ezthrottle.toml`:\n\n```toml\n(.*?)```"),
         "nginx.conf": f"{settings} events {{}} http {{ access_log off; {folders} {nginx} }}",
         "prometheus.yml": from_page("```yaml\n(.*?)```", "monitoring.md").replace("15s", f"{MINUTE_S * 250}ms"),
         "ezthrottle.rules.yml": re.sub(r"\b(\d+)m\b", lambda found: f"{int(found[1]) * MINUTE_S}s", rules),

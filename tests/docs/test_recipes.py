@@ -110,7 +110,7 @@ def try_admin(read_page: ReadPage, config: str) -> None:
 
 
 def test_djangos_login_view_counts_only_wrong_passwords(read_page: ReadPage) -> None:
-    try_login_view(read_page, recipe("limits.md", "LoginView"))
+    try_login_view(read_page, recipe("logins.md", "LoginView"))
 
 
 @pytest.mark.parametrize(
@@ -121,16 +121,16 @@ def test_control_another_status_or_method_fails_on_the_login_view(
     read_page: ReadPage, old: str, new: str, fault: str
 ) -> None:
     with pytest.raises(AssertionError, match=f"RuntimeError: {fault}"):
-        try_login_view(read_page, recipe("limits.md", "LoginView").replace(old, new))
+        try_login_view(read_page, recipe("logins.md", "LoginView").replace(old, new))
 
 
 def test_djangos_admin_counts_only_wrong_passwords(read_page: ReadPage) -> None:
-    try_admin(read_page, recipe("limits.md", "/admin/login/"))
+    try_admin(read_page, recipe("logins.md", "/admin/login/"))
 
 
 def test_control_without_methods_the_admins_form_counts(read_page: ReadPage) -> None:
     with pytest.raises(AssertionError, match="RuntimeError: showing the form counts"):
-        try_admin(read_page, recipe("limits.md", "/admin/login/").replace('methods = ["POST"]', ""))
+        try_admin(read_page, recipe("logins.md", "/admin/login/").replace('methods = ["POST"]', ""))
 
 
 def test_static_files_of_a_flask_app_and_its_blueprints_are_in_no_quota(read_page: ReadPage) -> None:

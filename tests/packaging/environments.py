@@ -62,13 +62,14 @@ def run(command: Iterable[str | Path], *, cwd: Path) -> str:
 
 
 def make_environment(folder: Path, wheel: Path, *, extras: frozenset[str], also: str = "") -> Path:
-    """A virtual environment with the wheel, the package ``also``, and what they ask for; nothing else."""
+    """A virtual environment with the wheel, the packages in ``also``, and what they ask for; nothing else."""
     venv.create(folder, with_pip=False, symlinks=True)
     pip = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python"]
     run([*pip, "install", "--quiet", "--no-index", "--no-deps", wheel], cwd=folder)
     (site,) = folder.glob("lib/python*/site-packages")
     (project,) = distributions(path=[str(site)])
-    others = [distribution(also), *needed_by(distribution(also), frozenset())] if also else []
+    named = [distribution(name) for name in also.split()]
+    others = [*named, *(needed for package in named for needed in needed_by(package, frozenset()))]
     for needed in (*needed_by(project, extras), *others):
         for top in {file.parts[0] for file in needed.files or ()} - {"..", "__pycache__"}:
             if not (site / top).exists():  # packages of one namespace share its folder

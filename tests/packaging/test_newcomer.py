@@ -31,15 +31,15 @@ def block(language: str) -> str:
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_three_commands_lead_from_a_clone_to_a_fair_queue(tmp_path: Path, wheel: Path) -> None:
-    make_venv, install, serve = block("bash").splitlines()
-    assert make_venv == "python3 -m venv venv"
-    assert "venv/bin/pip install ../ezthrottle-provider fastapi uvicorn httpx" == install
-    make_environment(tmp_path / "venv", wheel, extras=frozenset({"demo"}), also="fastapi")
+def test_the_readmes_commands_lead_from_a_clone_to_a_fair_queue(tmp_path: Path, wheel: Path) -> None:
+    assert "python3 -m venv venv\nsource venv/bin/activate\npip install ../ezthrottle-provider\n" in README
+    install, serve = block("bash").splitlines()
+    assert "pip install fastapi uvicorn sqlalchemy httpx" == install
+    make_environment(tmp_path / "venv", wheel, extras=frozenset({"demo"}), also="fastapi sqlalchemy")
     (tmp_path / "app.py").write_text(block("python"), encoding="utf-8")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    command = [tmp_path / "venv" / "bin" / "python", "-m", serve.removeprefix("venv/bin/").split()[0]]
+    command = [tmp_path / "venv" / "bin" / "python", "-m", serve.split()[0]]
     server = subprocess.Popen(
         [*command, *serve.split()[1:], "--port", str(port)],
         cwd=tmp_path,
@@ -51,8 +51,7 @@ def test_three_commands_lead_from_a_clone_to_a_fair_queue(tmp_path: Path, wheel:
         assert 200 == status
         assert float(headers["x-ezthrottle-rps"]) > 0
         assert "4" == headers["x-ezthrottle-max-concurrent"]  # the initial window: nothing is measured yet
-        assert body in block("http")
-        assert set(re.findall(r"^([\w-]+): ", block("http"), flags=re.MULTILINE)) <= set(headers)
+        assert block("text").startswith(body)
         assert 401 == ask(port, {"x-api-key": "made-up"})[0]
     finally:
         server.terminate()
@@ -65,7 +64,7 @@ def ask(port: int, headers: dict[str, str]) -> tuple[int, http.client.HTTPMessag
     while True:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
         try:
-            connection.request("GET", "/", headers=headers)
+            connection.request("GET", "/items", headers=headers)
             response = connection.getresponse()
             return response.status, response.headers, response.read().decode()
         except ConnectionRefusedError:

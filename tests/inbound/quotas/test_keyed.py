@@ -95,10 +95,10 @@ def one_bucket(monkeypatch):
 
 
 def test_the_recipe_of_the_manual_limits_the_address_and_the_email_address():
-    page = ROOT / "docs" / "limits.md"
+    page = ROOT / "docs" / "logins.md"
     if not page.exists():
         pytest.skip("the documents are not part of the wheel")
-    section = page.read_text(encoding="utf-8").partition("### A quota by any value")[2]
+    section = page.read_text(encoding="utf-8").partition("## A quota by any value")[2]
     config, code = re.findall(r"```\w+\n(.*?)```", section, flags=re.DOTALL)[:2]
     exec(code, names := {})
     app = Flask(__name__)
