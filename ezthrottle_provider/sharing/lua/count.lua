@@ -14,9 +14,10 @@ Invariants
     Bounds: the last numbers of 10,000 processes are kept; a further process deletes them all. No counter exceeds 2^53.
 --]]
 
-local DAY_MS = 86400000
+local DAY_MS = '86400000'
 local MAX_COUNTERS = 1000
 local MAX_PROCESSES = 10000
+local ZERO = string.byte('0')
 
 -- Read and check the arguments
 
@@ -29,53 +30,60 @@ if process == '' or #process > 128 then return invalid('process') end
 local number = parse_int(ARGV[2], 0, MAX_INT)
 if not number then return invalid('number') end
 
-local keys = {}
-local amounts = {}
-local ttls = {}
+-- Return the count that Redis would write as this text, or nil. Most texts of a message repeat, so each is parsed once.
+local parsed = {}
+local function parse_count(text)
+  if not parsed[text] then
+    local has_leading_zero = #text > 1 and string.byte(text) == ZERO
+    parsed[text] = not has_leading_zero and parse_int(text, 0, MAX_INT)
+  end
+  return parsed[text]
+end
+
 local seen = {}
 for i = 1, count do
   local key = KEYS[i + 1]
   if seen[key] then return invalid('count ' .. i .. ': named twice') end
-  local amount = parse_int(ARGV[1 + 2 * i], 0, MAX_INT)
-  local ttl = parse_int(ARGV[2 + 2 * i], 0, MAX_INT)
-  if not amount then return invalid('count ' .. i .. ': amount') end
-  if not ttl then return invalid('count ' .. i .. ': left_ms') end
+  if not parse_count(ARGV[1 + 2 * i]) then return invalid('count ' .. i .. ': amount') end
+  if not parse_count(ARGV[2 + 2 * i]) then return invalid('count ' .. i .. ': left_ms') end
   seen[key] = true
-  keys[i] = key
-  amounts[i] = amount
-  ttls[i] = math.max(1, ttl)
 end
 
-local found = count > 0 and redis.call('MGET', unpack(keys)) or {}
+local found = count > 0 and redis.call('MGET', unpack(KEYS, 2)) or {}
 for i = 1, count do
-  local total = found[i] and (parse_int(found[i], 0, MAX_INT) or -1)
-  if total and format('%.0f', total) ~= found[i] then
+  if found[i] and not parse_count(found[i]) then
     return invalid('count ' .. i .. ': the key holds something else')
   end
 end
+
+-- Apply the message
 
 local last = tonumber(redis.call('HGET', sequences, process))
 local fresh = not last or number > last
 if fresh then
   if not last and redis.call('HLEN', sequences) >= MAX_PROCESSES then redis.call('DEL', sequences) end
-  redis.call('HSET', sequences, process, format('%.0f', number))
+  redis.call('HSET', sequences, process, ARGV[2])
 end
 redis.call('PEXPIRE', sequences, DAY_MS)
 
 local reply = {}
 for i = 1, count do
-  local key = keys[i]
-  local total = tonumber(found[i])
-  local ttl = ttls[i]
-  local amount = fresh and math.min(amounts[i], MAX_INT - (total or 0)) or 0
-  if amount > 0 then redis.call('INCRBY', key, format('%.0f', amount)) end
-  if total then
-    local stored_ttl = redis.call('PTTL', key)
-    if stored_ttl >= 0 then ttl = stored_ttl else redis.call('PEXPIRE', key, format('%.0f', ttl)) end
-  elseif amount > 0 then
-    redis.call('PEXPIRE', key, format('%.0f', ttl))
+  local key = KEYS[i + 1]
+  local total = found[i] and parsed[found[i]] or 0
+
+  local amount_text = fresh and ARGV[1 + 2 * i] or '0'
+  if parse_count(amount_text) > MAX_INT - total then amount_text = format('%.0f', MAX_INT - total) end
+  local is_added = amount_text ~= '0'
+  if is_added then total = redis.call('INCRBY', key, amount_text) end
+
+  local ttl = found[i] and redis.call('PTTL', key) or -1
+  if ttl < 0 then
+    local ttl_text = ARGV[2 + 2 * i] == '0' and '1' or ARGV[2 + 2 * i]
+    ttl = parse_count(ttl_text)
+    if found[i] or is_added then redis.call('PEXPIRE', key, ttl_text) end
   end
-  reply[2 * i - 1] = (total or 0) + amount
+
+  reply[2 * i - 1] = total
   reply[2 * i] = ttl
 end
 return reply

@@ -5,12 +5,13 @@ ARGV    for each key: its value, and its lifetime in milliseconds
 Returns 0
 --]]
 local function stated_at(value)
-  return tonumber(string.match(value or '', '^%S+') or '') or 0
+  return tonumber(string.match(value, '^%S+') or '') or 0
 end
 
 local stored = redis.call('MGET', unpack(KEYS))
 for i, key in ipairs(KEYS) do
   local value = ARGV[2 * i - 1]
-  if stated_at(value) >= stated_at(stored[i]) then redis.call('SET', key, value, 'PX', ARGV[2 * i]) end
+  local is_latest = not stored[i] or stated_at(value) >= stated_at(stored[i])
+  if is_latest then redis.call('SET', key, value, 'PX', ARGV[2 * i]) end
 end
 return 0

@@ -32,7 +32,7 @@ local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', cha
 # What is replaced, and how often each script must have it: a script that reads another clock is not under test.
 SEAMS = {
     "redis.call('TIME')": ("test_clock", {"charge": 1, "lease": 1, "reserve": 1, "count": 0, "passes": 1}),
-    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "lease": 1, "reserve": 2, "count": 3, "passes": 1}),
+    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "lease": 1, "reserve": 2, "count": 2, "passes": 1}),
     "redis.call('PTTL', ": ("test_left(", {"charge": 0, "lease": 0, "reserve": 0, "count": 1, "passes": 0}),
     "redis.pcall('PUBLISH', ": ("test_wake(", {"charge": 0, "lease": 1, "reserve": 0, "count": 0, "passes": 1}),
 }
