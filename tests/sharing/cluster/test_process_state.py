@@ -102,7 +102,7 @@ def serve(cluster, costs_s):
         cluster.finish(0, ticket)
 
 
-@pytest.mark.parametrize(("is_contended", "expected"), [(False, 10), (True, 31)])
+@pytest.mark.parametrize(("is_contended", "expected"), [(False, 5), (True, 31)])
 def test_calm_process_reports_only_its_heaviest_customers(is_contended, expected):
     cluster = Cluster(1, is_contended=is_contended)
     serve(cluster, {**{f"light-{number}": 0.01 for number in range(30)}, "heavy": 0.1})
@@ -140,6 +140,16 @@ def test_calm_process_reports_each_charge_of_a_customer_that_waits_elsewhere():
 
     serve(cluster, {"acme": 0.1})
     assert {"c/acme"} == accounts_sent(cluster, after_s=0.1)
+
+
+def test_calm_process_reports_more_customers_while_requests_wait_elsewhere():
+    cluster = Cluster(2, slots=1, is_contended=False)
+    for _ in range(6):
+        cluster.submit(1)
+    cluster.sync(1, 0)
+
+    serve(cluster, {f"light-{number}": 0.001 for number in range(30)})
+    assert 10 == len(accounts_sent(cluster, after_s=0.1))
 
 
 def test_slow_replies_do_not_delay_the_heartbeat_of_an_idle_process():
