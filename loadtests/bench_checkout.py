@@ -4,6 +4,7 @@ One request takes a connection and returns it, many times in a row, from each ki
 customer has just been there, so the reserve is in force. Short batches run with the libraries' own methods and with
 those of the adapters in turns, because the speed of a shared machine changes within seconds. The figure is the median
 difference in CPU time between neighbouring batches. It depends on the processor, so it has a goal and no bound.
+The bound is on the ratio of the two times, from which the processor's speed cancels out.
 
     python -m loadtests.bench_checkout
 """
@@ -17,7 +18,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from inspect import getmembers_static, isfunction
-from math import inf
 from statistics import median
 from typing import Any, Final
 
@@ -36,6 +36,14 @@ from testsupport.postgres import MISSING, find_programs, postgres_server
 
 __all__ = ["FULL", "Plan", "measure"]
 
+# These leave room for nearly twice the added time that was measured.
+_MAX_RATIOS: Final = {
+    "SQLAlchemy": 4.5,
+    "SQLAlchemy, async": 2.2,
+    "psycopg_pool": 7.0,
+    "psycopg_pool, async": 3.8,
+    "asyncpg": 1.85,
+}
 _MAX_ADDED_US: Final = 15.0
 _POOL_CLASSES: Final = (
     QueuePool,
@@ -155,7 +163,9 @@ def measure(plan: Plan) -> Report:
         alone_us, fair_us = map(median, zip(*pairs, strict=True))
         report.row(name, alone_us, fair_us, fair_us / alone_us)
         added_us = median(fair - alone for alone, fair in pairs)
-        report.at_most(f"{name}: added µs", added_us, inf, goal=_MAX_ADDED_US)
+        report.goal_at_most(f"{name}: added µs", added_us, _MAX_ADDED_US)
+        ratio = median(fair / alone for alone, fair in pairs)
+        report.at_most(f"{name}: time with fair turns ÷ alone", ratio, _MAX_RATIOS[name])
     return report
 
 

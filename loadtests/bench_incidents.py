@@ -113,7 +113,7 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
         if group in INCIDENTS:
             report.at_least(name, sum(ours), len(ours), control=sum(by_limiter["none"]))
         else:
-            report.at_least(name, sum(ours), 0, goal=len(ours))
+            report.goal_at_least(name, sum(ours), len(ours))
         report.figure(f"{name} by the usual limiter", f"{sum(by_limiter['peer'])} of {len(ours)}")
 
     _check_worker(report, outcomes)

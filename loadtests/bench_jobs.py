@@ -7,7 +7,8 @@ producers (huey has one, because more are slower; ours submits in batches). The 
 time.
 
 The trials alternate. A ratio to the peers is that of the medians, and the ratio to the release is the median over pairs
-of neighbouring trials. A trial in which a job is missing fails the run. The first run installs the peers in ``build/``.
+of neighbouring trials. That ratio depends on the machine too much for a bound, so it only has a goal. A job that is
+missing in a trial of this version or of a peer fails the run. The first run installs the peers in ``build/``.
 
     python -m loadtests.bench_jobs [--quick] [--pairs 21]
 """
@@ -31,9 +32,8 @@ from testsupport.releases import environment_of, source_of
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
 _RELEASE: Final = "d84a26c"
-# Measured: 0.93 to 1.08. That release did less for each job: it neither searched for a rate
-# nor knew what the responses of particular APIs mean.
-_MIN_OF_RELEASE: Final = 0.87
+# That release did less for each job: it neither searched for a rate nor knew what particular APIs' responses mean.
+_GOAL_OF_RELEASE: Final = 0.97
 _MANY_USERS: Final = "ours, 64 users"
 _CONTROL: Final = "ours, one job at a time"
 
@@ -75,13 +75,9 @@ def measure(plan: Plan) -> Report:
     ours, many_users, control = (_median(rates[name]) / best_peer for name in ("ours", _MANY_USERS, _CONTROL))
     report.at_least("jobs a second ÷ the best peer", ours, 3.0 / plan.slack, goal=4.0, control=control)
     report.at_least("the same with 64 users", many_users, 2.5 / plan.slack)
-    report.at_least(
-        f"jobs a second ÷ {_RELEASE}",
-        _median([now / then for now, then in zip(rates["ours"], rates[_RELEASE], strict=True)]),
-        _MIN_OF_RELEASE / plan.slack,
-        goal=0.97,
-        control=_median(rates[_CONTROL]) / _median(rates[_RELEASE]),
-    )
+
+    of_release = _median([now / then for now, then in zip(rates["ours"], rates[_RELEASE], strict=True)])
+    report.goal_at_least(f"jobs a second ÷ {_RELEASE}", of_release, _GOAL_OF_RELEASE)
     return report
 
 

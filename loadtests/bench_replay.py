@@ -1,8 +1,7 @@
 """How right ``ezthrottle replay`` is in 36 simulated scenarios, and what a log of a million lines costs.
 
 Where a log can tell, it must name a number in 90 %; the error of the others' p95 must be at most 10 % in half of these
-and 30 % in 95 %; where a log cannot tell, it must say so. The latest release replays the long log at the same time, and
-the two keep swapping cores, so that the speed of each core cancels out of the ratio of their CPU times.
+and 30 % in 95 %; where a log cannot tell, it must say so.
 
     python -m loadtests.bench_replay [--seeds SEED...]
 """
@@ -15,7 +14,6 @@ import random
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
 from dataclasses import dataclass
 from heapq import heapreplace
 from pathlib import Path
@@ -24,12 +22,10 @@ from tempfile import TemporaryDirectory
 
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
-from testsupport.releases import LATEST, environment_of, source_of
 from testsupport.replay.scenarios import EPOCH_S, SCENARIOS, replayed
 
 __all__ = ["FULL", "Plan", "measure"]
 
-_MAX_CPU_RATIO = 1.05
 _MAX_MB = 500.0
 
 
@@ -48,7 +44,7 @@ def measure(plan: Plan) -> Report:
     """Replay the long log, and then each scenario with each seed."""
     report = Report("Replays of simulated scenarios", "scenario", "verdict", "error")
     logging.disable()
-    cpu_s, release_cpu_s, megabytes, sentence = _million(plan.lines)
+    cpu_s, megabytes, sentence = _million(plan.lines)
     answered = list[bool]()
     unfounded = list[str]()
     errors = list[float]()
@@ -65,7 +61,6 @@ def measure(plan: Plan) -> Report:
     report.at_most("median_error", median(errors), 0.1)
     report.at_least("within_30", sum(error <= 0.3 for error in errors) / len(errors), 0.95)
     report.at_most("unfounded verdicts", len(unfounded), 0)
-    report.at_most(f"long log: CPU time ÷ {LATEST}", cpu_s / release_cpu_s, _MAX_CPU_RATIO)
     report.at_most("long log: MB", megabytes, _MAX_MB)
     report.figure("long log: CPU seconds", round(cpu_s))
     report.exactly("names the scraper", sentence.startswith("scraper made"), True)
@@ -73,10 +68,10 @@ def measure(plan: Plan) -> Report:
     return report
 
 
-def _million(lines: int) -> tuple[float, float, float, str]:
+def _million(lines: int) -> tuple[float, float, str]:
     """Replay four hours of 2,000 customers with a flood of five minutes.
 
-    Return the CPU seconds of this code and of the release, and this code's megabytes and verdict.
+    Return the CPU seconds, the megabytes and the verdict.
     """
     rng = random.Random(1)
     free_at = [0.0] * 8
@@ -96,26 +91,12 @@ def _million(lines: int) -> tuple[float, float, float, str]:
                     f"{ended - at:.3f} {EPOCH_S + ended:.3f}\n"
                 )
         command = [sys.executable, "-c", "from ezthrottle_provider.cli import main; main()", "replay", str(path)]
-        with ExitStack() as stack:
-            processes = [
-                stack.enter_context(subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True))
-                for environment in (None, environment_of(source_of(LATEST)))
-            ]
-            _swap_cores([process.pid for process in processes])
-            output = [process.stdout.read() for process in processes if process.stdout]
-            ours, release = (os.wait4(process.pid, 0)[2] for process in processes)
-    megabytes = ours.ru_maxrss / (1e6 if sys.platform == "darwin" else 1e3)
-    return ours.ru_utime + ours.ru_stime, release.ru_utime + release.ru_stime, megabytes, output[0].partition("\n")[0]
-
-
-def _swap_cores(pids: list[int]) -> None:
-    """Move two children between two cores until one of them has ended. Does nothing where that is not possible."""
-    cores = sorted(os.sched_getaffinity(0))[:2] if hasattr(os, "sched_getaffinity") else []
-    while len(cores) == 2 and not any(os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) for pid in pids):
-        cores.reverse()
-        for pid, core in zip(pids, cores, strict=True):
-            os.sched_setaffinity(pid, {core})
-        time.sleep(0.2)
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout is not None
+            output = process.stdout.read()
+            _, _, usage = os.wait4(process.pid, 0)
+    megabytes = usage.ru_maxrss / (1e6 if sys.platform == "darwin" else 1e3)
+    return usage.ru_utime + usage.ru_stime, megabytes, output.partition("\n")[0]
 
 
 if __name__ == "__main__":

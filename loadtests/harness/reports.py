@@ -1,7 +1,8 @@
 """A benchmark's verdict: tables of its measurements, and each figure beside its goal, bound and control.
 
 The goal is what the project aims for, and does not move with what is measured. The regression bound is what it has
-reached, with room for noise. A missed goal is reported; a missed bound fails the run.
+reached, with room for noise. A missed goal is reported; a missed bound fails the run. A figure that is too noisy for a
+bound may still have a goal, and is then no check.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ __all__ = [
 
 REPORT_HEADING: Final = "### Results"
 _CHECK_COLUMNS: Final = ("Check", "Result", "Goal", "Goal met", "Bound", "Control", "Passed")
+_GOAL_COLUMNS: Final = ("Only a goal", "Result", "Goal", "Goal met")
+_NO_BOUND: Final = "none"
 _GOAL_MISSED: Final = "MISSED"
 FAILED, SKIPPED, INVALID = 1, 2, 3  # exit codes; a script that lacks a program says so and exits with SKIPPED
 _SENSES: Final = {"≤": operator.le, "≥": operator.ge, "<": operator.lt, ">": operator.gt, "=": operator.eq}
@@ -60,6 +63,10 @@ class Check:
     control: float | None = None
     goal: float | None = None  # without one, the bound is also the goal
 
+    def __post_init__(self) -> None:
+        if math.isinf(self.bound):
+            raise ValueError("a check needs a finite bound; without one, use goal_at_most, goal_at_least or figure")
+
     @property
     def holds(self) -> bool:
         """Whether the figure meets the bound and the control misses it. NaN in either fails the check."""
@@ -71,11 +78,8 @@ class Check:
     def cells(self) -> list[str]:
         """Return the text of the ``_CHECK_COLUMNS`` that follow the name."""
         goal = self.bound if self.goal is None else self.goal
-        meets_goal = _SENSES[self.sense](self.value, goal)
         return [
-            _format(self.value),
-            f"{self.sense} {_format(goal)}",
-            "yes" if meets_goal else _GOAL_MISSED,
+            *_goal_cells(self.value, self.sense, goal),
             f"{self.sense} {_format(self.bound)}",
             "" if self.control is None else _format(self.control),
             "yes" if self.holds else "NO",
@@ -90,6 +94,7 @@ class Report:
         self._lag_s = self._others = 0.0
         self.checks: dict[str, Check] = {}
         self.invalid = ""
+        self._goals: dict[str, list[str]] = {}  # without a bound: the cells that follow the name
         self._figures: dict[str, object] = {}
         self._tables: list[tuple[str, list[list[str]]]] = []  # the title and the rows; the first row is the header
         self.table(title, *columns)
@@ -114,6 +119,14 @@ class Report:
     def figures(self, **values: object) -> None:
         """Record several figures that have no bound."""
         self._figures |= values
+
+    def goal_at_most(self, name: str, value: float, goal: float) -> None:
+        """Record a figure that has a goal and no bound. A miss is listed in the results, and fails nothing."""
+        self._goals[name] = _goal_cells(value, "≤", goal)
+
+    def goal_at_least(self, name: str, value: float, goal: float) -> None:
+        """Like ``goal_at_most``, for a figure that should reach its goal."""
+        self._goals[name] = _goal_cells(value, "≥", goal)
 
     def limits(self, trial: str, found: Mapping[str, float], **at_most: float) -> None:
         """Record all figures of a trial, and check the named ones against their upper bounds."""
@@ -150,9 +163,10 @@ class Report:
         self.checks[name] = Check(value, due, "=", control)
 
     def include(self, other: Report) -> None:
-        """Add the tables, figures and checks of another report, whose names must differ from those here."""
+        """Add the tables, figures, goals and checks of another report, whose names must differ from those here."""
         self._tables += other._tables
         self._figures |= other._figures
+        self._goals |= other._goals
         self.checks |= other.checks
         self.invalid = self.invalid or other.invalid
 
@@ -176,6 +190,8 @@ class Report:
         parts = [REPORT_HEADING]
         parts += [f"{title}:\n\n{_markdown_table(rows)}" for title, rows in self._tables if len(rows) > 1]
         parts.append(_markdown_table([_CHECK_COLUMNS, *checks]))
+        if goals := [[name, *cells] for name, cells in self._goals.items()]:
+            parts.append(_markdown_table([_GOAL_COLUMNS, *goals]))
         if figures := [[name, str(value)] for name, value in self._figures.items() if name not in self.checks]:
             parts.append(_markdown_table([["Without a bound", "Result"], *figures], is_aligned=False))
         if self.invalid:
@@ -185,13 +201,20 @@ class Report:
 
 
 def missed_goals(markdown: str) -> list[dict[str, str]]:
-    """Return the checks of a printed report that miss their goal, each as its cells by the name of their column."""
+    """Return the figures of a printed report that miss their goal, each as its cells by the columns of a check."""
     missed = []
     for line in markdown.splitlines():
         cells = [cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]]
+        if len(cells) == len(_GOAL_COLUMNS):
+            cells += [_NO_BOUND, "", ""]
         if len(cells) == len(_CHECK_COLUMNS) and _GOAL_MISSED in cells:
             missed.append(dict(zip(_CHECK_COLUMNS, cells, strict=True)))
     return missed
+
+
+def _goal_cells(value: float, sense: str, goal: float) -> list[str]:
+    is_met = _SENSES[sense](value, goal)
+    return [_format(value), f"{sense} {_format(goal)}", "yes" if is_met else _GOAL_MISSED]
 
 
 def _format(value: float) -> str:

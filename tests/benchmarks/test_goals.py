@@ -40,6 +40,28 @@ def test_a_control_that_misses_only_the_goal_fails_the_check() -> None:
     assert not report.ok
 
 
+def test_a_missed_goal_without_a_bound_is_listed_and_fails_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+    report = Report("goals")
+    report.at_most("ratio", 1, 2)
+    report.goal_at_least("reached", 12, 12)
+    report.goal_at_least("contained", 3, 12)
+    report.goal_at_most("time", 20, 15)
+
+    assert 0 == report.show()
+    assert ("contained | 3 | ≥ 12 | none", "time | 20 | ≤ 15 | none") == missed_rows(capsys.readouterr().out)
+
+
+def test_a_report_with_only_goals_has_checked_nothing() -> None:
+    report = Report("goals")
+    report.goal_at_least("reached", 12, 12)
+    assert not report.ok
+
+
+def test_a_bound_that_cannot_be_missed_is_an_error() -> None:
+    with pytest.raises(ValueError, match="finite bound"):
+        Report("goals").at_most("ratio", 1, math.inf)
+
+
 def test_the_results_begin_with_the_missed_goals(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     report = Report("goals")
     report.at_most("reached", 0.8, 1.3, goal=0.9)
