@@ -66,11 +66,19 @@ class Granting:
             affordable, at = link.first_affordable_locked(key, now)
             if affordable is None:
                 return max(at, nextafter(now, inf))
-            waiter = affordable
-            link.carry_cooldowns_locked(key, waiter, now)
-            if key.delay_if_blocked(now, waiter):
-                return now
+            with affordable.blamed():
+                return self._grant_affordable_locked(key, affordable, now)
+        return self._grant_at_rate_locked(key, waiter, now)
 
+    def _grant_affordable_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
+        """Grant a request that the budgets allow, which need not be the first in line. Return when to go on."""
+        self._link.carry_cooldowns_locked(key, waiter, now)
+        if key.delay_if_blocked(now, waiter):
+            return now
+        return self._grant_at_rate_locked(key, waiter, now)
+
+    def _grant_at_rate_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> float:
+        """Grant a request if the key's rate allows it. Return when to go on."""
         if not self._only_budgets and (at := self._take_send_time_locked(key, waiter, now)) > now:
             return at
         self._grant_locked(key, waiter, now)
@@ -132,7 +140,7 @@ class Granting:
         key.record_start(now, waiter)
         if not self._only_budgets:
             key.holders[waiter.caller] += 1
-            key.stalls.begin(now, waiter, waiter.scopes)
+            key.stalls.begin(now, waiter, waiter.blamed_scopes)
 
     def _probe_at_locked(self, key: KeyState, now: float) -> float:
         """During a cooldown, return ``now`` if its probe may start, and otherwise when to check again."""

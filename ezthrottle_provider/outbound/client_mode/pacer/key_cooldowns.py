@@ -79,7 +79,7 @@ class CooldownProbe:
         if not self._cooldowns.may_probe(now):
             return None
         sample = chain(islice(self._waiting, MAX_SCANNED), self._waiting.candidates())
-        return self._cooldowns.choose_probe(now, sample, lambda waiter: waiter.scopes())
+        return self._cooldowns.choose_probe(now, sample, PacerWaiter.blamed_scopes)
 
 
 class CooldownSync:

@@ -47,7 +47,7 @@ from .redis_ledgers import RedisLedgers
 from .redis_link import THREAD_IDLE_S, RedisLink
 from .slots import Slots
 from .timetable import Timetable
-from .waiting_line import PacerWaiter
+from .waiting_line import PacerWaiter, WaiterError
 
 _log = logging.getLogger("ezthrottle_provider.outbound.pacer.pacer")
 
@@ -470,6 +470,9 @@ class Pacer:
         try:
             at = self._granting.grant_all_locked(key, now)
             self._link.want_slots_locked(key, now)
+        except WaiterError as blamed:
+            self._fail_locked(key, blamed.waiter, blamed.error)
+            at = now + _SWEEP_INTERVAL_S
         except Exception as error:  # the granter serves all keys, so it must outlast a fault with one request
             self._fail_locked(key, next(iter(key.candidates()), None), error)
             at = now + _SWEEP_INTERVAL_S

@@ -72,7 +72,8 @@ class Spending:
             if waiter.reservation is None and not shared:
                 # Only the first waiter may borrow.
                 waited_s = waiter.waited_s(now) if index == 0 else None
-                waiter.reservation, waiter.starts_at = self._budgets.reserve(now, waiter.cost, waited_s)
+                with waiter.blamed():
+                    waiter.reservation, waiter.starts_at = self._budgets.reserve(now, waiter.cost, waited_s)
                 if waiter.reservation is not None:
                     self.reports.add_spent_alone(waiter.reservation)
             if waiter.reservation is not None and waiter.starts_at <= now:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from math import inf
@@ -26,6 +27,15 @@ _QUANTUM: Final = 1 / 8192
 _EQUAL_WEIGHT: Final = Limits()
 _MAX_CANDIDATES: Final = 50
 _MAX_IDLE_USERS: Final = 10_000  # whose debt is remembered
+
+
+class WaiterError(Exception):
+    """Tells the pacer which request has caused an error. The request's caller gets the ``error`` itself."""
+
+    def __init__(self, waiter: PacerWaiter, error: Exception) -> None:
+        super().__init__()
+        self.waiter = waiter
+        self.error = error
 
 
 @dataclass(slots=True, eq=False)
@@ -79,6 +89,19 @@ class PacerWaiter:
             return False
         self.decided = self.gave_up = True
         return True
+
+    @contextmanager
+    def blamed(self) -> Iterator[None]:
+        """Turn an error of the block into a ``WaiterError``. The pacer blames any other error on the first waiter."""
+        try:
+            yield
+        except Exception as error:  # whatever it is, only this request must fail
+            raise WaiterError(self, error) from error
+
+    def blamed_scopes(self) -> Scopes:
+        """Return the request's scopes. Raises ``WaiterError``."""
+        with self.blamed():
+            return self.scopes()
 
     def waited_s(self, now: float) -> float | None:
         """Return how long the request has waited, or None if it may not borrow."""
