@@ -53,6 +53,13 @@ def imported_in_requests(result):
     return [name for name in result["in_requests"] if "ezthrottle" in name or name.startswith(OUR_PACKAGES)]
 
 
+def test_importing_the_package_loads_neither_direction():
+    program = "import sys, ezthrottle_provider; print(*sys.modules)"
+    modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+    ours = {name.partition(".")[2] for name in modules if name.startswith("ezthrottle_provider.")}
+    assert ours <= {"customers", "errors", "extras", "quota_notation"}
+
+
 @pytest.mark.parametrize("door", DOORS)
 def test_default_app_loads_no_optional_part_and_nothing_in_a_request(tmp_path, door):
     result = run(tmp_path, door)
