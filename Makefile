@@ -24,7 +24,7 @@ help: ## show this list
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
 
-test: $(VENV)/.dev ## the quick tests, with real servers, Redis and pools (under three minutes on two cores)
+test: $(VENV)/.test ## the quick tests, with real servers, Redis and pools (under three minutes on two cores)
 	@$(BIN)/python -m pytest --stage quick $(BY_FILE) $(ARGS)
 
 test-system: $(VENV)/.dev ## the tests that start processes or simulate services (about ten minutes on two cores)
@@ -45,13 +45,13 @@ versions: $(VENV)/.dev ## the wheel on other Pythons, and on the lowest versions
 	@$(BIN)/python -m pytest $(VERSIONS) --timeout 1200 --override-ini faulthandler_timeout=1300 \
 	     --numprocesses auto --dist load --maxschedchunk 1 $(ARGS)
 
-lint: $(VENV)/.dev ## style, formatting and strict types
+lint: $(VENV)/.lint ## style, formatting and strict types
 	@echo "==> ruff check" && $(BIN)/ruff check .
 	@echo "==> ruff format --check" && $(BIN)/ruff format --check .
 	@echo "==> mypy --strict" && $(BIN)/mypy --strict
 	@echo "==> the types of the manual's code" && $(BIN)/python -m pytest --quiet tests/docs/test_types.py
 
-format: $(VENV)/.dev ## format the code, and fix what ruff can
+format: $(VENV)/.lint ## format the code, and fix what ruff can
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
 docs: $(VENV)/.docs ## the manual as a site with search, in build/site
@@ -73,14 +73,14 @@ soak-inbound: $(VENV)/.dev ## floods and changing customers (35 minutes); memory
 soak-jobs: $(VENV)/.dev ## 1,000 kills and 200 full disks of the outbound engine (20 minutes); no job may be lost
 	@$(BIN)/python -m loadtests.chaos_jobs --kills 1000 --disk-faults 200 $(ARGS)
 
-loadtest: $(VENV)/.dev ## locust: a flood beside quiet customers on Starlette, Django and Flask (5 minutes); reports in build/
+loadtest: $(VENV)/.test ## locust: a flood beside quiet customers on Starlette, Django and Flask (5 minutes); reports in build/
 	@$(BIN)/python -m loadtests.run_locust $(ARGS)
 
 clean: ## remove the environment and everything that was built
 	@rm -rf $(VENV) build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# The stamps are rewritten when pyproject.toml changes. A demo needs a fifth of what the tests need.
+# The stamps are rewritten when pyproject.toml changes. Each extra includes the smaller ones: demo, test, lint, dev.
 $(VENV)/.demo: pyproject.toml
 	$(call install,demo,the demo (some seconds))
 	@touch $@
@@ -89,9 +89,17 @@ $(VENV)/.docs: pyproject.toml
 	$(call install,docs,MkDocs (some seconds))
 	@touch $@
 
-$(VENV)/.dev: pyproject.toml
-	$(call install,dev,everything that the tests and tools need (about a minute, once))
+$(VENV)/.test: pyproject.toml
+	$(call install,test,what the quick tests need (once: about 300 MB and a minute))
 	@touch $@ $(VENV)/.demo
+
+$(VENV)/.lint: pyproject.toml
+	$(call install,lint,the linters and what they check (once: about 700 MB and two minutes))
+	@touch $@ $(VENV)/.test $(VENV)/.demo
+
+$(VENV)/.dev: pyproject.toml
+	$(call install,dev,everything that the tests and tools need (once: about 1.6 GB and five to seven minutes))
+	@touch $@ $(VENV)/.lint $(VENV)/.test $(VENV)/.demo
 
 define install
 	@command -v "$(PYTHON)" >/dev/null || \

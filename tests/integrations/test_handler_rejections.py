@@ -6,12 +6,6 @@ import contextlib
 import logging
 
 import pytest
-
-from testsupport.frameworks.django_project import FAIR_QUEUE, serving  # first: it configures Django
-from testsupport.marks import extended_except
-
-# isort: split
-import litestar
 from django.http import HttpResponse
 from django.test import override_settings
 from django.urls import path
@@ -31,6 +25,8 @@ from ezthrottle_provider.errors import QuotaExceededError
 from ezthrottle_provider.testing import FakeClock
 from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
+from testsupport.frameworks.django_project import FAIR_QUEUE, serving
+from testsupport.marks import extended_except
 
 ORIGIN = "https://app.example.com"
 
@@ -155,7 +151,11 @@ def starlette_middleware_does_the_work(work, options):
 
 
 def litestar_app(work, options):
-    @litestar.route("/v1/work", http_method=["GET", "POST"], status_code=200)
+    import litestar
+
+    @litestar.route(
+        "/v1/work", http_method=["GET", "POST"], status_code=200, signature_namespace={"litestar": litestar}
+    )
     async def handler(request: litestar.Request) -> str:
         work(request)
         return "done"
@@ -228,8 +228,9 @@ WITH_CORS = (
     *(flask_catch_all_handler, flask_catch_all_in_the_view, django_catch_all),
 )
 OTHERS = (
-    *(mounted, mounted_with_debug_behind_a_function, litestar_app, plain_wsgi, wsgi_generator),
+    *(mounted, mounted_with_debug_behind_a_function, plain_wsgi, wsgi_generator),
     *(flask_inside_the_wsgi_queue, rest_framework, ninja_with_debug),
+    pytest.param(litestar_app, marks=pytest.mark.slow),  # `make test` does not install Litestar
 )
 
 

@@ -89,6 +89,7 @@ def test_arrival_time_is_unknown_without_the_socket_of_waitress():
     assert wsgi_seconds_since_arrival({"waitress.client_disconnected": lambda: False}) is None
 
 
+@pytest.mark.slow  # `make test` does not install Granian
 def test_granian_settings_are_empty_without_its_parser(monkeypatch):
     importlib.import_module("granian.server")
     monkeypatch.setattr(sys, "orig_argv", ["python", "--multiprocessing-fork"])

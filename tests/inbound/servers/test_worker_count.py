@@ -53,6 +53,7 @@ def test_valid_web_concurrency_is_used_only_in_a_child_process(
     assert number == detect_process_count()
 
 
+@pytest.mark.slow  # `make test` does not install Granian
 def test_workers_argument_is_read_only_for_granian(monkeypatch: pytest.MonkeyPatch) -> None:
     importlib.import_module("granian.server")
     monkeypatch.setattr(sys, "orig_argv", SPAWNED)

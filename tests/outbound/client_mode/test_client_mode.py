@@ -127,6 +127,7 @@ def make_customers(url: str, session: requests.Session, number: int) -> list[str
         return [customer.email for customer in customers]
 
 
+@pytest.mark.slow  # `make test` does not install Stripe's SDK
 def test_stripe_sdk_retries_429_through_the_adapter(destination: API) -> None:
     destination.always = fake = FakeStripe(rps=10_000, burst=10_000, busy={2})
     with requests.Session() as session:
@@ -149,6 +150,7 @@ def test_stripe_sdk_keeps_the_rate_and_creates_each_customer_once(destination: A
     assert cooldowns_were_kept(fake.busy_at, fake.arrived)
 
 
+@pytest.mark.slow  # `make test` does not install Stripe's SDK
 def test_control_stripe_sdk_without_adapter_is_rate_limited(destination: API) -> None:
     import stripe
 
