@@ -41,6 +41,7 @@ from ezthrottle_provider.testing import (
     redis_cluster,
     redis_sentinel,
 )
+from testsupport.helpers import until
 
 TIMEOUT_S = 0.5  # a reply is in time also on a busy machine
 ECHO = Script("echo", "return {KEYS[1], ARGV[1]}")
@@ -203,12 +204,20 @@ def test_dead_server_is_reported_as_refused_at_once(own_server: OwnServer) -> No
 
 
 def test_broken_connection_is_reported_as_closed(server: OwnServer) -> None:
-    with Proxy(*server.address, latency_s=0.05) as proxy, client_of(behind(proxy), timeout_s=1.0) as client:
+    def cut_after_the_request() -> None:
+        until(lambda: proxy.bytes_in > sent_before)
+        proxy.cut()
+
+    with Proxy(*server.address) as proxy, client_of(behind(proxy), timeout_s=10.0) as client:
         client.call([echo("a")])
-        cut = threading.Timer(0.02, proxy.cut)
+        sent_before = proxy.bytes_in
+        proxy.latency_s = 60.0
+        cut = threading.Thread(target=cut_after_the_request)
         cut.start()
         assert "closed" == reason_for(client)
         cut.join()
+
+        proxy.latency_s = 0.0
         assert [[b"ez:{n}:a", b"b"]] == client.call([echo("b")])
 
 
@@ -311,9 +320,9 @@ def test_control_reused_connection_mixes_up_replies(
         )
         connection.receive(1, connection.send([("ECHO", "first")]))
         proxy.latency_s = 2 * TIMEOUT_S
-        until = connection.send([("ECHO", "late")])
+        deadline = connection.send([("ECHO", "late")])
         with pytest.raises(RedisUnavailableError):
-            connection.receive(1, until)
+            connection.receive(1, deadline)
         proxy.latency_s = 0.0
         assert [expected] == connection.receive(1, connection.send([("ECHO", "mine")]))
         ServerConnection.close(connection)

@@ -6,6 +6,7 @@ import copy
 import io
 import logging
 import pickle
+import re
 import threading
 import time
 
@@ -19,6 +20,8 @@ from ezthrottle_provider.requests import EZThrottleAdapter
 from testsupport.outbound.fake_api import API
 
 FAST = {"rps": 10_000}
+# Messages say how much of a cooldown is left, in tenths of a second.
+REST_OF_A_MINUTE = r"(60|5\d(\.\d)?) s"
 
 
 def rate_limited(after: str = "60", body: str = "") -> web.Response:
@@ -49,10 +52,10 @@ def test_cooldown_longer_than_timeout_raises_immediately(destination: API, caplo
     with httpx.Client(transport=EZThrottleTransport(**FAST), timeout=5) as client:
         assert client.get(destination.url).status_code == 429
         began = time.monotonic()
-        with pytest.raises(httpx.PoolTimeout, match="no request for 60 s"):
+        with pytest.raises(httpx.PoolTimeout, match=f"no request for {REST_OF_A_MINUTE}"):
             client.get(destination.url)
     assert time.monotonic() - began < 5, "its timeout"
-    assert "asked for no request in the next 60 s" in caplog.text
+    assert re.search(f"asked for no request in the next {REST_OF_A_MINUTE}", caplog.text)
     assert len(destination.calls) == 1
 
 
@@ -61,12 +64,14 @@ def test_answer_429_returns_a_response_with_retry_after(destination: API) -> Non
     with httpx.Client(transport=EZThrottleTransport(answer_429=True, **FAST), timeout=5) as client:
         client.get(destination.url)
         response = client.get(destination.url)
-    assert (429, "60") == (response.status_code, response.headers["Retry-After"])
+    assert 429 == response.status_code
+    assert 50 <= int(response.headers["Retry-After"]) <= 60
     with requests.Session() as session:
         session.mount("http://", EZThrottleAdapter(answer_429=True, **FAST))
         # The cooldown applies to all clients of this process.
         response = session.get(destination.url, timeout=5)
-    assert (429, "60") == (response.status_code, response.headers["Retry-After"])
+    assert 429 == response.status_code
+    assert 50 <= int(response.headers["Retry-After"]) <= 60
     assert response.json()["error"]["type"] == "rate_limit_error"
     assert len(destination.calls) == 1
 

@@ -307,11 +307,10 @@ def test_throttled_key_does_not_delay_other_keys(destination: API, store_server:
             return client.get(destination.url, headers={"x-api-key": key}, timeout=timeout_s).status_code
 
         get("slow", 60)
-        # At this key's rate, the next request is far beyond the timeout.
+        # The next send time was set at the old rate, and either thread may get it. The one after is 100 s later.
         slow = [pool.submit(get, "slow", 1) for _ in range(2)]
         assert {200} == {done.result() for done in [pool.submit(get, "fast", 60) for _ in range(30)]}
-        with pytest.raises(httpx.PoolTimeout):
-            slow[-1].result()
+        assert any(isinstance(one.exception(), httpx.PoolTimeout) for one in slow)
 
 
 def test_slow_responses_do_not_block_further_requests(destination: API) -> None:
