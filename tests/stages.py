@@ -1,23 +1,28 @@
 """The two stages of the tests that run for each change: ``--stage quick`` and ``--stage system``.
 
 A test belongs to the second stage if it is marked ``slow``: it starts a Python, simulates a service, or needs more than
-about a quarter of a second of CPU time. All tests below ``SYSTEM`` are slow, and the first stage does not import them.
-But it does run the ``SAMPLES``, so that it sees the main job on real servers and finds each fault of ``faults.py``.
+about a quarter of a second of CPU time, or a package that the extra ``test`` lacks. All tests below ``SYSTEM`` are
+slow, and the first stage does not import them. But it does run the ``SAMPLES``, so that it sees the main job on real
+servers and finds each fault of ``faults.py``.
 """
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from functools import wraps
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import strategies as st
 
 HERE = Path(__file__).parent
 
-# Each entry is the beginning of a path below ``tests/``. Some have many short tests that each start a server.
+# Each entry is the beginning of a path below ``tests/``. Some have many short tests that each start a server or an app.
 SYSTEM = (
     "benchmarks/",
     "cli/test_doctor.py",
@@ -25,31 +30,51 @@ SYSTEM = (
     "docs/",
     "gateway/",
     "inbound/attack/",
+    "inbound/concurrency/test_hidden_disconnects.py",
+    "inbound/concurrency/test_loop_turns.py",
     "inbound/identity/test_anonymous_share.py",
+    "inbound/identity/test_changing_credentials.py",
     "inbound/parity/",
+    "inbound/quotas/test_login_attempts.py",
+    "inbound/quotas/test_moving_window.py",
+    "inbound/wiring/test_unmatched_routes.py",
     "integrations/app_pools/test_django_pool.py",
     "integrations/app_pools/test_random_apps.py",
     "integrations/combinations/",
     "integrations/fair_worker/",
+    "integrations/test_customer_quotas.py",
+    "integrations/test_fastapi_quotas.py",
     "integrations/test_lockouts.py",
+    "integrations/test_named_accounts.py",
     "integrations/test_served_sites.py",
     "integrations/test_shedding.py",
+    "integrations/test_wide_quotas.py",
     "monitor/test_diagnosis.py",
     "monitor/test_situations.py",
+    "monitor/test_slow_routes.py",
     "monitor/test_truth.py",
     "outbound/client_mode/test_client_options.py",
     "outbound/http/test_hostile_peers.py",
     "outbound/jobs/engine/test_cooldowns.py",
     "outbound/jobs/engine/test_credentials.py",
+    "outbound/jobs/engine/test_pipelining.py",
     "outbound/jobs/engine/test_redis_workers.py",
     "outbound/jobs/engine/test_resting.py",
     "outbound/jobs/engine/test_waits.py",
+    "outbound/jobs/stores/test_backups.py",
+    "outbound/jobs/stores/test_lists.py",
+    "outbound/jobs/stores/test_missing_keys.py",
+    "outbound/jobs/stores/test_order_keys.py",
+    "outbound/jobs/stores/test_restricted_stores.py",
+    "outbound/jobs/stores/test_shards.py",
     "outbound/jobs/test_workflows.py",
+    "outbound/jobs/webhooks/test_failed_deliveries.py",
     "outbound/jobs/webhooks/test_own_events.py",
     "outbound/rules/retry/test_failover.py",
     "outbound/test_redirect_rates.py",
     "package/test_import_rules.py",
     "packaging/",
+    "page/test_background.py",
     "page/test_behind_a_proxy.py",
     "page/test_cluster.py",
     "released/",
@@ -64,9 +89,11 @@ SYSTEM = (
     "scheduling/test_lasting_floods.py",
     "scheduling/test_long_requests.py",
     "server/",
+    "sharing/cluster/test_deploys.py",
     "sharing/cluster/test_shared_reserve.py",
     "sharing/test_process_crashes.py",
     "sharing/test_shared_queue.py",
+    "sharing/test_shared_quotas.py",
     "sharing/test_two_workers.py",
     "testing/test_isolation.py",
     "testing/test_servers.py",
@@ -80,7 +107,10 @@ SAMPLES = {
     "docs/test_links.py": ("test_",),
     "inbound/quotas/test_right_counts.py": ("test_a_refund_does_not_count_in_other_workers",),
     "inbound/servers/test_stops.py": ("test_the_usage_equals_the_responses[uvicorn-file-TERM]",),
-    "integrations/app_pools/test_random_apps.py": ("test_a_random_app_is_not_harmed[quick", "test_second_sessions"),
+    "integrations/app_pools/test_random_apps.py": (
+        "test_a_random_app_is_not_harmed[quick-188]",
+        "test_second_sessions",
+    ),
     "integrations/fair_worker/test_like_own_workers.py": ("test_a_thread_that_a_view_starts",),
     "integrations/fair_worker/test_turns.py": (
         "test_a_quiet_customer_overtakes_a_flood[workers-",
@@ -91,9 +121,8 @@ SAMPLES = {
     "outbound/jobs/backends/test_short_runs.py": ("test_an_announced_rate_holds",),
     "outbound/client_mode/test_many_waiters.py": ("test_the_work_does_not_grow_with_the_waiters[one key]",),
     "outbound/client_mode/test_distant_redis.py": ("test_no_limit_is_broken_when_a_near_redis_becomes_slow[{'rps':",),
-    "released/test_surface.py": ("test_everything_that_a_release_documents",),
     "replay/test_command.py": ("test_an_inconclusive_log",),
-    "scheduling/auto_limit/test_random_scenarios.py": ("test_small_scenarios",),
+    "scheduling/auto_limit/test_random_scenarios.py": ("test_small_scenarios_meet_their_targets[flood]",),
     "scheduling/fairness/test_shares.py": ("test_weights_of_four_to_one",),
     "scheduling/test_hidden_places.py": ("test_a_flood_of_a_backend", "test_streams_are_judged"),
     "sharing/cluster/test_large_cluster.py": ("test_the_total_holds", "test_all_processes_together"),
@@ -111,7 +140,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("stage") == "quick":
-        sys.addaudithook(_note_python)
+        _watch_for_pythons()
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -132,10 +161,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if _stage_of(item) == stage]
 
 
-@pytest.fixture(autouse=True, scope="session")
-def _has_unicode_tables() -> None:
-    """In a fresh clone, hypothesis builds its tables of characters for seconds. That is not the time of any test."""
-    st.text().validate()
+@pytest.hookimpl(wrapper=True)
+def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
+    """Build hypothesis's tables of characters while the workers collect, so that they find them on disk.
+
+    In a fresh clone this takes seconds, which are not the time of any test.
+    """
+    if not session.config.getoption("collectonly"):
+        st.text().validate()
+    return (yield)
 
 
 @pytest.fixture(autouse=True)
@@ -151,12 +185,19 @@ def _stays_quick(request: pytest.FixtureRequest) -> Iterator[None]:
         assert time.thread_time() - began_s < _MAX_CPU_S, "this test computes for long: mark it `slow`"
 
 
-def _note_python(event: str, details: tuple) -> None:
-    if event == "subprocess.Popen":
-        program, arguments, *_ = details
+def _watch_for_pythons() -> None:
+    """Note each Python that a test starts. An audit hook would do too, but it runs even for each call of ``id``."""
+    start = subprocess.Popen.__init__
+
+    @wraps(start)
+    def note_and_start(self: subprocess.Popen, args: Any, *more: Any, **options: Any) -> None:
+        program, *arguments = [args] if isinstance(args, str | bytes | os.PathLike) else args
         # Without its site packages, as for the supervisor of a Redis, Python starts at once.
-        if Path(program).parent == Path(sys.executable).parent and "-S" not in arguments:
-            _started_pythons.append(str(arguments))
+        if Path(os.fsdecode(program)).parent == Path(sys.executable).parent and "-S" not in arguments:
+            _started_pythons.append(str(args))
+        start(self, args, *more, **options)
+
+    subprocess.Popen.__init__ = note_and_start
 
 
 def _stage_of(item: pytest.Item) -> str | None:

@@ -1,4 +1,4 @@
-"""Divides the parameters of a test between the runs for each change and ``make test-extended``."""
+"""Divides the parameters of a test between ``make test``, ``make test-system`` and ``make test-extended``."""
 
 from __future__ import annotations
 
@@ -10,9 +10,17 @@ import pytest
 
 def extended_except(values: Iterable[object], *quick: object) -> list[object]:
     """Return the values as parameters that are marked ``extended``, except for the ``quick`` ones."""
-    values = list(values)
+    return _marked_except(pytest.mark.extended, list(values), quick)
+
+
+def slow_except(values: Iterable[object], *quick: object) -> list[object]:
+    """Return the values as parameters that are marked ``slow``, except for the ``quick`` ones."""
+    return _marked_except(pytest.mark.slow, list(values), quick)
+
+
+def _marked_except(mark: pytest.MarkDecorator, values: list[object], quick: Collection[object]) -> list[object]:
     assert all(one in values for one in quick)
-    return [one if one in quick else pytest.param(one, marks=pytest.mark.extended) for one in values]
+    return [one if one in quick else pytest.param(one, marks=mark) for one in values]
 
 
 def each_value_once(*axes: Collection[object]) -> list[object]:

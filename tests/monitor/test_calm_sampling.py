@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from testsupport.dashboard.simulation import TICK_S, MonitorSimulation
+from testsupport.marks import slow_except
 
 
 def slow_route(simulation):
@@ -32,7 +33,7 @@ def reported_after_s(incident, begins_s, *, has_reader):
     pytest.fail("nothing was reported")
 
 
-@pytest.mark.parametrize("begins_s", [20.0, 21.0, 22.0, 23.0, 24.0])
+@pytest.mark.parametrize("begins_s", slow_except([20.0, 21.0, 22.0, 23.0, 24.0], 21.0))
 @pytest.mark.parametrize("incident", [slow_route, every_other_key_is_refused])
 def test_an_incident_is_reported_at_most_a_second_later_than_with_every_sample(incident, begins_s):
     with_every_sample = reported_after_s(incident, begins_s, has_reader=True)

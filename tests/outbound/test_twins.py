@@ -35,6 +35,7 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.scripts import Script
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
+from testsupport.marks import slow_except
 
 pytestmark = pytest.mark.usefixtures("patient_redis")
 
@@ -132,7 +133,7 @@ def differences(redis: RedisClient, script: Script, total: Total, seed: int) -> 
     return [(step, python, lua) for step, (python, lua) in pairs if tuple(lua) != pytest.approx(python, abs=1e-6)]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", slow_except(range(6), 0))
 @pytest.mark.parametrize("total", TOTALS)
 def test_total_gives_the_same_answers_in_memory_and_in_redis(redis: RedisClient, total: str, seed: int) -> None:
     assert [] == differences(redis, VIRTUAL_TOTAL, TOTALS[total], seed)[:1]

@@ -145,6 +145,7 @@ async def test_rejected_request_stays_within_its_call_budget():
     assert calls <= TOLERANCE * 57
 
 
+@pytest.mark.slow
 def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(own_server):
     """A thousand customers, a quota, ``set_customer`` and Redis. Ticks and samples count too, but syncs do not."""
 
@@ -177,6 +178,7 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
         assert 50 < asyncio.run(count()) <= TOLERANCE * 140
 
 
+@pytest.mark.slow
 def test_job_stays_within_its_call_budget(tmp_path):
     # One call at a time, so that no two jobs share a commit.
     options = {"allow_private": True, "rps": 1_000_000, "destinations": {"127.0.0.1": {"max_concurrent": 1}}}

@@ -14,6 +14,7 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.testing import FakeClock, redis_server
 from flask_ezthrottle import FairQueue
 from testsupport.helpers import until, unused_port
+from testsupport.marks import slow_except
 
 PLANS = {
     "tier": {"tier": "pro"},
@@ -91,7 +92,7 @@ def command(*arguments):
 
 
 @pytest.mark.parametrize("identity", ["resolve", "set_customer"])
-@pytest.mark.parametrize("plan", PLANS)
+@pytest.mark.parametrize("plan", slow_except(PLANS, "own quota"))
 def test_scripts_and_the_command_find_a_customers_own_plan(shop, plan, identity):
     shop.customer = Customer(7, **PLANS[plan])
     early = shop.script()

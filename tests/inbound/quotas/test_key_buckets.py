@@ -41,6 +41,7 @@ class Table:
         return result
 
 
+@pytest.mark.slow
 def test_the_script_decides_like_the_python(store_server):
     # The script reads the time from its last argument instead, so no key may expire by the real clock.
     source = read_lua("keyed_quota").replace("redis.call('TIME')", "{ARGV[#ARGV], 0}")

@@ -262,6 +262,7 @@ def test_a_cluster_takes_from_several_quotas_at_once(start, store_cluster):
 
 
 @pytest.mark.usefixtures("one_bucket")
+@pytest.mark.slow
 def test_invented_keys_push_out_no_count_and_get_no_more_than_the_quota(start, store, caplog):
     site = start(tiers={"default": {"quota": "1/hour"}}, **store)
     assert [200, 429] == site.statuses(2, quota=None, customer="acme")
