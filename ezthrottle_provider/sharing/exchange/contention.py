@@ -16,7 +16,11 @@ MIN_QUEUED: Final = 5
 _PERIOD_S: Final = 0.5
 # So does one request that waits this long.
 _LONG_WAIT_S: Final = 0.1
+# The calm returns after this time, if the process was contended twice within it.
 _CALM_AFTER_S: Final = 2.0
+# Random arrivals cause a single burst now and then. Each second of sharing all charges costs Redis as much as several
+# calm processes do.
+_CALM_AFTER_BURST_S: Final = 0.5
 
 
 class Contention:
@@ -26,6 +30,7 @@ class Contention:
         self._backlog = backlog
         self._counted_from = -inf
         self._queued_before = backlog.added
+        self._contended_at = -inf
         self._calm_from = -inf
 
     def is_calm(self, now: float) -> bool:
@@ -33,7 +38,9 @@ class Contention:
         backlog = self._backlog
         is_contended = backlog.added - self._queued_before >= MIN_QUEUED or backlog.oldest_s(now) >= _LONG_WAIT_S
         if is_contended:
-            self._calm_from = now + _CALM_AFTER_S
+            is_repeated = now - self._contended_at <= _CALM_AFTER_S
+            self._contended_at = now
+            self._calm_from = now + (_CALM_AFTER_S if is_repeated else _CALM_AFTER_BURST_S)
         if is_contended or now - self._counted_from >= _PERIOD_S:
             self._counted_from = now
             self._queued_before = backlog.added

@@ -6,6 +6,7 @@ import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, announced_slots_of, share_of
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection
+from ezthrottle_provider.sharing.exchange.contention import MIN_QUEUED, Contention
 from ezthrottle_provider.sharing.exchange.messages import SyncReply
 from ezthrottle_provider.sharing.exchange.state import ProcessState
 
@@ -112,6 +113,15 @@ def test_calm_process_reports_only_its_heaviest_customers(is_contended, expected
     assert "c/heavy" in sent
 
 
+def test_calm_process_reports_the_rest_of_its_ten_heaviest_customers_with_its_next_heartbeat():
+    cluster = Cluster(1, is_contended=False)
+    costs_s = {f"customer-{number}": 0.01 for number in range(10)}
+    serve(cluster, costs_s)
+
+    sent = accounts_sent(cluster, after_s=0.1) | accounts_sent(cluster, after_s=1.0)
+    assert {f"c/{customer}" for customer in costs_s} == sent
+
+
 def test_charges_that_a_calm_process_has_not_reported_are_no_debt_later():
     cluster = Cluster(1, is_contended=False)
     serve(cluster, {**{f"heavy-{number}": 0.05 for number in range(10)}, "light": 0.01})
@@ -130,6 +140,17 @@ def test_only_a_lasting_queue_is_shared_between_heartbeats(waiting, waited_s, is
         cluster.submit(0, "waiting")
 
     assert is_shared == (accounts_sent(cluster, after_s=waited_s) is not None)
+
+
+@pytest.mark.parametrize(("bursts_at", "calm_from"), [((0.0,), 0.5), ((0.0, 1.5), 3.5), ((0.0, 2.5), 3.0)])
+def test_calm_returns_sooner_after_a_single_burst_than_after_repeated_ones(bursts_at, calm_from):
+    backlog = Cluster(1).schedulers[0].backlog
+    contention = Contention(backlog)
+    for now in bursts_at:
+        backlog.added += MIN_QUEUED
+        assert not contention.is_calm(now)
+
+    assert [False, True] == [contention.is_calm(calm_from - 0.01), contention.is_calm(calm_from)]
 
 
 def test_calm_process_reports_each_charge_of_a_customer_that_waits_elsewhere():
