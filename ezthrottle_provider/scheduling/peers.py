@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+import msgspec
+
 from .allowances import Lease
 
 F = TypeVar("F")  # a flow
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterTotals:
+class ClusterTotals(msgspec.Struct, frozen=True):
     """The totals of a pool across all processes, including this one."""
 
     slots: int
@@ -20,7 +21,7 @@ class ClusterTotals:
     processes: int = 1
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class Peers(Generic[F]):
     """The defaults describe a process that is alone."""
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from .allowances import Lease
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class Server:
     """The slots that one server adds to a pool."""
 
@@ -31,7 +31,7 @@ class Server:
         return self.occupied / max(1, self.slots)
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class Placement:
     """The slots of a granted request."""
 

@@ -13,10 +13,11 @@ Customers and routes appear as digests, so a report names nobody.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import islice
 from typing import Final
+
+import msgspec
 
 from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.flows import Ticket
@@ -35,8 +36,7 @@ _HINT_REQUESTS: Final = 8.0
 _TOO_WIDE: Final = 1.5
 
 
-@dataclass(frozen=True, slots=True)
-class RouteBaseline:
+class RouteBaseline(msgspec.Struct, frozen=True):
     """The logarithms of a route's unloaded latency and concurrency, and the variance of the former."""
 
     latency: float
@@ -44,8 +44,7 @@ class RouteBaseline:
     variance: float
 
 
-@dataclass(frozen=True, slots=True)
-class FloodReport:
+class FloodReport(msgspec.Struct, frozen=True):
     flooders: list[str]
     routes: dict[str, RouteBaseline]
     window: float

@@ -31,7 +31,7 @@ _EVICTION_STEPS: Final = 4
 _SMOOTHING: Final = 0.25
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class RecentLoad:
     """The mean number of places in use: by Little's law, the seconds for which they were held, per second."""
 

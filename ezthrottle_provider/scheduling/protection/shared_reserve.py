@@ -26,6 +26,8 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, Final
 
+import msgspec
+
 from ezthrottle_provider.scheduling.allowances import Lease
 from ezthrottle_provider.scheduling.callers import Caller
 
@@ -36,8 +38,7 @@ from .reserve import ALONE_S, QUICK_S, Reserve, competing, headroom_of, least_re
 _MIN_RESERVE: Final = 2
 
 
-@dataclass(frozen=True, slots=True)
-class Division:
+class Division(msgspec.Struct, frozen=True):
     """How the slots of a limit are divided, over all processes."""
 
     reserve: int  # what a customer leaves to the others

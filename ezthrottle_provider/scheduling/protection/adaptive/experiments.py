@@ -13,10 +13,11 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from math import exp, inf, log, sqrt
 from statistics import fmean
 from typing import Final
+
+import msgspec
 
 from .latency_baseline import BASELINE_REQUESTS, LogMean, RouteLatency
 
@@ -55,8 +56,7 @@ _MIN_LENGTH_S: Final = 3.0
 _MAX_LENGTH_S: Final = 30.0
 
 
-@dataclass(frozen=True, slots=True)
-class Measurement:
+class Measurement(msgspec.Struct, frozen=True):
     """A finished request."""
 
     customer: str

@@ -41,7 +41,7 @@ _MIN_RECENT_WEIGHT: Final = 0.4
 _MIN_REQUESTS: Final = 3
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class LogMean:
     """A moving mean of the logarithms of latency and of concurrency, over ``weight`` requests."""
 
@@ -57,7 +57,7 @@ class LogMean:
         self.concurrency += (concurrency - self.concurrency) * weight / self.weight
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class RouteLatency:
     """The latencies of one method and path, and its running requests."""
 

@@ -13,7 +13,7 @@ _MAX_ROUTES: Final = 256
 _SHARED_ROUTE: Final = ""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class RunningCounts:
     running: int = 0
     excess: int = 0

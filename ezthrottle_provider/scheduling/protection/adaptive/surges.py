@@ -39,7 +39,7 @@ _SINGLE_TENANT_S: Final = 60.0
 _MAX_CUSTOMERS: Final = 10_000  # the least recently seen is evicted first
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class TokenBucket:
     filled_at: float
     tokens: float = _BURST

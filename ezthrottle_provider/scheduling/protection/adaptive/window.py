@@ -7,9 +7,11 @@ decrease that does not lower the latency is undone: the service itself has becom
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import exp, inf, log
 from typing import Final
+
+import msgspec
 
 from .latency_baseline import BASELINE_REQUESTS, MIN_SLOWDOWN, LogMean, RouteLatency
 from .probes import STEP_LATENCIES
@@ -29,8 +31,7 @@ _MAX_CHANGE: Final = 1.5
 _FUTILE_CUT: Final = log(2.3)
 
 
-@dataclass(frozen=True, slots=True)
-class Slowdown:
+class Slowdown(msgspec.Struct, frozen=True):
     """The measurements that have led to a window."""
 
     loaded: LogMean

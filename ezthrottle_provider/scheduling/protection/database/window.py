@@ -39,7 +39,7 @@ _CAUTIOUS_ROUNDS: Final = 3.0
 _CAUTIOUS_S: Final = 5.0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _Cut:
     """A cut whose effect is not known yet."""
 

@@ -19,7 +19,7 @@ class _Queued(Protocol):
     request_class: RequestClass
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class Containment:
     """The defaults hold nobody back."""
 

@@ -23,6 +23,8 @@ from dataclasses import dataclass
 from math import sqrt
 from typing import Final
 
+import msgspec
+
 UNVERIFIED: Final = "unverified callers"
 CONFIRMING_INTERVALS: Final = 4
 
@@ -47,7 +49,7 @@ _VICTIM_MARGIN: Final = 3.0
 _SURGE_MARGIN: Final = 2.0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class RequestSums:
     """Sums over the requests of one customer, or of all."""
 
@@ -114,8 +116,7 @@ class Interval:
         return 0 if usage is None else usage.requests
 
 
-@dataclass(frozen=True, slots=True)
-class Capacity:
+class Capacity(msgspec.Struct, frozen=True):
     """What customers share."""
 
     threads: int = 1  # in each process

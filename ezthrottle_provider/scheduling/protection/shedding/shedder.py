@@ -23,6 +23,8 @@ from dataclasses import dataclass
 from math import inf, sqrt
 from typing import Final
 
+import msgspec
+
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 
 from .flood_evidence import CONFIRMING_INTERVALS, UNVERIFIED, Capacity, FloodEvidence, Interval, RequestSums
@@ -64,8 +66,7 @@ _DIP_S: Final = 3.0
 _REPORT_FOR_S: Final = 3.0
 
 
-@dataclass(frozen=True, slots=True)
-class ServerBacklog:
+class ServerBacklog(msgspec.Struct, frozen=True):
     """The state of the server's own queue, for the dashboard and the metrics."""
 
     wait_s: float = 0.0  # the mean of the latest requests
@@ -74,7 +75,7 @@ class ServerBacklog:
     flooders: tuple[str, ...] = ()
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _Flooder:
     """The decaying counts of a customer whose requests may be rejected."""
 
