@@ -1,4 +1,4 @@
---[[ budget: charges outbound requests to shared budgets; the multi-process form of outbound/ratelimit/budgets.py.
+--[[ budget: charges outbound requests to shared budgets; the multi-process form of outbound/rules/ratelimit/budgets.py.
 
 A bucket models a limit that the API reports; a window is a configured limit. Each has a unit, such as tokens.
 

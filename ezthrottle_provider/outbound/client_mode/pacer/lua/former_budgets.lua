@@ -1,5 +1,5 @@
 --[[ former_budgets: the part of budget.lua that shares a window with older versions, which count it under another key
-(outbound/ratelimit/former_limits.py). A user has one such *former* key for each token. Several API keys may have the same one.
+(outbound/rules/ratelimit/former_limits.py). A user has one such *former* key for each token. Several API keys may have the same one.
 
 Older versions know only a window's own field, which holds all units. Two more fields say which of them are not theirs:
     "<window> own"      taken by this version under this key

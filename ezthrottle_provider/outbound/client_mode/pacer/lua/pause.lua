@@ -1,4 +1,4 @@
---[[ pause: shares the cooldowns of outbound API keys between processes (outbound/ratelimit/cooldowns.py).
+--[[ pause: shares the cooldowns of outbound API keys between processes (outbound/rules/ratelimit/cooldowns.py).
 
 A cooldown is the wait after a 429, and a deadline ("note" in errors) its end. With a claim, processes compete to send
 a cooldown's one probe: a request that tests whether the API serves requests again. Helpers: arguments.lua.

@@ -1,4 +1,4 @@
---[[ slots: leases the slots of outbound concurrency limits to one process (outbound/pacer/slots.py).
+--[[ slots: leases the slots of outbound concurrency limits to one process (outbound/client_mode/pacer/slots.py).
 
 KEYS    for each limit, with one hash tag
     users      zset    the processes that use it, by the end of their leases in ms

@@ -1,5 +1,5 @@
---[[ total: the ledger of the rate and budgets that all API keys share at a destination. outbound/ratelimit/totals.py has the
-rules and the same functions; outbound/pacer/redis_ledgers.py prepends its constants. Times are seconds.
+--[[ total: the ledger of the rate and budgets that all API keys share at a destination. outbound/rules/ratelimit/totals.py has the
+rules and the same functions; outbound/client_mode/pacer/redis_ledgers.py prepends its constants. Times are seconds.
 
 KEYS    with one hash tag
     state      hash  'booked' -> the send times with their keys; 'number' -> the last place given out; a window -> its slices
@@ -59,7 +59,7 @@ end
 
 local booked = after(load('booked'), now - interval)
 
--- The budgets. A slice is {when it leaves the window, units}, as in outbound/ratelimit/budgets.py.
+-- The budgets. A slice is {when it leaves the window, units}, as in outbound/rules/ratelimit/budgets.py.
 
 local windows = {}
 for i, budget in ipairs(budgets) do
