@@ -257,6 +257,8 @@ def test_forget_deletes_one_customer_and_keeps_the_others(shares, store_server, 
     config = f'[inbound]\nusage_db = "usage.db"\n{redis}[inbound.tiers.default]\nquota = "9/month"\n'
     (tmp_path / "ezthrottle.toml").write_text(config)
     earlier, running = Provider("ezthrottle.toml"), Provider("ezthrottle.toml")
+    # Outside a server, no thread reads the command's message: the next request does. No flush may come before that.
+    running.quotas.store.writer.interval_s = 3600.0
     for provider in (earlier, running):
         get = requester(flask_app(provider).test_client())
         assert [200] * 4 == [get(key) for key in ("ben", "ben", "anna-1", "anna-1")]
