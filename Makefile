@@ -90,11 +90,11 @@ $(VENV)/.docs: pyproject.toml
 	@touch $@
 
 $(VENV)/.test: pyproject.toml
-	$(call install,test,what the quick tests need (once: about 300 MB and a minute))
+	$(call install,test,what the quick tests need (once: about 350 MB and one to two minutes))
 	@touch $@ $(VENV)/.demo
 
 $(VENV)/.lint: pyproject.toml
-	$(call install,lint,the linters and what they check (once: about 700 MB and two minutes))
+	$(call install,lint,the linters and what they check (once: about 750 MB and two to three minutes))
 	@touch $@ $(VENV)/.test $(VENV)/.demo
 
 $(VENV)/.dev: pyproject.toml
