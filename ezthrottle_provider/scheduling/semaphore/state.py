@@ -1,4 +1,20 @@
-"""The places of one pool, and the claims that wait for them. The rules are in the docstring of the package."""
+"""Decides who gets the next connection or thread of one of the app's pools.
+
+A *place* is one connection, thread or permit, and a *claim* is a request's wish for a place. A *visit* is all that one
+request asks of this pool. A claim's *step* is its route and its number in that visit. A *rival* is a customer, or a
+group that counts as one.
+
+Nobody has asked for this semaphore, so an app that works with the plain pool must work with it. Its rules are:
+
+1. The next place goes to the waiting customer that holds least for its weight. But a claim that has waited much
+   longer than it would have in the plain pool goes first (``order.py``).
+2. A request that needs a second place to return its first goes ahead. The last place is kept for such a request if all
+   holders may be about to ask for one (``nesting.py``).
+3. Customers that would fill the pool leave free what the others have needed lately (``reserve.py``).
+
+``end`` and ``dispatch`` return the claims that they have granted. ``inbound/app_pools/app_pool.py`` holds the lock
+around these calls, and then wakes the threads and tasks of those claims.
+"""
 
 from __future__ import annotations
 
