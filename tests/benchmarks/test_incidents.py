@@ -41,6 +41,8 @@ def test_slow_requests_have_a_bound_and_a_control_and_quick_floods_a_goal(
         Setup(incident, "sync-workers", limiter): outcome(latency_s=0.05 if limiter in contained_by else 2.0)
         for limiter in ("none", "peer", "ours")
     }
+    # A run without any check would fail for that.
+    outcomes[Setup("exports", "sync-workers", "ours")] = outcome()
     assert exit_code == report_of(outcomes).show()
     assert misses == len(missed_goals(capsys.readouterr().out))
 

@@ -126,7 +126,7 @@ class WiringChecks:
         # The warning about a limit in the config speaks of all limits.
         if not any(per_process_warnings(core.config, processes, only_quotas=core.dispatcher is not None)):
             subject = self._quota or "the quota of a Customer"
-            core.reporter.hint("W014", _COUNTED_APART.format(subject=subject, processes=processes))
+            core.reporter.warn_once("W014", _COUNTED_APART.format(subject=subject, processes=processes))
 
     def _survey(self, config: InboundConfig, paths: object) -> None:
         surveyed, self._surveyed = self._surveyed, paths

@@ -110,7 +110,9 @@ def test_limits_that_are_not_enforced_leave_the_order_and_reject_nothing(gunicor
     clients = [server.send(f"/work?name={name}", name) for name in names]
     until(lambda: options != {"enforce": False} or "would have rejected" in server.log)
     server.release()
-    assert ([200] * 11, names) == (statuses(clients), server.lines("served"))
+    assert [200] * 11 == statuses(clients)
+    # A fair turn would be among the first two. Connections that arrive together may be read in another order.
+    assert server.lines("served").index("quiet") > 5
 
 
 def test_ezthrottle_off_lets_waiting_requests_through_and_on_limits_again(gunicorn):

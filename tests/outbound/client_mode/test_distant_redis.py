@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -21,6 +23,19 @@ pytestmark = pytest.mark.slow
 def distant(store_server: RedisServer) -> Iterator[Proxy]:
     with Proxy(*store_server.address) as proxy:
         yield proxy
+
+
+@pytest.fixture(autouse=True)
+def _hears_only_own_pacers(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """The pacers of earlier tests are still open, and their threads report that their Redis is gone."""
+    earlier = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
+
+    def is_own(record: logging.LogRecord) -> bool:
+        return record.thread not in earlier
+
+    caplog.handler.addFilter(is_own)
+    yield
+    caplog.handler.removeFilter(is_own)
 
 
 def url_of(proxy: Proxy) -> str:

@@ -41,7 +41,7 @@ _MIN_RECENT_WEIGHT: Final = 0.4
 _MIN_REQUESTS: Final = 3
 
 
-@dataclass(slots=True, eq=False, repr=False)
+@dataclass(slots=True)
 class LogMean:
     """A moving mean of the logarithms of latency and of concurrency, over ``weight`` requests."""
 

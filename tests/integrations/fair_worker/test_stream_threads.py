@@ -13,7 +13,7 @@ PLAN = Limits(max_concurrent=1, rps=0.1)
 
 def streams_of(places, **options):
     streams = Streams()
-    streams.configure(InboundConfig(**options), places=places, max_waiting=1000)
+    streams.configure(InboundConfig(**options), threads=places, max_waiting=1000)
     return streams
 
 
