@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Collection
+from ipaddress import ip_address
 from typing import Final
 
 import click
@@ -10,15 +13,19 @@ from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.overrides import with_overrides
 from ezthrottle_provider.inbound.cost import account_of
 from ezthrottle_provider.monitor.commands import customer_argument
-from ezthrottle_provider.sharing.control_changes import MAX_CHANGES, AppFiles, ChangesFile, Edits
+from ezthrottle_provider.sharing.control_changes import MAX_CHANGES, AppFiles, Changes, ChangesFile, Edits
 from ezthrottle_provider.sharing.control_store import ControlStore
 
+from .common.changes import describe_limits, followed_files, look_up, stored_in
 from .common.config import SharedRedis, load_app_config
 from .common.output import CommandError, Output
 from .common.redis import ClusterReader, redis_options
 from .on_off import has_app, no_app_text
 
 _MAX_NAME_LENGTH: Final = 512
+_MAX_LISTED: Final = 5  # customers in one message
+# These options of the running command belong to a command that it suggests.
+_REPEATED_OPTIONS: Final = ("max_concurrent", "rps", "weight", "undo", "config_path", "redis_url", "namespace")
 _SEVERAL_APPS: Final = (
     "several apps run on this machine in the namespace default, and none in this directory. Run this in the working "
     "directory of the app. Nothing was changed."
@@ -32,6 +39,8 @@ def pause(*, customer: str, config_path: str | None, redis_url: str | None, name
     """Reject the new and queued requests of CUSTOMER with 429, until `ezthrottle resume`. This survives restarts.
 
     CUSTOMER is an id, or an account as the dashboard's command shows it (ip:192.0.2.7). The id of "user 4" is 4.
+    An id that the app has not seen is paused too, with a warning. If it is another customer's name, the warning has
+    the command for that customer.
 
     The change reaches all processes that share the config's Redis within two seconds. Without Redis it reaches those
     on this machine: run it in the app's directory, as the app's user or as root.
@@ -44,8 +53,10 @@ def pause(*, customer: str, config_path: str | None, redis_url: str | None, name
       ezthrottle pause ip:192.0.2.7 --namespace shop
     """
     account = _account(customer)
-    _send(*load_app_config(config_path, redis_url, namespace), Edits().with_pause(account, paused=True))
+    config, shared = load_app_config(config_path, redis_url, namespace)
+    _send(config, shared, Edits().with_pause(account, paused=True))
     Output().line(f"paused {account}; `ezthrottle resume {customer_argument(account)}` ends that")
+    _warn_if_unknown(config, shared, account, "paused")
 
 
 @click.command("resume")
@@ -59,8 +70,12 @@ def resume(*, customer: str, config_path: str | None, redis_url: str | None, nam
       ezthrottle resume acme
     """
     account = _account(customer)
-    _send(*load_app_config(config_path, redis_url, namespace), Edits().with_pause(account, paused=False))
-    Output().line(f"resumed {account}")
+    config, shared = load_app_config(config_path, redis_url, namespace)
+    before = _send(config, shared, Edits().with_pause(account, paused=False))
+    if account in before.paused:
+        Output().line(f"resumed {account}")
+    else:
+        _report_nothing_ended(config, shared, account, "paused", before.paused)
 
 
 @click.command("limit")
@@ -103,9 +118,75 @@ def limit(
         option = "--" + str(problems[0].path[-1]).replace("_", "-")
         raise click.BadParameter(problems[0].message, param_hint=option)
 
-    _send(config, shared, Edits().with_limits(change))
-    described = ", ".join(f"{name} = {value:g}" for name, value in sorted(limits.items()))
-    Output().line(f"{account} has {described or 'its limits in the config'}")
+    before = _send(config, shared, Edits().with_limits(change))
+    limited = set(map(account_of, before.limits))
+    if undo and account not in limited:
+        _report_nothing_ended(config, shared, account, "limited by an operator", limited)
+        return
+    Output().line(f"{account} has {describe_limits(limits) or 'its limits in the config'}")
+    if not undo:
+        _warn_if_unknown(config, shared, account, "limited")
+
+
+def _warn_if_unknown(config: InboundConfig, shared: SharedRedis | None, account: str, state: str) -> None:
+    """Warn if a change has probably missed its customer. ``state`` is what the change has made of the account."""
+    found = look_up(config, shared, account)
+    if found is not None and found.is_known:
+        return
+
+    word = account.removeprefix("id:")
+    out = Output()
+    if found is None:
+        out.line(f"The app could not be asked whether it knows the id {word!r}. A customer's name is no id.", "yellow")
+    elif found.namesakes:
+        for namesake in sorted(found.namesakes)[:_MAX_LISTED]:
+            text = f"Warning: {word!r} is the name of {namesake}, and this command has NOT {state} that customer."
+            out.line(f"{text} Run `{_same_command(namesake)}`.", "bold red")
+    else:
+        advice = "Check its spelling and case, and pass the id instead of a name."
+        if _is_address(word):
+            advice = f"For an address, run `{_same_command('ip:' + word)}`."
+        out.line(f"Warning: the app has seen no customer with the id {word!r} lately. {advice}", "yellow")
+
+
+def _report_nothing_ended(
+    config: InboundConfig, shared: SharedRedis | None, account: str, state: str, others: Collection[str]
+) -> None:
+    """Say that an account was not in a state, such as "paused", and which ``others`` are."""
+    out = Output()
+    out.line(f"{account} was not {state}")
+    if not others:
+        return
+
+    found = look_up(config, shared, account)
+    namesakes = [] if found is None else sorted(found.namesakes.intersection(others))
+    for namesake in namesakes[:_MAX_LISTED]:
+        text = f"Warning: {account.removeprefix('id:')!r} is the name of {namesake}, which is still {state}."
+        out.line(f"{text} Run `{_same_command(namesake)}`.", "bold red")
+    if not namesakes:
+        more = f", and {len(others) - _MAX_LISTED} more" if len(others) > _MAX_LISTED else ""
+        out.line(f"Still {state}: {', '.join(sorted(others)[:_MAX_LISTED])}{more}", "yellow")
+
+
+def _same_command(account: str) -> str:
+    """Return the running command with its options, for another account."""
+    context = click.get_current_context()
+    words = ["ezthrottle", str(context.command.name), customer_argument(account)]
+    for option in context.command.params:
+        value = context.params[option.name] if option.name in _REPEATED_OPTIONS else None
+        if value is True:
+            words.append(option.opts[0])
+        elif value:
+            words += [option.opts[0], shlex.quote(value) if isinstance(value, str) else f"{value:g}"]
+    return " ".join(words)
+
+
+def _is_address(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return True
 
 
 def _account(customer: str) -> str:
@@ -118,22 +199,31 @@ def _account(customer: str) -> str:
     return customer if customer.startswith("tier:") else account_of(customer)
 
 
-def _send(config: InboundConfig, shared: SharedRedis | None, edits: Edits) -> None:
+def _send(config: InboundConfig, shared: SharedRedis | None, edits: Edits) -> Changes:
+    """Store edits, and return what was in force before. Raises ``CommandError``."""
     if shared is None:
-        is_running = _send_to_files(config, edits)
+        followed = followed_files(config)
+        if followed is None:
+            raise CommandError(_SEVERAL_APPS)
+        before = stored_in(followed)
+        for file in followed or [AppFiles(config).own()]:
+            change_file(file, edits)
+        is_running = bool(followed)
     else:
-        _send_to_redis(shared, edits)
+        before = _send_to_redis(shared, edits)
         is_running = has_app(config, shared)
     if not is_running:
         raise CommandError(f"{no_app_text(config, shared)}\nAn app that starts with this config will have the change.")
+    return before
 
 
-def _send_to_redis(shared: SharedRedis, edits: Edits) -> None:
+def _send_to_redis(shared: SharedRedis, edits: Edits) -> Changes:
     paused: set[str] = set()
     with ClusterReader(shared) as redis:
         store = ControlStore(redis.names, on_paused=paused.update)
         # A customer's limits add to those that Redis has.
         redis.run(lambda client, names: store.sync(client))
+        before = Changes(frozenset(paused), {name: dict(own) for name, own in store.limits.current.items()})
         for account, is_paused in edits.pauses.items():
             store.pause(account, is_paused)
         for customer, change in edits.limits.items():
@@ -142,20 +232,7 @@ def _send_to_redis(shared: SharedRedis, edits: Edits) -> None:
 
     if any(is_paused and account not in paused for account, is_paused in edits.pauses.items()):
         raise CommandError(f"{MAX_CHANGES:,} customers are paused already: resume another one first")
-
-
-def _send_to_files(config: InboundConfig, edits: Edits) -> bool:
-    """Return whether a running app follows the file."""
-    files = AppFiles(config)
-    followed = files.followed()
-    if not followed:
-        followed = files.followed(in_any_directory=True)
-        if len(followed) > 1:
-            raise CommandError(_SEVERAL_APPS)
-
-    for file in followed or [files.own()]:
-        change_file(file, edits)
-    return bool(followed)
+    return before
 
 
 def change_file(file: ChangesFile, edits: Edits) -> None:

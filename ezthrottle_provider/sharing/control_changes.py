@@ -128,6 +128,11 @@ class ChangesFile:
             pass
         return self._known[1]
 
+    def read_bytes(self) -> bytes:
+        """Return the content, if the file is a regular one of its user. Raises ``OSError``."""
+        with self._opened() as descriptor, os.fdopen(descriptor, "rb", closefd=False) as file:
+            return file.read(_MAX_FILE_BYTES)
+
     def change(self, edits: Edits) -> Edits:
         """Store edits, and return those for which there is no room. Raises ``OSError``."""
         with self._locked() as stored:

@@ -44,6 +44,11 @@ class ChangesFollower:
         self._retry_at = -inf
         self._warned_of = ""
 
+    @property
+    def file(self) -> ChangesFile | None:
+        """The file that this process follows, as of its last ``sync``."""
+        return self._file
+
     def send(self, edit: Callable[[Edits], Edits]) -> Changes:
         """Make a change here and in the other processes, and return what is in force here."""
         self._unsent = edit(self._unsent)

@@ -83,3 +83,15 @@ def test_a_pickle_of_an_older_release_gets_defaults_for_new_fields(more: bytes, 
 
 def test_a_pickle_keeps_the_name() -> None:
     assert "Acme" == pickle.loads(pickle.dumps(Customer("7", name="Acme"))).name
+
+
+def test_a_paused_id_does_not_pass_for_the_customer_with_that_name() -> None:
+    simulation = MonitorSimulation()
+    provider = simulation.provider
+    provider.directory.remember(Customer("org-1", name="acme"))
+    simulation.client("org-1", pause_s=0.1)
+    simulation.run(5.0)
+    note = "is paused (this is an id, and not the customer with that name)"
+    for customer, notes in (("org-1", 0), ("acme", 1)):
+        provider.pause(customer)
+        assert notes == visit_with_token(provider.page()).body.decode().count(note)
