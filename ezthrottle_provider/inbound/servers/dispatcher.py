@@ -97,6 +97,10 @@ class ThisServer:
         self.join: Callable[[Any], object] = lambda provider: None  # connects a ``Provider`` to the dispatcher
         self._offers: list[WeakMethod[Callable[[], tuple[Any, RouteTable]]]] = []
 
+    @property
+    def has_dispatcher(self) -> bool:
+        return self.secret is not None
+
     def offer(self, describe: Callable[[], tuple[Any, RouteTable]]) -> None:
         """Make a middleware known before its first request. ``describe``, a method, returns its provider and routes."""
         self._offers = [*(one for one in self._offers if one() is not None), WeakMethod(describe)]

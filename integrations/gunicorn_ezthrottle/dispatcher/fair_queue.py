@@ -1,6 +1,7 @@
 """Takes a request through the gate of the dispatcher's provider, as ``Admission`` does in the middleware.
 
-Quotas, pauses and ``max_streams`` are left to the middleware, which knows for certain who has sent a request.
+Quotas and ``max_streams`` are left to the middleware, which knows for certain who has sent a request. ``pauses.py``
+says which requests of a paused customer are left to it too.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from ezthrottle_provider.config import InboundConfig, Pool
 from ezthrottle_provider.config.schema import options_of
 from ezthrottle_provider.errors import ConfigError, Refusal
 from ezthrottle_provider.inbound.auto_identify import AutoIdentify
-from ezthrottle_provider.inbound.refusals import reject_caller, reject_ticket
+from ezthrottle_provider.inbound.refusals import PAUSED_RETRY_AFTER_S, reject_caller, reject_ticket
 from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenforced
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, FairRate
@@ -30,6 +31,7 @@ from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Rele
 
 from .callers import AskWorker, Callers, identity_settings
 from .connections import Connection
+from .pauses import Pauses
 from .routing import Routing
 from .slots import Slots
 from .streams import Streams
@@ -114,6 +116,7 @@ class FairQueue:
         provider.auto_identify = AutoIdentify(provider, on_new_plan=lambda one: provider.directory.update_customer(one))
         self._state_threads(settings, capacity)
         self._callers = Callers(provider, ask_worker)
+        self._pauses = Pauses(provider)
         self._routing = Routing(provider)
         self._slots = Slots(provider)
         provider.on_configure = self._on_configure
@@ -282,8 +285,14 @@ class FairQueue:
         caller = provider.directory.caller_on_route(caller, policy.route)
         if not provider.is_enforced(caller, policy):
             policy = unenforced(policy)
+        elif self._pauses.rejects(now, caller):
+            self._reject(now, request, caller, policy, "paused", PAUSED_RETRY_AFTER_S)
+            self._on_decided(request)
+            return
         ticket = request.ticket = provider.submit(now, caller, policy, request.scope)
         request.is_enforced = provider.enforce and policy.pool != UNENFORCED_POOL
+        if provider.paused:
+            self._pauses.note_queued(now, ticket)
 
         # The thread that syncs with Redis decides tickets too.
         with gate.lock:
