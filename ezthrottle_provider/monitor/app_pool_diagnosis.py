@@ -64,6 +64,17 @@ def main_route(pools: Sequence[PoolSample], customer: str) -> str:
     return max(used_s, key=used_s.__getitem__, default="")
 
 
+def _waits_by_customer(pool: PoolSample, latest: Sample) -> Iterator[tuple[str, float]]:
+    """Yield (customer, wait). A request that queued under its address counts for whom the app has named since."""
+    for name, wait_s in pool.waits.items():
+        requests = pool.unnamed_waits.get(name, ())
+        owned = [(latest.current_caller(caller, route).account, own_s) for caller, route, own_s in requests]
+        if all(owner == name for owner, _ in owned):
+            yield name, wait_s
+        else:
+            yield from owned
+
+
 class AppPoolAnalysis:
     """Computes the findings for one pool from the samples of the last seconds."""
 
@@ -86,7 +97,7 @@ class AppPoolAnalysis:
         self.waits: dict[str, float] = {}  # the longest recent wait for a slot, by customer
         for pool in self.recent:
             yield_gil()
-            for customer, wait_s in pool.waits.items():
+            for customer, wait_s in _waits_by_customer(pool, recent[-1]):
                 if customer not in self.occupants:
                     self.waits[customer] = max(wait_s, self.waits.get(customer, 0.0))
             if UNVERIFIED in self.flooders:

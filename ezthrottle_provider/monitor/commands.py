@@ -8,6 +8,9 @@ from typing import Final
 
 from msgspec import Struct
 
+ACCOUNT_KINDS: Final = ("id:", "ip:", "key:", "user:", "tier:")
+"""The prefixes of the accounts that an operator can pause."""
+
 # Any other id could be taken for an option, or for an account of another kind.
 _PLAIN_ID: Final = re.compile(r"id:(\w[^:]*)")
 
@@ -32,6 +35,15 @@ class Commands(Struct, frozen=True):
         if account.startswith("tier:"):
             return f"To stop it, run `{self.pause(account)}`."
         return f"To stop it, run `{self.pause(account)}`; to slow it down, `{self.limit(account)}`."
+
+    def advice_if_others_suffer(self, account: str) -> str:
+        """Return a sentence for the log about a customer that may do no harm; "" for a group or an address.
+
+        An address may stand for a customer that the app has not named yet, and other customers may share it.
+        """
+        if not account.startswith(ACCOUNT_KINDS) or account.startswith("ip:") or not account.isprintable():
+            return ""
+        return f"If others suffer, run `{self.pause(account)}`."
 
     def _line(self, *words: str) -> str:
         return " ".join((*self.variables, "ezthrottle", *words, *self.options))

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
 
+from .commands import ACCOUNT_KINDS
 from .formatting import SMALL_PART, display_name, duration, on_route
 from .samples import CustomerState, Finding, Level
 
@@ -22,7 +23,6 @@ from .samples import CustomerState, Finding, Level
 _BLAMING: Final = ("occupied", "flood", "stuck", "slow", "slow-readers")
 # These say in other words what a finding about the holder of a pool says.
 _REPEATS: Final = ("occupied", "flood", "stuck", "slow-route")
-_ACCOUNTS: Final = ("id:", "ip:", "key:", "user:", "tier:")
 
 # A customer is named for a pool if it holds this much of what one process has, and most of all time that is held.
 _MIN_PLACES: Final = 3
@@ -59,7 +59,7 @@ class MainHolder(Struct, frozen=True):
 
 def culprit_of(finding: Finding) -> str:
     """Return the account that an operator could pause or limit because of a finding, or ""."""
-    return finding.customer if finding.kind in _BLAMING and finding.customer.startswith(_ACCOUNTS) else ""
+    return finding.customer if finding.kind in _BLAMING and finding.customer.startswith(ACCOUNT_KINDS) else ""
 
 
 def main_holders(pools: Iterable[AppPoolSnapshot]) -> list[MainHolder]:

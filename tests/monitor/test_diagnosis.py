@@ -348,3 +348,39 @@ def test_a_harmless_flood_is_not_logged(caplog: pytest.LogCaptureFixture) -> Non
     simulation.client("scraper-7", pause_s=0.0, connections=80)
     simulation.run(30.0)
     assert [] == [record.getMessage() for record in caplog.records if "scraper-7 sends" in record.getMessage()]
+
+
+@pytest.mark.parametrize(("owner", "expected"), [("id:acme", "less than 0.5 s for a slot"), ("id:ben", "up to 2")])
+def test_a_wait_under_an_address_counts_for_the_customer_that_the_app_names_later(
+    monkeypatch: pytest.MonkeyPatch, owner: str, expected: str
+) -> None:
+    simulation = MonitorSimulation(slots=2)
+    provider = simulation.provider
+    policy = provider.policies["GET", "/a", ""]
+    acme = Caller("id:acme", "a", True, Limits())
+    address = Caller("ip:192.0.2.7", "b", True, Limits(), is_anonymous=True)
+    for caller in (acme, acme, address):
+        ticket = provider.gate.acquire(simulation.clock(), caller, policy)
+    simulation.run(2.2)
+
+    provider.gate.abandon(ticket)
+    named = Caller(owner, "b", True, Limits())
+    monkeypatch.setattr(provider.directory, "reclassify", lambda caller, route: named if caller is address else caller)
+    for _ in range(40):
+        provider.gate.acquire(simulation.clock(), acme, policy)
+    simulation.run(3.0)
+    [flood] = [finding for finding in simulation.findings if finding.kind == "flood"]
+    assert f"; others wait {expected}" in flood.text
+
+
+def test_the_rejections_of_a_flooder_are_logged_with_the_command_that_pauses_it(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    simulation = healthy_service(max_wait=5.0)
+    simulation.client("scraper-7", pause_s=0.0, connections=80)
+    simulation.run(REPORTED_WITHIN_S)
+    simulation.service = lambda route, running: 0.6
+    simulation.run(15.0)
+    [line] = [line for line in caplog.messages if line.startswith("rejected") and "scraper-7" in line]
+    assert "max_wait 1" in line or "predicted_wait 1" in line
+    assert line.endswith("logged as one total a minute. To stop it, run `ezthrottle pause scraper-7`.")

@@ -181,6 +181,7 @@ def test_the_culprit_is_named_while_it_lasts(server, caplog):
     simulation = run([quiet(200), *exports()], server, until_s=30.0)
     [warning] = [line for line in caplog.messages if "W049" in line]
     assert "NOISY occupies the service with long requests to GET /export" in warning
+    assert "If others suffer, run `ezthrottle pause noisy`." in warning
 
     [provider] = simulation.providers
     simulation.run(ENDS_S + 15)

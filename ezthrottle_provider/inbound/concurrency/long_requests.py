@@ -15,6 +15,7 @@ from ezthrottle_provider.app_identity import local_app_id
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_path
+from ezthrottle_provider.monitor.commands import Commands
 from ezthrottle_provider.monitor.formatting import describe_occupations, display_name
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
 from ezthrottle_provider.scheduling.protection.long_requests.occupants import account_of_owner
@@ -49,12 +50,14 @@ class LongRequests:
         *,
         current_caller: Callable[[Caller, str], Caller],
         name_of: Callable[[str], str],
+        commands: Commands,
         warn: Callable[[str, str], None],
     ) -> None:
         self._gate = gate
         self._hosting = hosting
         self._current_caller = current_caller
         self._name_of = name_of
+        self._commands = commands
         self._warn = warn
         self._by_pool: dict[str, Occupancy] = {}
         self._workers: WorkerCap | None = None
@@ -138,7 +141,9 @@ class LongRequests:
         is_known = any(one.customer == reported for one in occupations)
         if occupations and (not is_known or now - reported_at >= _REPORT_EVERY_S):
             self._reported = (occupations[0].customer, now)
-            self._warn("W049", describe_occupations(occupations))
+            text = describe_occupations(occupations)
+            advice = self._commands.advice_if_others_suffer(occupations[0].customer)
+            self._warn("W049", f"{text}. {advice}" if advice else text)
 
     def _update_pools_locked(self, now: float, config: InboundConfig) -> bool:
         """Return whether a waiting request may be able to start."""
