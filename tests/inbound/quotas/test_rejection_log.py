@@ -35,4 +35,5 @@ def test_log_names_the_quota_that_rejects(caplog, tier, route, own, expected, en
         app.test_client().get("/work", headers={"x-api-key": "k"}, buffered=True)
     provider.close()
 
-    assert [f"{expected}."] == [line.partition("Quota: ")[2] for line in caplog.messages if "1 request of" in line]
+    ending = f"{expected}. Its further rejections are logged as one total a minute."
+    assert [ending] == [line.partition("Quota: ")[2] for line in caplog.messages if "1 request of" in line]
