@@ -7,6 +7,7 @@ job without timeouts is served in order. Nor is it an overload if one client qui
 
 Under LIFO an old request is rejected when its turn would come too late for ``max_wait``. Client timeouts are not
 estimated: a disconnected client's request leaves the queue at no cost, and a connected client may keep waiting.
+In a strong flood, old requests are rejected before their clients disconnect. So these rejections prolong LIFO too.
 
 Some servers do not report disconnects. There, a pool whose queue keeps growing counts as overloaded for _EPISODE_S.
 Each customer whose own queue grows is then served newest first, and stale requests are rejected in favour of fresh ones
@@ -39,7 +40,7 @@ _ABANDON_WEIGHT: Final = 1.0 / 16.0
 _OVERLOAD_FRACTION: Final = 0.15
 # Disconnects over less time may be one client that quits with all its requests.
 _MIN_OVERLOAD_S: Final = 1.0
-# A queue is served newest first for this long after its last abandoned request.
+# A queue is served newest first for this long after its last abandoned or displaced request.
 _LIFO_S: Final = 10.0
 # Arrivals within this time belong to one rise of the queue.
 _RISE_S: Final = 1.0
@@ -158,6 +159,10 @@ class CustomerQueueSigns:
         """Count the end of a wait, also in the pool."""
         self._unserved -= 1
         pool.note_wait_over()
+
+    def note_displaced(self, now: float) -> None:
+        """Prolong LIFO, because an old request was rejected in favour of a new one."""
+        self.lifo_until = now + _LIFO_S
 
     def note_abandoned(self, now: float, pool: PoolQueueSigns) -> None:
         """Count a disconnect or timeout. Switch to LIFO if the customer's abandon rate or the pool's is high."""

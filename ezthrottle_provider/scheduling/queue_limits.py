@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from .backlog import Backlog, choose_victim, is_lifo, note_arrival
+from .backlog import Backlog, choose_victim, is_lifo, note_arrival, note_displaced
 from .flow_table import FlowTable, Protect, Unit
 from .flows import Flow, State, Ticket, demand_weights
 from .pools import Pool
@@ -179,8 +179,7 @@ class QueueLimits(FlowTable):
         if victim is None:
             return False
 
-        self._withdraw(now, victim)
-        self.decided.append(self._reject(victim, "max_queue_total"))
+        self._displace(now, victim, "max_queue_total")
         return True
 
     def _may_use_reserve(self, now: float, customer: Flow) -> bool:
@@ -217,8 +216,15 @@ class QueueLimits(FlowTable):
                 if not would_time_out:
                     return
 
-            self._withdraw(now, oldest)
-            self.decided.append(self._reject(oldest, "predicted_wait"))
+            self._displace(now, oldest, "predicted_wait")
+
+    def _displace(self, now: float, ticket: Ticket, reason: str) -> None:
+        """Reject a waiting request in favour of a new one."""
+        # Where disconnects are hidden, LIFO rests on a guess, and must end after its fixed time.
+        if self.sees_disconnects:
+            note_displaced(now, ticket.flow.customer)
+        self._withdraw(now, ticket)
+        self.decided.append(self._reject(ticket, reason))
 
     def _reject(self, ticket: Ticket, reason: str) -> Ticket:
         leaf = ticket.flow

@@ -64,6 +64,28 @@ def test_queue_returns_to_fifo_when_disconnects_stop():
     assert list("abc") == served(harness, running, names)
 
 
+@pytest.mark.parametrize("limit", ["max_queue", "max_queue_total"])
+def test_queue_stays_lifo_while_it_rejects_requests_before_their_clients_disconnect(limit):
+    harness = SchedulerHarness(max_wait=100.0, **{limit: 3})
+    running = harness.submit()
+    overloaded(harness)
+    for _ in range(60):
+        harness.now += 0.5
+        harness.submit()
+    names = {harness.submit(): name for name in "abc"}
+    assert {State.WAITING} == {ticket.state for ticket in names}
+    assert list("cba") == served(harness, running, names)
+
+
+def test_queue_returns_to_fifo_when_it_overflows_no_more():
+    harness = SchedulerHarness(max_wait=100.0, max_queue=3)
+    running = harness.submit()
+    overloaded(harness)
+    names = {harness.submit(): name for name in "abcdef"}
+    harness.now += 11.0
+    assert list("def") == served(harness, running, names)
+
+
 def test_priorities_hold_under_overload():
     harness = SchedulerHarness(max_wait=100.0)
     running = harness.submit()
