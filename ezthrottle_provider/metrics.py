@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from hashlib import blake2b
 from pathlib import Path
 from types import SimpleNamespace
@@ -134,45 +134,46 @@ class PrometheusHook:
         def histogram(name: str, text: str) -> Histogram:
             return Histogram(_PREFIX + name, text, ("tier",), buckets=_WAIT_BUCKETS_S, registry=self.registry)
 
-        self._requests = counter("requests", "Requests by how they ended", "outcome", "tier")
-        self._cost = counter("cost", "Cost charged, in the configured unit", "tier")
+        # Each request needs three series, and ``labels`` takes longer than counting does. The labels are bounded.
+        self._requests = cache(counter("requests", "Requests by how they ended", "outcome", "tier").labels)
+        self._cost = cache(counter("cost", "Cost charged, in the configured unit", "tier").labels)
         self._rejected = counter("refused", "Rejected requests by the limit that they hit", "reason", "enforced")
         self._within_share = counter("refused_within_share", "Rejections of identified customers within their share")
         self._slow_readers = counter("slow_readers", "Transfers of slow clients, closed to make room", "closed")
         self._service = _ServiceCounters(self.registry, collector)
-        self._waits = histogram("wait_seconds", "How long admitted requests waited for their turn")
-        self._would_wait = histogram("would_wait_seconds", "How long requests would have waited, in a dry run")
+        self._waits = cache(histogram("wait_seconds", "How long admitted requests waited for their turn").labels)
+        self._would_wait = histogram("would_wait_seconds", "How long requests would have waited, in a dry run").labels
         self.registry.register(collector)
 
         # Create the series at zero: Prometheus detects an increase only in a series that already exists.
         for flag in ("true", "false"):
             self._slow_readers.labels(flag)
         for outcome in _OUTCOMES:
-            self._requests.labels(outcome, "default")
+            self._requests(outcome, "default")
 
     def __call__(self, event: Event, /) -> None:
         """Count ``event``."""
         match event:
             case events.Granted():
                 waits = self._waits if event.enforced else self._would_wait
-                waits.labels(self._tier[event.tier]).observe(event.wait_s)
+                waits(self._tier[event.tier]).observe(event.wait_s)
             case events.Finished():
                 # The cost function is user code, and one NaN would corrupt a counter permanently.
                 cost = event.cost if 0 < event.cost < math.inf else 0.0
-                self._cost.labels(self._tier[event.tier]).inc(cost)
+                self._cost(self._tier[event.tier]).inc(cost)
                 if not event.refused:
-                    self._requests.labels("served", self._tier[event.tier]).inc()
+                    self._requests("served", self._tier[event.tier]).inc()
                     self._customers.count(event.customer, "served", cost=cost, at=event.at)
             case events.Refused():
                 self._rejected.labels(self._reason[event.reason], str(event.enforced).lower()).inc()
                 # In shadow mode the request runs, and is counted under another outcome.
                 if event.enforced:
-                    self._requests.labels("refused", self._tier[event.tier]).inc()
+                    self._requests("refused", self._tier[event.tier]).inc()
                     self._customers.count(event.customer, "refused", at=event.at)
                     if event.within_share:
                         self._within_share.inc()
             case events.Abandoned():
-                self._requests.labels("abandoned", self._tier[event.tier]).inc()
+                self._requests("abandoned", self._tier[event.tier]).inc()
                 self._customers.count(event.customer, "abandoned", at=event.at)
             case events.SlowReader():
                 self._slow_readers.labels(str(event.closed).lower()).inc()

@@ -97,10 +97,10 @@ def _counts_in(text: str) -> Iterator[tuple[str, int]]:
     """Yield an event's counts. A "usage" elsewhere than where APIs put it is content, such as a tool's argument."""
     events = _objects(_decode(_SSE_FRAMING.sub("", text)))
     # SGLang answers a list of prompts with a list of results, each with its own counts.
-    results = _objects([event.get("meta_info") for event in events])
-    for name in ("prompt_tokens", "completion_tokens"):
-        if total := sum(result[name] for result in results if _is_count(result.get(name))):
-            yield name, total
+    if results := _objects([event.get("meta_info") for event in events]):
+        for name in ("prompt_tokens", "completion_tokens"):
+            if total := sum(result[name] for result in results if _is_count(result.get(name))):
+                yield name, total
 
     for event in events:
         parents = _objects([event, event.get("message"), event.get("response"), event.get("x_groq")])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import re
 from contextlib import aclosing, nullcontext, suppress
@@ -72,6 +73,9 @@ def command(
             click.echo(f"{host}:{port} -> {', '.join(urls)}; slots: {gateway.provider.config.max_concurrent or 'auto'}")
             if gateway.access.token_file is not None:
                 gateway.access.token_file.log_hint()
+
+            # Otherwise each full garbage collection scans all loaded modules, which stalls all requests.
+            gc.freeze()
             with gateway.watching():
                 await make_server(gateway, host, port).serve()
 

@@ -50,7 +50,12 @@ class GatewayError(Exception):
 def end_to_end(headers: HeaderList) -> HeaderList:
     """Remove the headers that concern only one connection, including those that ``Connection`` names."""
     named = {word.strip() for name, value in headers if name == b"connection" for word in value.lower().split(b",")}
-    return [pair for pair in headers if pair[0] not in named and not _HOP_BY_HOP.fullmatch(pair[0].replace(b"_", b"-"))]
+    return [pair for pair in headers if pair[0] not in named and not _is_hop_by_hop(pair[0])]
+
+
+@lru_cache(maxsize=128)
+def _is_hop_by_hop(name: bytes) -> bool:
+    return _HOP_BY_HOP.fullmatch(name.replace(b"_", b"-")) is not None
 
 
 def check_path(path: str) -> None:

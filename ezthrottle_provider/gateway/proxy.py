@@ -128,6 +128,7 @@ class _HttpRelay:
         self._connection = connection
         self._protocol = protocol
         self._watchdog = _Watchdog(protocol.transport, proxy.timeout_s)
+        self._unsent_head = b""
         self._is_request_sent = False
         self._is_response_started = False
         self._is_response_complete = False
@@ -137,8 +138,10 @@ class _HttpRelay:
     async def run(self, scope: Scope, receive: Receive, send: Send, target: bytes, host: bytes) -> None:
         """Relay the request. Raises ``GatewayError`` if that fails while the client can still be told."""
         watchdog = self._watchdog
-        self._send_request_head(scope, target, host)
+        self._prepare_request_head(scope, target, host)
         uploading = asyncio.create_task(self._send_request_body(scope, receive))
+        # The task runs first, and sends a body that has arrived in one packet with the head. Else the head goes alone.
+        uploading.get_loop().call_soon(self._write, b"")
         try:
             body = await self._relay_response_head(scope, send)
             last_chunk = await self._relay_response_body(body, send)
@@ -166,13 +169,20 @@ class _HttpRelay:
             self._connection.release()
         await send({"type": "http.response.body", "body": last_chunk})
 
-    def _send_request_head(self, scope: Scope, target: bytes, host: bytes) -> None:
+    def _prepare_request_head(self, scope: Scope, target: bytes, host: bytes) -> None:
         method = scope["method"].encode()
         self._protocol.set_response_params(skip_payload=method == b"HEAD", **_PARSING)
 
         headers = [(b"host", host), *scope["headers"]]
         lines = b"".join([b"%b: %b\r\n" % pair for pair in headers])
-        self._protocol.transport.write(b"%b %b HTTP/1.1\r\n%b\r\n" % (method, target, lines))
+        self._unsent_head = b"%b %b HTTP/1.1\r\n%b\r\n" % (method, target, lines)
+
+    def _write(self, chunk: bytes) -> None:
+        """Send a part of the body, after the head if that is still unsent."""
+        data = self._unsent_head + chunk
+        self._unsent_head = b""
+        if data and self._protocol.is_connected():
+            self._protocol.transport.write(data)
 
     async def _send_request_body(self, scope: Scope, receive: Receive) -> None:
         """Send the body, and keep listening. Abort the connection when the client leaves, or has sent too much."""
@@ -198,7 +208,7 @@ class _HttpRelay:
 
             # A lost connection is reported by the side that reads the response.
             if chunk and protocol.is_connected():
-                protocol.transport.write(chunk)
+                self._write(chunk)
                 self._watchdog.active_at = time.monotonic()
                 with suppress(OSError):
                     await drain(protocol)

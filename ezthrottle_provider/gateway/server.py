@@ -1,6 +1,6 @@
 """Runs the gateway on uvicorn, with the limits and the parts of HTTP that uvicorn leaves to a proxy in front of it.
 
-uvicorn documents neither its protocol class nor its choice of event loop. Only this module uses them, and
+uvicorn documents neither its protocol class nor its choice of event loop. Only this module depends on them, and
 ``tests/gateway/test_uvicorn_internals.py`` checks each name.
 """
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from contextlib import ExitStack
 from typing import Any
 
@@ -53,6 +54,14 @@ async def test_one_owner_leaves_memory_for_the_others_and_loses_no_bytes() -> No
         assert (await upload("ben")).is_complete
         assert [PART] * 4 == [(await flood[-1].receive())["body"] for _ in range(4)]
     assert memory.has_room("anna")
+
+
+def test_a_finished_call_is_freed_while_the_server_keeps_its_scope() -> None:
+    scope = {"path": "/v1/completions"}
+    with ModelCall(scope, asyncio.Queue().get, BodyMemory(), "anna") as call:
+        reference = weakref.ref(call)
+    del call
+    assert reference() is None
 
 
 async def test_a_body_that_stops_is_given_up() -> None:

@@ -103,9 +103,11 @@ class ModelCall:
         self.stream_options = b""  # undecoded
         self.body = bytearray()  # what has been read, and not yet replayed
         self.is_complete = False  # the client has sent the whole body
+        self._server_request = getattr(receive, "__self__", None)  # uvicorn's, if ``receive`` is not wrapped
         # The queue looks here to see whether the client of a waiting request has left.
-        self.transport = getattr(getattr(receive, "__self__", None), "transport", None)
+        self.transport = getattr(self._server_request, "transport", None)
 
+        self._scope = scope
         self._path: str = scope["path"]
         self._receive = receive
         self._memory = memory
@@ -120,6 +122,8 @@ class ModelCall:
 
     def __exit__(self, *_: object) -> None:
         self._release()
+        # Break the reference cycle, which would leave the whole request to the garbage collector.
+        self._scope.pop(MODEL_CALL, None)
 
     @property
     def slots(self) -> int:
@@ -134,12 +138,7 @@ class ModelCall:
     async def read(self, max_silence_s: float = _MAX_SILENCE_S) -> None:
         """Read as much of the body as there is room for. Raises ``GatewayError`` if the client stops sending it."""
         while self._may_read_more():
-            try:
-                async with asyncio.timeout(max_silence_s):
-                    message = await self._receive()
-            except TimeoutError:
-                raise GatewayError(408, f"no part of the body has arrived for {max_silence_s:g} s") from None
-            self._keep(message)
+            self._keep(await self._next_message(max_silence_s))
         self._parse()
 
         # After a large part of a body, uvicorn stops reading until the next ``receive``, and would miss a disconnect.
@@ -147,6 +146,17 @@ class ModelCall:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_LISTEN_S):
                     self._keep(await self._receive())
+
+    async def _next_message(self, max_silence_s: float) -> Message:
+        # Most bodies arrive with their head, and need no timer.
+        has_arrived = not getattr(self._server_request, "more_body", True)
+        if has_arrived:
+            return await self._receive()
+        try:
+            async with asyncio.timeout(max_silence_s):
+                return await self._receive()
+        except TimeoutError:
+            raise GatewayError(408, f"no part of the body has arrived for {max_silence_s:g} s") from None
 
     async def receive(self) -> Message:
         """Return what has been read, and after that what the client sends."""
