@@ -214,6 +214,10 @@ def test_long_requests_that_compute_are_capped_although_one_still_delays_the_oth
     assert expected == (of_quiet(simulation, JUDGED_S).median_s < 0.2)
 
 
+def test_a_limit_that_is_too_small_for_a_reserve_is_protected_too():
+    assert of_quiet(run([quiet(), *exports()], "fixed limit", max_concurrent=3), JUDGED_S).p95_s < 0.25
+
+
 def long_exports(number=12, seconds=20.0):
     return ClosedLoop(customer="noisy", number=number, work_s=about(seconds), path="/export", since_s=BEGINS_S)
 
@@ -228,6 +232,10 @@ def in_every_slot(seconds=20.0):
     """Return long exports that take the reserve too: two further customers start one each."""
     others = [replace(long_exports(1, seconds), customer=f"noisy {number}") for number in range(2)]
     return [long_exports(seconds=seconds), *others]
+
+
+def test_victims_outwait_a_first_wave_that_takes_the_reserve_too():
+    assert {} == of_quiet(run([quiet(), *in_every_slot()], "fixed limit")).rejected
 
 
 @pytest.mark.parametrize("max_wait", [5, 10, 10.0])

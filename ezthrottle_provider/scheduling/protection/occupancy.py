@@ -220,6 +220,11 @@ class Occupancy:
     def _counted_bulkhead(
         self, now: float, spans: Sequence[Span], threads: float, *, may_shed: bool
     ) -> Bulkhead | None:
+        """Cap the occupants of a fixed limit, or of the server's threads.
+
+        The ``SlotReserve`` does not replace this cap. It keeps nothing of three slots, and it names no culprit, so the
+        victims of a first wave would be rejected at ``max_wait``.
+        """
         pool = self._pool
         places = pool.limit if pool.peers.lease is None else min(pool.limit, pool.peers.lease.limit)
         # Far below the limit, a bulkhead would only close the fast path.
