@@ -11,7 +11,7 @@ import pytest
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.inbound.scope import User
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld, Refused
-from ezthrottle_provider.monitor import app_pool_diagnosis
+from ezthrottle_provider.monitor import pool_diagnosis
 from ezthrottle_provider.monitor.commands import customer_argument
 from ezthrottle_provider.monitor.diagnosis import merge_findings
 from ezthrottle_provider.monitor.formatting import describe_occupations
@@ -91,9 +91,9 @@ def test_a_small_occupant_is_not_named_beside_a_large_one() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("small_part", "is_named"), [(app_pool_diagnosis.SMALL_PART, False), (0.0, True)])
+@pytest.mark.parametrize(("small_part", "is_named"), [(pool_diagnosis.SMALL_PART, False), (0.0, True)])
 def test_a_victim_whose_requests_pile_up_is_no_flooder(monkeypatch, small_part: float, is_named: bool) -> None:
-    monkeypatch.setattr(app_pool_diagnosis, "SMALL_PART", small_part)
+    monkeypatch.setattr(pool_diagnosis, "SMALL_PART", small_part)
     simulation = flood()
     simulation.client("ben", pause_s=0.0, connections=8)
     simulation.run(5.0)

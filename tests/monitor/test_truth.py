@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from ezthrottle_provider.monitor import app_pool_diagnosis, diagnosis, history
+from ezthrottle_provider.monitor import diagnosis, history, pool_diagnosis
 from tests.monitor.truth import check
 from testsupport.marks import extended_except
 
@@ -20,7 +20,7 @@ def test_every_status_message_matches_the_simulated_requests(seed):
 
 
 def test_control_without_pool_analysis_a_flood_goes_unreported(monkeypatch):
-    monkeypatch.setattr(app_pool_diagnosis.AppPoolAnalysis, "findings", lambda self: ())
+    monkeypatch.setattr(pool_diagnosis.PoolAnalysis, "findings", lambda self: ())
     monkeypatch.setattr(diagnosis, "_detect_rejections", lambda samples: ())
     monkeypatch.setattr(diagnosis, "_LONG_WAIT_S", 1e9)
     assert any("all is well" in line for line in check(FLOODED)[1])
