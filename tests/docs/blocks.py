@@ -114,6 +114,14 @@ with override_settings(MIDDLEWARE=[*MIDDLEWARE, "myapp.middleware.OrganisationMi
     client.force_login(User.objects.get())
     assert "anna id:org-7" == client.get("/").text
 """
+TOKEN_NAMES_THE_CUSTOMER: Final = """
+from django.test import Client, override_settings
+with override_settings(MIDDLEWARE=[*MIDDLEWARE, "myapp.tokens.TokenMiddleware"]):
+    assert 401 == Client().get("/").status_code
+    client = Client(headers={"Authorization": "Bearer token-of-anna"})
+    client.get("/")
+    assert client.get("/").text.endswith("id:org-7")
+"""
 DJANGO_VIEWS: Final = """
 assert {"export": True, "ping": False} == site_of(export=export, ping=ping)
 """
@@ -276,6 +284,7 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/outbound/workflows.md", "fallback_job="): Run(then="assert client.wait(job['job_id'], 30).ok"),
     ("docs/pgbouncer.md", "DATABASES"): Run(given=DJANGO, then=BEHIND_PGBOUNCER),
     ("docs/pgbouncer.md", "class Organisation"): Run(file="myapp/middleware.py", then=ORGANISATION_IS_THE_CUSTOMER),
+    ("docs/pgbouncer.md", "class Token"): Run(file="myapp/tokens.py", then=TOKEN_NAMES_THE_CUSTOMER),
     ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
     ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
     ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
