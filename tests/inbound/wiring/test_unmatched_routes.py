@@ -21,6 +21,8 @@ from rest_framework.routers import DefaultRouter
 from rest_framework.viewsets import ViewSet
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 
+from django_ezthrottle.conf import existing_provider
+from django_ezthrottle.middleware import FairQueueMiddleware as DjangoMiddleware
 from ezthrottle_provider import Provider, WSGIFairQueue
 from ezthrottle_provider.config import Route
 from ezthrottle_provider.config.path_patterns import glob_of, may_overlap
@@ -252,6 +254,13 @@ def choose_urls(get_response):
         return get_response(request)
 
     return middleware
+
+
+def test_listing_the_views_creates_no_provider_for_django():
+    with override_settings(EZTHROTTLE={}):
+        _middleware = DjangoMiddleware(hello)
+    APPS.list_views()
+    assert existing_provider() is None
 
 
 def test_the_views_of_django_are_unknown_if_middleware_chooses_the_urlconf():
