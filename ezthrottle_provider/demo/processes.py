@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from multiprocessing.process import BaseProcess
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from .api import run_api
@@ -60,7 +61,12 @@ def api_process(act: Act, limits: Mapping[str, Any], port: int = 0) -> Iterator[
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     port = listener.getsockname()[1]
 
-    with listener, _child_process(run_api, act, limits, listener) as process:
+    # With the default state_dir, a pause or `ezthrottle off` that is meant for the user's app would reach the demo.
+    with (
+        listener,
+        TemporaryDirectory(prefix="ezthrottle-demo-", ignore_cleanup_errors=True) as state_dir,
+        _child_process(run_api, act, {**limits, "state_dir": state_dir}, listener) as process,
+    ):
         # With the parent's copy closed, connecting fails at once if the child has died.
         listener.close()
         try:

@@ -322,9 +322,11 @@ def test_child_processes_exit_when_the_demo_is_killed() -> None:
 
 
 @pytest.mark.extended
-def test_serve_keeps_a_fair_api_up_until_ctrl_c() -> None:
+def test_serve_keeps_a_fair_api_up_until_ctrl_c(state_dir: Path) -> None:
     with started(serve=True, port=0) as demo:
         port = int(read_until(demo, r"is up at http://127\.0\.0\.1:(\d+)").group(1))
+        # A pause that is meant for the user's own app would find the demo by such a file.
+        assert [] == list(state_dir.glob("*.readers"))
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
             connection.request("GET", "/report", headers={"x-api-key": "demo-anna"})
             response = connection.getresponse()
