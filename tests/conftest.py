@@ -7,6 +7,7 @@ import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from weakref import WeakSet
 
 import certifi
@@ -36,11 +37,22 @@ settings.register_profile("quick", settings.get_profile("usual"), max_examples=1
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """Take SIGINT again where a shell has started the tests in the background: servers inherit that it is ignored."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # an app would log that it may have other pods
+    if config.getoption("dist", "no") == "no":  # else this process only hands out the tests
+        _use_own_state_dir(config)
+
+
+def _use_own_state_dir(config: pytest.Config) -> None:
+    """Keep a test's pause from reaching the servers of parallel tests, later runs and the developer's own apps."""
+    folder = TemporaryDirectory(prefix="", ignore_cleanup_errors=True)
+    config.add_cleanup(folder.cleanup)
+    # Some servers run as another user.
+    Path(folder.name).chmod(0o1777)
+    os.environ["TMPDIR"] = folder.name
 
 
 def pytest_unconfigure() -> None:
