@@ -30,10 +30,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar
+
+from .records import positional_record
 
 __all__ = [
     "AccessDeniedError",
@@ -72,7 +74,7 @@ class EZThrottleError(Exception):
     """The base class of all errors that this library raises on purpose."""
 
 
-@dataclass(frozen=True, slots=True)
+@positional_record
 class Problem:
     """One error (``E...``) or warning (``W...``) of a config, with the location of the value.
 
@@ -197,7 +199,7 @@ class TurnTimeoutError(EZThrottleError, TimeoutError):
         self.wait_s = wait_s
 
 
-@dataclass(frozen=True, slots=True)
+@positional_record
 class Refusal:
     """The response to a rejected request. If limits are not ``enforced``, it is only reported, and not sent."""
 

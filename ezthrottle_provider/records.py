@@ -1,4 +1,4 @@
-"""``@record``, for the public dataclasses that every worker imports: events, snapshots and config tables.
+"""``@record``, for the frozen dataclasses that every worker imports, such as events, snapshots and config tables.
 
 ``dataclass`` compiles ``__repr__``, ``__eq__`` and ``__hash__`` anew for each class, which is half of its time. Records
 share these three methods. They are a few times slower to call, so a class that requests compare or hash is no record.
@@ -15,7 +15,17 @@ _Class = TypeVar("_Class", bound=type)
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(field,))
 def record(cls: _Class) -> _Class:
     """Make a class a ``dataclass(frozen=True, slots=True, kw_only=True)``. The class may have its own ``__repr__``."""
-    made: Any = dataclass(frozen=True, slots=True, kw_only=True, repr=False, eq=False)(cls)
+    return _make_record(cls, kw_only=True)
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+def positional_record(cls: _Class) -> _Class:
+    """Like ``record``, for a class whose fields may also be passed by position."""
+    return _make_record(cls, kw_only=False)
+
+
+def _make_record(cls: _Class, *, kw_only: bool) -> _Class:
+    made: Any = dataclass(frozen=True, slots=True, kw_only=kw_only, repr=False, eq=False)(cls)
     made.__eq__ = _equals
     made.__hash__ = _hash
     if "__repr__" not in vars(made):

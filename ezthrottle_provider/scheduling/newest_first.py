@@ -17,9 +17,10 @@ clients (which send a request after each response) resend at once when rejected,
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from math import inf, sqrt
 from typing import Final
+
+from msgspec import Struct, field
 
 # A client that disconnects sooner has other reasons than the wait.
 LONG_WAIT_S: Final = 0.5
@@ -46,8 +47,7 @@ _LIFO_S: Final = 10.0
 _RISE_S: Final = 1.0
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class AbandonRate:
+class AbandonRate(Struct, eq=False):
     """The fraction of a customer's or pool's long waits that end in a disconnect or timeout (*abandoned*)."""
 
     fraction: float = 0.0  # a moving average over 16 requests
@@ -68,8 +68,7 @@ class AbandonRate:
         return self.fraction > _OVERLOAD_FRACTION and now - self.since >= _MIN_OVERLOAD_S
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class QueueGrowth:
+class QueueGrowth(Struct, eq=False):
     """How often the queue of a pool has risen to a new peak, by more than random arrivals explain."""
 
     unserved: int = 0  # requests counted by ``add`` that still wait, or were rejected
@@ -104,8 +103,7 @@ class QueueGrowth:
             self.began_at = min(self.began_at, now)
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class PoolQueueSigns:
+class PoolQueueSigns(Struct, eq=False):
     """The signs of an overload in all queues of a pool."""
 
     until: float = -inf  # the end of the episode that a growing queue has begun
@@ -129,8 +127,7 @@ class PoolQueueSigns:
         self._growth.remove()
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class CustomerQueueSigns:
+class CustomerQueueSigns(Struct, eq=False):
     """The signs of an overload in one customer's queue. A customer has none until it shows one."""
 
     lifo_until: float = 0.0  # its newest requests are served first until this time

@@ -8,13 +8,13 @@ servers that they have in common.
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from .allowances import Lease
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class Server:
+class Server(Struct, eq=False):
     """The slots that one server adds to a pool."""
 
     name: str  # the same in all processes
@@ -31,8 +31,7 @@ class Server:
         return self.occupied / max(1, self.slots)
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class Placement:
+class Placement(Struct, eq=False):
     """The slots of a granted request."""
 
     server: Server

@@ -49,7 +49,8 @@ LAYERS = """
     scheduling.semaphore
     scheduling.protection
     loops scheduling headers process_hooks
-    errors extras records
+    errors extras
+    records
 """
 LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}
 

@@ -57,7 +57,7 @@ def test_importing_the_package_loads_neither_direction():
     program = "import sys, ezthrottle_provider; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     ours = {name.partition(".")[2] for name in modules if name.startswith("ezthrottle_provider.")}
-    assert ours <= {"customers", "errors", "extras", "quota_notation"}
+    assert ours <= {"customers", "errors", "extras", "quota_notation", "records"}
 
 
 @pytest.mark.parametrize("door", DOORS)

@@ -34,7 +34,7 @@ _MAX_MODEL_BYTES: Final = 512
 # A decoded item takes 50 bytes, however short it is in the body.
 MAX_ITEMS: Final = 250_000
 # Ollama ignores the case of a key.
-_MODEL_MEMBER: Final = re.compile(rb'"model"\s*:\s*("[^"]*")', re.IGNORECASE)
+_MODEL_MEMBER: Final = re.compile(rb'"(?i:model)"\s*:\s*("[^"]*")')
 _STARTS_WITH_OBJECT: Final = re.compile(rb"\s*(\{|\Z)")
 _STARTS_WITH_TOKEN: Final = re.compile(rb"\[\s*\d")
 _COUNT: Final = re.compile(rb"([1-9]\d{0,5})(\.\d*)?")

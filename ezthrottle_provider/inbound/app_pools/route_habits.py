@@ -6,8 +6,9 @@ checkout comes soon, or its connection is held for much longer than the place wa
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 SOON_S: Final = 0.1
 """A place that is idle for so long costs little."""
@@ -22,8 +23,7 @@ _MAX_SCORE: Final = 4
 _ERRORS_TO_TRUST: Final = 16
 
 
-@dataclass(slots=True)
-class _Step:
+class _Step(Struct):
     places: int = 1  # that its request has at once
     score: int = 0  # how much more often a kept place has paid than not
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 import threading
 from collections import Counter, OrderedDict
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct, field
 
 from ezthrottle_provider.loops import Signal
 
@@ -19,8 +20,7 @@ MAX_BACKLOG: Final = 1_000
 _MAX_BACKLOG_TOTAL: Final = 10_000
 
 
-@dataclass(slots=True)
-class _Backlog:
+class _Backlog(Struct):
     turns: OrderedDict[Signal, None] = field(default_factory=OrderedDict)
     routes: set[str] = field(default_factory=set)  # that leave these tasks behind; an app has a bounded number
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from math import inf
 from typing import Final
+
+from msgspec import Struct
 
 _TIMESTAMP: Final = re.compile(r"\s*(?:t=)?([0-9]{10,19}(?:\.[0-9]{1,9})?)(?![0-9.])")
 _UNITS_PER_SECOND: Final = (1, 1_000, 1_000_000, 1_000_000_000)
@@ -34,8 +35,7 @@ def parse_request_start(value: str, unix_time: float) -> float | None:
     return None
 
 
-@dataclass(slots=True)
-class _LowestDelay:
+class _LowestDelay(Struct):
     """The minimum of the current and the previous window."""
 
     window_began_at: float

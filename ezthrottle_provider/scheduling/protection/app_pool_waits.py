@@ -12,8 +12,9 @@ A *request* is the scheduler's ticket, of which this module knows only the ident
 from __future__ import annotations
 
 from collections.abc import Hashable
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 
@@ -23,8 +24,7 @@ STALLED_S: Final = 10.0
 _BOTTLENECK_S: Final = 2.0
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class _RouteWaits:
+class _RouteWaits(Struct, eq=False):
     """The waits of one customer, or of one credential, on one route."""
 
     succeeded_at: float  # when they began, or later when such a request succeeded
@@ -36,8 +36,7 @@ class _RouteWaits:
     may_start_one: bool = False  # in spite of the stall
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class _RequestWaits:
+class _RequestWaits(Struct, eq=False):
     """The waits of one request. Those of its tasks may overlap, and then count once."""
 
     of_route: _RouteWaits | None = None  # set while it waits

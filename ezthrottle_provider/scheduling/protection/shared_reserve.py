@@ -22,11 +22,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable
-from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, Final
 
 import msgspec
+from msgspec import Struct, field
 
 from ezthrottle_provider.scheduling.allowances import Lease
 from ezthrottle_provider.scheduling.callers import Caller
@@ -58,8 +58,7 @@ class Division(msgspec.Struct, frozen=True):
         return cls(reserve, headroom, for_one=min(size - reserve, for_all), for_all=for_all)
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class Applicant:
+class Applicant(Struct, eq=False):
     """The waiting requests of one customer or credential."""
 
     requests: dict[Any, None] = field(default_factory=dict)  # the scheduler's tickets, the oldest first

@@ -7,8 +7,9 @@ place is kept for them. That costs throughput, so it is kept only if their steps
 from __future__ import annotations
 
 from collections.abc import Hashable
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from ezthrottle_provider.scheduling.protection.holders import Holders
 
@@ -26,8 +27,7 @@ _MAX_STEPS: Final = 256
 _LASTING_S: Final = 10.0
 
 
-@dataclass(slots=True)
-class _Record:
+class _Record(Struct):
     """What has become of the places of one step. Both are parts of all its places."""
 
     nested: float = 1.0  # outlasted a further place of their request

@@ -7,9 +7,10 @@ about every 0.25 s. Requests on the fast path are reported here late, and severa
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
 from math import exp, inf
 from typing import Final
+
+from msgspec import Struct
 
 # The time constant of usual rates and latencies is longer than it takes to detect a flood.
 MEMORY_S: Final = 25.0
@@ -39,8 +40,7 @@ _SINGLE_TENANT_S: Final = 60.0
 _MAX_CUSTOMERS: Final = 10_000  # the least recently seen is evicted first
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class TokenBucket:
+class TokenBucket(Struct, eq=False):
     filled_at: float
     tokens: float = _BURST
     # A request count that decays with MEMORY_S. Divided by ``SurgeDetector.history_s``, it is the usual rate.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import inf
 from typing import Final
+
+from msgspec import Struct
 
 from .witnesses import Hearing, Strain
 
@@ -39,8 +40,7 @@ _CAUTIOUS_ROUNDS: Final = 3.0
 _CAUTIOUS_S: Final = 5.0
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class _Cut:
+class _Cut(Struct, eq=False):
     """A cut whose effect is not known yet."""
 
     at: float

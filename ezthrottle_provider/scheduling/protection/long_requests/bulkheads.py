@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct, field
 
 from .occupants import Occupant, Span
 
 
-@dataclass(slots=True, eq=False, kw_only=True)
-class Bulkhead:
+class Bulkhead(Struct, eq=False, kw_only=True):
     """A pool has one for ``thread_cap`` and one for ``hidden_places``, while it is needed."""
 
     occupants: frozenset[Occupant]

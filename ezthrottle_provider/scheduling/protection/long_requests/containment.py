@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import inf
 from typing import Protocol
+
+from msgspec import Struct
 
 from ezthrottle_provider.scheduling.callers import Caller, RequestClass
 
@@ -19,8 +20,7 @@ class _Queued(Protocol):
     request_class: RequestClass
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class Containment:
+class Containment(Struct, eq=False):
     """The defaults hold nobody back."""
 
     bulkheads: tuple[Bulkhead, ...] = ()

@@ -19,11 +19,11 @@ Anybody can get more addresses, so unverified callers are also judged together, 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from math import sqrt
 from typing import Final
 
 import msgspec
+from msgspec import Struct
 
 UNVERIFIED: Final = "unverified callers"
 CONFIRMING_INTERVALS: Final = 4
@@ -49,8 +49,7 @@ _VICTIM_MARGIN: Final = 3.0
 _SURGE_MARGIN: Final = 2.0
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class RequestSums:
+class RequestSums(Struct, eq=False):
     """Sums over the requests of one customer, or of all."""
 
     weight: float = 1.0

@@ -19,11 +19,11 @@ A shared queue counts as one customer.
 from __future__ import annotations
 
 from collections import Counter, deque
-from dataclasses import dataclass
 from math import inf, sqrt
 from typing import Final
 
 import msgspec
+from msgspec import Struct
 
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 
@@ -75,8 +75,7 @@ class ServerBacklog(msgspec.Struct, frozen=True):
     flooders: tuple[str, ...] = ()
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class _Flooder:
+class _Flooder(Struct, eq=False):
     """The decaying counts of a customer whose requests may be rejected."""
 
     weight: float
