@@ -7,7 +7,8 @@ job without timeouts is served in order. Nor is it an overload if one client qui
 
 Under LIFO an old request is rejected when its turn would come too late for ``max_wait``. Client timeouts are not
 estimated: a disconnected client's request leaves the queue at no cost, and a connected client may keep waiting.
-In a strong flood, old requests are rejected before their clients disconnect. So these rejections prolong LIFO too.
+A full queue rejects old requests before their clients disconnect, so its overflow prolongs LIFO too. A rejection on a
+prediction does not: LIFO itself causes those, and would never end for clients that resend at once.
 
 Some servers do not report disconnects. There, a pool whose queue keeps growing counts as overloaded for _EPISODE_S.
 Each customer whose own queue grows is then served newest first, and stale requests are rejected in favour of fresh ones
@@ -158,7 +159,7 @@ class CustomerQueueSigns(Struct, eq=False):
         pool.note_wait_over()
 
     def note_displaced(self, now: float) -> None:
-        """Prolong LIFO, because an old request was rejected in favour of a new one."""
+        """Prolong LIFO, because a full queue has rejected an old request in favour of a new one."""
         self.lifo_until = now + _LIFO_S
 
     def note_abandoned(self, now: float, pool: PoolQueueSigns) -> None:

@@ -179,7 +179,9 @@ class QueueLimits(FlowTable):
         if victim is None:
             return False
 
-        self._displace(now, victim, "max_queue_total")
+        self._note_overflow(now, victim.flow.customer)
+        self._withdraw(now, victim)
+        self.decided.append(self._reject(victim, "max_queue_total"))
         return True
 
     def _may_use_reserve(self, now: float, customer: Flow) -> bool:
@@ -209,22 +211,22 @@ class QueueLimits(FlowTable):
         max_s = _PREDICTION_MARGIN * self.max_wait
         while (oldest := leaf.head) is not None and oldest.pool.protection.may_reject(now, oldest):
             is_full = leaf.waiting >= self.max_queue
-            if not is_full:
+            if is_full:
+                self._note_overflow(now, leaf.customer)
+            else:
                 may_predict = leaf.customer.waiting >= _MIN_PREDICTED_QUEUE
                 left_s = max_s - (now - oldest.submitted_at)
                 would_time_out = may_predict and predict_wait(leaf, leaf.waiting, service_time_s(oldest)) > left_s
                 if not would_time_out:
                     return
 
-            self._displace(now, oldest, "predicted_wait")
+            self._withdraw(now, oldest)
+            self.decided.append(self._reject(oldest, "predicted_wait"))
 
-    def _displace(self, now: float, ticket: Ticket, reason: str) -> None:
-        """Reject a waiting request in favour of a new one."""
+    def _note_overflow(self, now: float, customer: Flow) -> None:
         # Where disconnects are hidden, LIFO rests on a guess, and must end after its fixed time.
         if self.sees_disconnects:
-            note_displaced(now, ticket.flow.customer)
-        self._withdraw(now, ticket)
-        self.decided.append(self._reject(ticket, reason))
+            note_displaced(now, customer)
 
     def _reject(self, ticket: Ticket, reason: str) -> Ticket:
         leaf = ticket.flow
