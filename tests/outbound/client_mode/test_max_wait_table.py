@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from threading import Barrier
 from typing import NamedTuple
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -56,6 +57,8 @@ CASES = {
     "two pauses that fit": Case(((429, 2.0), (429, 2.0)), 200, 3),
     "two pauses that do not": Case(((429, 2.25), (429, 2.25)), GAVE_UP, 2),
 }
+# Threads that still create their botocore clients hold the GIL for seconds, which an earlier call would spend waiting.
+ALL_CLIENTS_EXIST = Barrier(2 * len(CASES))
 
 
 def bearer(url):
@@ -97,6 +100,7 @@ def with_botocore(url, timeout_s, options):
     credentials = {"aws_access_key_id": name, "aws_secret_access_key": "secret"}
     session = botocore.session.get_session()
     with closing(session.create_client("dynamodb", "eu-west-1", endpoint_url=url, config=config, **credentials)) as db:
+        ALL_CLIENTS_EXIST.wait(timeout=200)
         return EZThrottleHook(**options).register(db).list_tables()["ResponseMetadata"]["HTTPStatusCode"]
 
 
