@@ -140,7 +140,7 @@ class _HttpRelay:
         watchdog = self._watchdog
         self._prepare_request_head(scope, target, host)
         uploading = asyncio.create_task(self._send_request_body(scope, receive))
-        # The task runs first, and sends a body that has arrived in one packet with the head. Else the head goes alone.
+        # That task runs first. If the body has arrived, the task writes head and body together, and this does nothing.
         uploading.get_loop().call_soon(self._write, b"")
         try:
             body = await self._relay_response_head(scope, send)

@@ -42,7 +42,7 @@ _ABANDON_WEIGHT: Final = 1.0 / 16.0
 _OVERLOAD_FRACTION: Final = 0.15
 # Disconnects over less time may be one client that quits with all its requests.
 _MIN_OVERLOAD_S: Final = 1.0
-# A queue is served newest first for this long after its last abandoned or displaced request.
+# A queue is served newest first for this long after its last abandoned request or overflow.
 _LIFO_S: Final = 10.0
 # Arrivals within this time belong to one rise of the queue.
 _RISE_S: Final = 1.0
@@ -158,7 +158,7 @@ class CustomerQueueSigns(Struct, eq=False):
         self._unserved -= 1
         pool.note_wait_over()
 
-    def note_displaced(self, now: float) -> None:
+    def note_overflow(self, now: float) -> None:
         """Prolong LIFO, because a full queue has rejected an old request in favour of a new one."""
         self.lifo_until = now + _LIFO_S
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from .backlog import Backlog, choose_victim, is_lifo, note_arrival, note_displaced
+from .backlog import Backlog, choose_victim, is_lifo, note_arrival, note_overflow
 from .flow_table import FlowTable, Protect, Unit
 from .flows import Flow, State, Ticket, demand_weights
 from .pools import Pool
@@ -226,7 +226,7 @@ class QueueLimits(FlowTable):
     def _note_overflow(self, now: float, customer: Flow) -> None:
         # Where disconnects are hidden, LIFO rests on a guess, and must end after its fixed time.
         if self.sees_disconnects:
-            note_displaced(now, customer)
+            note_overflow(now, customer)
 
     def _reject(self, ticket: Ticket, reason: str) -> Ticket:
         leaf = ticket.flow

@@ -25,7 +25,6 @@ from collections.abc import Hashable
 from math import ceil
 from typing import Any, Final
 
-import msgspec
 from msgspec import Struct, field
 
 from ezthrottle_provider.scheduling.allowances import Lease
@@ -38,7 +37,7 @@ from .reserve import ALONE_S, QUICK_S, Reserve, competing, headroom_of, least_re
 _MIN_RESERVE: Final = 2
 
 
-class Division(msgspec.Struct, frozen=True):
+class Division(Struct, frozen=True):
     """How the slots of a limit are divided, over all processes."""
 
     reserve: int  # what a customer leaves to the others

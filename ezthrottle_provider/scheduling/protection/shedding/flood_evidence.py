@@ -22,7 +22,6 @@ from collections.abc import Mapping, Sequence
 from math import sqrt
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 UNVERIFIED: Final = "unverified callers"
@@ -115,7 +114,7 @@ class Interval:
         return 0 if usage is None else usage.requests
 
 
-class Capacity(msgspec.Struct, frozen=True):
+class Capacity(Struct, frozen=True):
     """What customers share."""
 
     threads: int = 1  # in each process

@@ -22,7 +22,6 @@ from collections import Counter, deque
 from math import inf, sqrt
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 from ezthrottle_provider.scheduling.callers import Caller, Limits
@@ -66,7 +65,7 @@ _DIP_S: Final = 3.0
 _REPORT_FOR_S: Final = 3.0
 
 
-class ServerBacklog(msgspec.Struct, frozen=True):
+class ServerBacklog(Struct, frozen=True):
     """The state of the server's own queue, for the dashboard and the metrics."""
 
     wait_s: float = 0.0  # the mean of the latest requests
