@@ -4,6 +4,8 @@ FIFO is the fair order within one key, but fails under overload: the wait grows 
 response comes too late. So a customer whose clients keep disconnecting while they wait is served *newest first*
 (adaptive LIFO, as in CockroachDB and at Facebook) until that stops. A long queue alone is not an overload: a bulk
 job without timeouts is served in order. Nor is it an overload if one client quits, ending all its requests at once.
+But a strong flood fills its queue within a moment, and so its first requests time out within a moment too. Therefore
+simultaneous disconnects do count while the queue is rejecting new requests.
 
 Under LIFO an old request is rejected when its turn would come too late for ``max_wait``. Client timeouts are not
 estimated: a disconnected client's request leaves the queue at no cost, and a connected client may keep waiting.
@@ -42,6 +44,8 @@ _ABANDON_WEIGHT: Final = 1.0 / 16.0
 _OVERLOAD_FRACTION: Final = 0.15
 # Disconnects over less time may be one client that quits with all its requests.
 _MIN_OVERLOAD_S: Final = 1.0
+# A queue counts as rejecting for this long after a rejection.
+_REJECTING_S: Final = 1.0
 # A queue is served newest first for this long after its last abandoned request or overflow.
 _LIFO_S: Final = 10.0
 # Arrivals within this time belong to one rise of the queue.
@@ -59,14 +63,16 @@ class AbandonRate(Struct, eq=False):
         """Count a request that was served after a long wait."""
         self.fraction -= self.fraction * _ABANDON_WEIGHT
 
-    def add(self, now: float) -> bool:
-        """Count an abandoned request; return whether the rate shows an overload."""
+    def add(self, now: float, *, is_rejecting: bool) -> bool:
+        """Count an abandoned request; return whether the rate shows an overload. ``is_rejecting`` is of its queue."""
         if now - self.last_at > _LIFO_S:
             self.fraction = 0.0
             self.since = now
         self.last_at = now
         self.fraction += (1.0 - self.fraction) * _ABANDON_WEIGHT
-        return self.fraction > _OVERLOAD_FRACTION and now - self.since >= _MIN_OVERLOAD_S
+
+        is_lasting = now - self.since >= _MIN_OVERLOAD_S
+        return self.fraction > _OVERLOAD_FRACTION and (is_lasting or is_rejecting)
 
 
 class QueueGrowth(Struct, eq=False):
@@ -132,6 +138,7 @@ class CustomerQueueSigns(Struct, eq=False):
     """The signs of an overload in one customer's queue. A customer has none until it shows one."""
 
     lifo_until: float = 0.0  # its newest requests are served first until this time
+    rejected_at: float = -inf  # when its queue last had no room for a new request
     abandon_rate: AbandonRate = field(default_factory=AbandonRate)
     _unserved: int = 0  # waiting and rejected requests since it began to wait
     _peak: int = 0  # the highest unserved + running since then
@@ -164,7 +171,8 @@ class CustomerQueueSigns(Struct, eq=False):
 
     def note_abandoned(self, now: float, pool: PoolQueueSigns) -> None:
         """Count a disconnect or timeout. Switch to LIFO if the customer's abandon rate or the pool's is high."""
-        is_overloaded = self.abandon_rate.add(now)
-        is_pool_overloaded = pool.abandon_rate.add(now)
+        is_rejecting = now - self.rejected_at < _REJECTING_S
+        is_overloaded = self.abandon_rate.add(now, is_rejecting=is_rejecting)
+        is_pool_overloaded = pool.abandon_rate.add(now, is_rejecting=is_rejecting)
         if is_overloaded or is_pool_overloaded:
             self.lifo_until = now + _LIFO_S

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from .backlog import Backlog, choose_victim, is_lifo, note_arrival, note_overflow
+from .backlog import Backlog, choose_victim, is_lifo, note_arrival, note_overflow, note_rejected
 from .flow_table import FlowTable, Protect, Unit
 from .flows import Flow, State, Ticket, demand_weights
 from .pools import Pool
@@ -99,6 +99,7 @@ class QueueLimits(FlowTable):
             reason = "max_queue_total"
 
         if reason:
+            note_rejected(now, customer)
             self._reject(ticket, reason)
             if leaf is not customer:
                 leaf.parent.discard_new(leaf)

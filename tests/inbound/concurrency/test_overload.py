@@ -115,6 +115,34 @@ def test_simultaneous_disconnects_of_one_client_keep_fifo():
     assert list("abc") == served(harness, running, names)
 
 
+@pytest.mark.parametrize(
+    ("limit", "reason"),
+    [
+        ({"max_queue": 30}, "max_queue"),
+        ({"max_queue_total": 30}, "max_queue_total"),
+        ({"max_wait": 10.0}, "predicted_wait"),
+    ],
+)
+@pytest.mark.parametrize(("since_rejection_s", "order"), [(0.1, "cba"), (2.0, "abc")])
+def test_simultaneous_disconnects_begin_lifo_only_while_the_queue_rejects(limit, reason, since_rejection_s, order):
+    harness = SchedulerHarness(**{"max_wait": 100.0, **limit})
+    for _ in range(5):
+        earlier = harness.submit()
+        harness.now += 1.0
+        harness.finish(earlier)  # a request takes a second
+    running = harness.submit()
+    flood = [harness.submit() for _ in range(40)]
+    harness.now += 2.0
+    assert reason == harness.submit().reason
+
+    harness.now += since_rejection_s
+    for ticket in flood:
+        if ticket.state is State.WAITING:
+            harness.scheduler.cancel(harness.now, ticket)
+    names = {harness.submit(): name for name in "abc"}
+    assert list(order) == served(harness, running, names)
+
+
 def test_single_disconnect_long_after_an_overload_keeps_fifo():
     harness = SchedulerHarness(max_wait=100.0)
     running = harness.submit()
