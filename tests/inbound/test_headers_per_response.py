@@ -55,3 +55,30 @@ async def test_announced_rate_is_the_lower_of_rps_and_what_max_concurrent_allows
         await service.pass_time(0.5)
         response = await service.get(key=b"k")
     assert pytest.approx(expected, rel=0.05) == float(response.headers[b"x-ezthrottle-rps"])
+
+
+@pytest.mark.parametrize(("factor", "expected"), [(1.5, 1.0), (1 / 1.5, 1.0), (4.0, 0.25), (0.25, 4.0)])
+async def test_in_a_crowd_a_customer_that_returns_gets_a_rate_of_its_own_only_for_an_unusual_cost(factor, expected):
+    async def app(scope, receive, send):
+        service.clock.advance(0.004 * (factor if scope["path"] == "/unusual" else 1.0))
+        await hello(scope, receive, send)
+
+    async def rate_of(key, path="/"):
+        response = await service.get(path, key=key)
+        return float(response.headers[b"x-ezthrottle-rps"])
+
+    async def crowd_sends():
+        for number in range(100):
+            await rate_of(b"crowd-%d" % number)
+
+    service = Service(app, trust_keys=True, max_concurrent=32)
+    await crowd_sends()
+    for _ in range(3):
+        await rate_of(b"returns", "/unusual")
+    await service.pass_time(5.0)
+    await crowd_sends()
+    # The rate that newcomers share dates from when the crowd was smaller.
+    await service.pass_time(1.0)
+
+    returning = await rate_of(b"returns", "/unusual")
+    assert pytest.approx(expected, rel=0.1) == returning / await rate_of(b"new")

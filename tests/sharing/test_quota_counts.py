@@ -306,6 +306,20 @@ def test_credit_is_synced_before_the_quota_is_used_up():
     assert 94 == b.left()
 
 
+@pytest.mark.parametrize(("quota", "polls"), [("100/minute", False), ("100/hour", True)])
+def test_an_ordinary_request_polls_the_credit_only_of_a_long_window(quota, polls):
+    cluster = Cluster(quota, processes=1)
+    [process] = cluster.processes
+    process.serve(10)
+    cluster.sync()
+    cluster.clock.advance(31.0)
+
+    prepaid = process.quotas.prepaid
+    charges = prepaid.find(caller(), None)
+    assert prepaid.hold(charges)
+    assert polls == (not prepaid.confirm(charges))
+
+
 def test_credit_is_restored_once_after_a_flush():
     cluster = Cluster("90/day")
     for process in cluster.processes:

@@ -8,6 +8,7 @@ done, such as a rejection, an alert or a new window. ``charging.py`` then goes o
 from __future__ import annotations
 
 from math import ceil
+from typing import Final
 
 from ezthrottle_provider.headers import Policy
 from ezthrottle_provider.inbound.routes import RouteQuota
@@ -17,6 +18,9 @@ from .account import ALERT_FRACTION, Charges
 from .configured import ConfiguredQuotas
 from .counters import EPSILON_S, Charge, SharedCounter
 from .store import QuotaStore
+
+# Refunds of requests are rare. In a window up to this length, they are fetched only once the quota is used up.
+_SHORT_WINDOW_S: Final = 60
 
 
 class Prepaid:
@@ -131,4 +135,6 @@ def _needs_only_counting(charge: Charge, now: float) -> bool:
         return False
     if not counter.alerted and counter.used + 1 >= ALERT_FRACTION * window.amount:
         return False
-    return not isinstance(counter, SharedCounter) or not counter.lacks_credit(now, window)
+    if window.length_s <= _SHORT_WINDOW_S or not isinstance(counter, SharedCounter):
+        return True
+    return not counter.lacks_credit(now, window)
