@@ -48,7 +48,7 @@ LAYERS = """
     instrumentation quota_notation private_files token_usage worker_totals app_identity
     scheduling.semaphore
     scheduling.protection
-    loops scheduling headers process_hooks
+    loops scheduling headers import_hooks process_hooks
     errors extras
     records
 """

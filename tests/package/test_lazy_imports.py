@@ -60,6 +60,22 @@ def test_importing_the_package_loads_neither_direction():
     assert ours <= {"customers", "errors", "extras", "quota_notation", "records"}
 
 
+def test_fastapi_is_left_to_the_app_and_gets_its_429s_documented_whichever_is_imported_first():
+    program = """if True:
+        import sys
+        from starlette_ezthrottle import FairQueueMiddleware
+        print("fastapi" in sys.modules)
+
+        from fastapi import FastAPI
+        app = FastAPI()
+        app.add_middleware(FairQueueMiddleware, tiers={"default": {"quota": "2/day"}})
+        app.get("/")(lambda: None)
+        print(*app.openapi()["paths"]["/"]["get"]["responses"])
+    """
+    printed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert ["False", "200", "429"] == printed.split()
+
+
 @pytest.mark.parametrize("door", DOORS)
 def test_default_app_loads_no_optional_part_and_nothing_in_a_request(tmp_path, door):
     result = run(tmp_path, door)

@@ -8,14 +8,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from copy import deepcopy
-from functools import wraps
-from importlib import import_module
+from functools import partial, wraps
+from types import ModuleType
 from typing import Any, Final
 
 from ezthrottle_provider.config import InboundConfig, load
 from ezthrottle_provider.config.path_patterns import PathSet
 from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.headers import PROBLEM_JSON
+from ezthrottle_provider.import_hooks import after_import
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.routes import PolicyTable
 
@@ -82,10 +83,11 @@ def document_before_startup(queue_class: type) -> None:
 
     ``add_middleware`` runs none of our code, so this wraps the method of FastAPI's class. Other apps are unaffected.
     """
-    try:
-        app_class = import_module("fastapi").FastAPI
-    except ImportError:
-        return
+    after_import("fastapi.applications", partial(_wrap_app_class, queue_class))
+
+
+def _wrap_app_class(queue_class: type, applications: ModuleType) -> None:
+    app_class = applications.FastAPI
     if hasattr(app_class.openapi, _IS_EXTENDED):
         return
     original: Callable[..., Document] = app_class.openapi
