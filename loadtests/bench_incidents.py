@@ -49,6 +49,8 @@ from loadtests.harness.runner import run
 __all__ = ["FULL", "QUICK", "Plan", "measure", "report_of"]
 
 _MAX_LAG_S: Final = 0.05  # a fifth of the latency that is allowed
+# This flood and its server take a whole core. Beside other trials, all of them would wait for the CPU.
+_HEAVIEST: Final = "firehose"
 # A rejection in these would break an ordinary client.
 _ONLY_QUEUED: Final = ("script", "fleet", "cron")
 _MAX_MEDIAN_MS: Final = 250  # five times an ordinary request
@@ -77,12 +79,14 @@ def measure(plan: Plan) -> Report:
     setups = list(starmap(Setup, product(plan.incidents, plan.servers, LIMITERS)))
     setups = [setup for setup in setups if _is_compared(setup)]
     slow = [setup for setup in setups if INCIDENTS[setup.incident].is_slow]
-    floods = [setup for setup in setups if setup not in slow]
-    # Different floods run side by side, because several of the heaviest kind would need more than two cores.
+    heavy = [setup for setup in setups if setup.incident == _HEAVIEST]
+    floods = [setup for setup in setups if setup not in slow and setup not in heavy]
+    # Different floods run side by side, so that their bursts do not coincide.
     floods.sort(key=lambda setup: (setup.server, setup.limiter))
 
     outcomes = _run_trials(plan, slow, plan.slow_at_once)
     outcomes |= _run_trials(plan, floods, plan.floods_at_once)
+    outcomes |= _run_trials(plan, heavy, 1)
 
     report = report_of({setup: outcomes[setup] for setup in setups})
     report.figure("rate of the usual limiters, for each customer", plan.rate)
