@@ -27,6 +27,7 @@ SYSTEM = (
     "benchmarks/",
     "cli/test_doctor.py",
     "cli/test_monitoring.py",
+    "cli/test_pause.py",
     "docs/",
     "gateway/",
     "inbound/attack/",

@@ -112,6 +112,7 @@ def random_caller(rng, limits, total):
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("total", [EQUAL, Limits(max_concurrent=2), Limits(max_concurrent=2, rps=3)])
+@pytest.mark.slow
 def test_random_traffic_keeps_the_limits_and_leaves_nothing_behind(seed, total):
     rng = random.Random(seed)
     harness = SchedulerHarness(3, pools={"other": 2}, max_queue_total=12, max_wait=3.0)

@@ -921,6 +921,7 @@ def test_concurrent_requests_and_syncs_count_exactly():
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.slow
 def test_forked_worker_reports_only_its_own_usage():
     cluster = Cluster(processes=1)
     [a] = cluster.processes

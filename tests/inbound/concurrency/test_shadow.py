@@ -122,6 +122,7 @@ def test_shadow_mode_delays_nothing_and_marks_events_as_not_enforced():
     assert not any(event.enforced for event in traffic.seen.of(Queued))
 
 
+@pytest.mark.slow
 def test_a_customers_own_limits_are_simulated():
     traffic = drive(limits=type(EQUAL)(rps=2.0, max_concurrent=1), max_concurrent=8, max_wait=1.0, enforce=False)
     assert traffic.reasons()
@@ -137,6 +138,7 @@ def test_shadow_mode_simulates_only_a_configured_maximum(options, would_wait):
     assert would_wait == traffic.provider.snapshot().pools[0].would_wait
 
 
+@pytest.mark.slow
 def test_shadow_queue_keeps_no_finished_requests():
     traffic = drive(max_concurrent=1, max_wait=0.5, enforce=False)
     shadow = traffic.provider.gate.shadow

@@ -256,6 +256,7 @@ def test_a_count_from_redis_holds_while_redis_is_unavailable(start, own_server, 
     assert "until Redis can be used" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_cluster_takes_from_several_quotas_at_once(start, store_cluster):
     options = in_redis(store_cluster)
     assert [200, 429] == [start(**options).send(quota="1/minute;5/hour").status_code for _ in range(2)]

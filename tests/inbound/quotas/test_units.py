@@ -114,6 +114,7 @@ def test_other_process_reads_the_right_count(store_server, names, expected):
 
 
 @pytest.mark.parametrize(("first", "declared", "expected"), [("a", [], 1), ("dial", [], 0), ("a", ["rows"], 0)])
+@pytest.mark.slow
 def test_unit_that_nothing_reports_is_warned_of_once(first, declared, expected, caplog):
     with serving("2 rows/year", unit="rows", reported_units=declared) as (_, get):
         get(first, *"a" * 110)

@@ -99,6 +99,7 @@ def count_twice() -> tuple[int, int, int | None]:
     return lines_run_by(count_processes), lines_run_by(count_processes), count_processes()
 
 
+@pytest.mark.slow
 def test_unknown_worker_count_is_cached() -> None:
     first_lines, second_lines, count = in_own_process(count_twice)
     assert count is None

@@ -260,6 +260,7 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
+@pytest.mark.slow
 def test_no_result_is_too_odd_to_be_returned(value):
     error = RuntimeError()
     vars(error).update(value if isinstance(value, dict) else {})

@@ -42,6 +42,7 @@ def processes(count: int, limit: int | None, demand: int = 10) -> list[Slots]:
 
 
 @pytest.mark.parametrize(("count", "limit"), [(2, 1), (3, 7), pytest.param(12, 5, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_any_order_of_events_keeps_the_limit_and_serves_every_process(sync: Callable, count: int, limit: int) -> None:
     draw = random.Random(count)
     all_slots = processes(count, limit)

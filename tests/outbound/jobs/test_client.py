@@ -221,6 +221,7 @@ def test_retries_pause_during_an_outage_and_resume_after_a_success(
     assert {200} == {client.wait(job["job_id"], timeout=20).status_code for job in jobs}
 
 
+@pytest.mark.slow
 def test_many_threads_may_use_one_client(client: EZThrottle, destination: API) -> None:
     results: list[int] = []
 

@@ -267,6 +267,7 @@ STEP = st.tuples(
 
 
 @given(st.lists(STEP, max_size=120))
+@pytest.mark.slow
 def test_whatever_has_happened_a_customer_that_runs_nothing_may_start_after_a_rest(steps):
     worker = Worker(calm_s=0.5)
     for action, name, route, seconds, is_named in steps:

@@ -116,6 +116,7 @@ def test_budgets_survive_a_fork() -> None:
 
 
 @pytest.mark.parametrize(("estimate_error", "foreign_share"), [(1.0, 0.0), (1.5, 0.0), (0.5, 0.0), (1.0, 0.2)])
+@pytest.mark.slow
 def test_budget_is_nearly_fully_used_with_few_rejections(estimate_error: float, foreign_share: float) -> None:
     """Forty workers in virtual time, with wrong estimates, or with another program that uses the same key."""
     rng = random.Random(7)
@@ -312,6 +313,7 @@ def token_limited_api(limit: float = 18_000) -> tuple[dict[str, float], object]:
 
 
 @pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.slow
 def test_threads_stay_within_the_reported_token_budget(
     destination: API, store_server: RedisServer, shared: bool
 ) -> None:
