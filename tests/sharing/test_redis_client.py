@@ -346,7 +346,6 @@ def test_interrupted_call_leaves_no_pending_reply(server: OwnServer, monkeypatch
         assert [[b"ez:{n}:a", b"mine"]] == client.call([echo("mine")])
 
 
-@pytest.mark.slow
 def test_failures_leave_no_connection_behind(own_server: OwnServer) -> None:
     with Proxy(*own_server.address) as proxy:
         with client_of(behind(proxy)) as client:

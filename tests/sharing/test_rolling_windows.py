@@ -95,7 +95,6 @@ def test_redis_admits_a_request_at_the_reset_time(server: OwnServer, rate: Rate)
             assert windows.hit("id:a", rate).allowed
 
 
-@pytest.mark.slow
 def test_random_addresses_evict_only_addresses(rate: Rate) -> None:
     windows = RollingWindows(lambda: 0.0)
     for account in ("id:a", "ip:first", *(f"ip:{number}" for number in range(10_000))):

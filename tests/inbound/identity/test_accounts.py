@@ -189,7 +189,6 @@ def test_rejection_uses_the_apps_error_format():
     assert ({"error": 429}, True) == (rejected.json(), "retry-after" in rejected.headers)
 
 
-@pytest.mark.slow
 def test_off_switch_rejects_nothing_keeps_counting_and_persists(serve, caplog):
     provider = with_quota("1/day")
     get = serve(provider)
@@ -252,7 +251,6 @@ def test_rollout_percentage_selects_the_same_customers_across_processes_and_incr
 
 
 @pytest.mark.parametrize("shares", [False, True])
-@pytest.mark.slow
 def test_forget_deletes_one_customer_and_keeps_the_others(shares, store_server, tmp_path, monkeypatch):
     monkeypatch.setenv("EZTHROTTLE_SECRET", SECRET)
     redis = f'redis_url = "{store_server.url}"\nnamespace = "t{time.time_ns()}"\n' * shares
