@@ -5,7 +5,8 @@ response comes too late. So a customer whose clients keep disconnecting while th
 (adaptive LIFO, as in CockroachDB and at Facebook) until that stops. A long queue alone is not an overload: a bulk
 job without timeouts is served in order. Nor is it an overload if one client quits, ending all its requests at once.
 But a strong flood fills its queue within a moment, and so its first requests time out within a moment too. Therefore
-simultaneous disconnects do count while the queue is rejecting new requests.
+simultaneous disconnects do count while the queue is rejecting new requests. Requests that reach ``max_wait`` together
+do not: their clients are still there, so the queue has not worked in vain.
 
 Under LIFO an old request is rejected when its turn would come too late for ``max_wait``. Client timeouts are not
 estimated: a disconnected client's request leaves the queue at no cost, and a connected client may keep waiting.
@@ -63,8 +64,8 @@ class AbandonRate(Struct, eq=False):
         """Count a request that was served after a long wait."""
         self.fraction -= self.fraction * _ABANDON_WEIGHT
 
-    def add(self, now: float, *, is_rejecting: bool) -> bool:
-        """Count an abandoned request; return whether the rate shows an overload. ``is_rejecting`` is of its queue."""
+    def add(self, now: float, *, counts_at_once: bool) -> bool:
+        """Count an abandoned request; return whether the rate shows an overload."""
         if now - self.last_at > _LIFO_S:
             self.fraction = 0.0
             self.since = now
@@ -72,7 +73,7 @@ class AbandonRate(Struct, eq=False):
         self.fraction += (1.0 - self.fraction) * _ABANDON_WEIGHT
 
         is_lasting = now - self.since >= _MIN_OVERLOAD_S
-        return self.fraction > _OVERLOAD_FRACTION and (is_lasting or is_rejecting)
+        return self.fraction > _OVERLOAD_FRACTION and (is_lasting or counts_at_once)
 
 
 class QueueGrowth(Struct, eq=False):
@@ -169,10 +170,11 @@ class CustomerQueueSigns(Struct, eq=False):
         """Prolong LIFO, because a full queue has rejected an old request in favour of a new one."""
         self.lifo_until = now + _LIFO_S
 
-    def note_abandoned(self, now: float, pool: PoolQueueSigns) -> None:
+    def note_abandoned(self, now: float, pool: PoolQueueSigns, *, is_disconnect: bool) -> None:
         """Count a disconnect or timeout. Switch to LIFO if the customer's abandon rate or the pool's is high."""
         is_rejecting = now - self.rejected_at < _REJECTING_S
-        is_overloaded = self.abandon_rate.add(now, is_rejecting=is_rejecting)
-        is_pool_overloaded = pool.abandon_rate.add(now, is_rejecting=is_rejecting)
+        counts_at_once = is_disconnect and is_rejecting
+        is_overloaded = self.abandon_rate.add(now, counts_at_once=counts_at_once)
+        is_pool_overloaded = pool.abandon_rate.add(now, counts_at_once=counts_at_once)
         if is_overloaded or is_pool_overloaded:
             self.lifo_until = now + _LIFO_S

@@ -143,6 +143,19 @@ def test_simultaneous_disconnects_begin_lifo_only_while_the_queue_rejects(limit,
     assert list(order) == served(harness, running, names)
 
 
+def test_requests_that_reach_max_wait_together_keep_fifo_although_the_queue_rejects():
+    harness = SchedulerHarness(max_wait=5.0, max_queue=30)
+    running = harness.submit()
+    for _ in range(30):
+        harness.submit()
+    harness.now += 4.9
+    assert "max_queue" == harness.submit().reason
+    assert 30 == len(harness.dispatch(after_s=0.2))
+
+    names = {harness.submit(): name for name in "abc"}
+    assert list("abc") == served(harness, running, names)
+
+
 def test_single_disconnect_long_after_an_overload_keeps_fifo():
     harness = SchedulerHarness(max_wait=100.0)
     running = harness.submit()
