@@ -306,11 +306,13 @@ def test_credit_is_synced_before_the_quota_is_used_up():
     assert 94 == b.left()
 
 
-@pytest.mark.parametrize(("quota", "polls"), [("100/minute", False), ("100/hour", True)])
-def test_an_ordinary_request_polls_the_credit_only_of_a_long_window(quota, polls):
+@pytest.mark.parametrize(
+    ("quota", "used", "polls"), [("100/minute", 10, False), ("100/minute", 90, True), ("100/hour", 10, True)]
+)
+def test_an_ordinary_request_polls_the_credit_of_a_short_window_only_near_the_limit(quota, used, polls):
     cluster = Cluster(quota, processes=1)
     [process] = cluster.processes
-    process.serve(10)
+    process.serve(used)
     cluster.sync()
     cluster.clock.advance(31.0)
 

@@ -19,7 +19,7 @@ from .configured import ConfiguredQuotas
 from .counters import EPSILON_S, Charge, SharedCounter
 from .store import QuotaStore
 
-# Refunds of requests are rare. In a window up to this length, they are fetched only once the quota is used up.
+# Refunds of requests are rare. In a window up to this length, they are fetched only once the quota is nearly used up.
 _SHORT_WINDOW_S: Final = 60
 
 
@@ -133,8 +133,9 @@ def _needs_only_counting(charge: Charge, now: float) -> bool:
     counter = charge.counter
     if now >= window.valid_until or now + EPSILON_S >= counter.ends:
         return False
-    if not counter.alerted and counter.used + 1 >= ALERT_FRACTION * window.amount:
+    is_nearly_used_up = counter.used + 1 >= ALERT_FRACTION * window.amount
+    if is_nearly_used_up and not counter.alerted:
         return False
-    if window.length_s <= _SHORT_WINDOW_S or not isinstance(counter, SharedCounter):
+    if window.length_s <= _SHORT_WINDOW_S and not is_nearly_used_up:
         return True
-    return not counter.lacks_credit(now, window)
+    return not isinstance(counter, SharedCounter) or not counter.lacks_credit(now, window)
