@@ -27,7 +27,7 @@ demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal 
 test: $(VENV)/.test ## the quick tests, with real servers, Redis and pools (under three minutes on two cores)
 	@$(BIN)/python -m pytest --stage quick $(BY_FILE) $(ARGS)
 
-test-system: $(VENV)/.dev ## the tests that start processes or simulate services (about ten minutes on two cores)
+test-system: $(VENV)/.dev ## the tests that start processes or simulate services (10 to 16 minutes on two cores)
 	@$(BIN)/python -m pytest --stage system $(BY_FILE) $(ARGS)
 
 promises: test-extended # its earlier name
@@ -59,7 +59,7 @@ docs: $(VENV)/.docs ## the manual as a site with search, in build/site
 	@tar -cf - --exclude __pycache__ --exclude '*.db*' $(MANUAL) | tar -xf - -C build/manual
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build && echo "==> View it: $(BIN)/mkdocs serve"
 
-bench: $(VENV)/.dev ## all benchmarks (160 minutes); continues a stopped run, and writes loadtests/RESULTS.md
+bench: $(VENV)/.dev ## all benchmarks (170 minutes); continues a stopped run, and writes loadtests/RESULTS.md
 	@$(BIN)/python -m loadtests.run_all bench $(ARGS)
 
 chaos: $(VENV)/.dev ## all fault runs (20 minutes); likewise

@@ -28,6 +28,8 @@ workers, with a reload every 10 s, and with a handler that blocks the event loop
 within 250 ms, with no quiet request rejected, at 0.85 of the work that is done without the middleware. nginx and uWSGI
 are left out if they are not installed.
 
+Trials run side by side to save time. Only those of ``firehose`` run alone, because each takes a whole core.
+
     python -m loadtests.bench_incidents [--incidents exports stuck] [--servers sync-workers]
 """
 
@@ -49,7 +51,7 @@ from loadtests.harness.runner import run
 __all__ = ["FULL", "QUICK", "Plan", "measure", "report_of"]
 
 _MAX_LAG_S: Final = 0.05  # a fifth of the latency that is allowed
-# This flood and its server take a whole core. Beside other trials, all of them would wait for the CPU.
+# Beside this flood, other trials and its own load generator would wait for the CPU.
 _HEAVIEST: Final = "firehose"
 # A rejection in these would break an ordinary client.
 _ONLY_QUEUED: Final = ("script", "fleet", "cron")
@@ -81,7 +83,7 @@ def measure(plan: Plan) -> Report:
     slow = [setup for setup in setups if INCIDENTS[setup.incident].is_slow]
     heavy = [setup for setup in setups if setup.incident == _HEAVIEST]
     floods = [setup for setup in setups if setup not in slow and setup not in heavy]
-    # Different floods run side by side, so that their bursts do not coincide.
+    # This order puts different floods side by side.
     floods.sort(key=lambda setup: (setup.server, setup.limiter))
 
     outcomes = _run_trials(plan, slow, plan.slow_at_once)

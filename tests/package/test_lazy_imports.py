@@ -60,7 +60,7 @@ def test_importing_the_package_loads_neither_direction():
     assert ours <= {"customers", "errors", "extras", "quota_notation", "records"}
 
 
-def test_fastapi_is_left_to_the_app_and_gets_its_429s_documented_whichever_is_imported_first():
+def test_fastapi_is_not_imported_and_gets_its_429s_documented_if_the_app_imports_it_later():
     program = """if True:
         import sys
         from starlette_ezthrottle import FairQueueMiddleware
