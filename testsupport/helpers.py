@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import multiprocessing
 import socket
 import sys
@@ -47,11 +48,16 @@ def lines_run_by(function: Callable[[], object]) -> int:
         events.append(event)
         return trace
 
+    # A garbage collection would add the lines of finalizers that earlier tests have left.
+    was_collecting = gc.isenabled()
+    gc.disable()
     sys.settrace(trace)
     try:
         function()
     finally:
         sys.settrace(previous)
+        if was_collecting:
+            gc.enable()
     return events.count("line")
 
 
