@@ -177,10 +177,11 @@ class Billing:
     def _balances(self, caller: Caller, quotas: Iterable[Quota]) -> list[_Balance]:
         with Account(self._store, self._configured, caller) as account:
             windows = {quota: quota.window(account.calendar) for quota in quotas}
+            fixed = {quota: window for quota, window in windows.items() if not quota.is_rolling}
+            unconfirmed = {quota: _unconfirmed(account, window) for quota, window in fixed.items()}
 
         # The stores are read without the lock, which requests need.
         found = {quota: self._rolling_balance(caller, quota) for quota in windows if quota.is_rolling}
-        fixed = {quota: window for quota, window in windows.items() if not quota.is_rolling}
         totals = self._read_totals(account.name, fixed.values()) if fixed else {}
 
         with Account(self._store, self._configured, caller) as account:
@@ -194,7 +195,8 @@ class Billing:
                 reset_s = window.reset_s(account.now, counter)
                 if window.ends is None and ends is not None:
                     reset_s = max(0.0, ends - self._store.now)
-                found[quota] = _Balance(quota, window, _used(counter, total), reset_s, ends, counted_here)
+                used = _used(counter, total, unconfirmed[quota])
+                found[quota] = _Balance(quota, window, used, reset_s, ends, counted_here)
         return [found[quota] for quota in windows]
 
     def _rolling_balance(self, caller: Caller, quota: Quota) -> _Balance:
@@ -301,8 +303,17 @@ class Billing:
                 writer.add_quota_use(*row)
 
 
-def _used(counter: Counter | None, total: int | None) -> int:
-    """Return the units used, less credits. ``total`` is what Redis or the usage file has, if anything."""
+def _unconfirmed(account: Account, window: Window) -> int:
+    """Return the units that this process has counted in a window, and Redis has not confirmed yet."""
+    counter = account.table.find(account.now, window.key(account.name))
+    return counter.unsent + counter.in_flight if isinstance(counter, SharedCounter) else 0
+
+
+def _used(counter: Counter | None, total: int | None, unconfirmed: int) -> int:
+    """Return the units used, less credits.
+
+    ``total`` is what Redis or the usage file has, if anything. ``unconfirmed`` was counted before ``total`` was read.
+    """
     known = 0 if counter is None else counter.used - counter.credited
     if total is None:
         return known
@@ -312,6 +323,7 @@ def _used(counter: Counter | None, total: int | None) -> int:
     unsent = counter.unsent
     if isinstance(counter.credit, SharedCounter):
         unsent -= counter.credit.unsent
-    # The total from Redis may lack the units in flight.
-    at_least = known if counter.in_flight else 0
+    # The total from Redis may lack the units that are in flight, or that were while it was read.
+    may_lack_units = counter.in_flight or counter.unsent < unconfirmed
+    at_least = known if may_lack_units else 0
     return max(total + unsent, at_least)

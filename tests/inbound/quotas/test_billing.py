@@ -196,6 +196,28 @@ def test_the_first_request_after_a_refund_is_served(shop, plan, unit, identity):
 
 
 @with_redis
+def test_usage_has_a_request_that_is_synced_just_after_redis_was_read(shop, monkeypatch):
+    shop.customer = Customer(7, quota="5000/year")
+    clock = FakeClock(100.0)
+    worker, serve = shop.worker(clock=clock)
+
+    def is_synced():
+        clock.advance(0.1)
+        return not worker.quotas.store.has_unsent
+
+    def read_and_then_sync(keys, read=worker._quota_admin.read_counts):
+        counts = read(keys)
+        until(is_synced)
+        return counts
+
+    serve(1)
+    until(is_synced)
+    serve(1)
+    monkeypatch.setattr(worker._quota_admin, "read_counts", read_and_then_sync)
+    assert 2 == worker.usage(7)[0].used
+
+
+@with_redis
 def test_the_status_command_shows_a_customers_own_quota(shop):
     shop.customer = Customer(7, quota="5000/year", billing_day=15)
     _, serve = shop.worker()
