@@ -318,7 +318,7 @@ class PoolProtection(Protection[Ticket, Flow]):
     def _uncount_holder(self, now: float, ticket: Ticket) -> None:
         if self.database is not None:
             self.database.note_end(now, ticket, has_failed=ticket.has_failed)
-        self.reserve.note_release(ticket)
+        self.reserve.note_release(now, ticket)
         if self.app_pool_waits.is_active:
             route = ticket.request_class.route
             self.app_pool_waits.note_release(ticket, ticket.caller, route, has_failed=ticket.has_failed)

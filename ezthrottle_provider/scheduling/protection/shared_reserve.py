@@ -8,33 +8,36 @@ A process sees only its own requests, and what it hears of the others is a sync 
 2. The headroom is never leased. A request that finds no open slot needs a *pass*, which Redis grants for one start,
    after counting what its customer holds in all processes (``sharing/lua/passes.lua``).
 3. Passes that are held for long are taken from the open slots, so that the headroom becomes free again.
-4. A customer that has been alone in all processes for a minute gets every slot.
+4. Room is kept only for somebody. A customer that has been alone in all processes for a minute gets every slot. So do
+   several together, while their requests are quick and no customer of the last minute is *away*, without a request.
 5. While Redis is down, a process has a fixed part of the limit, and keeps the reserve of that by the rules for one
    process. If one customer's long requests hold all of this part, there is one more slot for the others.
 6. Without any Redis, the limit applies to each worker. But beside others, one customer gets only its worker's part of
    it, less a reserve.
 
-Unlike in one process, quick requests do not open the reserve to a heavy customer: its slots would come back in other
-processes than those in which they are needed. A *rival* is the holder that counts as one customer.
+Unlike in one process, quick requests alone do not open the reserve to a heavy customer: its slots would come back in
+other processes than those in which they are needed. A *rival* is the holder that counts as one customer.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Hashable
+from collections import Counter, OrderedDict
+from collections.abc import Hashable, Iterable
 from math import ceil
 from typing import Any, Final
 
 from msgspec import Struct, field
 
 from ezthrottle_provider.scheduling.allowances import Lease
-from ezthrottle_provider.scheduling.callers import Caller
+from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 
 from .holders import Holder, Holders, Holding
-from .reserve import ALONE_S, QUICK_S, Reserve, competing, headroom_of, least_reserve
+from .reserve import ALONE_S, QUICK_S, Reserve, competing, headroom_of, is_quick, least_reserve
 
 # One for the first pass of a customer that then takes the open part elsewhere, and one for the others.
 _MIN_RESERVE: Final = 2
+# So many customers are remembered as away. One is enough to keep the headroom.
+_MAX_AWAY: Final = 64
 
 
 class Division(Struct, frozen=True):
@@ -46,11 +49,12 @@ class Division(Struct, frozen=True):
     for_all: int  # those of all customers together; at least ``for_one``
 
     @classmethod
-    def of(cls, size: int, reserve: int, *, long_passes: int = 0) -> Division:
+    def of(cls, size: int, reserve: int, *, long_passes: int = 0, has_headroom: bool = True) -> Division:
         """Divide ``size`` slots. A ``reserve`` of 0 is that of a customer that is alone."""
         headroom = 0
         if reserve:
             reserve = max(_MIN_RESERVE, reserve)
+        if reserve and has_headroom:
             # Half of that in one process, since each start in it costs syncs.
             headroom = max(_MIN_RESERVE, ceil(headroom_of(reserve, size) / 2))
         for_all = max(1, size - headroom - long_passes)
@@ -88,6 +92,7 @@ class SharedReserve:
         self._holdings: dict[Hashable, Holding] = {}
         self._waiting: dict[Hashable, Holder] = {}
         self._own_part = Reserve(self.holders)
+        self._away: OrderedDict[Hashable, float] = OrderedDict()  # when their last request here ended, the latest last
 
     def rival_of(self, now: float, leaf: Holder) -> Holder:
         return competing(now, leaf) or leaf
@@ -106,6 +111,11 @@ class SharedReserve:
         in_use = self.holders.root.held - len(self.on_pass)
         return held <= self.for_one.allowed(now) and in_use < self.for_all.allowed(now)
 
+    def needs_headroom(self, now: float, rivals: Iterable[Holder]) -> bool:
+        """Return whether the ``rivals`` that hold or want slots here must leave the headroom free (rule 4)."""
+        is_somebody_away = bool(self._away) and now - next(reversed(self._away.values())) < ALONE_S
+        return is_somebody_away or not all(_has_been_quick(now, rival) for rival in rivals)
+
     def holds_back(self, now: float, threads: int) -> bool:
         """Return whether requests may wait for long, on some of so many ``threads``, which other customers need."""
         if self.total.degraded_limit is None:
@@ -123,6 +133,7 @@ class SharedReserve:
         holding.caller = caller
         holding.route = holding.step = route
         leaf = holding.holder = self.holders.find(now, caller)
+        self._away.pop(_identity(caller, leaf), None)
 
         # A start in an open slot uses up a pass too, or a heavy customer would get both.
         if leaf in self.passes:
@@ -135,18 +146,28 @@ class SharedReserve:
         self.holders.take(now, holding)
         self._own_part.note_taken(now, holding)
 
-    def note_release(self, request: Hashable) -> None:
+    def note_release(self, now: float, request: Hashable) -> None:
         holding = self._holdings.pop(request, None)
         if holding is None:
             return
         self.holders.give_back(holding)
         self._own_part.note_given_back(holding)
 
+        leaf = holding.holder
+        if not leaf.held and not leaf.waiting:
+            self._note_away(now, _identity(holding.caller, leaf))
+
         is_recalled = self.for_one.held > self.for_one.target or self.for_all.held > self.for_all.target
         is_surplus = is_recalled or (self.total.is_scarce and not self._waiting)
         if is_surplus or holding in self.on_pass:
             self.needs_sync = True
         self.on_pass.pop(holding, None)
+
+    def _note_away(self, now: float, customer: Hashable) -> None:
+        self._away[customer] = now
+        self._away.move_to_end(customer)
+        if len(self._away) > _MAX_AWAY:
+            self._away.popitem(last=False)
 
     def note_end(self, now: float, caller: Caller, route: str, held_s: float, *, requests: int) -> None:
         self.holders.measure(now, self.holders.find(now, caller), route, held_s, places=requests)
@@ -213,3 +234,14 @@ class SharedReserve:
         long = Counter(self.rival_of(now, one.holder) for one in self.holders.holdings if now - one.taken_at > QUICK_S)
         most = max(long.values(), default=0)
         self.total.beyond_part = most + 1 - part if most >= part else 0
+
+
+def _identity(caller: Caller | None, leaf: Holder) -> Hashable:
+    """Return what a customer is recognised by when it returns. Its holder changes once its key has been looked up."""
+    return leaf if caller is None or caller.key == NO_KEY else caller.key
+
+
+def _has_been_quick(now: float, rival: Holder) -> bool:
+    """Return whether a rival has had requests within the last minute, and only on routes that are quick."""
+    recent = [use for use in rival.steps.values() if use.holdings or now - use.returned_at < ALONE_S]
+    return bool(recent) and all(is_quick(now, use) for use in recent)

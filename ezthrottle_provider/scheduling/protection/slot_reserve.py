@@ -58,10 +58,10 @@ class SlotReserve:
             self._holders.take(now, holding)
             self._reserve.note_taken(now, holding)
 
-    def note_release(self, request: Hashable) -> None:
+    def note_release(self, now: float, request: Hashable) -> None:
         """Record that a request holds its slot no longer."""
         if self.shared is not None:
-            self.shared.note_release(request)
+            self.shared.note_release(now, request)
         if (holding := self._holdings.pop(request, None)) is not None:
             self._holders.give_back(holding)
             self._reserve.note_given_back(holding)

@@ -81,7 +81,7 @@ class PassSync:
         rivals = dict.fromkeys(reserve.rival_of(now, one.holder) for one in reserve.holders.holdings)
         rivals |= dict.fromkeys(reserve.rival_of(now, leaf) for leaf, _ in waiting)
         heaviest = max(rivals, key=_demand, default=None)
-        self._divide(now, heaviest)
+        self._divide(now, heaviest, has_headroom=reserve.needs_headroom(now, rivals))
 
         # A pass is asked for together with open slots. Else a wave would get one here, and all open slots elsewhere.
         may_apply = may_ask and self._is_informed(now)
@@ -139,7 +139,7 @@ class PassSync:
 
     # -- the open part -------------------------------------------------------------------------------------------
 
-    def _divide(self, now: float, heaviest: Holder | None) -> None:
+    def _divide(self, now: float, heaviest: Holder | None, *, has_headroom: bool) -> None:
         """Size the reserve by the load of all but the rival that holds most, or is about to."""
         reserve = self.reserve
         size = reserve.total.limit
@@ -163,7 +163,7 @@ class PassSync:
 
         load = max(0.0, counts.load / _LOAD_UNITS - own_load)
         kept = reserve_for(load, size, measured_s=counts.measured_ms / 1000, is_stuck=is_stuck)
-        reserve.division = Division.of(size, kept, long_passes=counts.long_passes)
+        reserve.division = Division.of(size, kept, long_passes=counts.long_passes, has_headroom=has_headroom)
 
     def _plan_leases(self, now: float, rivals: list[Holder], *, processes: int, expected_passes: int) -> int:
         """Set ``limits``, and return the slots of the total that this process may fill."""

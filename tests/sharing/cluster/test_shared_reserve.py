@@ -172,6 +172,48 @@ def test_many_light_customers_get_the_whole_limit(client):
     assert fleet.served_s.total() > 0.9 * TOTAL * 3
 
 
+def heavy_fleet(client, seconds, *, workers=4, customers=3):
+    fleet = Fleet(client, workers, 8)
+    for number in range(customers):
+        fleet.flood(f"heavy-{number}", 3 * workers, seconds)
+    return fleet
+
+
+@pytest.mark.parametrize("workers", [1, 4, 16])
+def test_heavy_customers_with_quick_requests_get_the_whole_limit_among_themselves(client, workers):
+    fleet = heavy_fleet(client, 0.1, workers=workers)
+    fleet.run(1.5)
+    fleet.forget_results()
+    fleet.run(1)
+    assert 8 == fleet.most
+    assert fleet.served_s.total() > 0.9 * 8
+
+
+def test_heavy_customers_leave_room_until_their_requests_have_been_quick(client):
+    fleet = heavy_fleet(client, LOCKED_S)
+    fleet.run(1)
+    fleet.quiet_customers()
+    assert others_are_served_soon(fleet, 1)
+
+
+def test_heavy_customers_with_quick_requests_leave_room_for_a_customer_that_is_away(client):
+    fleet = heavy_fleet(client, lambda now: 0.1 if now < 2 else LOCKED_S, customers=2)
+    fleet.quiet_customers(per_s=1e-9)
+    fleet.run(2.5)
+    fleet.quiet_customers()
+    assert others_are_served_soon(fleet, 1)
+
+
+@pytest.mark.parametrize("meets_lock", [False, True])
+def test_a_newcomer_is_served_soon_beside_heavy_customers_that_have_the_whole_limit(client, meets_lock):
+    fleet = Fleet(client, 4, 8)
+    fleet.flood("heavy", 12, lambda now: LOCKED_S if meets_lock and now > 1 else 0.1)
+    fleet.flood("other", 12, 0.1)
+    fleet.run(1.5)
+    fleet.quiet_customers()
+    assert others_are_served_soon(fleet, 1)
+
+
 def test_a_heavy_customer_beside_others_gets_all_but_the_reserve(client):
     fleet = calm_fleet(client, total=40)
     fleet.flood("heavy", 80, 0.2)
