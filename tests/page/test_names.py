@@ -50,6 +50,17 @@ def test_messages_and_the_timeline_show_the_name_of_a_customer_with_a_short_id()
         assert text in timeline
 
 
+def test_a_message_that_begins_with_several_customers_keeps_their_spelling() -> None:
+    simulation = MonitorSimulation(slots=2)
+    for name in ("anna", "ben", "cleo", "dora", "emil", "fay"):
+        simulation.client(name, pause_s=0.5)
+    simulation.client("importer", pause_s=0.0, connections=30)
+    simulation.client("scraper", pause_s=0.0, connections=60)
+    simulation.run(20.0)
+    body = visit_with_token(simulation.provider.page(), "/").body.decode()
+    assert "importer and scraper each send" in body.partition("The last hour")[0]
+
+
 def test_a_number_in_a_message_is_not_taken_for_an_id() -> None:
     assert "42 requests of Acme wait" == with_names(f"42 requests of {ID} wait", lambda account: "Acme")
 
