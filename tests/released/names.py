@@ -44,6 +44,7 @@ DOCUMENTED: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "starlette_ezthrottle.webhooks": ALL,
         "flask_ezthrottle": ALL,
         "flask_ezthrottle.webhooks": ALL,
+        "gunicorn_ezthrottle": ("FairWorker",),
         "django_ezthrottle.apps": ALL,
         "django_ezthrottle.conf": ("provider",),
         "django_ezthrottle.decorators": ("exempt", "policy"),
