@@ -5,6 +5,7 @@ Requests that wait for their turn count for ``max_waiting``, and in the statisti
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -42,8 +43,11 @@ class _PoolCheckouts:
             self.counted.resize(pool.max_size)
 
     @contextmanager
-    def waiting(self, pool: Any, timeout: float | None) -> Iterator[Callable[[], float]]:
-        """Keep the books of a wait, first here and then in the pool. Yield a function that returns the time left."""
+    def waiting(self, pool: Any, timeout: float | None, clock: Callable[[], float]) -> Iterator[Callable[[], float]]:
+        """Keep the books of a wait, first here and then in the pool. Yield a function that returns the time left.
+
+        ``clock`` is the one by which the wait ends.
+        """
         # Those that wait beside a free connection would not have waited in the plain pool.
         state = self.counted.state
         if pool.max_waiting and state.waiting - max(0, state.size - state.in_use) > pool.max_waiting:
@@ -53,14 +57,14 @@ class _PoolCheckouts:
             )
 
         timeout_s = pool.timeout if timeout is None else timeout
-        began_at = time.monotonic()
+        began_at = clock()
         self.statistics["requests_queued"] += 1
         try:
-            yield lambda: timeout_s - (time.monotonic() - began_at)
+            yield lambda: timeout_s - (clock() - began_at)
         except self._library.PoolTimeout:
             raise self._library.PoolTimeout(f"couldn't get a connection after {timeout_s:.2f} sec") from None
         finally:
-            self.statistics["requests_wait_ms"] += int(1000.0 * (time.monotonic() - began_at))
+            self.statistics["requests_wait_ms"] += int(1000.0 * (clock() - began_at))
 
     def timeout_error(self) -> Exception:
         self.statistics.update(("requests_num", "requests_errors"))
@@ -101,7 +105,7 @@ def _wrap_sync(library: Any, pool_class: Any) -> None:
         try:
             if not claim.is_waiting:
                 return _with_place(getconn(self, timeout), counted, claim)
-            with checkouts.waiting(self, timeout) as left_s:
+            with checkouts.waiting(self, timeout, time.monotonic) as left_s:
                 if not wait_blocking(counted, claim, left_s()):
                     raise checkouts.timeout_error()
                 return _with_place(getconn(self, left_s()), counted, claim)
@@ -149,7 +153,7 @@ def _wrap_async(library: Any, pool_class: Any) -> None:
         try:
             if not claim.is_waiting:
                 return _with_place(await getconn(self, timeout), counted, claim)
-            with checkouts.waiting(self, timeout) as left_s:
+            with checkouts.waiting(self, timeout, asyncio.get_running_loop().time) as left_s:
                 if not await wait_for_place_async(counted, claim, left_s()):
                     raise checkouts.timeout_error()
                 return _with_place(await getconn(self, left_s()), counted, claim)

@@ -1,6 +1,8 @@
 """An app that works without the middleware works with it (``testsupport/random_apps``), and outages are contained."""
 
 from dataclasses import replace
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
@@ -43,6 +45,12 @@ def test_a_random_app_is_not_harmed(seed, request):
 def test_control_a_reserve_that_is_never_lent_is_found(request, monkeypatch):
     monkeypatch.setattr(SemaphoreReserve, "admits", lambda self, now, claim, size: claim.holder.held < 0.75 * size)
     assert verdict_on(app_with("query", customers=1, clients=20), request).harms
+
+
+def test_a_verdict_does_not_depend_on_the_speed_of_the_machine(request, monkeypatch):
+    slow_machine = SimpleNamespace(monotonic=count(step=10.0).__next__)
+    monkeypatch.setattr("pools_ezthrottle.psycopg_pools.time", slow_machine)
+    assert [] == verdict_on(app_with("query", library="psycopg_pool"), request).harms
 
 
 def test_second_sessions_deadlock_the_pool_only_until_they_have_been_seen(request):
