@@ -32,7 +32,7 @@ test-system: $(VENV)/.dev ## the tests that start processes or simulate services
 
 promises: test-extended # its earlier name
 
-test-extended: $(VENV)/.dev ## the tests that run long, start many servers or measure time (an hour)
+test-extended: $(VENV)/.dev ## the tests that run long, start many servers or measure time (an hour and a half)
 	@echo "==> Running what runs long, on all cores"
 	@$(BIN)/python -m pytest -m "extended and not timed" --timeout 1200 --override-ini faulthandler_timeout=1300 \
 	     --numprocesses $$((3 * $$(getconf _NPROCESSORS_ONLN))) --dist load --maxschedchunk 1 \
