@@ -12,6 +12,7 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from ezthrottle_provider import ASGIFairQueue, FairSemaphore
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.helpers import soon
 from testsupport.inbound.asgi_calls import Exchange, hello
 
@@ -229,6 +230,11 @@ class Service:
     @property
     def queued(self):
         return self.provider.snapshot().pools[0].waiting
+
+    @property
+    def known_waits(self):
+        """The number of requests that have told the queue that they wait at the pool."""
+        return sum(protection_of(pool).app_pool_waits.waiting for pool in self.provider.gate.scheduler.pools.values())
 
     async def flood(self, path="/hold", number=SIZE):
         """Let a customer ask for all places, and wait until it has what it gets."""

@@ -122,6 +122,8 @@ async def test_before_its_timeout_a_request_takes_what_nobody_else_has_needed(se
     clock = FakeClock()
     service = await serve(timeout_s=10.0, clock=clock)
     await service.flood(number=SIZE - 1)
+    # A thread is in the line a moment before it reads the clock, which it has done once the queue knows of its wait.
+    await soon(lambda: service.known_waits == 1)
     clock.advance(5.0)
     await soon(lambda: service.holding == SIZE - 1)
     assert 200 == await service.get("/items", b"quiet")
