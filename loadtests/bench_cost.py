@@ -8,10 +8,13 @@ All use hiredis, and Django's peers use django-redis. The first run installs the
 quota of 1,200 a minute, the largest customer sends an eighth of all requests. With 60 a minute, the largest ones are
 cut to two thirds of their quota. No request is rejected.
 
-A framework's five servers get their requests together, so that the machine's speed cancels out. The measurement begins
-after a minute, when the first windows have ended. CPU time is that of the whole server, with our background threads,
-minus that of the app without a limiter. A figure is the median of five periods. Redis's commands include those inside
-scripts. The peers ask Redis before each request; we count afterwards, so several workers can exceed a quota briefly.
+A framework's five servers get their requests together, so that the machine's speed cancels out. Two slow cores cannot
+carry five servers of REST framework, so there each store is measured by itself, beside the app without a limiter.
+
+The measurement begins after a minute, when the first windows have ended. CPU time is that of the whole server, with our
+background threads, minus that of the app without a limiter. A figure is the median of five periods. Redis's commands
+include those inside scripts. The peers ask Redis before each request; we count afterwards, so several workers can
+exceed a quota briefly.
 
     python -m loadtests.bench_cost [--quick] [--only Flask]
 """
@@ -21,7 +24,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from itertools import product
+from itertools import groupby, product
 from statistics import median
 from typing import Final
 
@@ -38,6 +41,7 @@ _GOALS: Final[Mapping[Store, float]] = {"Redis": 0.6, "memory": 0.7}
 _MAX_RATIO: Final = 1.0
 # Django's peers only increment a number in a dictionary, which costs less than sending our headers.
 _COMPARED_IN_MEMORY: Final = ("FastAPI", "Flask")
+_MEASURED_BY_STORE: Final = ("REST framework",)
 _MIN_OF_RATE: Final = 0.9
 
 
@@ -73,16 +77,23 @@ def measure(plan: Plan) -> Report:
 
 
 def _compare(report: Report, framework: Framework, traffic: Traffic, plan: Plan) -> None:
-    setups = setups_of(framework)
-    with awake():
-        costs = measure_costs(setups, traffic, settle_s=plan.settle_s, periods=plan.periods, period_s=plan.period_s)
+    unlimited, *limited = setups_of(framework)
+    groups = [limited]
+    if framework.name in _MEASURED_BY_STORE:
+        groups = [list(of_store) for _, of_store in groupby(limited, key=lambda setup: setup.store)]
 
-    unlimited = setups[0]
-    bare = costs.pop(unlimited)
-    if bare.per_s < _MIN_OF_RATE * plan.per_s:
-        report.invalid = f"{framework.name} got {bare.per_s:.0f} requests a second instead of {plan.per_s:.0f}"
+    costs: dict[Setup, Cost] = {}
+    added_us: dict[Setup, list[float]] = {}
+    for group in groups:
+        with awake():
+            costs |= measure_costs(
+                [unlimited, *group], traffic, settle_s=plan.settle_s, periods=plan.periods, period_s=plan.period_s
+            )
+        bare = costs.pop(unlimited)
+        if bare.per_s < _MIN_OF_RATE * plan.per_s:
+            report.invalid = f"{framework.name} got {bare.per_s:.0f} requests a second instead of {plan.per_s:.0f}"
+        added_us |= {setup: _added_us(costs[setup], bare) for setup in group}
 
-    added_us = {setup: _added_us(cost, bare) for setup, cost in costs.items()}
     for setup, cost in costs.items():
         commands = round(median(usage.redis_commands for usage in cost.periods), 1)
         redis_us = round(median(usage.redis_us for usage in cost.periods))
