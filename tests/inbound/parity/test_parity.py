@@ -224,8 +224,9 @@ async def read_response(
     return [*response, body.decode(errors="backslashreplace") if len(body) < 10_000 else str(zlib.crc32(body))]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """Each test has a server of its own, because the apps' counts of responses only grow."""
     server = Server(request.param, tmp_path_factory.mktemp("server"))
     yield server
     server.kill()
