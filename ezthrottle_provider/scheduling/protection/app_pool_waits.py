@@ -66,6 +66,10 @@ class AppPoolWaits:
         """Return whether such requests wait at a pool, or have just done so."""
         return bool(self._waits_of(caller, route))
 
+    def is_waiting(self, request: Hashable) -> bool:
+        waits = self._requests.get(request)
+        return waits is not None and waits.tasks > 0
+
     def waited_s(self, now: float, request: Hashable) -> float:
         """Return for how long a running request has waited."""
         waits = self._requests.get(request)

@@ -375,7 +375,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         """Record a running request's first statement. From the first of all on, customers have windows."""
         if self.database is None:
             self._pool.close_fast_path()
-            self.database = Crowding(now, self.app_pool_waits.waited_s)
+            self.database = Crowding(now, self.app_pool_waits)
             self._update_flags()
             for running in self._pool.running:
                 self.database.note_start(running.granted_at, running, running.caller, running.request_class.route)

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ezthrottle_provider.scheduling import Caller, Limits
+from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
 from ezthrottle_provider.scheduling.protection.database.crowding import Crowding
 from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
 from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
@@ -29,7 +30,8 @@ class Worker:
 
     def __init__(self, *, calm_s=5.0):
         self.now = 0.0
-        self.crowding = Crowding(self.now, lambda now, request: 0.0)
+        self.waits = AppPoolWaits()
+        self.crowding = Crowding(self.now, self.waits)
         self.running = []
         self._numbers = count()
         self.run(calm_s)
@@ -165,6 +167,36 @@ def test_the_window_opens_within_seconds_while_the_others_are_quick():
     worker.run(3.5, meanwhile=lambda: worker.fill("/export", 40))
     assert 40 == len(worker.running)
     assert [] == worker.crowding.crowders(worker.now)
+
+
+def send_burst(worker, *, connections):
+    """Let 300 exports start as they may for ten seconds, and wait for so many connections. Return how many run."""
+
+    def start_more():
+        worker.fill("/export", min(connections, 300))
+        before = len(worker.running)
+        worker.fill("/export", 300, is_in_statement=False)
+        for request in worker.running[before:]:
+            worker.waits.begin(worker.now, request, ACME, "/export")
+
+    worker.run(10, meanwhile=start_more)
+    return len(worker.running)
+
+
+def test_a_window_stops_growing_at_a_long_line_at_the_pool_and_grows_again_without_it():
+    worker = Worker()
+    assert 15 + 32 <= send_burst(worker, connections=15) <= 15 + 45
+
+    for request in worker.running:
+        worker.waits.end(worker.now, request)
+    assert 300 == send_burst(worker, connections=300)
+
+
+def test_a_long_line_does_not_keep_the_customers_other_routes_waiting():
+    worker = Worker()
+    send_burst(worker, connections=15)
+    worker.run(0.5, meanwhile=lambda: worker.fill("/report", len(worker.running) + 1))
+    assert worker.crowding.admits(worker.now, ACME, "/report")
 
 
 def test_a_new_workers_first_requests_do_not_decide_what_is_usual():

@@ -5,7 +5,8 @@ The database's capacity is unknown, but it shows in how long the statements of *
 congestion window, with that time as the signal of delay:
 
 1. A customer begins with a small window, and with room for a page of quick requests beside it (``window.py``).
-2. The window grows while the others are as quick as usual (``witnesses.py``).
+2. The window grows while the others are as quick as usual (``witnesses.py``), but not while many of its requests only
+   wait at one of the app's pools. More would get no connection either, and would cost threads and CPU time.
 3. If they stay slow, the windows of the heavy customers are halved. A cut that does not help is undone.
 4. What is usual is not learnt while a customer is heavy, so a flood that grows slowly cannot become usual.
 5. A customer whose quick requests have stopped coming back, as behind a locked row, starts no more of them.

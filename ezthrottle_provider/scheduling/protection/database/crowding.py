@@ -7,12 +7,13 @@ a backlog for a while, or if it is one of the few that use most of the database.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from itertools import islice
 from math import exp, inf, log
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
+from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
 from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
 
 from .customers import CustomerUse, Run, is_quick
@@ -67,12 +68,12 @@ class Crowder(NamedTuple):
 
 
 class Crowding:
-    """``waited_s`` returns for how long a running request has waited at the app's pools."""
+    """``waits`` are those of the same requests at the app's pools."""
 
-    def __init__(self, now: float, waited_s: Callable[[float, Hashable], float]) -> None:
+    def __init__(self, now: float, waits: AppPoolWaits) -> None:
         self.processes = 1  # that have such windows for the same database
         self.neighbours: Neighbours | None = None  # those of them that share memory with this one
-        self._waited_s = waited_s
+        self._waits = waits
         self._routes = NeedsByRoute()
         self._witnesses = StatementWitnesses()
         self._runs: dict[Hashable, Run] = {}
@@ -146,7 +147,7 @@ class Crowding:
 
         route = self._routes[route_name]
         is_witness = not customer.is_heavy and not customer.is_held(now)
-        run = self._runs[request] = Run(customer, route, now, is_witness, is_quick(route))
+        run = self._runs[request] = Run(request, customer, route, now, is_witness, is_quick(route))
         customer.add(run)
         # A request that usually needs little may turn out to need a whole connection.
         if customer.window is None and len(customer.runs) > 1 and route.weight >= _MIN_WEIGHT:
@@ -164,7 +165,7 @@ class Crowding:
             return
         customer = run.customer
         statements_s = run.statements_s(now)
-        duration_s = now - run.began_at - self._waited_s(now, request)
+        duration_s = now - run.began_at - self._waits.waited_s(now, request)
         if customer.window is not None:
             customer.window.note_end(now, run.began_at, run.weight, duration_s)
             if run.is_quick and not has_failed and self._is_as_usual(run.route, statements_s):
@@ -289,7 +290,7 @@ class Crowding:
         for request, run in requests:
             if not run.route.has_ended_request and now - run.began_at > _UNKNOWN_S:
                 seen[run.route] += 1
-                has_waited = self._waited_s(now, request) > _UNKNOWN_S / 2
+                has_waited = self._waits.waited_s(now, request) > _UNKNOWN_S / 2
                 at_database[run.route] += (
                     run.is_in_statement or has_waited or 2 * run.statements_s(now) > now - run.began_at
                 )
@@ -351,6 +352,9 @@ class Crowding:
         self, now: float, elapsed_s: float, customer: CustomerUse, window: CustomerWindow, hearing: Hearing
     ) -> None:
         is_held = customer.is_held(now)
+        if is_held and customer.is_held_behind_long_lines(self._waits.is_waiting):
+            return
+
         has_seen_customer = not is_held or hearing.latest_at >= customer.held_since
         if hearing.is_as_usual and has_seen_customer:
             customer.note_harmless_use(elapsed_s)

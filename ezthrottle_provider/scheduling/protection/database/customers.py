@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from itertools import islice
 from math import exp, inf
@@ -31,6 +32,8 @@ _HELD_S: Final = 0.3
 _AFTER_CUT_S: Final = 10.0
 _BACKLOG_S: Final = 0.5
 _AFTER_BACKLOG_S: Final = 2.0
+# So many requests of one route at the app's pools are a *long line*, which keeps a pool busy until the next ones start.
+_LONG_LINE: Final = 32
 _GROWN: Final = 1.4
 # These are the time constants of its use.
 _MEAN_USE_S: Final = 1.0
@@ -45,6 +48,7 @@ _EPSILON: Final = 1e-6
 class Run:
     """A running request."""
 
+    request: Hashable
     customer: CustomerUse
     route: RouteNeeds
     began_at: float
@@ -115,6 +119,11 @@ class CustomerUse:
     def is_stuck_on(self, route: RouteNeeds) -> bool:
         late = self._late
         return bool(late) and (late.get(route, 0) >= _MAX_LATE_ON_ROUTE or sum(late.values()) >= _MAX_LATE)
+
+    def is_held_behind_long_lines(self, is_waiting: Callable[[Hashable], bool]) -> bool:
+        """Return whether each route that is held back has a long line. ``is_waiting``: a request waits at a pool."""
+        lines = Counter(run.route for run in islice(reversed(self.runs), _MAX_INSPECTED) if is_waiting(run.request))
+        return bool(self._held_routes) and all(lines[route] >= _LONG_LINE for route in self._held_routes)
 
     def admits(self, now: float, window: CustomerWindow, route: RouteNeeds, neighbours: Neighbours | None) -> bool:
         if self.is_stuck_on(route):
