@@ -121,6 +121,16 @@ class Gunicorn:
     def release(self):
         (self.folder / "release").touch()
 
+    def wait_for_reports(self):
+        """Wait until the dispatcher of a server with one thread has learnt from all responses so far.
+
+        A thread reports a request after its response, and before its next request can ask the dispatcher anything.
+        """
+        holders = self.hold()
+        self.wait_for_waiting(0)
+        self.release()
+        assert [200] == statuses(holders)
+
     def stop(self):
         for client in self.clients:
             client.close()

@@ -42,6 +42,7 @@ def test_another_user_behind_the_cookie_of_a_paused_one_is_served(gunicorn):
     until(lambda: 429 == server.get(cookie="sessionid=one", x_user="acme").status)
 
     until(lambda: 200 == server.get(cookie="sessionid=one", x_user="ben").status)
+    server.wait_for_reports()
     assert [200] * 5 == [server.get(cookie="sessionid=one", x_user="ben").status for _ in range(5)]
 
 
