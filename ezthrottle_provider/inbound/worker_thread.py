@@ -9,20 +9,32 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
+from enum import Enum, auto
+from pathlib import Path
 from typing import Final
 from weakref import WeakMethod
 
 from ezthrottle_provider.monitor.background import cooperative
+from ezthrottle_provider.sharing.wakeups import Wakeup
 
 _INTERVAL_S: Final = 0.5
+# A change wakes nobody if an older release has made it, or if the pipe has been deleted.
+_MAX_SLEEP_S: Final = 10.0
+
+
+class NextStep(Enum):
+    SOON = auto()
+    WHEN_WOKEN = auto()
+    NEVER = auto()
 
 
 class WorkerThread:
-    """Calls the method ``step`` twice a second, until that returns False or its object is gone."""
+    """Calls the method ``step`` at most twice a second, while its object exists. ``folder`` is the ``state_dir``."""
 
-    def __init__(self, step: Callable[[], bool]) -> None:
+    def __init__(self, step: Callable[[], NextStep], folder: Path) -> None:
         self._step = WeakMethod(step)
+        self._folder = folder
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
@@ -35,10 +47,16 @@ class WorkerThread:
 
     def _run(self) -> None:
         time.sleep(_INTERVAL_S)
-        while self._take_step():
-            time.sleep(_INTERVAL_S)
+        while True:
+            with closing(Wakeup(self._folder)) as wakeup:
+                next_step = self._take_step()
+                if next_step is NextStep.NEVER:
+                    return
+                time.sleep(_INTERVAL_S)
+                if next_step is NextStep.WHEN_WOKEN:
+                    wakeup.wait(_MAX_SLEEP_S)
 
-    def _take_step(self) -> bool:
+    def _take_step(self) -> NextStep:
         step = self._step()
         with cooperative():
-            return step is not None and step()
+            return NextStep.NEVER if step is None else step()

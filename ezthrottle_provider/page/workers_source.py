@@ -30,6 +30,7 @@ from ezthrottle_provider.monitor.route_latency import merge_routes
 from ezthrottle_provider.monitor.samples import CustomerState, Finding, RouteTiming, TimelineEntry
 from ezthrottle_provider.monitor.shares import merge_customers, with_fair_shares
 from ezthrottle_provider.private_files import own_state_file, read_own, remove_abandoned, write_own
+from ezthrottle_provider.sharing.wakeups import wake_workers
 
 from .local_source import AdaptiveLimitRow, CustomerDetails, Source, View, merge_timelines, with_rejections
 
@@ -70,6 +71,11 @@ class WorkersSource:
         self._workers = workers
         self._names: dict[str, str] = {}  # from the reports that were last read
         self._delete_report: Callable[[], object] | None = None  # also runs when the process exits
+
+    @property
+    def is_reporting(self) -> bool:
+        """Whether a dashboard was open at the last call of ``report``."""
+        return self._delete_report is not None
 
     def report(self) -> None:
         """Write this worker's report if a dashboard is open, and delete it afterwards."""
@@ -133,6 +139,7 @@ class WorkersSource:
             write_own(self._watched, b"", replace=True, is_durable=False)
         except OSError:
             return []
+        wake_workers(self._watched.parent)
 
         deadline = time.monotonic()
         if not was_watched:

@@ -28,6 +28,7 @@ from ezthrottle_provider.private_files import give, lock_file, remove_abandoned,
 
 from .control_limits import LimitChange, Override
 from .presence import is_present
+from .wakeups import wake_workers
 
 MAX_CHANGES: Final = 1_000
 """The most pauses in a file, and the most customers with limits; as in Redis."""
@@ -141,6 +142,7 @@ class ChangesFile:
             if changes != stored:
                 content = msgspec.json.encode(changes)
                 write_own(self.path, content, replace=True, is_durable=False, owner=(self.user, -1))
+                wake_workers(self.path.parent)
         return left
 
     def keep(self) -> None:

@@ -19,8 +19,9 @@ import msgspec
 from ezthrottle_provider.private_files import read_own, write_own
 
 from .control_changes import ChangesFile
+from .wakeups import wake_workers
 
-# Workers look for a question twice a second.
+# A worker reads a question within half a second.
 _ANSWERS_TIMEOUT_S: Final = 1.2
 _POLL_S: Final = 0.05
 _APPEND_FLAGS: Final = os.O_WRONLY | os.O_APPEND | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
@@ -50,6 +51,7 @@ def ask_workers(changes: ChangesFile, account: str) -> Lookup | None:
     try:
         with suppress(OSError):
             write_own(path, question, replace=True, is_durable=False, owner=(changes.user, -1))
+            wake_workers(path.parent)
             while not any(answer.is_known for answer in answers) and time.monotonic() < deadline:
                 time.sleep(_POLL_S)
                 answers = [answer for answer in _read_answers(changes, path) if answer.account == account]

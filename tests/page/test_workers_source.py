@@ -32,8 +32,10 @@ def calm_worker(tmp_path: Path) -> WorkersSource:
     calm, flooded = sources
     flooded.report()
     assert [] == list(tmp_path.iterdir()), "nothing is written until a dashboard is open"
+    assert not flooded.is_reporting
     assert "calm" == calm.view().findings[0].kind
     flooded.report()
+    assert flooded.is_reporting
     [report] = tmp_path.glob("*.view1")
     # Both workers have the id of this process.
     report.rename(str(report).replace(f"-{os.getpid()}-", "-1-"))
