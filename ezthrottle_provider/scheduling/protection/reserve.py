@@ -108,11 +108,13 @@ class Reserve:
             if free > min(rival.single_holders, headroom):
                 return True
 
+        # This comes first, so that the reserve is not computed for each request of a quick flood.
         use = rival.steps.get(route)
-        reserve = self._reserve(now, size, rival, is_stuck=use is not None and has_stopped(now, use))
-        if free + self._count_quick(now) > headroom_of(reserve, size) and rival.held < size - reserve:
+        if self._may_use_reserve(now, rival, use, free=free):
             return True
-        return self._may_use_reserve(now, rival, use, free=free)
+
+        reserve = self._reserve(now, size, rival, is_stuck=use is not None and has_stopped(now, use))
+        return free + self._count_quick(now) > headroom_of(reserve, size) and rival.held < size - reserve
 
     def _may_use_reserve(self, now: float, rival: Holder, use: StepUse | None, *, free: int) -> bool:
         """Apply the rules 2 to 4."""
