@@ -6,7 +6,8 @@ config's ``max_wait`` it uses no more slots than it had leased, because the requ
 
 *Data loss.* An emptied Redis knows no leases, and would grant slots that are in use. So no process takes new slots
 until all have reported their running requests: leases are frozen for half a second, and a degraded process stays
-degraded until the others have had time to reconnect.
+degraded until the others have had time to reconnect. Those that reconnect later also stay degraded for longer, and use
+their equal share without a lease. So for as long again, the process leases no more than its own equal share.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ class Outage:
         self.began_at = began_at
         self._full_share_at = began_at + max_wait / 2.0
         self._rejoin_at: float | None = None  # None while Redis does not answer
+        self.others_degraded_until = -inf  # the latest time at which another process rejoins
 
     def note_failure(self) -> None:
         self._rejoin_at = None
@@ -36,7 +38,9 @@ class Outage:
         if self._rejoin_at is None:
             has_no_leases = lost_data or now - self.began_at > _LEASES_KEPT_S
             must_wait_for_others = has_no_leases and processes > 1
-            self._rejoin_at = now + _REJOIN_DELAY_S if must_wait_for_others else now
+            delay_s = _REJOIN_DELAY_S if must_wait_for_others else 0.0
+            self._rejoin_at = now + delay_s
+            self.others_degraded_until = self._rejoin_at + delay_s
         return self._rejoin_at
 
     def is_full_share_due(self, now: float) -> bool:

@@ -521,6 +521,33 @@ def test_limit_holds_through_an_outage_with_data_loss():
     assert [0, 3] == running(cluster)
 
 
+@pytest.mark.parametrize(
+    ("totals", "limits"), [({"default": 4}, PLAIN), (None, Limits(max_concurrent=4))], ids=["total", "customer"]
+)
+def test_the_first_process_to_rejoin_leaves_the_others_their_parts(totals, limits):
+    cluster = Cluster(2, slots=8, totals=totals)
+    pass_time(cluster, 1.0)
+    for _ in range(20):
+        fail(cluster)
+        cluster.now += 0.1
+    for _ in range(6):
+        cluster.submit(0, limits=limits)
+    assert [2, 0] == running(cluster)
+    cluster.store.flush()
+
+    # The second process reaches Redis half a second after the first, and has no request until the first has rejoined.
+    pass_time(cluster, 0.5, 0)
+    pass_time(cluster, 0.6)
+    assert [False, True] == [state.alone for state in cluster.states]
+    tickets = [cluster.submit(1, limits=limits) for _ in range(2)]
+    assert [2, 2] == running(cluster)
+
+    for ticket in tickets:
+        cluster.finish(1, ticket)
+    pass_time(cluster, 2.0)
+    assert [4, 0] == running(cluster)
+
+
 def test_degraded_process_takes_its_share_after_half_of_max_wait():
     cluster, _, _ = saturated_cluster()
     fail(cluster)
