@@ -41,7 +41,9 @@ def main(options: dict[str, Any], path: str) -> None:
         await send({"type": "http.response.body", "body": b""})
 
     provider = Provider(identify="header:x-api-key", resolve=_customer, **options)
-    uvicorn.run(ASGIFairQueue(app, provider=provider), port=0, lifespan="on", access_log=False)
+    queue = ASGIFairQueue(app, provider=provider)
+    # On a busy machine a client may stall between two requests, and would then send on a connection that is closed.
+    uvicorn.run(queue, port=0, lifespan="on", access_log=False, timeout_keep_alive=600)
 
 
 if __name__ == "__main__":
