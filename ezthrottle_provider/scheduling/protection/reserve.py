@@ -108,7 +108,7 @@ class Reserve:
             if free > min(rival.single_holders, headroom):
                 return True
 
-        # This comes first, so that the reserve is not computed for each request of a quick flood.
+        # The rules 2 to 4 come first, so that a flood of quick requests does not compute the reserve for each.
         use = rival.steps.get(route)
         if self._may_use_reserve(now, rival, use, free=free):
             return True

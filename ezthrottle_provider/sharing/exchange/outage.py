@@ -6,8 +6,10 @@ config's ``max_wait`` it uses no more slots than it had leased, because the requ
 
 *Data loss.* An emptied Redis knows no leases, and would grant slots that are in use. So no process takes new slots
 until all have reported their running requests: leases are frozen for half a second, and a degraded process stays
-degraded until the others have had time to reconnect. Those that reconnect later also stay degraded for longer, and use
-their equal share without a lease. So for as long again, the process leases no more than its own equal share.
+degraded until the others have had time to reconnect.
+
+*Rejoining.* A process that reconnects later also leaves degraded mode later, and meanwhile uses its equal share without
+a lease. So a process that has waited for the others leases at most its own equal share for another ``_REJOIN_DELAY_S``.
 """
 
 from __future__ import annotations
