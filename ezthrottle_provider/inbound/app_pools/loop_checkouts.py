@@ -73,6 +73,8 @@ async def wait_for_promises(request: Admission, *, has_begun: bool = False) -> b
             promise.has_asked = True
             while promise.missing_places > 0 and await _wait_for_one(promise):
                 pass
+            # Its places must expire also while the request waits at the next pool.
+            promise.begin()
     finally:
         for promise in asking:
             promise.begin()
@@ -107,14 +109,18 @@ async def _wait_for_one(promise: Promise) -> bool:
     of_pool = promise.of_pool
     claim = ask_for_place(of_pool.pool, joins_line=True)
     try:
-        # Requests that each have one of two places would otherwise wait for each other.
+        # Requests that each have a part of their places would otherwise wait for each other.
         if claim.is_waiting and promise.places:
+            of_pool.incomplete[claim] = promise
             of_pool.pool.hurry(claim)
+            of_pool.grant_further_places()
         if claim.is_waiting:
             await _wait_while_moving(promise, claim)
     except BaseException:  # cancelled: leave the line
         of_pool.pool.end(claim)
         raise
+    finally:
+        of_pool.incomplete.pop(claim, None)
 
     if claim.state is ClaimState.GRANTED:
         promise.add(claim)

@@ -2,6 +2,8 @@
 
 A *step* is the number of a checkout among those of its request. Places are kept for a step while that mostly pays: the
 checkout comes soon, or its connection is held for much longer than the place was idle. No I/O; times are arguments.
+
+Only connections that are held across an ``await`` add up. The others are back before the loop runs the next request.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from msgspec import Struct
 SOON_S: Final = 0.1
 """A place that is idle for so long costs little."""
 
-# A place that has been idle for this long is given up, unless the route's connections are held for much longer.
+# A request's places may be idle for this long in all, unless the route's connections are held for much longer.
 _PATIENCE_S: Final = 0.5
 _HELD_PER_IDLE: Final = 2.0
 # The later checkouts of a request are of one step.
@@ -35,6 +37,7 @@ class RouteHabits:
         self._is_guess = True
         self.patience_s = _PATIENCE_S
         self._errors = 0
+        self._held_across_await = 0  # the most connections of one request
         self._steps: dict[int, _Step] = {}  # those that have been seen in the loop
 
     @property
@@ -47,10 +50,20 @@ class RouteHabits:
         """Whether no request has shown yet if they do."""
         return self._is_guess and not self._steps
 
-    def places_after(self, checkouts: int) -> int:
-        """Return how many places a request should have, that has made so many checkouts."""
+    def places_after(self, checkouts: int, *, is_crowded: bool) -> int:
+        """Return how many places a request should have, that has made so many checkouts.
+
+        In a pool that ``is_crowded``, even a connection that comes back at once needs a place.
+        """
         needed = [step.places for step in self._steps_after(checkouts) if step.score > 0]
-        return max(needed, default=1 if self._is_guess else 0)
+        at_once = max(needed, default=1 if self._is_guess else 0)
+        if self._held_across_await:
+            return min(at_once, self._held_across_await)
+        return min(at_once, 1) if is_crowded or self._is_guess else 0
+
+    def note_await(self, places: int) -> None:
+        """Record that a request has had so many connections while the loop ran others."""
+        self._held_across_await = max(self._held_across_await, places)
 
     def note_checkout(self, number: int, places: int, idle_s: float) -> None:
         """Record a checkout in the loop. A place for it has been idle for ``idle_s``, or would have been."""
