@@ -70,6 +70,8 @@ def may_overlap(glob: str, other: str) -> bool:
     """Return whether a path may match two results of ``glob_of``. If that is uncertain, return True."""
     left = _for_comparison(glob)
     right = _for_comparison(other)
+    if _differ_in_plain_segment(left, right):
+        return False
 
     # This walks through both. A wildcard may end at any time, or take the other's next character.
     pending = [(0, 0)]
@@ -91,6 +93,16 @@ def may_overlap(glob: str, other: str) -> bool:
             steps.add((left_index + 1, right_index + 1))
         pending.extend(steps - seen)
         seen |= steps
+    return False
+
+
+def _differ_in_plain_segment(left: str, right: str) -> bool:
+    """Tell most globs apart quickly. Up to the first ``*``, their segments stand for the same parts of a path."""
+    for one, other in zip(left.split("/"), right.split("/"), strict=False):
+        if "*" in one or "*" in other:
+            return False
+        if one != other and SEGMENT not in one and SEGMENT not in other:
+            return True
     return False
 
 

@@ -25,10 +25,10 @@ _FLASK_CONVERTER: Final = re.compile(r"<(?!(?:int|float|uuid|string|default|any)
 _FRAMEWORK_VIEWS: Final = ("django.", "rest_framework.")
 
 
-def views_of(app: Any) -> tuple[ListedView, ...] | None:
+def views_of(app: Any) -> Iterator[ListedView] | None:
     """Return the views of the app that ``app`` is or wraps; None if they are unknown."""
     if (router := find_router(app)) is not None:
-        return tuple(_starlette_views(router, ()))
+        return _starlette_views(router, ())
     if (found := find_django_or_flask(app)) is None:
         return None
     return flask_views(found) if hasattr(found, "url_map") else django_views()
@@ -64,21 +64,19 @@ def _mounted_views(app: Any, parents: tuple[int, ...]) -> Iterable[ListedView]:
     return [ListedView("/*", "*")] if views is None else views
 
 
-def flask_views(app: Any) -> tuple[ListedView, ...]:
-    views = []
+def flask_views(app: Any) -> Iterator[ListedView]:
     for rule in app.url_map.iter_rules():
         methods = None if rule.methods is None else frozenset(rule.methods)
         # An app's own converter may match slashes.
-        views.append(ListedView(rule.rule, glob_of(_FLASK_CONVERTER.sub("*", rule.rule)), methods))
-    return tuple(views)
+        yield ListedView(rule.rule, glob_of(_FLASK_CONVERTER.sub("*", rule.rule)), methods)
 
 
-def django_views() -> tuple[ListedView, ...] | None:
+def django_views() -> Iterator[ListedView] | None:
     """Return the views of the root URLconf; None if middleware gives requests another one."""
     settings = sys.modules["django.conf"].settings
     if any(map(_sets_urlconf, settings.MIDDLEWARE)):
         return None
-    return tuple(_django_views(sys.modules["django.urls"].get_resolver().url_patterns, "", "/"))
+    return _django_views(sys.modules["django.urls"].get_resolver().url_patterns, "", "/")
 
 
 def _sets_urlconf(reference: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 from weakref import WeakMethod
 
@@ -23,7 +23,7 @@ class AppViews(Struct, frozen=True):
     """What a middleware knows of its app."""
 
     config: InboundConfig | None  # None if the app has no provider yet
-    views: tuple[ListedView, ...] | None  # None if they cannot be listed
+    views: Iterable[ListedView] | None  # None if they cannot be listed; a lister gives an iterator, to be read once
     is_complete: bool = True  # false if the middleware also gets requests that something other than a view may serve
 
 

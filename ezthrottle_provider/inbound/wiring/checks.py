@@ -20,6 +20,7 @@ from ezthrottle_provider.inbound.servers.traffic import is_test_run
 
 from .app_views import APPS
 from .missing_middleware import THIS_PROCESS
+from .slices import Sliced, SlicedWork
 
 # The app is looked at this long after its first request, since it may add routes late.
 _SURVEY_DELAY_S: Final = 5.0
@@ -60,6 +61,7 @@ class WiringChecks:
         self._surveyed: object = None  # the paths of the config at the last survey
         self._survey_at = inf
         self._survey_delay_s = _SURVEY_DELAY_S
+        self._running_survey: SlicedWork | None = None
 
     def note_quota(self, subject: str) -> None:
         """Record a quota that the app's code declares. ``subject`` names it, as in "the quota of login"."""
@@ -104,9 +106,21 @@ class WiringChecks:
         if not self._has_warned_of_workers and (self._quota or core.has_customer_quotas):
             self._check_workers()
 
+        self._begin_survey_if_due(now)
+        survey = self._running_survey
+        if survey is not None and not survey.is_done:
+            survey.run_slice()
+
+    def _begin_survey_if_due(self, now: float) -> None:
+        core = self._core
         config = core.config
         paths = (config.routes, config.exempt, config.enforce)
-        if paths == self._surveyed or not core.enabled or not core.policies:
+        if paths == self._surveyed:
+            return
+
+        # A survey of other paths is out of date.
+        self._surveyed = self._running_survey = None
+        if not core.enabled or not core.policies:
             return
         # Exempt probes may be all that a new server gets, and may bypass the proxy that adds a prefix.
         if self._survey_at == inf and all(policy.exempt for policy in core.policies.copy().values()):
@@ -114,7 +128,8 @@ class WiringChecks:
         self._survey_at = min(self._survey_at, now + self._survey_delay_s)
         if now >= self._survey_at:
             self._survey_at = inf
-            self._survey(config, paths)
+            self._surveyed = paths
+            self._running_survey = SlicedWork(self._survey(config))
 
     def _check_workers(self) -> None:
         core = self._core
@@ -128,15 +143,14 @@ class WiringChecks:
             subject = self._quota or "the quota of a Customer"
             core.reporter.warn_once("W014", _COUNTED_APART.format(subject=subject, processes=processes))
 
-    def _survey(self, config: InboundConfig, paths: object) -> None:
-        surveyed, self._surveyed = self._surveyed, paths
-        if names_paths(config) and not self._check_routes(config):
-            self._surveyed = surveyed
-            self._survey_delay_s = min(2 * self._survey_delay_s, _MAX_SURVEY_DELAY_S)
+    def _survey(self, config: InboundConfig) -> Sliced[None]:
         if not is_test_run():
             self._check_other_providers()
+        if names_paths(config) and not (yield from self._check_routes(config)):
+            self._surveyed = None
+            self._survey_delay_s = min(2 * self._survey_delay_s, _MAX_SURVEY_DELAY_S)
 
-    def _check_routes(self, config: InboundConfig) -> bool:
+    def _check_routes(self, config: InboundConfig) -> Sliced[bool]:
         """Warn of paths without a view. Return False if the requests so far do not show the app's prefix."""
         # This is an optional part (``inbound/optional_parts.py``).
         from .unmatched_routes import SeenRequests, unmatched_routes
@@ -145,7 +159,7 @@ class WiringChecks:
         if not traffic.prefixes:
             return False
         may_be_shared = self._is_from_file() or is_test_run()
-        texts = list(unmatched_routes(config, APPS.list_views(), traffic, may_be_shared=may_be_shared))
+        texts = yield from unmatched_routes(config, APPS.list_views(), traffic, may_be_shared=may_be_shared)
         for text in filter(None, texts):
             self._core.reporter.warn_once("W064", text)
         return all(texts)

@@ -3,6 +3,8 @@
 A path without a view may be intended: other services may read the same file, a test may build only a part of the app,
 and an exempt path may be served by middleware. There, only a *near miss* is reported: a view whose path differs by a
 prefix or a typo, and which the config does not name elsewhere.
+
+An app may have thousands of views, and a config hundreds of paths. So each comparison is a step (``slices.py``).
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import re
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from http import HTTPMethod, HTTPStatus
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.config import InboundConfig
@@ -22,6 +24,7 @@ from ezthrottle_provider.inbound.route_names import UNMATCHED, refine_template
 from ezthrottle_provider.inbound.routes import PolicyTable, strip_prefix
 
 from .app_views import AppViews, ListedView
+from .slices import Sliced, any_of, collect
 
 _MAX_PATHS_COMPARED: Final = 50
 _MIN_SIMILARITY: Final = 0.8
@@ -43,11 +46,11 @@ class SeenRequests(NamedTuple):
 
     prefixes: set[str]  # where the apps are mounted
     patterns: set[str]  # the configured ones that have matched
-    served_paths: list[str]  # some that have had a view
+    served_paths: dict[str, str]  # some that have had a view, with the template in their route's name
 
     @classmethod
     def of(cls, policies: PolicyTable) -> SeenRequests:
-        traffic = cls(set(), set(), [])
+        traffic = cls(set(), set(), {})
         for key, policy in policies.copy().items():
             # Only a key that ends with a template or an app's routes was looked up there.
             if len(key) > 3 and not policy.exempt:
@@ -55,29 +58,44 @@ class SeenRequests(NamedTuple):
                 traffic.prefixes.add(prefix)
                 traffic.patterns.add(policy.pattern)
                 if policy.route != UNMATCHED:
-                    traffic.served_paths.append(strip_prefix(prefix, key[1]))
+                    traffic.served_paths[strip_prefix(prefix, key[1])] = policy.route.partition(" ")[2]
         return traffic
 
 
 def unmatched_routes(
     config: InboundConfig, apps: Sequence[AppViews], traffic: SeenRequests, *, may_be_shared: bool
-) -> Iterator[str]:
-    """Yield a warning for each path of a config that matches no view, or "" if later requests must decide.
+) -> Sliced[list[str]]:
+    """Return a warning for each path of a config that matches no view, or "" if later requests must decide.
 
     ``may_be_shared`` means that the config may also be meant for apps outside this process.
     """
+    apps = yield from _read_views(apps)
     own_views = _views_with(config, apps)
-    if own_views is None or _has_unlisted_views(own_views, traffic):
-        return
+    if own_views is None:
+        return []
 
     entries = list(_entries_of(config))
     named = {_plain(glob_of(entry.path)) for entry in entries}
     unnamed = [view for view in own_views if _plain(view.glob) not in named]
     paths_by_app = [(app, _paths_of(app.config)) for app in apps]
+    texts = []
     for entry in entries:
         users = [app for app, paths in paths_by_app if paths is None or entry.path in paths]
         if all(app.views is not None for app in users):
-            yield from _warnings_for(entry, users, unnamed, traffic, may_be_shared=may_be_shared)
+            texts += yield from _warnings_for(entry, users, unnamed, traffic, may_be_shared=may_be_shared)
+
+    if texts and (yield from _has_unlisted_views(own_views, traffic)):
+        return []
+    return texts
+
+
+def _read_views(apps: Sequence[AppViews]) -> Sliced[list[AppViews]]:
+    """Return the apps with their views in lists."""
+    read = []
+    for app in apps:
+        views = None if app.views is None else (yield from collect(app.views))
+        read.append(AppViews(app.config, views, app.is_complete))
+    return read
 
 
 def _views_with(config: InboundConfig, apps: Sequence[AppViews]) -> list[ListedView] | None:
@@ -88,20 +106,30 @@ def _views_with(config: InboundConfig, apps: Sequence[AppViews]) -> list[ListedV
     return [view for app in own for view in app.views or ()]
 
 
-def _has_unlisted_views(views: Sequence[ListedView], traffic: SeenRequests) -> bool:
+def _has_unlisted_views(views: Sequence[ListedView], traffic: SeenRequests) -> Sliced[bool]:
     """Return whether a request has found a view that is not listed, which shows that middleware rewrites paths."""
-    paths = (re.sub("//+", "/", path) for path in islice(traffic.served_paths, _MAX_PATHS_COMPARED))
-    return not all(any(may_overlap(path, view.glob) for view in views) for path in paths)
+    for served_path, template in islice(traffic.served_paths.items(), _MAX_PATHS_COMPARED):
+        path = re.sub("//+", "/", served_path)
+        likely = (view for view in views if view.template == template)
+        is_listed = yield from any_of(may_overlap(path, view.glob) for view in chain(likely, views))
+        if not is_listed:
+            return True
+    return False
 
 
-def _matching(glob: str, views: Sequence[ListedView], traffic: SeenRequests) -> list[ListedView]:
+def _matching(glob: str, views: Sequence[ListedView], traffic: SeenRequests) -> Sliced[list[ListedView]]:
     # A pattern may also name the full path, if it begins as the prefix does.
     prefixes = {"", *(prefix for prefix in traffic.prefixes if prefix.split("/")[1:2] == glob.split("/")[1:2])}
-    return [view for view in views if any(may_overlap(glob, prefix + view.glob) for prefix in prefixes)]
+    matching = []
+    for view in views:
+        matches = yield from any_of(may_overlap(glob, prefix + view.glob) for prefix in prefixes)
+        if matches:
+            matching.append(view)
+    return matching
 
 
-def _was_requested(globs: Sequence[str], traffic: SeenRequests) -> bool:
-    return any(may_overlap(glob, path) for glob in globs for path in traffic.served_paths)
+def _was_requested(globs: Sequence[str], traffic: SeenRequests) -> Sliced[bool]:
+    return any_of(may_overlap(glob, path) for glob in globs for path in traffic.served_paths)
 
 
 def _warnings_for(
@@ -111,33 +139,31 @@ def _warnings_for(
     traffic: SeenRequests,
     *,
     may_be_shared: bool,
-) -> Iterator[str]:
+) -> Sliced[list[str]]:
     glob = glob_of(entry.path)
     all_views = [view for app in apps for view in app.views or ()]
-    views = _matching(glob, all_views, traffic)
+    views = yield from _matching(glob, all_views, traffic)
     text = _why_unused(entry, views)
     if not text:
-        if misspelt := _misspelt_method(entry, views):
-            yield f"inbound.{entry.key} {misspelt}"
-        return
+        misspelt = _misspelt_method(entry, views)
+        return [f"inbound.{entry.key} {misspelt}"] if misspelt else []
 
     # The pattern may begin with a prefix that no request has had so far, or that middleware strips.
     is_complete = all(app.is_complete for app in apps)
     may_have_prefix = not is_complete or len(apps) > 1 or any(traffic.prefixes)
-    tails = _tails_of(glob, all_views)
+    tails = yield from _tails_of(glob, all_views)
     if tails and not views:
         if may_have_prefix:
-            return
-        if not _was_requested(tails, traffic):
-            yield ""
-            return
+            return []
+        if not (yield from _was_requested(tails, traffic)):
+            return [""]
 
     may_be_prefix = may_have_prefix and glob.endswith("*")
     doubts = (not is_complete, may_be_shared, may_be_prefix, entry.is_optional, entry.path in traffic.patterns)
-    if advice := _advice(entry, views, unnamed):
-        yield f"inbound.{entry.key} {text}. {advice}"
-    elif not any(doubts):
-        yield f"inbound.{entry.key} {text}. {_general_advice(views)}"
+    advice = yield from _advice(entry, views, unnamed)
+    if not advice and any(doubts):
+        return []
+    return [f"inbound.{entry.key} {text}. {advice or _general_advice(views)}"]
 
 
 def _entries_of(config: InboundConfig) -> Iterator[_ConfiguredPath]:
@@ -156,14 +182,14 @@ def _paths_of(config: InboundConfig | None) -> set[str] | None:
     return None if config is None else {entry.path for entry in _entries_of(config)}
 
 
-def _tails_of(glob: str, views: Sequence[ListedView]) -> list[str]:
+def _tails_of(glob: str, views: Sequence[ListedView]) -> Sliced[list[str]]:
     """Return the rests of a pattern that match a view, if its first segments are a prefix of the whole app."""
     tails = []
     for slash in re.finditer("(?<=.)/(?=[^*])", glob):
         tail = glob[slash.start() :]
         # A placeholder would match any view.
         fits = operator.eq if tail[1] == SEGMENT else may_overlap
-        if any(fits(_plain(tail), _plain(view.glob)) for view in views):
+        if (yield from any_of(fits(_plain(tail), _plain(view.glob)) for view in views)):
             tails.append(tail)
     return tails
 
@@ -183,15 +209,17 @@ def _takes(view: ListedView, method: str) -> bool:
     return method in view.methods or (method == "HEAD" and "GET" in view.methods)
 
 
-def _advice(entry: _ConfiguredPath, views: Sequence[ListedView], unnamed: Sequence[ListedView]) -> str:
+def _advice(entry: _ConfiguredPath, views: Sequence[ListedView], unnamed: Sequence[ListedView]) -> Sliced[str]:
     """Return the line that corrects a near miss; "" if there is none."""
-    candidates = [view for view in unnamed if view not in views]
+    matching = set(views)
+    candidates = [view for view in unnamed if view not in matching]
     if entry.methods:
         candidates = [view for view in candidates if any(_takes(view, method) for method in entry.methods)]
-    if path := _near_miss(entry.path, candidates):
+    path = yield from _near_miss(entry.path, candidates)
+    if path:
         return f'Write "{path}" instead.' if entry.key in ("exempt", "enforce") else f'Set path = "{path}".'
 
-    same = [view for view in views if _plain(view.glob) == _plain(glob_of(entry.path))]
+    same = yield from collect(views, lambda view: _plain(view.glob) == _plain(glob_of(entry.path)))
     return _general_advice(same) if same else ""
 
 
@@ -202,7 +230,7 @@ def _general_advice(views: Sequence[ListedView]) -> str:
     return f"Set methods = {json.dumps(sorted(methods))}, or leave methods out."
 
 
-def _near_miss(pattern: str, views: Sequence[ListedView]) -> str:
+def _near_miss(pattern: str, views: Sequence[ListedView]) -> Sliced[str]:
     """Return the pattern that was probably meant, or ""."""
     glob = _plain(glob_of(pattern)).lower()
     stem = glob.removesuffix("/*")
@@ -217,13 +245,15 @@ def _near_miss(pattern: str, views: Sequence[ListedView]) -> str:
         for end in range(2, len(segments) + 1) if ending else [len(segments)]:
             template = "/".join(segments[:end])
             by_stem.setdefault(glob_of(template).lower(), template + ending)
+        yield
     by_stem = {other: path for other, path in by_stem.items() if other.strip(f"/*{SEGMENT}")}
 
     # The longest view is the best for a pattern with a prefix too many, and the shortest for one that lacks a prefix.
     with_other_prefix = [other for other in by_stem if other.endswith(stem) or stem.endswith(other)]
     if with_other_prefix and stem.strip(f"/*{SEGMENT}"):
         return by_stem[min(with_other_prefix, key=lambda other: abs(len(other) - len(stem)))]
-    return next((by_stem[other] for other in by_stem if other.count("/") == depth and _is_typo(stem, other)), "")
+    typos = yield from collect(by_stem, lambda other: other.count("/") == depth and _is_typo(stem, other))
+    return by_stem[typos[0]] if typos else ""
 
 
 def _is_typo(path: str, other: str) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import gc
+import itertools
+import sys
 
 from testsupport.frameworks.django_project import FAIR_QUEUE, hello  # first: it configures Django
 
@@ -28,7 +30,7 @@ from ezthrottle_provider.config import Route
 from ezthrottle_provider.config.path_patterns import glob_of, may_overlap
 from ezthrottle_provider.inbound.middleware.view_listing import django_views
 from ezthrottle_provider.inbound.routes import PolicyTable
-from ezthrottle_provider.inbound.wiring import checks
+from ezthrottle_provider.inbound.wiring import checks, slices
 from ezthrottle_provider.inbound.wiring.app_views import APPS
 from ezthrottle_provider.testing import FakeClock
 from flask_ezthrottle import FairQueue
@@ -203,6 +205,46 @@ def test_a_token_in_a_route_does_not_reach_the_log(warnings_after):
     assert 'Set path = "/*/hook"' in line
 
 
+@pytest.fixture
+def shortest_slices(monkeypatch):
+    monkeypatch.setattr(slices, "perf_counter", itertools.count().__next__)
+
+
+def calls_in(function, *arguments):
+    events = []
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
+        function(*arguments)
+    finally:
+        sys.setprofile(None)
+    return events.count("call")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "count"), [("/api/*", 0), ("*/kind7", 0), ("/acme/kind7", 1), ("/api/{name}/knd7", 1), ("/gone/*", 1)]
+)
+@pytest.mark.parametrize("create_app", [fastapi_app, flask_app])
+def test_a_large_app_is_checked_a_little_in_each_tick(warnings_after, shortest_slices, create_app, pattern, count):
+    provider = provider_for(pattern)
+    app = create_app(provider, *(f"/api/acme/kind{number}" for number in range(1000)))
+    for number in range(990, 1000):
+        post(app, f"/api/acme/kind{number}")
+
+    calls = [calls_in(provider.wiring.on_tick, provider.gate.clock() + now) for now in range(100)]
+    assert max(calls) < 20_000
+    assert count == len(warnings_after(provider, seconds=0))
+
+
+def test_a_path_that_is_corrected_during_the_check_is_not_reported(warnings_after, shortest_slices):
+    provider = provider_for("/gone")
+    app = flask_app(provider, *(f"/kind{number}" for number in range(200)))
+    post(app, "/kind0")
+    assert [] == warnings_after(provider, seconds=7)
+    provider.update(routes=[{"path": "/kind0", "cost": 2}])
+    post(app, "/kind0")
+    assert [] == warnings_after(provider)
+
+
 def test_an_app_that_is_gone_is_not_kept():
     app = flask_app(provider_for("/"), "/only-here")
     assert any(view.template == "/only-here" for one in APPS.list_views() for view in one.views or ())
@@ -266,7 +308,7 @@ def test_listing_the_views_creates_no_provider_for_django():
 def test_the_views_of_django_are_unknown_if_middleware_chooses_the_urlconf():
     usual = ["django.middleware.common.CommonMiddleware", "django.middleware.locale.LocaleMiddleware", FAIR_QUEUE]
     with override_settings(MIDDLEWARE=usual):
-        assert () == django_views()
+        assert [] == list(django_views())
     with override_settings(MIDDLEWARE=[f"{__name__}.choose_urls", *usual]):
         assert django_views() is None
 
