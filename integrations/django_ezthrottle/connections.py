@@ -17,11 +17,12 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 
 from ezthrottle_provider.customers import is_async
+from ezthrottle_provider.inbound.concurrency.greenlet_batches import current_hub
 
 __all__ = ["closing_connections", "holds_connection", "watch_connections"]
 
 # An event loop cannot see the connections of a request's thread, but asgiref carries context variables back to it.
-_LATEST: Final[ContextVar[ref[Any] | None]] = ContextVar("ezthrottle_connection", default=None)
+_OPENED: Final[ContextVar[tuple[ref[Any], ...]]] = ContextVar("ezthrottle_connections", default=())
 
 
 def watch_connections() -> None:
@@ -30,19 +31,25 @@ def watch_connections() -> None:
 
 
 def _on_connect(*, connection: Any, **details: Any) -> None:
-    # SQLite has no server whose connections could run out.
-    if connection.vendor != "sqlite":
-        _LATEST.set(ref(connection))
+    # Django never closes a database that is in memory, so no request is the reason why it is open.
+    if connection.vendor == "sqlite" and connection.is_in_memory_db():
+        return
+    others = [other for other in _open_connections() if other is not connection]
+    _OPENED.set(tuple(ref(one) for one in (*others, connection)))
+
+
+def _open_connections() -> list[Any]:
+    opened = (reference() for reference in _OPENED.get())
+    return [one for one in opened if one is not None and one.connection is not None]
 
 
 def holds_connection(*, is_asgi: bool) -> bool:
-    """Return whether a connection to a database server is open only because of the current request."""
-    latest = _LATEST.get()
-    connection = None if latest is None else latest()
-    if connection is None or connection.connection is None:
+    """Return whether a connection to any database is open only because of the current request."""
+    if not _OPENED.get():
         return False
-    # The thread of a WSGI server keeps a persistent connection between requests too.
-    return is_asgi or connection.settings_dict["CONN_MAX_AGE"] == 0
+    # The thread of a WSGI server keeps a persistent connection between requests too. A greenlet ends with its client.
+    has_lasting_thread = not is_asgi and current_hub() is None
+    return any(not has_lasting_thread or one.settings_dict["CONN_MAX_AGE"] == 0 for one in _open_connections())
 
 
 def closing_connections(resolve: Callable[[str], Any]) -> Callable[[str], Any]:

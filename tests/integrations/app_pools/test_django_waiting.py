@@ -111,6 +111,19 @@ def test_a_flood_on_a_new_route_leaves_connections_for_other_tenants(start, env,
     site.reaches(running=0)
 
 
+def test_greenlets_wait_without_their_persistent_connections(postgres_url, tmp_path):
+    env = {"DATABASE_URL": postgres_url, "DATABASE": json.dumps({"CONN_MAX_AGE": 60})}
+    site = Site(tmp_path, site=SITE, app="wsgi", worker="gevent", env=env, trust_keys=True)
+    try:
+        site.repeat()
+        site.occupy()
+        for _ in range(5):
+            site.send()
+        site.reaches(queued=5, connected=1)
+    finally:
+        site.stop()
+
+
 def test_control_without_fair_pools_a_flood_takes_all_connections(start):
     site = start(fair_pools=False)
     site.occupy()
