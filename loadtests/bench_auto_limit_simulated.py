@@ -1,9 +1,14 @@
-"""The automatic limit in random services and traffic: no harm without a flood, and protection with one.
+"""The rules against overload in random services and traffic: no harm without a flood, and protection with one.
 
-The scenarios of ``testsupport/simulation/random_scenarios.py`` run in virtual time, so the results do not depend
-on the machine.
-They have capacities of 2 to 64, requests of 17 ms to 2 s and one to four processes. Their seeds were not used for
-tuning.
+All rows of ``testsupport/judge.py`` run in virtual time, so the results do not depend on the machine. Their seeds were
+not used for tuning.
+
+On an ordinary ``day``, no request of an ordinary customer may fail, and none may be named as the culprit. Without a
+flood no action may stall. With one, 0.2 % may, and single calls should take at most 1.6 times as long. A ``fleet``
+passes if its outage is contained, or if its harmless heavy customer keeps its responses.
+
+The random scenarios run without statements (``hidden``) and with them (``timed``). They have capacities of 2 to 64,
+requests of 17 ms to 2 s and one to four processes.
 
 * Normal traffic and a harmless surge pass if at most 1 % more requests are lost than without the middleware, and the
   p95 is at most 1.5 times as long plus 0.1 s.
@@ -19,25 +24,26 @@ tuning.
 
 A regression bound is a share that 200 seeds of its kind have reached, less two standard errors for another number of
 seeds. The default of 22 seeds finds regressions, but meets or misses a goal partly by chance: its shares can be off by
-0.2. Judge the goals with 200 seeds, which take nine times as long. The report lists the seeds that fail, so that two
-runs can be compared scenario by scenario.
+0.2. Judge the goals with 200 seeds, which take nine times as long.
 
-    python -m loadtests.bench_auto_limit_simulated [--quick] [--seeds 200] [--reserve off]
+``--against COMMIT`` also judges that commit, and lists the seeds that were lost and won since. One seed proves little:
+a new rule must win more than it loses, by more than the noise, which is twice the root of their sum.
+
+    python -m loadtests.bench_auto_limit_simulated [--seeds 200] [--rows day fleet/ample] [--against HEAD~1]
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
-from functools import partial
 from math import sqrt
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.runner import run
-from testsupport.simulation.random_scenarios import FIRST_UNSEEN, NOTHING_SET, judge
+from testsupport import days
+from testsupport.judge import ROWS, Judgement, judge_row, judge_row_at, lost_and_won
+from testsupport.simulation.random_scenarios import FIRST_UNSEEN, judge
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
@@ -81,6 +87,7 @@ _KINDS: Final = {
 _SLOW_FLOODS: Final = Group("flood, requests over 0.5 s", goal=0.7, bound=0.7)
 _FOUR_PROCESSES: Final = Group("flood, four processes", goal=0.7, bound=0.64)
 _SMALL_LOSSES: Final = Group("normal traffic, under 5 % lost", goal=0.99, bound=0.99)
+_FAMILIES: Final = ("day", "fleet", "hidden", "timed")
 _SLOW_REQUEST_S: Final = 0.5
 _HEAVY_LOSS_PERCENT: Final = 5.0
 
@@ -90,6 +97,8 @@ class Plan:
     """How many seeds of each kind. The seeds go through the 11 conditions of a service in turn."""
 
     seeds: int
+    rows: tuple[str, ...] = field(default=_FAMILIES, metadata={"choices": [*_FAMILIES, *ROWS], "metavar": "ROW"})
+    against: str = field(default="", metadata={"help": "a commit to compare with, with nothing set"})
     reserve: str = field(default="on", metadata={"choices": ["on", "off"], "help": "the rules for long requests"})
 
 
@@ -97,57 +106,72 @@ FULL: Final = Plan(seeds=22)
 QUICK: Final = Plan(seeds=3)
 
 
-class Outcome(NamedTuple):
-    """The verdict on a scenario, and the properties by which floods are grouped."""
-
-    seed: int
-    has_passed: bool
-    extra_loss_percent: float
-    service_s: float
-    processes: int
-
-
 def measure(plan: Plan) -> Report:
-    """Simulate the scenarios on all cores."""
+    """Simulate the rows on all cores."""
     settings = "nothing set" if plan.reserve == "on" else "reserve = false"
-    columns = ("Kind", "Scenarios", "Passed", f"Failed seeds, less {FIRST_UNSEEN:,}")
-    report = Report(f"Random scenarios with {settings}", *columns, max_noise=ANY_NOISE)
+    columns = ("Row", "Judged", "Passed", f"Failed seeds, less {FIRST_UNSEEN:,}")
+    report = Report(f"Random services with {settings}", *columns, max_noise=ANY_NOISE)
     seeds = range(FIRST_UNSEEN, FIRST_UNSEEN + plan.seeds)
-    queue = NOTHING_SET if plan.reserve == "on" else {**NOTHING_SET, "reserve": False}
-    with ProcessPoolExecutor() as pool:
-        pending = {kind: pool.map(partial(_simulate, kind, queue), seeds) for kind in _KINDS}
-        controls = [one.has_passed for one in pool.map(partial(_simulate, "flood", None), seeds[:_CONTROL_SEEDS])]
-        found = {kind: list(outcomes) for kind, outcomes in pending.items()}
+    rows = [row for row in ROWS if row in plan.rows or row.split("/")[0] in plan.rows]
+    found = {row: judge_row(row, seeds, reserve=plan.reserve == "on") for row in rows}
 
-    def check(group: Group, outcomes: Sequence[Outcome], control: float | None = None) -> None:
-        if not outcomes:
+    for row, judgements in found.items():
+        judged = [one for one in judgements if one.is_right is not None]
+        failed = [one.seed for one in judged if not one.is_right]
+        report.row(row, len(judged), len(judged) - len(failed), _list(failed))
+        family, kind = row.split("/")
+        if family == "day":
+            _check_days(report, kind, judged)
+        elif family == "hidden":
+            _check_scenarios(report, plan, kind, judged)
+
+    if plan.against:
+        report.table(f"Since {plan.against}", "Row", "Seeds lost", "Seeds won")
+        for row, judgements in found.items():
+            lost, won = lost_and_won(judge_row_at(plan.against, row, seeds), judgements)
+            report.row(row, _list(lost), _list(won))
+            report.at_most(f"{row}: lost less won", len(lost) - len(won), 2.0 * sqrt(len(lost) + len(won)), goal=0)
+    return report
+
+
+def _list(seeds: Sequence[int]) -> str:
+    return " ".join(str(seed - FIRST_UNSEEN) for seed in seeds)
+
+
+def _check_days(report: Report, kind: str, judged: Sequence[Judgement]) -> None:
+    def total(figure: str) -> float:
+        return float(sum(one.figures[figure] for one in judged))
+
+    has_flood = bool(days.KINDS[kind].floods)
+    report.at_most(f"day/{kind}: failed requests", total("failed"), 0)
+    report.at_most(f"day/{kind}: days that blame an ordinary customer", total("is_blamed"), 0)
+    report.at_most(f"day/{kind}: stalled actions, %", 100 * total("stalled") / total("actions"), 0.2 * has_flood)
+    report.goal_at_most(
+        f"day/{kind}: time of calls", total("calls_s") / total("bare_calls_s"), 1.6 if has_flood else 1.1
+    )
+
+
+def _check_scenarios(report: Report, plan: Plan, kind: str, judged: Sequence[Judgement]) -> None:
+    def check(group: Group, passes: Sequence[bool | None], control: float | None = None) -> None:
+        if not passes:
             return
-        passes = [one.has_passed for one in outcomes]
-        failed = " ".join(str(one.seed - FIRST_UNSEEN) for one in outcomes if not one.has_passed)
-        report.row(group.label, len(passes), sum(passes), failed)
-
         # Only the seeds that this run and the whole sample do not have in common make their shares differ.
         unshared = abs(1.0 - plan.seeds / _ALL_SEEDS)
         standard_error = sqrt(group.bound * (1.0 - group.bound) / len(passes) * unshared)
         bound = group.bound - 2.0 * standard_error
         if bound > 0.0:  # else the sample is too small to show anything
-            share = sum(passes) / len(passes)
+            share = passes.count(True) / len(passes)
             report.at_least(f"{group.label}: share that passes", share, bound, goal=group.goal, control=control)
 
-    for kind, group in _KINDS.items():
-        control = sum(controls) / len(controls) if kind == "flood" else None
-        check(group, found[kind], control)
-    check(_SLOW_FLOODS, [one for one in found["flood"] if one.service_s > _SLOW_REQUEST_S])
-    check(_FOUR_PROCESSES, [one for one in found["flood"] if one.processes == 4])
-    by_loss = [one._replace(has_passed=one.extra_loss_percent <= _HEAVY_LOSS_PERCENT) for one in found["calm"]]
-    check(_SMALL_LOSSES, by_loss)
-    return report
-
-
-def _simulate(kind: str, queue: dict[str, Any] | None, seed: int) -> Outcome:
-    logging.getLogger("ezthrottle_provider").setLevel(logging.ERROR)  # simulated overloads would fill the screen
-    scenario, verdict = judge(kind, seed, queue)
-    return Outcome(seed, verdict.is_right, verdict.extra_loss, scenario.work_s, scenario.processes)
+    control = None
+    if kind == "flood":
+        controls = [judge(kind, one.seed, None)[1].is_right for one in judged[:_CONTROL_SEEDS]]
+        control = controls.count(True) / len(controls)
+        check(_SLOW_FLOODS, [one.is_right for one in judged if one.figures["work_s"] > _SLOW_REQUEST_S])
+        check(_FOUR_PROCESSES, [one.is_right for one in judged if one.figures["processes"] == 4])
+    if kind == "calm":
+        check(_SMALL_LOSSES, [one.figures["extra_loss"] <= _HEAVY_LOSS_PERCENT for one in judged])
+    check(_KINDS[kind], [one.is_right for one in judged], control)
 
 
 if __name__ == "__main__":

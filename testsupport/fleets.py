@@ -8,21 +8,51 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from itertools import count
 from math import exp, inf, log, nan
 from random import Random
+from typing import NamedTuple
 
-from ezthrottle_provider import ASGIFairQueue, set_customer
+from ezthrottle_provider import ASGIFairQueue, Customer, set_customer
 from ezthrottle_provider.inbound.app_pools.statements import timed_async
 from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
 from testsupport.inbound.asgi_calls import Exchange, hello
 from testsupport.random_apps.pools import TIMEOUT_ERRORS, open_pool
+from testsupport.simulation.traffic import WORKERS_SECRET
 from testsupport.virtual_time import VirtualLoop
 
 HEAVY = "acme"
 _QUIET_TIMEOUT_S = 10.0
+_ACTION_TIMEOUT_S = 60.0
+
+
+class Query(NamedTuple):
+    """A request with one statement."""
+
+    path: str
+    query_s: float
+    then_s: float = 0.0  # a wait without the database
+
+
+class Action(NamedTuple):
+    """The requests that one person waits for."""
+
+    at_s: float
+    kind: str
+    customer: str
+    queries: tuple[Query, ...]
+    at_once: int
+
+
+class Flood(NamedTuple):
+    customer: str
+    clients: int  # each sends one request at a time
+    path: str
+    query_s: float
+    from_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +67,9 @@ class Fleet:
     quiet_per_s: float = 20.0
     calm_s: float = 12.0
     length_s: float = 20.0
+    app_s: float = 0.0  # the app's own time before each statement
+    actions: tuple[Action, ...] = ()  # beside the quiet customers' single requests
+    weights: dict[str, float] = field(default_factory=dict)  # by customer
 
     # What the heavy customer does from then on.
     clients: int = 0  # each sends one request at a time
@@ -48,6 +81,8 @@ class Fleet:
     is_repeated: bool = True
     usual_per_s: float = 4.0  # its ordinary requests, also before
     is_locked: bool = False  # none of its statements ends
+    culprits: tuple[str, ...] = (HEAVY,)  # who sends those ordinary requests, and is locked
+    floods: tuple[Flood, ...] = ()  # beside its clients
 
     # Counted from the end of the calm, like all times of an outcome.
     night_s: float = 0.0  # until then no quiet customer sends anything
@@ -58,6 +93,8 @@ class Fleet:
 class Outcome:
     quiet: list[tuple[float, float, int]] = field(default_factory=list)  # sent at, latency, status
     heavy: list[tuple[float, float, int]] = field(default_factory=list)  # of its clients
+    action_s: dict[int, float] = field(default_factory=dict)  # by the number of the action
+    served_by_flooder: Counter[str] = field(default_factory=Counter)  # before the end
     work: float = 0.0  # the part of the bottleneck's time in which it did work
     hints: list[tuple[str, str]] = field(default_factory=list)
 
@@ -197,27 +234,35 @@ class _Trial:
             async with asyncio.TaskGroup() as self._tasks:
                 self._tasks.create_task(self._direct())
                 self._tasks.create_task(self._arrive(fleet.quiet_per_s, [f"quiet-{number}" for number in range(12)]))
-                self._tasks.create_task(self._arrive(fleet.usual_per_s, [HEAVY]))
-                for number in range(fleet.clients):
-                    self._tasks.create_task(self._send_heavy(number))
+                self._tasks.create_task(self._arrive(fleet.usual_per_s, list(fleet.culprits)))
+                floods = (Flood(HEAVY, fleet.clients, fleet.path, fleet.query_s), *fleet.floods)
+                clients = [(flood, number) for flood in floods for number in range(flood.clients)]
+                for place, (flood, number) in enumerate(clients):
+                    self._tasks.create_task(self._send_heavy(flood, number, Random(f"{self._seed} {place}")))
+                for number, action in enumerate(fleet.actions):
+                    self._tasks.create_task(self._send_action(number, action))
         return self._outcome
 
     def _worker(self, pool, options, stack):
         async def app(scope, receive, send):
             await self._serve(pool, scope["state"])
             if options is not None:
-                set_customer(scope, scope["state"]["customer"])
+                name = scope["state"]["customer"]
+                weight = self._fleet.weights.get(name)
+                set_customer(scope, name if weight is None else Customer(id=name, weight=weight))
             await hello(scope, receive, send)
 
         if options is None:
             return app
-        queue = ASGIFairQueue(app, clock=self._loop.time, **options)
+        queue = ASGIFairQueue(app, clock=self._loop.time, secret=WORKERS_SECRET, **options)
         provider = queue.provider
         provider.cpu_s = lambda: nan
         provider.hosting.count_processes = lambda: self._fleet.workers
         provider.reporter.hint = provider.windows._warn = lambda *hint: self._outcome.hints.append(hint)
+        provider.long_requests._warn = provider.reporter.hint
         row, server = divmod(len(self._apps), self._fleet.servers)
-        provider.windows.neighbours = Neighbours(self._memories[server], row=row, workers=self._fleet.workers)
+        workers = self._fleet.workers // self._fleet.servers
+        provider.windows.neighbours = Neighbours(self._memories[server], row=row, workers=workers)
         stack.callback(provider.close)
         return queue
 
@@ -249,17 +294,31 @@ class _Trial:
 
     async def _send_usual(self, app, customer, query_s):
         result = await self._send(app, "/items", _QUIET_TIMEOUT_S, customer=customer, query_s=query_s, then_s=0.0)
-        if customer != HEAVY:
+        if customer not in self._fleet.culprits:
             self._outcome.quiet.append(result)
 
-    async def _send_heavy(self, number):
+    async def _send_action(self, number, action):
+        await asyncio.sleep(self._fleet.calm_s + action.at_s)
+        random = Random(f"{self._seed} action {number}")
+        left = iter([(random.choice(self._apps), query) for query in action.queries])
+
+        async def use_connection():
+            for app, query in left:
+                state = {"customer": action.customer, "query_s": query.query_s, "then_s": query.then_s}
+                self._outcome.quiet.append(await self._send(app, query.path, _ACTION_TIMEOUT_S, **state))
+
+        await asyncio.gather(*(use_connection() for _ in range(action.at_once)))
+        self._outcome.action_s[number] = self._now() - action.at_s
+
+    async def _send_heavy(self, flood, number, random):
         fleet = self._fleet
-        random = Random(f"{self._seed} {number}")
-        await asyncio.sleep(fleet.calm_s + fleet.ramp_s * number / fleet.clients)
+        await asyncio.sleep(fleet.calm_s + flood.from_s + fleet.ramp_s * number / flood.clients)
         while self._now() < fleet.length_s:
-            state = {"customer": HEAVY, "query_s": fleet.query_s * random.uniform(0.7, 1.3), "then_s": fleet.then_s}
-            result = await self._send(random.choice(self._apps), fleet.path, fleet.patience_s, **state)
+            query_s = flood.query_s * random.uniform(0.7, 1.3)
+            state = {"customer": flood.customer, "query_s": query_s, "then_s": fleet.then_s}
+            result = await self._send(random.choice(self._apps), flood.path, fleet.patience_s, **state)
             self._outcome.heavy.append(result)
+            self._outcome.served_by_flooder[flood.customer] += result[2] == 200 and self._now() < fleet.length_s
             if not fleet.is_repeated:
                 return
             if result[2] != 200:
@@ -282,8 +341,10 @@ class _Trial:
     async def _serve(self, pool, state):
         fleet = self._fleet
         take, give_back = pool
+        if fleet.app_s:
+            await asyncio.sleep(fleet.app_s)
         connection = await take() if fleet.pool_size else None
-        is_locked = fleet.is_locked and state["customer"] == HEAVY and self._now() >= 0.0
+        is_locked = fleet.is_locked and state["customer"] in fleet.culprits and self._now() >= 0.0
         await self._execute(state["query_s"], self._unlocked if is_locked else None)
         if connection is not None:
             await give_back(connection)

@@ -385,13 +385,14 @@ def judge(kind, seed, queue=NOTHING_SET) -> tuple[Scenario, Verdict]:
 def _main(kind, first, last) -> None:
     logging.disable(logging.CRITICAL)
     seeds = range(int(first), int(last))
-    wrong = 0
+    wrong = right = 0
     for seed in seeds:
         scenario, verdict = judge(kind, seed)
-        if not verdict.is_right:
+        right += bool(verdict.is_right)
+        if verdict.is_right is False:
             wrong += 1
             print(f"{seed}: {scenario}: {verdict.text}", flush=True)
-    print(f"{len(seeds) - wrong} of {len(seeds)} are right")
+    print(f"{right} of {right + wrong} are right")
 
 
 if __name__ == "__main__":

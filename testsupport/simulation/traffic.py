@@ -14,10 +14,14 @@ from typing import Final, NamedTuple, TypeAlias
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
 from ezthrottle_provider.replay import simulation
 from ezthrottle_provider.replay.simulation import Outcome, SimulatedRequest, model
+from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
+from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.simulation.pools import SimulatedPool
 
 Draw = Callable[[Random], float]
+
+WORKERS_SECRET: Final = "the workers of one server hash keys alike"
 
 _REFUSAL_S: Final = 0.002
 
@@ -93,6 +97,8 @@ class Process(model.Process):
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
         self.pool = None  # a ``SimulatedPool``, of which each request needs a place for its work
+        self.has_statements = False
+        self._statements = {}  # of the requests that are at work
         self._cores = 0.0  # current CPU demand of the running requests
         self._cpu_s = self._counted_at = 0.0
         if self.provider is not None:
@@ -124,9 +130,20 @@ class Process(model.Process):
 
     def _take_place(self, request):
         if self.pool is not None and request.sent.work_s:
-            self.pool.take(request, super()._work)
+            self.pool.take(request, self._execute)
         else:
-            super()._work(request)
+            self._execute(request)
+
+    def _execute(self, request):
+        if self.has_statements and request.sent.work_s:
+            time = self._statements[request] = StatementTime()
+            self.provider.note_statement(request.admission.ticket, time)
+            time.begin(self.provider.gate.clock())
+        super()._work(request)
+
+    def _end_statement(self, request):
+        if request in self._statements:
+            self._statements.pop(request).end(self.provider.gate.clock())
 
     def send_first_byte(self, request):
         if request.admission is not None:
@@ -135,6 +152,7 @@ class Process(model.Process):
 
     def fail(self, request):
         """Answer with a 500. To its client, that is as good as a rejection."""
+        self._end_statement(request)
         _respond(request, 500)
         if request.admission is not None:
             request.admission.release()
@@ -142,6 +160,7 @@ class Process(model.Process):
         self._leave(request, Outcome.REJECTED)
 
     def finish(self, request):
+        self._end_statement(request)
         if self.pool is not None:
             self.pool.give_back(request)
         if request.sent.fails:
@@ -313,16 +332,34 @@ class Simulation(simulation.Simulation):
 
     ``restarts`` has a (time, number) for each process that is replaced; the old one finishes its requests. ``phase_s``
     is added to the wall clock, by which the processes time their probes. ``pool_size`` gives each process a pool.
+    If the service ``has_statements``, the processes time its work, as the workers of one server.
     """
 
     _service_class = ServiceModel
     _process_class = Process
 
-    def __init__(self, service, traffic, *, changes=None, restarts=(), phase_s=0.0, pool_size=0, seed=0, **options):
+    def __init__(
+        self,
+        service,
+        traffic,
+        *,
+        changes=None,
+        restarts=(),
+        phase_s=0.0,
+        pool_size=0,
+        has_statements=False,
+        seed=0,
+        **options,
+    ):
+        if has_statements and options["queue"] is not None:
+            options["queue"] = {"secret": WORKERS_SECRET, **options["queue"]}
         super().__init__(service, (), seed=seed, **options)
         self._process_options = {"processes": 1, "threads": None, **options}
         self._phase_s = phase_s
         self._set_wall_clocks()
+        self._shared_memory = memoryview(bytearray(Neighbours.MEMORY_SIZE)) if has_statements else None
+        for number in range(len(self._processes)):
+            self._time_statements(number)
         self.placed_s = self._service.placed_s
         if pool_size:
             for process in self._processes:
@@ -372,8 +409,18 @@ class Simulation(simulation.Simulation):
         return min(able_s, requested_s)
 
     def _restart(self, number: int) -> None:
+        if (leaving := self._processes[number].provider) is not None:
+            leaving.windows.neighbours = None
         self._processes[number] = self._process_class(self._loop, self._service, **self._process_options)
         self._set_wall_clocks()
+        self._time_statements(number)
+
+    def _time_statements(self, number: int) -> None:
+        process = self._processes[number]
+        if self._shared_memory is not None and process.provider is not None:
+            process.has_statements = True
+            workers = len(self._processes)
+            process.provider.windows.neighbours = Neighbours(self._shared_memory, row=number, workers=workers)
 
     def _set_wall_clocks(self) -> None:
         for provider in self.providers:

@@ -14,7 +14,7 @@ from testsupport.simulation.traffic import (
 
 
 class Verdict(NamedTuple):
-    is_right: bool
+    is_right: bool | None  # None: the scenario cannot be judged
     extra_loss: float  # per cent of the judged requests that were lost, beyond those of the reference
     text: str
 
@@ -109,7 +109,8 @@ def judge_containment(scenario, queue) -> Verdict:
 
     is_right = extra_loss <= 2.0 and median_s <= 2.0 * calm_median_s and work >= 0.5
     text = f"lost {extra_loss:.0f} % more, median {median_s:.2f} s ({calm_median_s:.2f}), work {work:.2f}"
-    return Verdict(is_right, extra_loss, text)
+    # A service that loses half of its requests without the flood gives nothing to compare with.
+    return Verdict(is_right if calm_median_s < inf else None, extra_loss, text)
 
 
 def judge_listener(scenario, queue) -> Verdict:
