@@ -15,15 +15,14 @@ from .servers.worker_count import detect_process_count
 def secret_of(config: InboundConfig) -> bytes:
     """Return the configured secret, or else a random one.
 
-    Where an account is the hash of a key or user, the workers keep one secret in ``state_dir``. With a secret each,
-    they would know a customer by different accounts, and a pause would stop it in one worker only.
+    The workers keep one secret in ``state_dir``. With a secret each, they would know a key or a user by different
+    hashes. A pause would then stop it in one worker only, and they could not add up its requests.
     """
     if config.secret is not None:
         return config.secret.reveal()
 
     own = THIS_SERVER.random_secret()
-    has_hashed_accounts = config.trust_keys or config.identify == "user"
-    if not has_hashed_accounts or THIS_SERVER.secret is not None or (detect_process_count() or 1) < 2:
+    if THIS_SERVER.secret is not None or (detect_process_count() or 1) < 2:
         return own
 
     path = AppFiles(config).own().path.with_suffix(".secret")

@@ -159,6 +159,11 @@ def test_workers_without_a_secret_know_a_key_by_one_account(monkeypatch, workers
     assert are_equal == (one == other)
 
 
+def test_workers_without_a_secret_hash_an_unknown_key_alike(monkeypatch) -> None:
+    monkeypatch.setattr(worker_secret, "detect_process_count", lambda: 2)
+    assert 1 == len({Provider().directory.lookup(b"key", "192.0.2.7").key for _ in range(2)})
+
+
 @pytest.mark.parametrize("options", [{}, {"namespace": "shop"}, {"state_dir": "my state"}], ids=str)
 def test_the_commands_that_the_dashboard_shows_reach_the_app(options: dict) -> None:
     def paste(line: str) -> int:
