@@ -540,3 +540,12 @@ def test_idle_customers_and_claims_that_gave_up_are_forgotten():
 
     assert len(places.turns.holders._table) <= 1_024
     assert 1 == len(places.turns.order.all_claims())
+
+
+def test_two_customers_whose_quick_places_stop_coming_back_leave_a_third_of_a_small_pool():
+    places = Places(6)
+    locked = [customer("acme"), customer("globex")]
+    places.run_steadily([*locked, QUIET], load=0.9)
+    claims = [places.ask(caller) for caller in 5 * locked]
+    assert 4 == sum(not claim.is_waiting for claim in claims)
+    assert not places.ask(QUIET).is_waiting

@@ -11,6 +11,8 @@ nothing, or who has been alone for a minute.
    into the plain pool, an overdue claim leaves only one place.
 3. Customers that each want several very long places together leave what light customers need. In a pool of two or
    three places, only this rule applies.
+4. So do several customers of whom no place has come back since they took theirs, up to a third of the pool. Their quick
+   claims may have met locks, and would fill a small pool before that shows.
 
 A group counts as one customer, unless it is alone. But one credential must not shut out the others of its address,
 which could then never be named. So a few credentials may take one place each. Invented keys gain no more than these.
@@ -83,6 +85,10 @@ class SemaphoreReserve:
             return True
 
         use = rival.steps.get(claim.step)
+        was_quick = use is not None and use.mean_held_s <= QUICK_S
+        if was_quick and now < claim.overdue_at and self._is_filled_by_unanswered(now, rival, size):
+            return False
+
         leaves_room = size >= MIN_PLACES and is_heavy(rival, size)
         if use is not None and _is_quick(now, use):
             return not leaves_room or rival.held < size - self._kept_from_quick(now, rival, use, size)
@@ -135,6 +141,15 @@ class SemaphoreReserve:
         # In a larger pool, the first two rules are for a single customer.
         return (len(peers) > 1 or size < MIN_PLACES) and very_long >= size - needed
 
+    def _is_filled_by_unanswered(self, now: float, rival: Holder, size: int) -> bool:
+        """Return whether rule 4 stops a claim."""
+        needed = max(1, min(_places_for(self._light_load.at(now)), size // 3))
+        if size < MIN_PLACES or self._holders.root.held < size - needed or not _is_unanswered(rival):
+            return False
+        peers = [one for one in self._holders_beside(rival) if one is rival or (one.held > 1 and _is_unanswered(one))]
+        has_bystander = any(one not in peers and now - at < ALONE_S for one, at in self._light.items())
+        return has_bystander and len(peers) > 1 and sum(peer.held for peer in peers) >= size - needed
+
     def _needed_by_others(self, now: float, rival: Holder, size: int) -> int:
         """Return the places that all others have needed lately. Those that are not light compete for most of theirs."""
         at_most = size // 2 if self._has_light_customer(now) else size // 4
@@ -177,6 +192,12 @@ def _is_quick(now: float, use: StepUse, limit_s: float = QUICK_S) -> bool:
         return False
     median = next(islice(use.holdings, len(use.holdings) // 2, None), None)
     return median is None or now - median.taken_at <= limit_s
+
+
+def _is_unanswered(holder: Holder) -> bool:
+    """Return whether none of a holder's steps has returned a place since it took its latest."""
+    uses = (use for use in holder.steps.values() if use.holdings)
+    return all(use.returned_at < next(reversed(use.holdings)).taken_at for use in uses)
 
 
 def _long_places(now: float, holder: Holder, limit_s: float = QUICK_S) -> int:
