@@ -94,6 +94,7 @@ SYSTEM = (
     "replay/test_blind_spots.py",
     "replay/test_command.py",
     "scheduling/auto_limit/",
+    "scheduling/database/test_days.py",
     "scheduling/database/test_fleets.py",
     "scheduling/shedding/",
     "scheduling/test_adaptive_limit.py",

@@ -11,6 +11,7 @@ queue can be read with these answers in mind. ``protection/rules.py`` has the an
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 from math import inf
 from typing import Final, Generic, TypeVar
 
@@ -76,6 +77,14 @@ class Protection(Generic[Ticket, Flow]):
         """Return why a request may not start although a slot is free, as a ``Parked`` value."""
         return Parked.NONE
 
+    def blocks_until(self, ticket: Ticket) -> float:
+        """Return when to ask again about a blocked request; a past time if the protection will unpark it."""
+        return -inf
+
+    def may_pass_blocked(self, now: float) -> Iterable[Ticket]:
+        """Return the waiting requests that need not wait behind a blocked request of their own customer."""
+        return ()
+
     def starts_instead_of_waiting(self, ticket: Ticket) -> bool:
         """Return whether a new request that meets a bulkhead runs all the same, because its wait would do more harm."""
         return False
@@ -85,6 +94,9 @@ class Protection(Generic[Ticket, Flow]):
 
     def note_unqueued(self, ticket: Ticket) -> None:
         """Record that a request waits no longer."""
+
+    def note_reassigned(self, now: float, ticket: Ticket) -> None:
+        """Record that a request has left its queue, and is about to be submitted again under its new caller."""
 
     def note_slot_freed(self) -> None:
         """Unpark the flows that may be able to start now."""

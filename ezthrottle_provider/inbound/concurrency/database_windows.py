@@ -1,4 +1,4 @@
-"""Keeps the windows at the database (``scheduling/protection/database/``) where they apply, and says who crowds it."""
+"""Keeps the rules at the database (``scheduling/protection/database/``) where they apply, and says who floods it."""
 
 from __future__ import annotations
 
@@ -76,14 +76,14 @@ class DatabaseWindows:
 
     def crowders(self, now: float) -> list[Crowder]:
         databases = [protection_of(pool).database for pool in tuple(self._gate.scheduler.pools.values())]
-        found = [one for database in databases if database is not None for one in database.crowders(now)]
-        return [one._replace(name=self._name_of(one.customer)) for one in found]
+        found = [database.crowder for database in databases if database is not None]
+        return [one._replace(name=self._name_of(one.customer)) for one in found if one is not None]
 
     def on_tick(self, now: float, config: InboundConfig) -> None:
         database = protection_of(self._gate.scheduler.pools["default"]).database
         if database is not None:
             self._join_neighbours(config)
-            database.neighbours = self.neighbours
+            database.census.neighbours = self.neighbours
         self._report_crowder(now)
 
     def _join_neighbours(self, config: InboundConfig) -> None:
@@ -97,7 +97,7 @@ class DatabaseWindows:
             return
 
         try:
-            path = rows_path(config.state_dir, f"{local_app_id()} {config.namespace}", ".database1")
+            path = rows_path(config.state_dir, f"{local_app_id()} {config.namespace}", ".database2")
             rows = SharedRows(path, rows=Neighbours.ROWS, size=Neighbours.MEMORY_SIZE)
         except OSError as error:
             self._warn("W052", _NO_NEIGHBOURS.format(error.strerror))

@@ -170,7 +170,7 @@ class Occupancy:
         return {
             one: self._span_of(one.caller, one.request_class.route, one.granted_at, now, one.answer, is_running=True)
             for one in tickets
-            if not self._rules.is_left_to_window(now, one.caller, one.request_class.route)
+            if not self._rules.is_in_window(one.caller, one.request_class.route)
         }
 
     def _span_of(
@@ -197,7 +197,7 @@ class Occupancy:
         self._updated_at = now
         self._ended = pool.ended
 
-        records = [one for one in self._rules.just_ended if not self._rules.is_left_to_window(now, *one[:2])]
+        records = [one for one in self._rules.just_ended if not self._rules.is_in_window(*one[:2])]
         self._rules.just_ended.clear()
         ended = [self._span_of(*record, is_running=False) for record in records]
         self._history.extend(ended[:: ceil(len(ended) / _NEW_PER_UPDATE) or 1])

@@ -3,7 +3,7 @@
 A request for which a slot is free is *blocked* if
 
 1. its customer's long requests fill their bulkhead (``long_requests/``; ``occupancy.py`` sets the bulkheads),
-2. its customer's window at the database is full (``database/``),
+2. its customer floods and the flooders' window is full, its burst is being counted, or it is locked (``database/``),
 3. its customer's requests on that route are stalled at one of the app's pools (``app_pool_waits.py``), or
 4. it would take a slot of the reserve (``slot_reserve.py``).
 
@@ -11,12 +11,15 @@ It is *throttled* if the adaptive limit does not admit it (``applied_limit.py``)
 alone the requests that one of the rules above is in charge of.
 
 Rule 2 and the adaptive limit may only suspect a customer. A suspicion delays requests, but rejects none.
+
+The *promise*: with no limit set, a customer that does not flood is not rejected at the database, and its burst waits
+about a tenth of a second. Rule 2 keeps that by itself, and ``is_left_to_window`` binds the other rules that infer.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from math import ceil, inf
 from typing import Final
@@ -52,7 +55,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         self._pool = pool
         self._parking = parking
 
-        self.containment = Containment()
+        self.containment = Containment(self.is_left_to_window)
         self.database: Crowding | None = None  # set once a request has run a statement
         self.app_pool_waits = AppPoolWaits()
         self.reserve = SlotReserve()
@@ -61,6 +64,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         # (caller, route, start, end, answer) of the latest measured requests, until ``Occupancy`` takes them
         self.just_ended: deque[tuple[Caller, str, float, float, Answer]] = deque(maxlen=_MAX_JUST_ENDED)
         self.is_reserving = False  # one of the rules 2 to 4 is on
+        self._is_overloaded = False  # all customers together send more than the database can take
         self._may_spare = False  # the adaptive limit may have to leave a request to another rule
 
     @property
@@ -96,22 +100,36 @@ class PoolProtection(Protection[Ticket, Flow]):
         """Apply the rules 2 to 4. Unless the request ``has_window``, leave rule 2 out."""
         caller = ticket.caller
         route = ticket.request_class.route
-        if self.database is not None and has_window and not self.database.admits(now, caller, route):
+        if self.database is not None and has_window and not self.database.admits(now, ticket):
             return False
         if self.app_pool_waits.is_active and self.app_pool_waits.is_stalled(caller, route):
             return False
         return self.reserve.admits(now, caller, route)
 
+    def blocks_until(self, ticket: Ticket) -> float:
+        return -inf if self.database is None else self.database.ledger.customer_of(ticket).looked_at_until
+
+    def may_pass_blocked(self, now: float) -> Iterable[Ticket]:
+        return () if self.database is None else self.database.may_pass_own()
+
     def starts_instead_of_waiting(self, ticket: Ticket) -> bool:
         return self._lacks_thread(ticket) and self._is_on_trial(ticket)
 
     def note_queued(self, ticket: Ticket) -> None:
+        if self.database is not None:
+            self.database.ledger.add_waiting(ticket)
         if self.reserve.shared is not None:
             self.reserve.shared.note_queued(ticket.submitted_at, ticket, ticket.caller)
 
     def note_unqueued(self, ticket: Ticket) -> None:
+        if self.database is not None:
+            self.database.ledger.remove_waiting(ticket)
         if self.reserve.shared is not None:
             self.reserve.shared.note_unqueued(ticket)
+
+    def note_reassigned(self, now: float, ticket: Ticket) -> None:
+        if self.database is not None:
+            self.database.ledger.note_reassigned(now, ticket)
 
     def note_slot_freed(self) -> None:
         bulkheads = self.containment.bulkheads
@@ -137,6 +155,8 @@ class PoolProtection(Protection[Ticket, Flow]):
         limit = self.limit
         if limit is None or (self._may_spare and self._is_left_to_other_rule(now, ticket)):
             return True
+        if self.is_left_to_window(ticket.caller, ticket.request_class.route):
+            return True
 
         # Where customers take turns at one of the app's pools, they need no slow start.
         waits = self.app_pool_waits
@@ -152,14 +172,27 @@ class PoolProtection(Protection[Ticket, Flow]):
     def _is_left_to_other_rule(self, now: float, ticket: Ticket) -> bool:
         if self.containment.occupants and self.containment.is_occupant(ticket):
             return True
-        return self.is_left_to_window(now, ticket.caller, ticket.request_class.route)
+        return self.is_in_window(ticket.caller, ticket.request_class.route)
 
-    def is_left_to_window(self, now: float, caller: Caller, route: str) -> bool:
-        """Return whether the rules for hidden bottlenecks are to ignore a request, since its window judges it."""
-        return self.database is not None and self.database.governs(now, caller, route)
+    def is_in_window(self, caller: Caller, route: str) -> bool:
+        """Return whether a request is a flooder's at the database. The other rules learn nothing from it."""
+        database = self.database
+        return database is not None and database.floods(caller) and database.governs(caller, route)
+
+    def is_left_to_window(self, caller: Caller, route: str) -> bool:
+        """Return whether the other rules that infer must leave a request alone. This keeps the promise above."""
+        database = self.database
+        if database is None or not database.governs(caller, route):
+            return False
+        return database.floods(caller) or (self.limit is not None and not self._is_overloaded)
 
     def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
-        return self.limit is not None and self.limit.may_overtake_own(now, ticket)
+        if self.limit is None:
+            return False
+        route = ticket.request_class.route
+        is_other_route = route not in (ticket.flow.customer.waiting_by_route or ())
+        is_exempt = is_other_route and self.is_left_to_window(ticket.caller, route)
+        return is_exempt or self.limit.may_overtake_own(now, ticket)
 
     def is_saturated(self) -> bool:
         adaptive = self.adaptive
@@ -169,7 +202,7 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def patience_with(self, now: float, ticket: Ticket) -> Patience:
         # A window that has found no harm yet may open soon.
-        if self.database is not None and not self._has_room(now, ticket) and self._has_unproven_window(now, ticket):
+        if self._has_unproven_window(now, ticket):
             return Patience.UNLIMITED
         if self.containment.bulkheads and self.containment.full_bulkheads_of(ticket):
             return self._patience_with_occupant(now, ticket)
@@ -238,8 +271,9 @@ class PoolProtection(Protection[Ticket, Flow]):
         return not any(bulkhead.may_reject for bulkhead in self.containment.full_bulkheads_of(ticket))
 
     def _has_unproven_window(self, now: float, ticket: Ticket) -> bool:
-        """Return whether a request's customer is blocked by its window at the database, without having done harm."""
-        return self.database is not None and self.database.holds_without_evidence(now, ticket.caller)
+        """Return whether a request's customer is blocked at the database, although it may not be rejected for that."""
+        database = self.database
+        return database is not None and not database.admits(now, ticket) and not database.may_reject(now, ticket)
 
     # -- running -------------------------------------------------------------------------------------------------
 
@@ -309,7 +343,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         if self.app_pool_waits.is_active:
             self.app_pool_waits.note_start(caller, route)
         if self.database is not None:
-            self.database.note_start(ticket.granted_at, ticket, caller, route)
+            self.database.note_start(ticket)
         self.reserve.note_start(ticket.granted_at, ticket, caller, route)
         if self.containment.bulkheads:
             for bulkhead in self.containment.bulkheads_of(ticket):
@@ -317,7 +351,7 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def _uncount_holder(self, now: float, ticket: Ticket) -> None:
         if self.database is not None:
-            self.database.note_end(now, ticket, has_failed=ticket.has_failed)
+            self.database.note_end(now, ticket)
         self.reserve.note_release(now, ticket)
         if self.app_pool_waits.is_active:
             route = ticket.request_class.route
@@ -372,14 +406,17 @@ class PoolProtection(Protection[Ticket, Flow]):
         self._pool.update_fast_path()
 
     def note_statement(self, now: float, ticket: Ticket, time: StatementTime) -> None:
-        """Record a running request's first statement. From the first of all on, customers have windows."""
+        """Record a running request's first statement. From the first of all on, floods are counted."""
         if self.database is None:
             self._pool.close_fast_path()
             self.database = Crowding(now, self.app_pool_waits)
             self._update_flags()
             for running in self._pool.running:
-                self.database.note_start(running.granted_at, running, running.caller, running.request_class.route)
-        self.database.note_statement(ticket, time)
+                self.database.note_start(running)
+            for waiting in self._waiting_tickets():
+                self.database.ledger.add_waiting(waiting)
+        if (run := self.database.ledger.runs.get(ticket)) is not None:
+            run.time = time
 
     # -- turning rules on and off --------------------------------------------------------------------------------
 
@@ -414,10 +451,12 @@ class PoolProtection(Protection[Ticket, Flow]):
 
         for ticket in pool.running:
             reserve.note_start(ticket.granted_at, ticket, ticket.caller, ticket.request_class.route)
-        for level in pool.levels:
-            for customer in level.children.values():
-                for ticket in waiting_tickets_of(customer):
-                    reserve.note_queued(ticket.submitted_at, ticket, ticket.caller)
+        for ticket in self._waiting_tickets():
+            reserve.note_queued(ticket.submitted_at, ticket, ticket.caller)
+
+    def _waiting_tickets(self) -> list[Ticket]:
+        customers = [customer for level in self._pool.levels for customer in level.children.values()]
+        return [ticket for customer in customers for ticket in waiting_tickets_of(customer)]
 
     def set_occupants(
         self, occupants: frozenset[Occupant], bulkheads: tuple[Bulkhead, ...], running: Mapping[Ticket, Span]
@@ -430,7 +469,7 @@ class PoolProtection(Protection[Ticket, Flow]):
 
         for ticket, span in running.items():
             for bulkhead in bulkheads:
-                if bulkhead.contains(span):
+                if bulkhead.contains(span) and not self.is_left_to_window(ticket.caller, span.route):
                     bulkhead.running[ticket] = None
             if self.limit is not None and ticket in self.limit.runs and span.occupant_in(occupants):
                 self.limit.forget(ticket)
@@ -452,10 +491,10 @@ class PoolProtection(Protection[Ticket, Flow]):
             return False
 
         pool.charge_pending()
-        # A flood's first requests began before their customer had a window.
+        # A flood's first requests began before it was counted.
         if self.database is not None and self.database.is_busy:
             for ticket in islice(pool.running, MAX_INSPECTED):
-                if ticket in limit.runs and self.is_left_to_window(now, ticket.caller, ticket.request_class.route):
+                if ticket in limit.runs and self._is_left_to_other_rule(now, ticket):
                     limit.forget(ticket)
 
         if pool.peers.cluster is not None:
@@ -470,8 +509,11 @@ class PoolProtection(Protection[Ticket, Flow]):
 
         self.app_pool_waits.tick(now)
         if self.database is not None:
-            self.database.processes = self._pool.peers.processes_in_all
+            self.database.census.processes = self._pool.peers.processes_in_all
             self.database.tick(now)
+            # The adaptive limit ends the slowdown, but not the overload.
+            is_contained = self._is_overloaded and self.adaptive is not None and self.adaptive.is_limited
+            self._is_overloaded = is_contained or self.database.is_overloaded
         if self.reserve.shared is not None:
             self.reserve.shared.tick(now)
         self._update_flags()

@@ -133,14 +133,14 @@ async def main():
     while True:
         await Exchange("/items", key=b"quiet").through(queue)
         await asyncio.sleep(0.01)
-        if windows.neighbours is not None and windows.neighbours.testimonies():
+        if windows.neighbours is not None and any(one.samples for one in windows.neighbours.reports(time.monotonic())):
             print("heard", flush=True)
 
 asyncio.run(main())
 """
 
 
-def test_two_processes_of_one_parent_hear_each_others_witnesses(tmp_path):
+def test_two_processes_of_one_parent_see_each_others_samples(tmp_path):
     with ExitStack() as stack:
         command = [sys.executable, "-c", NEIGHBOUR, tmp_path]
         workers = [stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)) for _ in range(2)]

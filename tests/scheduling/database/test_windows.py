@@ -1,4 +1,4 @@
-"""The rules of the windows at the database, one by one. The test says how long each statement takes."""
+"""The rules at the database, one by one, in a real scheduler. The test says how long each statement takes."""
 
 from itertools import count
 
@@ -6,266 +6,288 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.scheduling import Caller, Limits
-from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
-from ezthrottle_provider.scheduling.protection.database.crowding import Crowding
-from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
+from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
+from ezthrottle_provider.scheduling.protection.database.customers import MAX_REPORTED
+from ezthrottle_provider.scheduling.protection.database.locks import Unanswered
+from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours, Report
+from ezthrottle_provider.scheduling.protection.database.slowdown import Sample, measure
 from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
-from ezthrottle_provider.scheduling.protection.database.window import CustomerWindow
-from ezthrottle_provider.scheduling.protection.database.witnesses import Hearing, Strain
+from ezthrottle_provider.scheduling.protection.flooders import Count
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 
 USUAL_S = 0.05
 TICK_S = 0.1
+ROUTES = ("/items", "/orders", "/users")
 
 
-def caller(name):
-    return Caller(name, f"key-of-{name}", True, Limits())
+def caller(name, **options):
+    return Caller(name, f"key-of-{name}", True, options.pop("limits", Limits()), **options)
 
 
-ACME = caller("acme")
+def unnamed(name):
+    return Caller("ip:192.0.2.1", f"key-of-{name}", True, Limits(), is_anonymous=True)
 
 
 class Worker:
-    """Requests of ``acme`` run until the test ends them. In each tick, a quiet customer has one."""
+    """The test's requests run until it ends them. In each tick, a quiet customer has one. Streams only idle."""
 
-    def __init__(self, *, calm_s=5.0):
+    def __init__(self):
         self.now = 0.0
-        self.waits = AppPoolWaits()
-        self.crowding = Crowding(self.now, self.waits)
+        self.scheduler = Scheduler(slots=10_000, max_queue=1_000, max_wait=1_000, protect=PoolProtection)
+        self.rules = protection_of(self.scheduler.pools["default"])
+        self.acme = caller("acme")
         self.running = []
         self._numbers = count()
-        self.run(calm_s)
+        self.run(8.0)
+        self.crowding = self.rules.database
 
-    def start(self, who, route, *, is_in_statement=True):
-        request = StatementTime()
-        self.crowding.note_start(self.now, request, who, route)
-        if is_in_statement:
-            self.crowding.note_statement(request, request)
-            request.begin(self.now)
-        return request
+    def send(self, route, number=1, who=None):
+        """Return how many of these requests start at once."""
+        tickets = (self.scheduler.submit(self.now, who or self.acme, RequestClass(route)) for _ in range(number))
+        return sum(self._begin(ticket) for ticket in tickets)
 
-    def end(self, request, after_s=0.0):
-        if request.running:
-            request.end(self.now + after_s)
-        self.crowding.note_end(self.now + after_s, request, has_failed=False)
+    def _begin(self, ticket):
+        if ticket.state is not State.GRANTED:
+            return False
+        ticket.context = StatementTime()
+        self.rules.note_statement(self.now, ticket, ticket.context)
+        if ticket.request_class.route != "/stream":
+            ticket.context.begin(self.now)
+        self.running.append(ticket)
+        return True
 
-    def fill(self, route, wanted, **options):
-        """Start requests of ``acme`` until so many run, as far as it may. Return how many run."""
-        while len(self.running) < wanted and self.crowding.admits(self.now, ACME, route):
-            self.running.append(self.start(ACME, route, **options))
+    def end(self, place=0, after_s=0.0):
+        self.scheduler.finish(self.now + after_s, self.running.pop(place))
+        self.dispatch()
+
+    def dispatch(self):
+        for ticket in self.scheduler.dispatch(self.now):
+            self._begin(ticket)
+
+    def run(self, seconds, *, quiet_s=lambda running: USUAL_S):
+        """Return how many requests run in the end."""
+        for _ in range(round(seconds / TICK_S)):
+            number = next(self._numbers)
+            if quiet_s is not None and self.send(ROUTES[number % 3], who=caller(f"quiet-{number % 5}")):
+                self.end(-1, quiet_s(len(self.running) - 1))
+            self.now += TICK_S
+            self.rules.review_blocked(self.now)
+            self.dispatch()
         return len(self.running)
 
-    def end_oldest(self, number=1):
-        for _ in range(number):
-            self.end(self.running.pop(0))
-
-    def run(self, seconds, *, quiet_s=lambda running: USUAL_S, meanwhile=lambda: None):
-        for _ in range(round(seconds / TICK_S)):
-            if quiet_s is not None:
-                quiet = self.start(caller(f"quiet-{next(self._numbers) % 5}"), "/items")
-                self.end(quiet, quiet_s(len(self.running)))
-            self.now += TICK_S
-            self.crowding.tick(self.now)
-            meanwhile()
-
     def export(self, seconds, wanted=40, **options):
-        """Keep exports running, of which one ends in each tick. Return the most that have run at the end of a tick."""
+        """Keep exports coming, of which one ends in each tick. Return how many have run in each."""
         seen = []
-
-        def replace_one():
-            self.end_oldest(min(1, len(self.running)))
-            seen.append(self.fill("/export", wanted))
-
-        self.run(seconds, meanwhile=replace_one, **options)
-        return max(seen)
+        for _ in range(round(seconds / TICK_S)):
+            self.send("/export", wanted - len(self.running) - self.scheduler.backlog.count)
+            seen.append(self.run(TICK_S, **options))
+            self.end()
+        return seen
 
 
 def shared_by(cores):
     return lambda running: USUAL_S * max(1.0, (running + 1) / cores)
 
 
-def test_a_customer_begins_with_a_small_window_which_is_smaller_in_a_fleet():
-    assert 3 == Worker().fill("/export", 40)
-
-    worker = Worker()
-    worker.crowding.processes = 8
-    assert 1 == worker.fill("/export", 40)
-
-
-def test_a_page_of_eight_quick_requests_starts_at_once():
-    worker = Worker()
-    worker.crowding.processes = 8
-    assert 8 == worker.fill("/items", 40)
-
-
 def neighbours(number):
     memory = memoryview(bytearray(Neighbours.MEMORY_SIZE))
     workers = [Worker() for _ in range(number)]
     for row, worker in enumerate(workers):
-        worker.crowding.processes = number
-        worker.crowding.neighbours = Neighbours(memory, row=row, workers=number)
+        worker.scheduler.pools["default"].set_processes(number)
+        worker.crowding.census.neighbours = Neighbours(memory, row=row, workers=number)
+        worker.run(TICK_S)
     return workers
 
 
-def test_a_page_is_counted_over_the_workers_of_a_server():
-    first, second, third = neighbours(3)
-    assert [5, 3, 1] == [first.fill("/items", 5), second.fill("/items", 40), third.fill("/items", 1)]
-
-    first.end_oldest(5)
-    assert 5 == third.fill("/items", 40)
+# -- bursts ------------------------------------------------------------------------------------------------------
 
 
-def test_the_page_of_a_worker_that_has_died_stops_counting():
-    dead, living = neighbours(2)
-    dead.fill("/items", 8)
-    living.run(2.5)
-    assert 8 == living.fill("/items", 40)
+def test_a_page_of_eight_quick_requests_starts_at_once():
+    assert 8 == Worker().send("/items", 8)
 
 
-@pytest.mark.parametrize("is_shared", [True, False])
-def test_a_worker_without_witnesses_hears_those_of_its_neighbour(is_shared):
-    busy, other = neighbours(2)
-    if not is_shared:
-        busy.crowding.neighbours = None
-    for _ in range(40):
-        other.run(TICK_S, quiet_s=lambda running: 4 * USUAL_S)
-        busy.export(TICK_S, quiet_s=None)
-    assert is_shared == (len(busy.running) < 4)
-
-
-def test_a_cut_while_nothing_runs_is_judged_like_any_other():
-    window = CustomerWindow(4.0)
-    slow = Hearing(Strain.SLOW, 1.0, 0.1, 0.0)
-    window.cut(0.0, 4.0, slow.slowdown, is_running=False)
-    assert [False, True] == [window.judge_cut(now, 2.0, slow, slow) for now in (0.1, 4.0)]
-    assert 4.0 == window.size
-
-
-def test_a_page_passes_the_exports_of_its_customer():
+@pytest.mark.parametrize("route", ["/items", "/export"])
+def test_a_burst_starts_after_a_tenth_of_a_second_without_a_tick(route):
     worker = Worker()
-    worker.fill("/export", 40)
-    assert worker.crowding.admits(worker.now, ACME, "/items")
+    assert worker.send(route, 23) < 23
+    assert pytest.approx(worker.now + 0.1) == worker.scheduler.next_due()
+
+    worker.now = worker.scheduler.next_due()
+    worker.dispatch()
+    assert 23 == len(worker.running)
+
+
+def test_a_wave_begins_with_three_requests_and_all_run_within_seconds_while_the_others_are_quick():
+    worker = Worker()
+    worker.send("/export", 40)
+    assert [3, 40] == [worker.run(0.2), worker.run(3.0)]
+    assert worker.crowding.crowder is None
+
+
+@pytest.mark.parametrize(("parts", "floods"), [((10, 10, 10), True), ((14, 0, 0), False)])
+def test_a_burst_is_counted_over_the_workers_of_a_server_also_where_only_its_key_is_known(parts, floods):
+    workers = neighbours(3)
+    for worker, number, who in zip(workers, parts, (None, None, unnamed("acme")), strict=True):
+        worker.send("/export", number, who)
+    assert [floods] * 3 == [worker.run(0.2) < number for worker, number in zip(workers, parts, strict=True)]
+
+
+def test_a_keys_flood_counts_for_the_customer_that_it_turns_out_to_have():
+    worker = Worker()
+    worker.send("/export", 40, unnamed("acme"))
+    worker.send("/export")
+    assert 3 == worker.run(0.2)
+
+
+def test_requests_that_have_piled_up_in_a_queue_are_no_flood():
+    worker = Worker()
+    pool = worker.scheduler.pools["default"]
+    pool.pause(paused=True)
+    for _ in range(50):
+        worker.send("/export", who=unnamed("acme"))
+        worker.run(TICK_S, quiet_s=None)
+    for ticket in worker.scheduler.backlog.tickets():
+        worker.scheduler.reassign(worker.now, ticket, worker.acme)
+    pool.pause(paused=False)
+    assert 50 == worker.run(0.2)
 
 
 def test_a_customer_that_is_alone_is_not_held_back():
-    assert 40 == Worker(calm_s=0).fill("/export", 40)
-
     worker = Worker()
-    worker.end(worker.start(ACME, "/items"), USUAL_S)
+    worker.send("/items")
     worker.run(61, quiet_s=None)
-    assert 40 == worker.fill("/export", 40)
+    assert 40 == worker.send("/export", 40)
 
 
-def test_requests_that_turn_out_not_to_use_the_database_are_not_counted():
+def test_idle_streams_count_as_nothing():
     worker = Worker()
-    worker.run(0.5, meanwhile=lambda: worker.fill("/poll", 500, is_in_statement=False))
-    assert 500 == len(worker.running)
+    worker.send("/stream", 500)
+    assert 500 == worker.run(0.5)
+    worker.run(5, quiet_s=lambda running: 5 * USUAL_S)
+    assert not worker.crowding.floods(worker.acme)
+    assert 8 == worker.send("/items", 8)
 
 
-def test_the_window_opens_within_seconds_while_the_others_are_quick():
-    worker = Worker()
-    worker.run(3.5, meanwhile=lambda: worker.fill("/export", 40))
-    assert 40 == len(worker.running)
-    assert [] == worker.crowding.crowders(worker.now)
-
-
-def send_burst(worker, *, connections):
-    """Let 300 exports start as they may for ten seconds, and wait for so many connections. Return how many run."""
-
-    def start_more():
-        worker.fill("/export", min(connections, 300))
-        before = len(worker.running)
-        worker.fill("/export", 300, is_in_statement=False)
-        for request in worker.running[before:]:
-            worker.waits.begin(worker.now, request, ACME, "/export")
-
-    worker.run(10, meanwhile=start_more)
-    return len(worker.running)
-
-
-def test_a_window_stops_growing_at_a_long_line_at_the_pool_and_grows_again_without_it():
-    worker = Worker()
-    assert 15 + 32 <= send_burst(worker, connections=15) <= 15 + 45
-
-    for request in worker.running:
-        worker.waits.end(worker.now, request)
-    assert 300 == send_burst(worker, connections=300)
-
-
-def test_a_long_line_does_not_keep_the_customers_other_routes_waiting():
-    worker = Worker()
-    send_burst(worker, connections=15)
-    worker.run(0.5, meanwhile=lambda: worker.fill("/report", len(worker.running) + 1))
-    assert worker.crowding.admits(worker.now, ACME, "/report")
-
-
-def test_a_new_workers_first_requests_do_not_decide_what_is_usual():
-    worker = Worker(calm_s=0)
-    worker.run(TICK_S, quiet_s=lambda running: 0.001)
-    worker.run(6, meanwhile=lambda: worker.fill("/export", 40))
-    assert 40 == len(worker.running)
+# -- the window --------------------------------------------------------------------------------------------------
 
 
 def test_the_window_settles_where_the_others_become_slow():
     worker = Worker()
     worker.export(10, quiet_s=shared_by(8))
-    assert 7 <= worker.export(30, quiet_s=shared_by(8)) <= 20
-    assert [("acme", "/export")] == [(one.customer, one.route) for one in worker.crowding.crowders(worker.now)]
-    assert not worker.crowding.holds_without_evidence(worker.now, ACME)
+    assert set(worker.export(30, quiet_s=shared_by(8))) <= set(range(7, 12))
+    assert ("acme", "/export") == worker.crowding.crowder[:2]
 
 
-def test_a_cut_that_does_not_help_is_undone_and_proves_nothing():
+def test_a_page_passes_the_exports_of_its_customer_a_few_requests_at_a_time():
+    worker = Worker()
+    worker.export(10, quiet_s=shared_by(4))
+    assert 3 == worker.send("/items", 10)
+    for _ in range(10):
+        assert "/items" == worker.running[-1].request_class.route
+        worker.end(-1, USUAL_S)
+
+
+def test_a_request_that_passes_keeps_to_its_customers_own_limit():
+    worker = Worker()
+    worker.acme = caller("acme", limits=Limits(max_concurrent=4))
+    worker.send("/export", 40)
+    worker.run(0.2)
+    worker.send("/items", 5)
+    assert 4 == worker.run(1.0)
+
+
+def test_a_flooder_does_not_hold_back_the_other_members_of_its_shared_queue():
+    worker = Worker()
+    worker.acme = caller("acme", tier="free", account_queue=False)
+    worker.export(10, quiet_s=shared_by(4))
+    assert 3 == worker.send("/export", 3, caller("anna", tier="free", account_queue=False))
+
+
+def test_a_flood_is_not_let_into_a_line_at_the_apps_pool():
+    worker = Worker()
+    worker.send("/export", 300)
+    for _ in range(100):
+        worker.run(TICK_S)
+        for ticket in worker.running[15:]:
+            worker.rules.note_app_pool_wait(worker.now, ticket)
+    assert 18 <= len(worker.running) <= 21
+
+
+def test_a_hiccup_convicts_nobody():
     worker = Worker()
     worker.export(1)
-    before = len(worker.running)
-    worker.export(2, quiet_s=lambda running: 3 * USUAL_S)
-    assert len(worker.running) < before
-    assert worker.crowding.holds_without_evidence(worker.now, ACME)
-
-    assert 40 == worker.export(15, quiet_s=lambda running: 3 * USUAL_S)
-    assert [] == worker.crowding.crowders(worker.now)
+    worker.export(0.2, quiet_s=lambda running: 3 * USUAL_S)
+    assert 40 == max(worker.export(4))
+    assert worker.crowding.crowder is None
 
 
-def test_a_hiccup_cuts_no_window():
-    worker = Worker()
-    worker.export(1)
-    worker.export(0.3, quiet_s=lambda running: 6 * USUAL_S)
-    assert 40 == worker.export(4)
-    assert [] == worker.crowding.crowders(worker.now)
-
-
-def test_a_steady_customer_is_not_cut_when_the_database_becomes_slower_for_everybody():
+def test_a_steady_customer_is_not_held_back_when_the_database_becomes_slower_for_everybody():
     worker = Worker()
     worker.export(15, wanted=12)
-    for _ in range(50):
-        assert 12 == worker.export(TICK_S, wanted=12, quiet_s=lambda running: 3 * USUAL_S)
+    assert {12} == set(worker.export(10, wanted=12, quiet_s=lambda running: 3 * USUAL_S))
 
 
-def test_quick_requests_that_stop_coming_back_get_no_successors():
+def test_a_slowdown_that_stays_without_the_flood_is_accepted():
+    assert 40 == Worker().export(30, quiet_s=lambda running: 3 * USUAL_S)[-1]
+
+
+@pytest.mark.parametrize(("slow_customers", "is_slow"), [(1, False), (2, True)])
+def test_one_customers_slow_queries_are_no_slow_database(slow_customers, is_slow):
+    samples = [Sample(0.0, 0.0, 2.0 * (tag < slow_customers), 0.25, tag) for tag in 3 * list(range(4))]
+    assert is_slow == measure(0.0, samples, 0.0).is_slow
+
+
+# -- locks -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("routes", [ROUTES[:1], ROUTES])
+def test_requests_that_stop_coming_back_get_few_successors_until_one_does(routes):
     worker = Worker()
-    for _ in range(40):
-        worker.fill("/items", len(worker.running) + 1)
+    for number in range(20):
+        worker.send(routes[number % len(routes)])
+        worker.run(0.3)
+    assert len(worker.running) <= 6
+    assert not any(worker.rules.may_reject(worker.now, ticket) for ticket in worker.scheduler.backlog.tickets())
+
+    worker.end()
+    assert 19 == worker.run(0.2)
+
+
+def test_a_lock_on_one_route_leaves_the_others_open():
+    worker = Worker()
+    for _ in range(10):
+        worker.send("/items")
+        worker.run(0.3)
+    assert [0, 1] == [worker.send("/items"), worker.send("/orders")]
+
+
+@pytest.mark.parametrize("bursts", [[4], [12], [1, 1, 1, 1], [8, 8]], ids=str)
+def test_slow_queries_do_not_close_their_route(bursts):
+    worker = Worker()
+    for number in bursts:
+        worker.send("/items", number)
+        worker.run(1.0)
+    for _ in range(5):
+        assert 1 == worker.send("/items")
+        worker.end(-1, USUAL_S)
         worker.run(0.5)
-    assert 2 == len(worker.running)
-    assert worker.crowding.holds_without_evidence(worker.now - 0.5, ACME)
-
-    worker.end_oldest()
-    assert worker.crowding.admits(worker.now, ACME, "/items")
 
 
-def test_one_slow_request_on_a_quick_route_stops_no_other():
-    worker = Worker()
-    worker.fill("/items", 1)
-    worker.run(5)
-    assert worker.crowding.admits(worker.now, ACME, "/items")
+# -- the records -------------------------------------------------------------------------------------------------
 
 
-def test_a_keys_first_requests_count_for_the_customer_that_it_turns_out_to_have():
-    worker = Worker()
-    unnamed = Caller("ip:192.0.2.1", ACME.key, True, Limits(), is_anonymous=True)
-    for _ in range(3):
-        worker.start(unnamed, "/export")
-    assert not worker.crowding.admits(worker.now, ACME, "/export")
+def test_the_largest_report_reaches_a_neighbour_unless_it_is_old_or_half_written():
+    memory = memoryview(bytearray(Neighbours.MEMORY_SIZE))
+    writer, reader = (Neighbours(memory, row=row, workers=2) for row in range(2))
+    tags = range(2**32 - MAX_REPORTED, 2**32)
+    counts = {tag: Count(0.1, 0.1, 0.1, tag) for tag in tags}
+    samples = [Sample(0.1, 0.1, 0.1, 0.1, tag) for tag in tags]
+    report = Report(5.0, 0.1, 0.1, counts, samples, [Unanswered(0.1, 0.1, 0.1, tag, tag) for tag in tags])
+    writer.show_report(report)
+    assert ([report], []) == (reader.reports(5.5), reader.reports(7.0))
+
+    memory[500] ^= 1
+    assert [] == reader.reports(5.5)
 
 
 def test_statements_that_overlap_count_once():
@@ -278,50 +300,36 @@ def test_statements_that_overlap_count_once():
     assert 4.0 == time.total_s(9.0)
 
 
-def test_what_is_kept_of_customers_is_bounded():
+def test_what_is_kept_of_customers_and_routes_is_bounded():
     worker = Worker()
     for number in range(2_000):
-        who = caller(f"customer-{number}")
-        for request in [worker.start(who, f"/route/{number}") for _ in range(3)]:
-            worker.end(request, USUAL_S)
-    worker.run(TICK_S)
-    assert len(vars(worker.crowding)["_customers"]) <= 32
-    assert len(vars(worker.crowding)["_routes"]) <= 512
+        worker.send(f"/route/{number}", who=caller(f"customer-{number}"))
+        worker.end(0, USUAL_S)
+    assert (0, 512) == (len(worker.crowding.ledger.customers), len(worker.crowding.ledger.routes))
 
 
 STEP = st.tuples(
-    st.sampled_from(["start", "start", "end", "tick"]),
-    st.sampled_from(["a", "b", "c"]),
-    st.sampled_from(["/items", "/export"]),
-    st.sampled_from([0.0, 0.01, 0.3, 5.0]),
-    st.booleans(),
+    st.sampled_from([caller, unnamed]),
+    st.sampled_from("abc"),
+    st.sampled_from(["/items", "/export", "/stream"]),
+    st.sampled_from([0, 1, 5, 30]),
+    st.sampled_from([0.0, 0.1, 0.5]),
 )
 
 
-@given(st.lists(STEP, max_size=120))
+@given(st.lists(STEP, max_size=25))
 @pytest.mark.slow
-def test_whatever_has_happened_a_customer_that_runs_nothing_may_start_after_a_rest(steps):
-    worker = Worker(calm_s=0.5)
-    for action, name, route, seconds, is_named in steps:
-        who = caller(name) if is_named else Caller("ip:192.0.2.1", f"key-of-{name}", False, Limits())
-        if action == "start" and worker.crowding.admits(worker.now, who, route):
-            worker.running.append(worker.start(who, route))
-        elif action == "end" and worker.running:
-            worker.end_oldest()
-        worker.now += seconds
-        if action == "tick":
-            worker.crowding.tick(worker.now)
-
-    worker.end_oldest(len(worker.running))
-    worker.run(5.1, quiet_s=None)
-    for name in "abc":
-        assert worker.crowding.admits(worker.now, caller(name), "/export")
-
-
-@pytest.mark.parametrize("weight", [0.1, 0.5])
-def test_a_request_counts_by_the_part_of_its_time_that_it_spends_in_statements(weight):
+def test_whatever_has_happened_all_requests_run_in_the_end_and_nothing_stays_counted(steps):
     worker = Worker()
-    request = worker.start(ACME, "/report")
-    request.end(worker.now + 10 * weight)
-    worker.end(request, 10.0)
-    assert pytest.approx(3 / weight, abs=1) == worker.fill("/report", 100)
+    for identify, name, route, number, seconds in steps:
+        if not worker.send(route, number, identify(name)) and worker.running:
+            worker.end()
+        worker.run(seconds, quiet_s=shared_by(4))
+
+    while worker.run(1.0):
+        while worker.running:
+            worker.end()
+    ledger = worker.crowding.ledger
+    assert 0 == worker.scheduler.backlog.count
+    assert ({}, {}, {}, {}) == (ledger.customers, ledger.active, ledger.runs, ledger.waiting)
+    assert pytest.approx(0.0, abs=1e-6) == ledger.use

@@ -1,60 +1,37 @@
-"""The running requests of one customer, as its window counts them."""
+"""The running and the waiting requests of one customer in one worker. A *use* is a number of connections."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Hashable
+from collections import Counter, OrderedDict
 from dataclasses import dataclass
-from itertools import islice
-from math import exp, inf
+from itertools import islice, takewhile
+from math import inf
 from typing import Final
-from zlib import crc32
 
-from .neighbours import Neighbours
-from .routes import RouteNeeds
+from ezthrottle_provider.scheduling.flows import Ticket
+
+from .routes import RouteNeeds, tag_of
 from .statement_time import StatementTime
-from .window import CustomerWindow
 
-# Beside its window, a customer may run a *page*: so many quick requests, if they need at most so long together.
-_PAGE_REQUESTS: Final = 8.0
-_PAGE_S: Final = 2.0
-_QUICK_S: Final = _PAGE_S / 2
-
-# A request on a quick route is *late* after this many times what is usual, and not before this time.
-_LATE_FACTOR: Final = 5.0
-_MIN_LATE_S: Final = 0.3
-_MAX_LATE_ON_ROUTE: Final = 2
-_MAX_LATE: Final = 4
-
-# A customer counts as held back for this long after a refusal. Each tick asks again for the requests that wait.
-_HELD_S: Final = 0.3
-# For this long after it has slowed the others, its requests on the same routes are no page.
-_AFTER_CUT_S: Final = 10.0
-_BACKLOG_S: Final = 0.5
-_AFTER_BACKLOG_S: Final = 2.0
-# So many requests of one route at the app's pools are a *long line*, which keeps a pool busy until the next ones start.
-_LONG_LINE: Final = 32
-_GROWN: Final = 1.4
-# These are the time constants of its use.
-_MEAN_USE_S: Final = 1.0
-_HARMLESS_USE_S: Final = 2.0
-_PEAK_USE_S: Final = 20.0
-_MAX_INSPECTED: Final = 256  # running requests
-# Sums of weights are inexact.
-_EPSILON: Final = 1e-6
+LOOK_S: Final = 0.1  # a burst waits this long; by then, a flood has shown its size
+BURST_S: Final = 0.5  # requests that come within this time are one burst
+LONG_S: Final = 0.25  # by then, a request has shown whether it is at the database
+MIN_USE: Final = 0.02  # a request with a smaller use counts as nothing
+MAX_INSPECTED: Final = 256  # requests, in one decision
+MAX_REPORTED: Final = 24  # entries of each kind, in a worker's report to its neighbours
 
 
 @dataclass(slots=True, eq=False, repr=False)
 class Run:
     """A running request."""
 
-    request: Hashable
-    customer: CustomerUse
+    ticket: Ticket
+    customer: CustomerRequests
     route: RouteNeeds
-    began_at: float
-    is_witness: bool
-    is_quick: bool
-    weight: float = 0.0
+    is_sample: bool  # its customer did not flood when it began
+    use: float = 0.0
+    is_of_burst: bool = False
+    is_idle: bool = False  # it has outlasted its route's requests, mostly without the database
     time: StatementTime | None = None  # None until its first statement
 
     @property
@@ -65,170 +42,61 @@ class Run:
         return 0.0 if self.time is None else self.time.total_s(now)
 
 
-class CustomerUse:
-    """``window`` is set while the customer is *watched*: from two requests at once, until it has long had fewer."""
+class CustomerRequests:
+    """``name`` is its account, or the hash of its key until the app has named its customer."""
 
     def __init__(self, name: str, account: str) -> None:
         self.name = name
         self.account = account
-        self.share = 1.0  # the weight of its plan
+        self.tag = tag_of(name)
+        self.weight = 1.0  # of its plan
         self.runs: dict[Run, None] = {}  # the oldest first
-        self.use = 0.0  # the sum of their weights
-        self.quick_use = 0.0  # of those on quick routes
-        self.window: CustomerWindow | None = None
-        self.is_heavy = False
-
-        self._ticked_use = 0.0  # at the last tick
+        self.waiting: dict[RouteNeeds, OrderedDict[Ticket, None]] = {}  # likewise
+        self.passing: set[Run] = set()  # those that have passed its flood
+        self.use = 0.0
         self.mean_use = 0.0
-        self.peak_use = 0.0
-        self.held_at = -inf
-        self.held_since = -inf
-        self._backlog_at = -inf  # when it had last been held back for a while
-        self._harmless_use = 0.0  # its mean while the others were as quick as usual
-        self._page = 0.0  # the quick use that has been seen to be harmless
-        self._held_routes: set[RouteNeeds] = set()  # these have a backlog, so their requests are no page
-        self._late: dict[RouteNeeds, int] = {}
-        self._returned_at: dict[RouteNeeds, float] = {}
-        self._longest_quick_s = 0.0  # of its requests on quick routes
+        self.burst_at = -inf  # when it last had more new requests than start without a look
+        self.looked_at_until = -inf
+        self.inherited_at = -inf  # when it last got requests that had piled up under its address
+        self.held_at = -inf  # when the window last held one of its requests back
+        self.locked_at = -inf  # the same for a lock
+        self.longest_s = 0.0  # in statements, of its latest answers
+        self.answered_at: dict[RouteNeeds | None, float] = {}  # None stands for any route
 
     @property
-    def tag(self) -> int:
-        """A number that stands for the customer in all workers."""
-        return crc32(self.name.encode(errors="replace"))
+    def waiting_count(self) -> int:
+        return sum(map(len, self.waiting.values()))
+
+    @property
+    def main_route(self) -> RouteNeeds:
+        """The route whose requests need most of the database. Those of a new route are taken to need a second."""
+        requests = Counter(run.route for run in islice(reversed(self.runs), MAX_INSPECTED) if run.use)
+        requests.update({route: len(tickets) for route, tickets in self.waiting.items()})
+        needs_s = {one: number * (one.statements_s if one.duration_s else 1.0) for one, number in requests.items()}
+        return max(needs_s, key=needs_s.__getitem__, default=RouteNeeds("", 0))
+
+    @property
+    def use_by_weight(self) -> float:
+        """The mean counts too, so that flooders share even a window of one request."""
+        return (self.use + 0.5 + 2 * self.mean_use) / self.weight
 
     def is_held(self, now: float) -> bool:
-        return now - self.held_at < _HELD_S
+        """Return whether its requests wait for the window. Each tick asks again for those."""
+        return bool(self.waiting) and now - self.held_at < BURST_S
 
-    @property
-    def is_bursting(self) -> bool:
-        return self.use > 2.0 * self.mean_use + 1.0
+    def burst(self, now: float) -> float:
+        """Return the use of the requests that have just come. Those that have piled up in a queue are no burst."""
+        if now - self.inherited_at < BURST_S:
+            return 0.0
+        latest = islice(reversed(self.runs), MAX_INSPECTED)
+        use = sum(run.use for run in takewhile(lambda run: now - run.ticket.submitted_at < BURST_S, latest))
+        for route, tickets in self.waiting.items():
+            if now - next(iter(tickets)).submitted_at < 2 * LOOK_S:
+                use += route.use * len(tickets)
+        return use
 
-    def has_had_backlog(self, now: float) -> bool:
-        return now - self._backlog_at < _AFTER_BACKLOG_S
-
-    def is_steady(self, now: float) -> bool:
-        """Return whether it wants and uses what has been harmless so far, so that a slowdown has another cause."""
-        if self.has_had_backlog(now) or self.window is None or self.window.is_distrusted(now):
-            return False
-        return self._harmless_use >= 1.0 and max(self.mean_use, self.use / _GROWN) <= _GROWN * self._harmless_use
-
-    def note_harmless_use(self, elapsed_s: float) -> None:
-        """Record that the others are as quick as usual."""
-        self._harmless_use += (self.mean_use - self._harmless_use) * (1.0 - exp(-elapsed_s / _HARMLESS_USE_S))
-
-    def is_stuck_on(self, route: RouteNeeds) -> bool:
-        late = self._late
-        return bool(late) and (late.get(route, 0) >= _MAX_LATE_ON_ROUTE or sum(late.values()) >= _MAX_LATE)
-
-    def is_held_behind_long_lines(self, is_waiting: Callable[[Hashable], bool]) -> bool:
-        """Return whether each route that is held back has a long line. ``is_waiting``: a request waits at a pool."""
-        lines = Counter(run.route for run in islice(reversed(self.runs), _MAX_INSPECTED) if is_waiting(run.request))
-        return bool(self._held_routes) and all(lines[route] >= _LONG_LINE for route in self._held_routes)
-
-    def admits(self, now: float, window: CustomerWindow, route: RouteNeeds, neighbours: Neighbours | None) -> bool:
-        if self.is_stuck_on(route):
-            return False
-        if window.admits(now, self.use, route.weight):
-            return True
-        if route in self._held_routes or not is_quick(route):
-            return False
-        page = min(_PAGE_REQUESTS, _PAGE_S / max(route.expected_s, _EPSILON))
-        if neighbours is not None:
-            page -= neighbours.quick_use(now, self.tag)
-        return self.quick_use + route.weight <= max(page, self._page) + _EPSILON
-
-    def note_quick_end(self, now: float, run: Run) -> None:
-        """Record that a request is ending as quickly as usual, so the database has room for one more."""
-        if self.window is not None and not self.window.is_distrusted(now):
-            self._page = max(self._page, self.quick_use + 1.0)
-            self._held_routes.discard(run.route)
-
-    def note_refusal(self, now: float, route: RouteNeeds) -> None:
-        if not self.is_held(now):
-            self.held_since = now
-        self.held_at = now
-        if now - self.held_since >= _BACKLOG_S:
-            self._backlog_at = now
-        self._held_routes.add(route)
-
-    def use_at_fault(self) -> float:
-        """Return the use of the routes that are held back, or else of all. Its other requests may have piled up."""
-        held = sum(use for route, use in self.use_by_route().items() if route in self._held_routes)
-        return held or max(self.use, self.mean_use)
-
-    def hold_running_routes(self) -> None:
-        """Unless it has a backlog, count the next requests on the routes that it uses now against its window alone."""
-        if not self._held_routes:
-            self._held_routes.update(self.use_by_route())
-
-    def use_by_route(self) -> dict[RouteNeeds, float]:
-        found: dict[RouteNeeds, float] = {}
-        for run in self.oldest_runs():
-            found[run.route] = found.get(run.route, 0.0) + run.weight
-        return found
-
-    def add(self, run: Run) -> None:
-        self.runs[run] = None
-        self.weigh(run, run.route.weight)
-
-    def remove(self, now: float, run: Run, statements_s: float) -> None:
-        del self.runs[run]
-        self.weigh(run, 0.0)
-        if not self.runs:
-            self.use = self.quick_use = 0.0
-        if self.window is None or not statements_s:
-            return
-
-        self._returned_at[run.route] = now
-        self._late.pop(run.route, None)
-        if run.is_quick:
-            self._longest_quick_s = max(self._longest_quick_s, statements_s)
-
-    def weigh(self, run: Run, weight: float) -> None:
-        self.use += weight - run.weight
-        if run.is_quick:
-            self.quick_use += weight - run.weight
-        run.weight = weight
-
-    def oldest_runs(self) -> list[Run]:
-        return list(islice(self.runs, _MAX_INSPECTED))
-
-    def request_s(self, now: float) -> float:
-        """Return for how long the requests that are held back will use the database, at a guess."""
-        oldest = next(iter(self.runs), None)
-        expected_s = [route.latest_s if route.has_ended_request else _PAGE_S for route in self._held_routes]
-        return max((0.0 if oldest is None else oldest.statements_s(now), *expected_s))
-
-    def update(self, now: float, elapsed_s: float, slowdown: float) -> None:
-        """Let time pass. ``slowdown`` is that of the other customers."""
-        # A burst may have come just now, after a long pause between two ticks.
-        lasting = min(self.use, self._ticked_use) if elapsed_s > _HELD_S / 2 else self.use
-        self._ticked_use = self.use
-        self.mean_use += (lasting - self.mean_use) * (1.0 - exp(-elapsed_s / _MEAN_USE_S))
-        decay = exp(-elapsed_s / _PEAK_USE_S)
-        self.peak_use = max(self.use, self.peak_use * decay)
-        self._longest_quick_s *= decay
-        self._page = min(self._page, 2.0 * self.peak_use)
-        window = self.window
-        is_watched_closely = window is not None and (window.is_on_trial or now - window.slow_at < _AFTER_CUT_S)
-        if not self.is_held(now) and not is_watched_closely:
-            self._held_routes.clear()
-
-        runs = self.oldest_runs()
-        self._returned_at = {run.route: self._returned_at.get(run.route, -inf) for run in runs}
-        self._late = Counter(run.route for run in runs if self._is_late(now, run, slowdown))
-
-    def _is_late(self, now: float, run: Run, slowdown: float) -> bool:
-        """Return whether a quick request takes long, although the others' do not and its own never have."""
-        if not run.is_quick or not run.is_in_statement or run.began_at < self._returned_at[run.route]:
-            return False
-        usual_s = run.route.expected_s * exp(max(0.0, slowdown))
-        return run.statements_s(now) > max(_MIN_LATE_S, _LATE_FACTOR * usual_s, 2.0 * self._longest_quick_s)
-
-    @property
-    def is_stuck(self) -> bool:
-        return any(map(self.is_stuck_on, self._held_routes))
-
-
-def is_quick(route: RouteNeeds) -> bool:
-    return route.expected_s <= _QUICK_S
+    def note_answer(self, now: float, route: RouteNeeds, statements_s: float) -> None:
+        if len(self.answered_at) > MAX_INSPECTED:
+            self.answered_at.clear()
+        self.answered_at[route] = self.answered_at[None] = now
+        self.longest_s = max(statements_s, self.longest_s / 2)

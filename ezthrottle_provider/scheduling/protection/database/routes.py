@@ -5,68 +5,85 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import exp, inf, log
 from typing import Final
-
-BASELINE_REQUESTS: Final = 20
-"""So many requests are enough to know what is usual on a route."""
+from zlib import crc32
 
 # This is added to each time before two are compared. Statements of 3 ms instead of 1 ms are no slowdown that matters.
 _NOISE_S: Final = 0.01
-_MIN_VARIANCE: Final = 0.25**2
-# A route's variance begins as if a few requests had shown a wide spread.
-_FIRST_VARIANCE: Final = 0.7**2
-_FIRST_VARIANCE_REQUESTS: Final = 2
-_MEMORY_REQUESTS: Final = 200
+# A baseline begins with this many requests, and later remembers ten times as many.
+_BASELINE_REQUESTS: Final = 20
+# It then learns from one request in this time, so that a flood cannot become usual before it has been counted.
+_LEARNING_GAP_S: Final = 0.2
 # The weight of the latest request in the means that follow the present.
 _SMOOTHING: Final = 0.2
+# A route with a smaller use for this long may have another bottleneck. Long polls may share a route with queries.
+_DATABASE_USE: Final = 0.3
+_DATABASE_S: Final = 60.0
 _MAX_ROUTES: Final = 512
 
 
-def on_log_scale(statements_s: float) -> float:
-    return log(statements_s + _NOISE_S)
+def tag_of(name: str) -> int:
+    """Return a number that stands for a name in all workers."""
+    return crc32(name.encode(errors="replace"))
 
 
 @dataclass(slots=True, eq=False, repr=False)
 class RouteNeeds:
     name: str
+    tag: int
+    first_at: float = inf  # when its first request began
+    sampled_at: float = -inf
     # The part of a connection that one running request stands for. Until that is known, it is a whole one.
-    weight: float = 1.0
-    latest_s: float = inf  # the mean time in statements of the latest requests, whoever has sent them
-    _latest_duration_s: float = 0.0
+    use: float = 1.0
+    _at_database_until: float = -inf
+    # The means of the latest requests, whoever has sent them.
+    statements_s: float = 0.0
+    duration_s: float = 0.0
 
-    # What is usual, ``on_log_scale``.
+    # The *baseline*: the mean logarithm of the time in statements, while nobody floods.
     requests: int = 0
-    usual: float = 0.0
-    _variance: float = _FIRST_VARIANCE
+    variance: float = 0.5  # of these logarithms; it begins as if two requests had shown a wide spread
+    _baseline: float = 0.0
+    _learnt_at: float = -inf
 
     @property
-    def has_ended_request(self) -> bool:
-        return self.latest_s < inf
+    def has_baseline(self) -> bool:
+        return self.requests >= _BASELINE_REQUESTS
 
     @property
-    def expected_s(self) -> float:
-        """The time that a request will spend in statements; infinite if that is unknown."""
-        return max(0.0, exp(self.usual) - _NOISE_S) if self.requests else self.latest_s
+    def usual_s(self) -> float:
+        """The time in statements of a typical request; infinite if that is unknown."""
+        return exp(self._baseline) - _NOISE_S if self.requests else inf
 
     @property
-    def variance(self) -> float:
-        return max(self._variance, _MIN_VARIANCE)
+    def sensitivity(self) -> float:
+        """The part of a real slowdown that ``slowdown_of`` shows, beside the noise. It is taken as at least half."""
+        return max(0.5, 1.0 - _NOISE_S / exp(self._baseline))
 
-    def note_end(self, statements_s: float, duration_s: float) -> None:
-        if not self.has_ended_request:
-            self.latest_s = statements_s
-            self._latest_duration_s = duration_s
-        self.latest_s += _SMOOTHING * (statements_s - self.latest_s)
-        self._latest_duration_s += _SMOOTHING * (duration_s - self._latest_duration_s)
-        self.weight = min(1.0, self.latest_s / self._latest_duration_s) if self._latest_duration_s > 0.0 else 0.0
+    def is_at_database(self, now: float) -> bool:
+        return self.use >= _DATABASE_USE or now < self._at_database_until
 
-    def learn(self, logarithm: float) -> None:
-        """Take a request's time, ``on_log_scale``, as usual."""
-        self.requests = min(self.requests + 1, _MEMORY_REQUESTS)
-        deviation = logarithm - self.usual
-        self.usual += deviation / self.requests
+    def slowdown_of(self, statements_s: float) -> float:
+        return log(statements_s + _NOISE_S) - self._baseline
+
+    def note_times(self, now: float, statements_s: float, duration_s: float) -> None:
+        smoothing = _SMOOTHING if self.duration_s else 1.0
+        self.statements_s += smoothing * (statements_s - self.statements_s)
+        self.duration_s += smoothing * (duration_s - self.duration_s)
+        use = min(1.0, statements_s / duration_s) if duration_s > 0.0 else 0.0
+        self.use += smoothing * (use - self.use)
+        if self.use >= _DATABASE_USE:
+            self._at_database_until = now + _DATABASE_S
+
+    def learn(self, now: float, slowdown: float) -> bool:
+        """Take a request with this slowdown as usual, unless the last one was just now. Return whether it is."""
+        if self.has_baseline and now - self._learnt_at < _LEARNING_GAP_S:
+            return False
+        self._learnt_at = now
+        self.requests = min(self.requests + 1, 10 * _BASELINE_REQUESTS)
+        self._baseline += slowdown / self.requests
         if self.requests > 1:
-            squared = deviation * (logarithm - self.usual)
-            self._variance += (squared - self._variance) / (self.requests + _FIRST_VARIANCE_REQUESTS - 1)
+            self.variance += (slowdown**2 - self.variance) / (self.requests + 1)
+        return True
 
 
 class NeedsByRoute(dict[str, RouteNeeds]):
@@ -77,5 +94,5 @@ class NeedsByRoute(dict[str, RouteNeeds]):
     def __missing__(self, name: str) -> RouteNeeds:
         if len(self) >= _MAX_ROUTES:
             del self[next(iter(self))]
-        route = self[name] = RouteNeeds(name)
+        route = self[name] = RouteNeeds(name, tag_of(name))
         return route

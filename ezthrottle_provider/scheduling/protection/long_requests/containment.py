@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import Protocol
 
@@ -23,6 +24,7 @@ class _Queued(Protocol):
 class Containment(Struct, eq=False):
     """The defaults hold nobody back."""
 
+    is_exempt: Callable[[Caller, str], bool]  # from all bulkheads, on a route
     bulkheads: tuple[Bulkhead, ...] = ()
     occupants: frozenset[Occupant] = frozenset()  # those whom the adaptive limit spares, see ``hidden_places``
     shed_at: float = -inf  # when a bulkhead last rejected a request for lack of threads
@@ -34,6 +36,8 @@ class Containment(Struct, eq=False):
         return is_among(self.occupants, request.caller, request.request_class.route)
 
     def bulkheads_of(self, request: _Queued) -> list[Bulkhead]:
+        if self.is_exempt(request.caller, request.request_class.route):
+            return []
         return [one for one in self.bulkheads if is_among(one.occupants, request.caller, request.request_class.route)]
 
     def full_bulkheads_of(self, request: _Queued) -> list[Bulkhead]:

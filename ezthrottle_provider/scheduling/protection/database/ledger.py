@@ -1,0 +1,168 @@
+"""Counts the requests of all customers in one worker. It knows a customer only while that has requests."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from itertools import islice
+from math import inf
+
+from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
+from ezthrottle_provider.scheduling.flows import Ticket
+from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
+from ezthrottle_provider.scheduling.protection.flooders import BURST_PART, Count, Flooders
+
+from .customers import LONG_S, LOOK_S, MAX_INSPECTED, MIN_USE, CustomerRequests, Run
+from .routes import NeedsByRoute, RouteNeeds, tag_of
+
+
+def name_of(caller: Caller) -> str:
+    return caller.key if caller.is_unnamed and caller.key != NO_KEY else caller.account
+
+
+class Ledger:
+    """``waits`` are those of the same requests at the app's pools."""
+
+    def __init__(self, flooders: Flooders, waits: AppPoolWaits) -> None:
+        self.routes = NeedsByRoute()
+        self.runs: dict[Ticket, Run] = {}
+        self.use = 0.0  # of all runs
+        self.customers: dict[str, CustomerRequests] = {}
+        self.active: dict[CustomerRequests, None] = {}  # those that have more than idle streams
+        self.waiting: dict[Ticket, tuple[CustomerRequests, RouteNeeds]] = {}
+        self.company_at = -inf  # when a request last followed one of another customer
+        self._last_caller: Caller | None = None
+        self._newest = CustomerRequests("", "")  # its first request is about to start or to wait
+        self._flooders = flooders
+        self._waits = waits
+
+    def find(self, caller: Caller) -> CustomerRequests:
+        """Return the record of a customer. A new record is kept once it has a request."""
+        name = name_of(caller)
+        customer = self.customers.get(name) or self._newest
+        if customer.name != name:
+            customer = self._newest = CustomerRequests(name, caller.account)
+        customer.weight = caller.limits.weight
+        # A key's first requests come before its customer is known.
+        if name != caller.key and not self._flooders.is_calm:
+            self._flooders.rename(tag_of(caller.key), customer.tag)
+        if name != caller.key and caller.key in self.customers:
+            self._merge(self.customers[caller.key], customer)
+        return customer
+
+    def _merge(self, key: CustomerRequests, customer: CustomerRequests) -> None:
+        self._flooders.rename(key.tag, customer.tag)
+        for run in key.runs:
+            run.customer = customer
+        customer.runs |= key.runs
+        customer.use += key.use
+        customer.burst_at = max(customer.burst_at, key.burst_at)
+        customer.looked_at_until = max(customer.looked_at_until, key.looked_at_until)
+        key.runs = {}
+        key.use = 0.0
+        for ticket in [ticket for tickets in key.waiting.values() for ticket in tickets]:
+            self.remove_waiting(ticket)
+            self.add_waiting(ticket, customer)
+        self._file(key)
+        self._file(customer)
+
+    def customer_of(self, ticket: Ticket) -> CustomerRequests:
+        return self.waiting[ticket][0] if ticket in self.waiting else self.find(ticket.caller)
+
+    def note_reassigned(self, now: float, ticket: Ticket) -> None:
+        if now - ticket.submitted_at > 2 * LOOK_S:
+            self.find(ticket.caller).inherited_at = now
+
+    def add_waiting(self, ticket: Ticket, customer: CustomerRequests | None = None) -> None:
+        customer = customer or self.find(ticket.caller)
+        route = self.routes[ticket.request_class.route]
+        self.waiting[ticket] = (customer, route)
+        customer.waiting.setdefault(route, OrderedDict())[ticket] = None
+        self._file(customer)
+
+    def remove_waiting(self, ticket: Ticket) -> None:
+        customer, route = self.waiting.pop(ticket)
+        del customer.waiting[route][ticket]
+        if not customer.waiting[route]:
+            del customer.waiting[route]
+        self._file(customer)
+
+    def add_run(self, ticket: Ticket) -> Run:
+        last, self._last_caller = self._last_caller or ticket.caller, ticket.caller
+        is_same_key = last.key == ticket.caller.key != NO_KEY
+        if not is_same_key and name_of(last) != name_of(ticket.caller):
+            self.company_at = max(self.company_at, ticket.granted_at)
+
+        customer = self.find(ticket.caller)
+        route = self.routes[ticket.request_class.route]
+        run = self.runs[ticket] = Run(ticket, customer, route, is_sample=customer.tag not in self._flooders)
+        customer.runs[run] = None
+        route.first_at = min(route.first_at, ticket.granted_at)
+        self._set_use(run, route.use)
+        return run
+
+    def remove_run(self, now: float, run: Run) -> None:
+        del self.runs[run.ticket]
+        del run.customer.runs[run]
+        run.customer.passing.discard(run)
+        self._set_use(run, 0.0)
+        # A failure says nothing about what a route needs, and a lock's timeout is no answer.
+        if not run.ticket.has_failed:
+            statements_s = run.statements_s(now)
+            run.route.note_times(now, statements_s, self._duration_s(now, run))
+            if statements_s:
+                run.customer.note_answer(now, run.route, statements_s)
+
+    def review_runs(self, now: float) -> None:
+        """Count old requests by their own time in statements, since a stream or a long poll may not end for long."""
+        for run in list(islice(self.runs.values(), MAX_INSPECTED)):
+            # The next call goes on with the other requests.
+            self.runs[run.ticket] = self.runs.pop(run.ticket)
+            duration_s = self._duration_s(now, run)
+            if duration_s < LONG_S:
+                continue
+
+            use = min(1.0, run.statements_s(now) / duration_s)
+            is_idle = not run.is_in_statement and 2 * use < run.route.use and duration_s > 2 * run.route.statements_s
+            if is_idle and not run.is_idle and duration_s > run.route.duration_s:
+                run.route.note_times(now, run.statements_s(now), duration_s)
+            run.is_idle = is_idle or (run.is_idle and not run.is_in_statement)
+            self._set_use(run, use if run.is_idle else max(use, run.route.use))
+
+    def count(self, now: float, customer: CustomerRequests) -> Count:
+        """A request that waits at one of the app's pools does not count, and one of a burst only in part."""
+        running = customer.use
+        for run in islice(reversed(customer.runs), MAX_INSPECTED):
+            run.is_of_burst |= 0.0 <= customer.looked_at_until - run.ticket.submitted_at < 2 * LOOK_S
+            if self._waits.is_waiting(run.ticket):
+                running -= run.use
+            elif run.is_of_burst:
+                running -= (1.0 - BURST_PART) * run.use
+        held = customer.waiting_count if customer.is_held(now) else 0
+        return Count(running, held, customer.weight, customer.main_route.tag)
+
+    def waiting_at_pools(self, customer: CustomerRequests) -> list[Run]:
+        latest = islice(reversed(customer.runs), MAX_INSPECTED if self._waits.waiting else 0)
+        return [run for run in latest if self._waits.is_waiting(run.ticket)]
+
+    def _duration_s(self, now: float, run: Run) -> float:
+        return now - run.ticket.granted_at - self._waits.waited_s(now, run.ticket)
+
+    def _set_use(self, run: Run, use: float) -> None:
+        use = use if use >= MIN_USE else 0.0
+        run.customer.use += use - run.use
+        self.use += use - run.use
+        run.use = use
+        self._file(run.customer)
+
+    def _file(self, customer: CustomerRequests) -> None:
+        if customer.runs or customer.waiting:
+            self.customers[customer.name] = customer
+        else:
+            self.customers.pop(customer.name, None)
+        # Sums of fractions are inexact.
+        if customer.use < MIN_USE / 2:
+            customer.use = 0.0
+        if customer.use or customer.waiting:
+            self.active[customer] = None
+        else:
+            self.active.pop(customer, None)

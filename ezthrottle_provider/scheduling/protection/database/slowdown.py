@@ -1,0 +1,135 @@
+"""How much slower than usual the database is for the customers that do not flood.
+
+A *slowdown* is the logarithm of a request's time in statements, less the baseline of its route. A *sample* counts by
+how steady its route is. No single customer decides the result, since its queries may be slow for reasons of their own.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from heapq import nlargest
+from math import inf, log, sqrt
+from typing import Final, NamedTuple
+
+from .customers import LOOK_S, MAX_REPORTED, Run
+
+TOLERATED: Final = log(1.25)  # the slowdown at which the window keeps its size
+CLEARLY_SLOW: Final = log(2.0)
+PRESENT_S: Final = 3.0  # an older sample says nothing about the present
+SAMPLES_PER_CUSTOMER: Final = 3
+# The latest samples are taken until their mean has this standard error. One sample alone has at least twice that.
+_ENOUGH_ERROR: Final = 0.12
+_MIN_BASELINE_REQUESTS: Final = 3  # of a route, before it gives samples
+_CALM_REQUESTS: Final = 10  # of all routes, before the baselines are trusted
+_MAX_CUSTOMERS: Final = 2048
+
+
+class Sample(NamedTuple):
+    seen_at: float  # its end; for a request that still runs, the present
+    began_at: float
+    slowdown: float
+    variance: float
+    tag: int  # of its customer
+
+
+class Slowdown(NamedTuple):
+    mean: float = 0.0
+    error: float = inf  # the standard error of the mean; infinite without a sample
+    age_s: float = 0.0  # the mean time since the samples began
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether it is more than is tolerated, and not by chance."""
+        return self.mean > TOLERATED + self.error
+
+
+class Samples:
+    """Takes this worker's samples, and learns what is usual for each route and for each customer's size of data."""
+
+    def __init__(self) -> None:
+        self.has_calm_past = False
+        self._calm_requests = 0  # in all workers, at a guess
+        self._ended: deque[Sample] = deque(maxlen=MAX_REPORTED)  # the newest first
+        # By tag: a customer's usual slowdown, and the number of requests that have shown it.
+        self._customers: dict[int, tuple[float, int]] = {}
+
+    def note_end(self, now: float, run: Run, flood_slowdown: float | None, *, workers: int) -> None:
+        """Learn from a request of a customer that does not flood. ``flood_slowdown`` is None if nobody does."""
+        route = run.route
+        tag = run.customer.tag
+        statements_s = run.statements_s(now)
+        is_quick_failure = run.ticket.has_failed and statements_s < route.usual_s
+        # Requests that have run together have seen the same.
+        is_repeat = route.has_baseline and now - route.sampled_at < max(route.usual_s, LOOK_S) / 4
+        # The first requests to end on a route are its quickest.
+        is_too_early = now - route.first_at < 3 * route.statements_s
+        if not statements_s or is_quick_failure or is_repeat or is_too_early:
+            return
+
+        route.sampled_at = now
+        if route.requests >= _MIN_BASELINE_REQUESTS:
+            own = [sample for sample in self._ended if sample.tag == tag]
+            if len(own) >= SAMPLES_PER_CUSTOMER:
+                self._ended.remove(own[-1])
+            self._ended.appendleft(self._sample_of(now, run))
+
+        usual, requests = self._customers.pop(tag, (0.0, 1))
+        slowdown = route.slowdown_of(statements_s) - usual * route.sensitivity
+        if flood_slowdown is None:
+            self._calm_requests += workers
+            self.has_calm_past = self._calm_requests >= _CALM_REQUESTS
+            if route.learn(now, slowdown) and route.requests > _MIN_BASELINE_REQUESTS:
+                requests = min(requests + 1, route.requests)
+                usual += slowdown / route.sensitivity / requests
+        elif not route.has_baseline:
+            # Without a calm past, a slowdown may only mean that the first requests were quick ones.
+            route.learn(now, slowdown - (max(0.0, flood_slowdown) if self.has_calm_past else 0.0))
+        self._customers[tag] = (usual, requests)
+        if len(self._customers) > _MAX_CUSTOMERS:
+            del self._customers[next(iter(self._customers))]
+
+    def latest(self, now: float, runs: Iterable[Run], *, accepted: float) -> list[Sample]:
+        """Return the latest samples. Those of ``runs`` count once they are late: behind a full PgBouncer, none ends."""
+        known = (run for run in runs if run.route.requests >= _MIN_BASELINE_REQUESTS)
+        running = (self._sample_of(now, run) for run in known if run.is_sample and run.is_in_statement)
+        late = (one for one in running if one.slowdown - accepted > max(CLEARLY_SLOW, 2 * sqrt(one.variance)))
+        return nlargest(MAX_REPORTED, (*self._ended, *late))
+
+    def _sample_of(self, now: float, run: Run) -> Sample:
+        route = run.route
+        usual, _ = self._customers.get(run.customer.tag, (0.0, 1))
+        slowdown = route.slowdown_of(run.statements_s(now)) / route.sensitivity - usual
+        # A long request says less about the present.
+        variance = route.variance / route.sensitivity**2 * (1.0 + route.usual_s)
+        return Sample(now, run.ticket.granted_at, slowdown, variance, run.customer.tag)
+
+
+def measure(now: float, samples: Iterable[Sample], accepted: float) -> Slowdown:
+    """Return the slowdown of the latest samples, beyond one that has been ``accepted``."""
+    by_customer: defaultdict[int, list[tuple[float, float]]] = defaultdict(list)
+    precision = age_s = 0.0
+    for sample in sorted(samples, reverse=True):
+        if abs(now - sample.seen_at) > PRESENT_S or len(by_customer[sample.tag]) >= SAMPLES_PER_CUSTOMER:
+            continue
+        weight = 1.0 / max(sample.variance, (2.0 * _ENOUGH_ERROR) ** 2)
+        recency = 1.0 / (1.0 + abs(now - sample.seen_at))
+        by_customer[sample.tag].append((min(sample.slowdown - accepted, 3.0 * CLEARLY_SLOW), weight * recency))
+        precision += weight
+        age_s += weight * (now - sample.began_at)
+        if precision * _ENOUGH_ERROR**2 >= 1.0 and len(by_customer) > 2:
+            break
+    if not by_customer:
+        return Slowdown()
+
+    # The slowest customer counts as at most twice as slow as the next one.
+    means = sorted(map(_mean_and_weight, by_customer.values()))
+    ceiling = means[-2][0] + CLEARLY_SLOW if len(means) > 1 else inf
+    mean, _ = _mean_and_weight([(min(slowdown, ceiling), weight) for slowdown, weight in means])
+    # One more sample that shows nothing keeps a few uneven ones from deciding.
+    return Slowdown(mean * precision / (precision + 1.0), 1.0 / sqrt(precision), age_s / precision)
+
+
+def _mean_and_weight(weighted: list[tuple[float, float]]) -> tuple[float, float]:
+    total = sum(weight for _, weight in weighted)
+    return sum(value * weight for value, weight in weighted) / total, total

@@ -1,0 +1,135 @@
+"""The definition of a flooder. It counts requests, and a customer is only a number here: its *tag*.
+
+A customer *becomes* a flooder in one of two ways:
+
+1. It sends a *wave*: two dozen requests at once. A dashboard with twelve charts is none.
+2. It runs more than three requests for long, and so uses up a credit of request-seconds. Eight connections do so in
+   twelve seconds. While the other customers are slow, the largest customer's credit runs out sooner.
+
+Both numbers are relative to the other customers, by weight. Where three customers always run 30 requests, a customer
+of the same weight may run 90.
+
+A customer *stays* a flooder while the window holds it back. But requests that have piled up in a queue never make one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from heapq import nlargest
+from math import exp
+from typing import Final, NamedTuple
+
+FREE_REQUESTS: Final = 3.0
+WAVE_REQUESTS: Final = 24.0
+# The requests of a burst count as this part of their number, since a burst ends by itself.
+BURST_PART: Final = 1 / 3
+
+_CREDIT_S: Final = 60.0
+_HASTE: Final = 6.0  # the credit runs out this many times as fast while the others are slow
+# What this many customers do is usual on a service, and one customer may do this many times as much.
+_SEVERAL: Final = 3
+# Debts fade, floods end and the usual level follows the present within about this time.
+_MEMORY_S: Final = 2.0
+# One customer's overlapping dashboards are over by then.
+_LASTING_S: Final = 30.0
+
+
+class Count(NamedTuple):
+    """The requests of one customer."""
+
+    running: float = 0.0
+    held: float = 0.0  # by the window
+    weight: float = 1.0
+    route: int = 0  # the tag of its main route
+
+    @property
+    def demand(self) -> float:
+        return self.running + self.held
+
+
+@dataclass(slots=True, eq=False)
+class _Flood:
+    seen_at: float
+    held_s: float = 0.0  # for how long it has been held back
+    is_certain: bool = False
+
+
+class Flooders:
+    """``tag in flooders`` says whether a customer floods, and an empty instance is false."""
+
+    def __init__(self) -> None:
+        self.largest: int | None = None  # the customer that wants most for its weight
+        self.usual_level = 0.0  # what the third largest customer runs beyond one request, for a weight of one
+        self.is_calm = True  # nobody floods or is about to, so the present may be taken as usual
+        self._debts_s: dict[int, float] = {}
+        self._floods: dict[int, _Flood] = {}
+
+    def __contains__(self, tag: object) -> bool:
+        return tag in self._floods
+
+    def __bool__(self) -> bool:
+        return bool(self._floods)
+
+    def is_certain(self, tag: int) -> bool:
+        """Return whether a flood is too large or too long to be a few bursts. Only then is it rejected or named."""
+        return tag in self._floods and self._floods[tag].is_certain
+
+    def has_used_credit(self, tag: int) -> bool:
+        """Return whether a flooder has grown over time. Unlike a wave, it has few requests that are yet to start."""
+        return self._debts_s.get(tag, 0.0) > _CREDIT_S / _HASTE
+
+    def is_bystander(self, tag: int) -> bool:
+        """Return whether a customer's latency is evidence. The largest debtor's own slow queries are none."""
+        return tag not in self._floods and not (tag == self.largest and tag in self._debts_s)
+
+    def note_burst(self, now: float, tag: int, requests: float, weight: float) -> None:
+        """Record how many requests a customer has just sent at once."""
+        if requests >= WAVE_REQUESTS + _SEVERAL * self.usual_level * weight:
+            self._note_flood(now, tag)
+
+    def rename(self, old: int, new: int) -> None:
+        """Record that the customer of a key has become known."""
+        if old in self._floods:
+            self._floods.setdefault(new, self._floods.pop(old))
+        if old in self._debts_s:
+            self._debts_s[new] = max(self._debts_s.pop(old), self._debts_s.get(new, 0.0))
+
+    def update(self, now: float, elapsed_s: float, counts: Mapping[int, Count], *, are_others_slow: bool) -> None:
+        """Let time pass. ``counts`` has the customers with the most requests."""
+        fading = exp(-elapsed_s / _MEMORY_S)
+        levels = nlargest(_SEVERAL, (count.running / count.weight for count in counts.values()))
+        level = max(0.0, levels[-1] - 1.0) if len(levels) == _SEVERAL else 0.0
+        # The level rises sooner than it falls, so that a new worker knows a large service at once.
+        self.usual_level = level + (self.usual_level - level) * (fading**_HASTE if level > self.usual_level else fading)
+        self.largest = max(counts, key=lambda tag: counts[tag].demand / counts[tag].weight, default=None)
+
+        for tag in {*counts, *self._debts_s, *self._floods}:
+            count = counts.get(tag, Count())
+            excess = count.running - FREE_REQUESTS - _SEVERAL * self.usual_level * count.weight
+            debt_s = self._debts_s.pop(tag, 0.0)
+            if excess > 0.0:
+                haste = _HASTE if are_others_slow and tag == self.largest else 1.0
+                debt_s = self._debts_s[tag] = min(_CREDIT_S, debt_s + excess * haste * elapsed_s)
+            elif debt_s > 1.0:
+                debt_s = self._debts_s[tag] = debt_s * fading
+
+            goes_on = (count.held > 0.0 and count.demand > FREE_REQUESTS) or (excess > 0.0 and tag in self._floods)
+            if goes_on or debt_s >= _CREDIT_S:
+                self._note_flood(now, tag)
+            if tag in self._floods:
+                self._review(now, elapsed_s, tag, count)
+        self.is_calm = not self._floods and max(self._debts_s.values(), default=0.0) < _CREDIT_S / _HASTE
+
+    def _note_flood(self, now: float, tag: int) -> None:
+        self._floods.setdefault(tag, _Flood(now)).seen_at = now
+
+    def _review(self, now: float, elapsed_s: float, tag: int, count: Count) -> None:
+        flood = self._floods[tag]
+        if count.held:
+            flood.held_s += elapsed_s
+            needed_s = _MEMORY_S if count.held >= WAVE_REQUESTS else _LASTING_S
+            flood.is_certain = flood.is_certain or flood.held_s >= needed_s
+        # A script may pause between its batches.
+        if now - flood.seen_at > (_LASTING_S if flood.is_certain else _MEMORY_S):
+            del self._floods[tag]

@@ -1,0 +1,24 @@
+"""Ordinary days with bursts and uneven queries: a flood delays only the flooder."""
+
+import pytest
+
+from testsupport.days import KINDS, judge_day
+from testsupport.judge import Judgement, lost_and_won
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(3, 7))])
+def test_no_ordinary_customer_fails_stalls_or_is_blamed(kind, seed):
+    day = judge_day(kind, seed)
+    assert (0, 0, False) == (day.failed, day.stalled, day.is_blamed), day.worst
+
+
+@pytest.mark.parametrize("kind", ["script", "reports"])
+def test_control_without_the_middleware_a_flood_stalls_the_others(kind):
+    assert judge_day(kind, 1, has_middleware=False).stalled > 0
+
+
+def test_a_scenario_that_is_not_judged_is_neither_lost_nor_won():
+    before = [Judgement(seed, verdict, {}) for seed, verdict in enumerate([True, False, True, None])]
+    after = [Judgement(seed, verdict, {}) for seed, verdict in enumerate([False, True, None, True])]
+    assert ([0], [1]) == lost_and_won(before, after)

@@ -1,0 +1,77 @@
+"""Who counts as a flooder."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ezthrottle_provider.scheduling.protection.flooders import Count, Flooders
+
+pytestmark = pytest.mark.unit
+
+ACME = 1
+LARGE_CUSTOMERS = dict.fromkeys((2, 3, 4), Count(30))
+
+
+class Service:
+    def __init__(self):
+        self.now = 0.0
+        self.flooders = Flooders()
+
+    def run(self, seconds, counts, *, is_slow=False):
+        """Return whether acme floods in the end."""
+        for _ in range(round(10 * seconds)):
+            self.now += 0.1
+            self.flooders.update(self.now, 0.1, counts, are_others_slow=is_slow)
+        return ACME in self.flooders
+
+    def burst(self, requests):
+        self.flooders.note_burst(self.now, ACME, requests, 1.0)
+        return ACME in self.flooders
+
+
+def test_two_dozen_requests_at_once_are_a_flood():
+    assert [False, True] == [Service().burst(requests) for requests in (23, 24)]
+
+
+@pytest.mark.parametrize(("is_slow", "seconds"), [(False, 12), (True, 2)])
+def test_eight_connections_become_a_flood_and_sooner_if_others_are_slow(is_slow, seconds):
+    service = Service()
+    assert not service.run(seconds - 0.2, {ACME: Count(8)}, is_slow=is_slow)
+    assert service.run(0.4, {ACME: Count(8)}, is_slow=is_slow)
+
+
+def test_a_larger_flood_does_not_hasten_a_sync_and_does_not_hide_a_second_flood():
+    service = Service()
+    counts = {ACME: Count(8), 2: Count(4, held=100)}
+    assert [False, True] == [service.run(10, counts, is_slow=True) for _ in range(2)]
+
+
+@pytest.mark.parametrize(("running", "weight", "floods"), [(80, 1, False), (120, 1, True), (120, 2, False)])
+def test_a_customer_is_compared_with_the_others_by_weight(running, weight, floods):
+    service = Service()
+    service.run(5, LARGE_CUSTOMERS)
+    assert not service.burst(60)
+    assert floods == service.run(60, {ACME: Count(running, weight=weight), **LARGE_CUSTOMERS})
+
+
+def test_a_flood_lasts_while_it_is_held_back_and_through_a_pause():
+    service = Service()
+    service.burst(40)
+    assert not service.flooders.is_certain(ACME)
+    assert service.run(100, {ACME: Count(1, held=39)})
+    assert service.flooders.is_certain(ACME)
+    assert [True, False] == [service.run(20, {}) for _ in range(2)]
+
+
+def test_a_wave_that_has_drained_is_soon_forgotten():
+    service = Service()
+    service.burst(40)
+    assert not service.run(3, {ACME: Count(1, held=2)})
+
+
+@given(st.lists(st.tuples(st.floats(0, 3), st.lists(st.floats(0, 500), max_size=5), st.booleans()), max_size=10))
+def test_three_requests_are_never_a_flood_whatever_the_others_do(steps):
+    service = Service()
+    for running, others, is_slow in steps:
+        counts = {tag: Count(number) for tag, number in enumerate(others, 2)}
+        assert not service.run(2, {ACME: Count(running), **counts}, is_slow=is_slow)
