@@ -253,6 +253,19 @@ def test_requests_that_stop_coming_back_get_few_successors_until_one_does(routes
     assert 19 == worker.run(0.2)
 
 
+def test_a_lock_shows_on_a_route_that_hardly_uses_the_database():
+    worker = Worker()
+    for _ in range(5):
+        worker.send("/chat")
+        worker.running[0].context.end(worker.now + 0.001)
+        worker.run(0.2)
+        worker.end()
+    for _ in range(20):
+        worker.send("/chat")
+        worker.run(0.3)
+    assert len(worker.running) <= 7
+
+
 def test_a_lock_on_one_route_leaves_the_others_open():
     worker = Worker()
     for _ in range(10):

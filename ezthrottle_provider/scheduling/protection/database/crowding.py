@@ -67,15 +67,15 @@ class Crowding:
 
     def admits(self, now: float, ticket: Ticket) -> bool:
         route = self.ledger.routes[ticket.request_class.route]
-        if route.use < MIN_USE or now - self.ledger.company_at > ALONE_S:
+        if now - self.ledger.company_at > ALONE_S:
             return True
         customer = self.ledger.customer_of(ticket)
         if customer.use and self._is_locked(now, customer, route):
             return False
-        if customer.tag not in self.flooders and self._needs_look(now, ticket, customer, route):
+        is_counted = route.use >= MIN_USE
+        if is_counted and customer.tag not in self.flooders and self._needs_look(now, ticket, customer, route):
             return False
-        # The look may have found a flood.
-        if customer.tag not in self.flooders:
+        if not is_counted or customer.tag not in self.flooders:  # the look may have found a flood
             return True
 
         if customer not in self._flooding:

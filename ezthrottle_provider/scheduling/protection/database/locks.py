@@ -35,7 +35,8 @@ class Unanswered(NamedTuple):
 def unanswered_of(now: float, customer: CustomerRequests) -> Iterator[Unanswered]:
     for run in islice(reversed(customer.runs), MAX_INSPECTED):
         ticket = run.ticket
-        if ticket.granted_at >= customer.answered_at.get(run.route, -inf) and run.use and not run.is_idle:
+        may_be_locked = run.is_in_statement or now - ticket.granted_at < LONG_S or (run.use and not run.is_idle)
+        if ticket.granted_at >= customer.answered_at.get(run.route, -inf) and may_be_locked:
             left_s = max(LONG_S, _LATE_FACTOR * run.route.usual_s, 2 * customer.longest_s) - run.statements_s(now)
             late_at = now + left_s if run.is_in_statement else inf
             yield Unanswered(ticket.submitted_at, ticket.granted_at, late_at, customer.tag, run.route.tag)
@@ -67,10 +68,8 @@ def is_locked(
 
 def _count_attempts(requests: Iterable[Unanswered]) -> int:
     """Requests that were sent together are one attempt."""
-    attempts = 0
-    attempt_at = -inf
+    attempts_at: list[float] = []
     for request in sorted(requests):
-        if request.sent_at - attempt_at > LOOK_S:
-            attempts += 1
-            attempt_at = request.sent_at
-    return attempts
+        if not attempts_at or request.sent_at - attempts_at[-1] > LOOK_S:
+            attempts_at.append(request.sent_at)
+    return len(attempts_at)
