@@ -81,7 +81,7 @@ class Protection(Generic[Ticket, Flow]):
         """Return when to ask again about a blocked request; a past time if the protection will unpark it."""
         return -inf
 
-    def may_pass_blocked(self, now: float) -> Iterable[Ticket]:
+    def passing_candidates(self) -> Iterable[Ticket]:
         """Return the waiting requests that need not wait behind a blocked request of their own customer."""
         return ()
 

@@ -26,7 +26,7 @@ WAVE_REQUESTS: Final = 24.0
 BURST_PART: Final = 1 / 3
 
 _CREDIT_S: Final = 60.0
-_HASTE: Final = 6.0  # the credit runs out this many times as fast while the others are slow
+_SPEEDUP: Final = 6.0  # the credit runs out this many times as fast while the others are slow
 # What this many customers do is usual on a service, and one customer may do this many times as much.
 _SEVERAL: Final = 3
 # Debts fade, floods end and the usual level follows the present within about this time.
@@ -77,7 +77,7 @@ class Flooders:
 
     def has_used_credit(self, tag: int) -> bool:
         """Return whether a flooder has grown over time. Unlike a wave, it has few requests that are yet to start."""
-        return self._debts_s.get(tag, 0.0) > _CREDIT_S / _HASTE
+        return self._debts_s.get(tag, 0.0) > _CREDIT_S / _SPEEDUP
 
     def is_bystander(self, tag: int) -> bool:
         """Return whether a customer's latency is evidence. The largest debtor's own slow queries are none."""
@@ -101,7 +101,8 @@ class Flooders:
         levels = nlargest(_SEVERAL, (count.running / count.weight for count in counts.values()))
         level = max(0.0, levels[-1] - 1.0) if len(levels) == _SEVERAL else 0.0
         # The level rises sooner than it falls, so that a new worker knows a large service at once.
-        self.usual_level = level + (self.usual_level - level) * (fading**_HASTE if level > self.usual_level else fading)
+        kept = fading**_SPEEDUP if level > self.usual_level else fading
+        self.usual_level = level + (self.usual_level - level) * kept
         self.largest = max(counts, key=lambda tag: counts[tag].demand / counts[tag].weight, default=None)
 
         for tag in {*counts, *self._debts_s, *self._floods}:
@@ -109,8 +110,8 @@ class Flooders:
             excess = count.running - FREE_REQUESTS - _SEVERAL * self.usual_level * count.weight
             debt_s = self._debts_s.pop(tag, 0.0)
             if excess > 0.0:
-                haste = _HASTE if are_others_slow and tag == self.largest else 1.0
-                debt_s = self._debts_s[tag] = min(_CREDIT_S, debt_s + excess * haste * elapsed_s)
+                speedup = _SPEEDUP if are_others_slow and tag == self.largest else 1.0
+                debt_s = self._debts_s[tag] = min(_CREDIT_S, debt_s + excess * speedup * elapsed_s)
             elif debt_s > 1.0:
                 debt_s = self._debts_s[tag] = debt_s * fading
 
@@ -119,7 +120,7 @@ class Flooders:
                 self._note_flood(now, tag)
             if tag in self._floods:
                 self._review(now, elapsed_s, tag, count)
-        self.is_calm = not self._floods and max(self._debts_s.values(), default=0.0) < _CREDIT_S / _HASTE
+        self.is_calm = not self._floods and max(self._debts_s.values(), default=0.0) < _CREDIT_S / _SPEEDUP
 
     def _note_flood(self, now: float, tag: int) -> None:
         self._floods.setdefault(tag, _Flood(now)).seen_at = now

@@ -109,8 +109,8 @@ class PoolProtection(Protection[Ticket, Flow]):
     def blocks_until(self, ticket: Ticket) -> float:
         return -inf if self.database is None else self.database.ledger.customer_of(ticket).looked_at_until
 
-    def may_pass_blocked(self, now: float) -> Iterable[Ticket]:
-        return () if self.database is None else self.database.may_pass_own()
+    def passing_candidates(self) -> Iterable[Ticket]:
+        return () if self.database is None else self.database.passing_candidates()
 
     def starts_instead_of_waiting(self, ticket: Ticket) -> bool:
         return self._lacks_thread(ticket) and self._is_on_trial(ticket)

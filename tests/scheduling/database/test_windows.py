@@ -132,6 +132,12 @@ def test_a_burst_is_counted_over_the_workers_of_a_server_also_where_only_its_key
     assert [floods] * 3 == [worker.run(0.2) < number for worker, number in zip(workers, parts, strict=True)]
 
 
+def test_control_a_worker_that_knows_no_neighbours_takes_its_part_of_a_wave_for_a_burst():
+    worker = Worker()
+    worker.send("/export", 10)
+    assert 10 == worker.run(0.2)
+
+
 def test_a_keys_flood_counts_for_the_customer_that_it_turns_out_to_have():
     worker = Worker()
     worker.send("/export", 40, unnamed("acme"))

@@ -15,10 +15,11 @@ from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWait
 from ezthrottle_provider.scheduling.protection.flooders import FREE_REQUESTS, WAVE_REQUESTS, Flooders
 from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
 
+from .census import Census
 from .customers import BURST_S, LONG_S, LOOK_S, MAX_REPORTED, MIN_USE, CustomerRequests
 from .ledger import Ledger, name_of
 from .locks import is_locked, unanswered_of
-from .neighbours import Census, Report
+from .neighbours import Report
 from .routes import RouteNeeds, tag_of
 from .slowdown import CLEARLY_SLOW, PRESENT_S, SAMPLES_PER_CUSTOMER, Samples, Slowdown, measure
 from .window import SLOWLY_S, Load, Window
@@ -51,7 +52,7 @@ class Crowding:
         self._locked: dict[CustomerRequests, None] = {}
         self._usual_others_use = 0.0
         self._turn_at = -inf  # when this worker last started a request in the window
-        self._began_at = self._ticked_at = self._coped_at = now
+        self._began_at = self._ticked_at = self._not_overloaded_at = now
 
     @property
     def is_busy(self) -> bool:
@@ -61,27 +62,31 @@ class Crowding:
     @property
     def is_overloaded(self) -> bool:
         """Whether many customers together have kept the database slow, so that holding flooders back cannot help."""
-        return self._ticked_at - self._coped_at > PRESENT_S
+        return self._ticked_at - self._not_overloaded_at > PRESENT_S
 
     # -- who may start -------------------------------------------------------------------------------------------
 
     def admits(self, now: float, ticket: Ticket) -> bool:
+        """Return whether a request may start. This also counts its burst, and records why it has to wait."""
         route = self.ledger.routes[ticket.request_class.route]
         if now - self.ledger.company_at > ALONE_S:
             return True
         customer = self.ledger.customer_of(ticket)
         if customer.use and self._is_locked(now, customer, route):
             return False
-        is_counted = route.use >= MIN_USE
-        if is_counted and customer.tag not in self.flooders and self._needs_look(now, ticket, customer, route):
-            return False
-        if not is_counted or customer.tag not in self.flooders:  # the look may have found a flood
+        if route.use < MIN_USE:
             return True
+        if customer.tag not in self.flooders and self._needs_look(now, ticket, customer, route):
+            return False
+        # Counting the burst may have found a flood.
+        return customer.tag not in self.flooders or self._admits_flooder(now, customer, route)
 
+    def _admits_flooder(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
         if customer not in self._flooding:
             self._flooding[customer] = None
             self._show_presence(now)
-        may_pass = len(customer.passing) * self.census.processes < FREE_REQUESTS and self._is_aside(customer, route)
+        has_room_to_pass = len(customer.passing) * self.census.processes < FREE_REQUESTS
+        may_pass = has_room_to_pass and self._may_pass_flood(customer, route)
         if may_pass or self._has_room(now, customer, route):
             return True
         customer.held_at = now
@@ -114,7 +119,7 @@ class Crowding:
         customer.burst_at = now
         return now < customer.looked_at_until and (customer.use + route.use) * self.census.processes > free
 
-    def _is_aside(self, customer: CustomerRequests, route: RouteNeeds) -> bool:
+    def _may_pass_flood(self, customer: CustomerRequests, route: RouteNeeds) -> bool:
         """Return whether a flooder's requests on a route are quick, and no part of its flood."""
         waiting = len(customer.waiting.get(route, ()))
         if route.statements_s > 2 * LONG_S or waiting * self.census.processes >= WAVE_REQUESTS:
@@ -133,8 +138,8 @@ class Crowding:
         ahead = sum(one.is_held(now) and one.use_by_weight < customer.use_by_weight for one in self._flooding)
         for worker in self.census.presences(now):
             use += worker.flooders_use
-            has_less = worker.held_since < inf and worker.flooders_use < own_use - route.use / 2
-            has_waited_longer = not worker.flooders_use and worker.held_since < self._turn_at
+            has_less = worker.last_start_at < inf and worker.flooders_use < own_use - route.use / 2
+            has_waited_longer = not worker.flooders_use and worker.last_start_at < self._turn_at
             ahead += has_less or has_waited_longer
         if self._window is None:
             spare = FREE_REQUESTS if self.flooders.has_used_credit(customer.tag) else 0.0
@@ -154,11 +159,11 @@ class Crowding:
         """What the others use beyond their usual. It is taken from the window at once, before any of them is slow."""
         return max(0.0, self._others_use - self._usual_others_use - 1.0)
 
-    def may_pass_own(self) -> Iterator[Ticket]:
+    def passing_candidates(self) -> Iterator[Ticket]:
         """Yield the requests that need not wait behind their customer's flood or lock, since their route is another."""
         for customer in self._flooding | self._locked:
             for route, tickets in customer.waiting.items():
-                if customer in self._locked or self._is_aside(customer, route):
+                if customer in self._locked or self._may_pass_flood(customer, route):
                     yield next(iter(tickets))
 
     def may_reject(self, now: float, ticket: Ticket) -> bool:
@@ -168,7 +173,7 @@ class Crowding:
             # All of these would wait for the lock without this queue too.
             return customer.waiting_count * self.census.processes >= WAVE_REQUESTS
         route = self.ledger.routes[ticket.request_class.route]
-        return self._does_harm(customer) and not self._is_aside(customer, route)
+        return self._does_harm(customer) and not self._may_pass_flood(customer, route)
 
     def _does_harm(self, customer: CustomerRequests) -> bool:
         return self._window is not None and self._window.has_found_harm and self.flooders.is_certain(customer.tag)
@@ -192,10 +197,13 @@ class Crowding:
 
     def note_start(self, ticket: Ticket) -> None:
         """Record that a request runs. Repeats do nothing."""
-        if ticket in self.ledger.runs or (run := self.ledger.add_run(ticket)).is_sample:
+        if ticket in self.ledger.runs:
+            return
+        run = self.ledger.add_run(ticket)
+        if run.customer.tag not in self.flooders:
             return
         self._flooding[run.customer] = None
-        if self._is_aside(run.customer, run.route):
+        if self._may_pass_flood(run.customer, run.route):
             run.customer.passing.add(run)
         else:
             self._turn_at = ticket.granted_at
@@ -213,8 +221,8 @@ class Crowding:
             self._samples.note_end(now, run, flood_slowdown, workers=1 + len(self.census.reports))
 
     def _show_presence(self, now: float) -> None:
-        held_since = self._turn_at if any(one.is_held(now) for one in self._flooding) else inf
-        self.census.show(self.census.own._replace(at=now, flooders_use=self._flooders_use, held_since=held_since))
+        last_start_at = self._turn_at if any(one.is_held(now) for one in self._flooding) else inf
+        self.census.show(self.census.own._replace(at=now, flooders_use=self._flooders_use, last_start_at=last_start_at))
 
     # -- ticks ---------------------------------------------------------------------------------------------------
 
@@ -264,7 +272,7 @@ class Crowding:
         crowd = others_use - sum(nlargest(2, running))
         is_flooded = self._window is not None and self._window.size > FREE_REQUESTS
         if is_flooded or crowd < _PAGE_REQUESTS or self._slowdown.mean < CLEARLY_SLOW:
-            self._coped_at = now
+            self._not_overloaded_at = now
 
     def _resize(self, now: float, elapsed_s: float, window: Window) -> None:
         # Each worker computes the size from the same samples. The mean keeps their results together.

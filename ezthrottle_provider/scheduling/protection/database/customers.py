@@ -78,6 +78,7 @@ class CustomerRequests:
     @property
     def use_by_weight(self) -> float:
         """The mean counts too, so that flooders share even a window of one request."""
+        # Half of its next request counts already, or small windows would favour small weights.
         return (self.use + 0.5 + 2 * self.mean_use) / self.weight
 
     def is_held(self, now: float) -> bool:

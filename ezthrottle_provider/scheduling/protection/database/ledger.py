@@ -58,12 +58,13 @@ class Ledger:
         customer.burst_at = max(customer.burst_at, key.burst_at)
         customer.looked_at_until = max(customer.looked_at_until, key.looked_at_until)
         key.runs = {}
+        key.passing.clear()
         key.use = 0.0
         for ticket in [ticket for tickets in key.waiting.values() for ticket in tickets]:
             self.remove_waiting(ticket)
             self.add_waiting(ticket, customer)
-        self._file(key)
-        self._file(customer)
+        self._update_indexes(key)
+        self._update_indexes(customer)
 
     def customer_of(self, ticket: Ticket) -> CustomerRequests:
         return self.waiting[ticket][0] if ticket in self.waiting else self.find(ticket.caller)
@@ -77,21 +78,24 @@ class Ledger:
         route = self.routes[ticket.request_class.route]
         self.waiting[ticket] = (customer, route)
         customer.waiting.setdefault(route, OrderedDict())[ticket] = None
-        self._file(customer)
+        self._update_indexes(customer)
 
     def remove_waiting(self, ticket: Ticket) -> None:
         customer, route = self.waiting.pop(ticket)
         del customer.waiting[route][ticket]
         if not customer.waiting[route]:
             del customer.waiting[route]
-        self._file(customer)
+        self._update_indexes(customer)
+
+    def _note_caller(self, now: float, caller: Caller) -> None:
+        last = self._last_caller or caller
+        self._last_caller = caller
+        is_same_key = last.key == caller.key != NO_KEY
+        if not is_same_key and name_of(last) != name_of(caller):
+            self.company_at = max(self.company_at, now)
 
     def add_run(self, ticket: Ticket) -> Run:
-        last, self._last_caller = self._last_caller or ticket.caller, ticket.caller
-        is_same_key = last.key == ticket.caller.key != NO_KEY
-        if not is_same_key and name_of(last) != name_of(ticket.caller):
-            self.company_at = max(self.company_at, ticket.granted_at)
-
+        self._note_caller(ticket.granted_at, ticket.caller)
         customer = self.find(ticket.caller)
         route = self.routes[ticket.request_class.route]
         run = self.runs[ticket] = Run(ticket, customer, route, is_sample=customer.tag not in self._flooders)
@@ -132,7 +136,8 @@ class Ledger:
         """A request that waits at one of the app's pools does not count, and one of a burst only in part."""
         running = customer.use
         for run in islice(reversed(customer.runs), MAX_INSPECTED):
-            run.is_of_burst |= 0.0 <= customer.looked_at_until - run.ticket.submitted_at < 2 * LOOK_S
+            if 0.0 <= customer.looked_at_until - run.ticket.submitted_at < 2 * LOOK_S:
+                run.is_of_burst = True
             if self._waits.is_waiting(run.ticket):
                 running -= run.use
             elif run.is_of_burst:
@@ -152,9 +157,9 @@ class Ledger:
         run.customer.use += use - run.use
         self.use += use - run.use
         run.use = use
-        self._file(run.customer)
+        self._update_indexes(run.customer)
 
-    def _file(self, customer: CustomerRequests) -> None:
+    def _update_indexes(self, customer: CustomerRequests) -> None:
         if customer.runs or customer.waiting:
             self.customers[customer.name] = customer
         else:

@@ -1,7 +1,7 @@
 """How much slower than usual the database is for the customers that do not flood.
 
 A *slowdown* is the logarithm of a request's time in statements, less the baseline of its route. A *sample* counts by
-how steady its route is. No single customer decides the result, since its queries may be slow for reasons of their own.
+how steady its route is. The slowest customer's samples are capped, since its queries may be slow by themselves.
 """
 
 from __future__ import annotations
@@ -48,11 +48,14 @@ class Samples:
     """Takes this worker's samples, and learns what is usual for each route and for each customer's size of data."""
 
     def __init__(self) -> None:
-        self.has_calm_past = False
         self._calm_requests = 0  # in all workers, at a guess
         self._ended: deque[Sample] = deque(maxlen=MAX_REPORTED)  # the newest first
         # By tag: a customer's usual slowdown, and the number of requests that have shown it.
         self._customers: dict[int, tuple[float, int]] = {}
+
+    @property
+    def has_calm_past(self) -> bool:
+        return self._calm_requests >= _CALM_REQUESTS
 
     def note_end(self, now: float, run: Run, flood_slowdown: float | None, *, workers: int) -> None:
         """Learn from a request of a customer that does not flood. ``flood_slowdown`` is None if nobody does."""
@@ -78,7 +81,6 @@ class Samples:
         slowdown = route.slowdown_of(statements_s) - usual * route.sensitivity
         if flood_slowdown is None:
             self._calm_requests += workers
-            self.has_calm_past = self._calm_requests >= _CALM_REQUESTS
             if route.learn(now, slowdown) and route.requests > _MIN_BASELINE_REQUESTS:
                 requests = min(requests + 1, route.requests)
                 usual += slowdown / route.sensitivity / requests

@@ -49,34 +49,48 @@ class Window:
         return self._harmful_use > 0.0
 
     def update(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
-        soon = elapsed_s / _SOON_S
+        self._learn_harmless_use(elapsed_s, load, slowdown)
+        if self._accept_other_cause(elapsed_s, load, slowdown):
+            return
+        self._fade_accepted(elapsed_s, slowdown)
+        self._note_harm(elapsed_s, load, slowdown)
+        self._resize(elapsed_s, load, slowdown)
+
+    def _learn_harmless_use(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
         is_quick = slowdown.mean + self.accepted + slowdown.error / 2 < TOLERATED
         self._unheld_s = 0.0 if load.is_held else self._unheld_s + elapsed_s
         if is_quick and self._unheld_s > slowdown.age_s and self.calm_s > SLOWLY_S:
             self._harmless_use += (load.use - self._harmless_use) * 2 * elapsed_s / max(_SOON_S, slowdown.age_s)
+
+    def _accept_other_cause(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> bool:
+        """Apply rule 3, and return whether a slowdown has been accepted."""
         if slowdown.mean > TOLERATED and load.use < _MARGIN * self._harmless_use:
-            self.accepted += soon * slowdown.mean
+            self.accepted += elapsed_s / _SOON_S * slowdown.mean
             self.size = max(self.size, _MARGIN * self._harmless_use)
-            return
+            return True
 
         has_next_to_nothing = self.size <= _MARGIN and max(load.use, load.others_burst) <= FREE_REQUESTS
         self._starved_s = self._starved_s + elapsed_s if has_next_to_nothing else 0.0
         if self._starved_s > _SOON_S + 2 * slowdown.age_s and slowdown.mean > TOLERATED:
             self.accepted += slowdown.mean
             self._harmful_use = self._slow_s = self._starved_s = 0.0
-            return
+            return True
+        return False
+
+    def _fade_accepted(self, elapsed_s: float, slowdown: Slowdown) -> None:
         if slowdown.mean < 0.0:
-            self.accepted = max(0.0, self.accepted + soon * slowdown.mean / 2)
+            self.accepted = max(0.0, self.accepted + elapsed_s / _SOON_S * slowdown.mean / 2)
         elif self.has_found_harm:
             # Otherwise a flood would keep up a slowdown whose other cause has ended.
             self.accepted -= self.accepted * elapsed_s / SLOWLY_S
 
-        self._note_harm(elapsed_s, load, slowdown)
+    def _resize(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
         size = self.size * exp(self._growth(load, slowdown) * elapsed_s)
         # A size far from the use has not been tried.
         untried = load.use + 1.0 if slowdown.is_slow and self.has_found_harm else _MARGIN * load.use + FREE_REQUESTS
         largest = max(untried, min(self.size, untried + load.others_burst))
-        self.size = max(1.0, min(self.size, load.use / 2), min(size, largest))
+        smallest = max(1.0, min(self.size, load.use / 2))
+        self.size = max(smallest, min(size, largest))
 
     def _note_harm(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
         """A hiccup is no harm. And once the window has outgrown the harmful use, it doubles again."""
