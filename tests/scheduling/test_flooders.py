@@ -54,6 +54,13 @@ def test_a_customer_is_compared_with_the_others_by_weight(running, weight, flood
     assert floods == service.run(60, {ACME: Count(running, weight=weight), **LARGE_CUSTOMERS})
 
 
+@pytest.mark.parametrize("weight", [0.01, 1, 100])
+@pytest.mark.parametrize(("running", "floods"), [(80, False), (120, True)])
+def test_only_the_ratio_of_weights_counts(running, floods, weight):
+    counts = {tag: count._replace(weight=weight) for tag, count in {ACME: Count(running), **LARGE_CUSTOMERS}.items()}
+    assert floods == Service().run(60, counts)
+
+
 def test_a_flood_lasts_while_it_is_held_back_and_through_a_pause():
     service = Service()
     service.burst(40)

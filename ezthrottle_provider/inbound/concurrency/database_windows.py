@@ -76,7 +76,8 @@ class DatabaseWindows:
 
     def crowders(self, now: float) -> list[Crowder]:
         databases = [protection_of(pool).database for pool in tuple(self._gate.scheduler.pools.values())]
-        found = [database.crowder for database in databases if database is not None]
+        # An idle server with threads has no tick that would end a flood.
+        found = [database.crowder for database in databases if database is not None and database.ledger.active]
         return [one._replace(name=self._name_of(one.customer)) for one in found if one is not None]
 
     def on_tick(self, now: float, config: InboundConfig) -> None:

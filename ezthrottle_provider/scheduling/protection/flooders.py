@@ -98,8 +98,8 @@ class Flooders:
     def update(self, now: float, elapsed_s: float, counts: Mapping[int, Count], *, are_others_slow: bool) -> None:
         """Let time pass. ``counts`` has the customers with the most requests."""
         fading = exp(-elapsed_s / _MEMORY_S)
-        levels = nlargest(_SEVERAL, (count.running / count.weight for count in counts.values()))
-        level = max(0.0, levels[-1] - 1.0) if len(levels) == _SEVERAL else 0.0
+        levels = nlargest(_SEVERAL, ((count.running - 1.0) / count.weight for count in counts.values()))
+        level = max(0.0, levels[-1]) if len(levels) == _SEVERAL else 0.0
         # The level rises sooner than it falls, so that a new worker knows a large service at once.
         kept = fading**_SPEEDUP if level > self.usual_level else fading
         self.usual_level = level + (self.usual_level - level) * kept

@@ -292,6 +292,46 @@ def test_slow_queries_do_not_close_their_route(bursts):
         worker.run(0.5)
 
 
+# -- large fleets ------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=[2, 5, 100])
+def one_of_many(request):
+    """A load balancer may send all of one browser's requests to this worker."""
+    worker = Worker()
+    worker.scheduler.pools["default"].set_processes(request.param)
+    worker.run(TICK_S)
+    return worker
+
+
+def test_a_dashboard_on_one_of_many_servers_is_no_wave(one_of_many):
+    one_of_many.send("/export", 14)
+    assert 14 == one_of_many.run(0.2)
+
+
+def test_a_few_slow_queries_on_one_of_many_servers_are_no_lock(one_of_many):
+    for _ in range(5):
+        assert 1 == one_of_many.send("/items")
+        one_of_many.run(0.5)
+
+
+def test_a_few_requests_behind_a_lock_on_one_of_many_servers_are_not_rejected(one_of_many):
+    worker = one_of_many
+    for _ in range(10):
+        worker.send("/items")
+        worker.run(0.3)
+    assert {False} == {worker.rules.may_reject(worker.now, ticket) for ticket in worker.scheduler.backlog.tickets()}
+
+
+def test_a_page_passes_its_customers_flood_on_one_of_many_servers(one_of_many):
+    worker = one_of_many
+    worker.export(10, quiet_s=shared_by(4))
+    worker.send("/items", 14)
+    for _ in range(14):
+        assert "/items" == worker.running[-1].request_class.route
+        worker.end(-1, USUAL_S)
+
+
 # -- the records -------------------------------------------------------------------------------------------------
 
 

@@ -14,6 +14,7 @@ from .neighbours import Neighbours, Presence, Report
 # only n to this power, and for at least a third.
 _SPREAD: Final = 0.75
 _MAX_SCALE: Final = 3.0
+_MAX_BURST_SCALE: Final = 1.5  # a dashboard of 15 charts is no wave, however many servers there are
 
 
 class Census:
@@ -29,8 +30,12 @@ class Census:
         return max(1.0, self.processes / (1 if self.neighbours is None else self.neighbours.workers))
 
     @property
-    def _scale(self) -> float:
+    def scale(self) -> float:
         return min(_MAX_SCALE, float(self.servers**_SPREAD))
+
+    def in_all_workers(self, requests: int) -> float:
+        """Return a cautious estimate for requests of which only this worker's are known."""
+        return requests * min(_MAX_SCALE, self.processes)
 
     def presences(self, now: float) -> list[Presence]:
         return [] if self.neighbours is None else self.neighbours.presences(now)
@@ -46,7 +51,8 @@ class Census:
         if tag == self.own.tag or requests >= self.own.burst or self.own.burst_at < since:
             self.show(self.own._replace(at=now, burst_at=now, burst=requests, tag=tag, key_tag=key_tag))
         same = (one for one in self.presences(now) if one.tag == tag or one.key_tag == key_tag)
-        return self._scale * (requests + sum(one.burst for one in same if one.burst_at >= since))
+        requests += sum(one.burst for one in same if one.burst_at >= since)
+        return min(_MAX_BURST_SCALE, self.scale) * requests
 
     def note_end(self, tag: int, use: float) -> None:
         if tag == self.own.tag and self.own.burst:
@@ -61,7 +67,7 @@ class Census:
 
         # The largest part of a customer comes last, and so gives its route.
         parts = [part for report in (own, *self.reports) for part in report.counts.items()]
-        scale = self._scale
+        scale = self.scale
         self.counts = {}
         for tag, (running, held, weight, route) in sorted(parts, key=lambda part: part[1].demand):
             before = self.counts.get(tag, Count())

@@ -94,7 +94,7 @@ class Crowding:
 
     def _is_locked(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
         elsewhere = chain.from_iterable(report.unanswered for report in self.census.reports)
-        if not is_locked(now, customer, route, elsewhere, servers=self.census.servers):
+        if not is_locked(now, customer, route, elsewhere, servers=self.census.scale):
             return False
         customer.locked_at = now
         self._locked[customer] = None
@@ -122,7 +122,7 @@ class Crowding:
     def _may_pass_flood(self, customer: CustomerRequests, route: RouteNeeds) -> bool:
         """Return whether a flooder's requests on a route are quick, and no part of its flood."""
         waiting = len(customer.waiting.get(route, ()))
-        if route.statements_s > 2 * LONG_S or waiting * self.census.processes >= WAVE_REQUESTS:
+        if route.statements_s > 2 * LONG_S or waiting >= WAVE_REQUESTS:
             return False
         count = self.census.counts.get(customer.tag)
         # Until a tick has counted the flood, its route is not known.
@@ -171,7 +171,7 @@ class Crowding:
         customer = self.ledger.customer_of(ticket)
         if now - customer.locked_at < BURST_S:
             # All of these would wait for the lock without this queue too.
-            return customer.waiting_count * self.census.processes >= WAVE_REQUESTS
+            return self.census.in_all_workers(customer.waiting_count) >= WAVE_REQUESTS
         route = self.ledger.routes[ticket.request_class.route]
         return self._does_harm(customer) and not self._may_pass_flood(customer, route)
 
