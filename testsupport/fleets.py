@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from ezthrottle_provider import ASGIFairQueue, Customer, set_customer
 from ezthrottle_provider.inbound.app_pools.statements import timed_async
-from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
 from testsupport.inbound.asgi_calls import Exchange, hello
+from testsupport.moved import Neighbours
 from testsupport.random_apps.pools import TIMEOUT_ERRORS, open_pool
 from testsupport.simulation.traffic import WORKERS_SECRET
 from testsupport.virtual_time import VirtualLoop

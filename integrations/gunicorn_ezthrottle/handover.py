@@ -16,7 +16,7 @@ from ezthrottle_provider.inbound.scope import Scope, User, reported_customer
 from ezthrottle_provider.inbound.servers.dispatcher import FairRate
 from ezthrottle_provider.instrumentation import Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
-from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 from .channel import Channel
 from .messages import (

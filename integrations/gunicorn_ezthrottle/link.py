@@ -24,7 +24,7 @@ from ezthrottle_provider.inbound.scope import scope_of
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Ticket
-from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 from .channel import Channel
 from .handover import JobHandover, plain_customer

@@ -14,9 +14,8 @@ from typing import Final, NamedTuple, TypeAlias
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
 from ezthrottle_provider.replay import simulation
 from ezthrottle_provider.replay.simulation import Outcome, SimulatedRequest, model
-from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
-from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
 from ezthrottle_provider.scheduling.protection.rules import protection_of
+from testsupport.moved import Neighbours, StatementTime
 from testsupport.simulation.pools import SimulatedPool
 
 Draw = Callable[[Random], float]

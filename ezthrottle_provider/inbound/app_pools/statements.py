@@ -8,7 +8,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
 from ezthrottle_provider.scheduling import State
-from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 P = ParamSpec("P")
 T = TypeVar("T")

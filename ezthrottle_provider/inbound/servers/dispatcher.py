@@ -17,7 +17,7 @@ from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
-from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 _SECRET_BYTES: Final = 32
 

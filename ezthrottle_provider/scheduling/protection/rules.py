@@ -3,7 +3,7 @@
 A request for which a slot is free is *blocked* if
 
 1. its customer's long requests fill their bulkhead (``long_requests/``; ``occupancy.py`` sets the bulkheads),
-2. its customer floods and the flooders' window is full, its burst is being counted, or it is locked (``database/``),
+2. its customer floods and the flooders' window is full, its burst is being counted, or it is locked (``floods/``),
 3. its customer's requests on that route are stalled at one of the app's pools (``app_pool_waits.py``), or
 4. it would take a slot of the reserve (``slot_reserve.py``).
 
@@ -30,12 +30,12 @@ from ezthrottle_provider.scheduling.flows import Flow, PoolState, State, Ticket
 from ezthrottle_provider.scheduling.parking import Parking
 from ezthrottle_provider.scheduling.pools import Pool
 from ezthrottle_provider.scheduling.seam import MIN_TICK_S, Answer, EndedRequest, Parked, Patience, Protection
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
 from .app_pool_waits import AppPoolWaits
 from .applied_limit import MAX_INSPECTED, NO_LIMIT, AppliedLimit
-from .database.crowding import Crowding
-from .database.statement_time import StatementTime
+from .floods.crowding import Crowding
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.containment import Containment
 from .long_requests.occupants import Occupant, Span, is_among
@@ -56,7 +56,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         self._parking = parking
 
         self.containment = Containment(self.is_left_to_window)
-        self.database: Crowding | None = None  # set once a request has run a statement
+        self.floods: Crowding | None = None  # set once a request has run a statement
         self.app_pool_waits = AppPoolWaits()
         self.reserve = SlotReserve()
         self.limit: AppliedLimit | None = None  # None: the pool has a fixed limit
@@ -81,11 +81,11 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def _update_flags(self) -> None:
         reserve = self.reserve
-        self.is_reserving = bool(reserve.size or reserve.shared or self.app_pool_waits.is_active or self.database)
+        self.is_reserving = bool(reserve.size or reserve.shared or self.app_pool_waits.is_active or self.floods)
         self.may_block = self.is_reserving or bool(self.containment.bulkheads)
         self.may_throttle = self.limit is not None
         self.manages_lease = reserve.shared is not None
-        self._may_spare = bool(self.containment.occupants or self.database)
+        self._may_spare = bool(self.containment.occupants or self.floods)
 
     # -- blocking ------------------------------------------------------------------------------------------------
 
@@ -100,36 +100,36 @@ class PoolProtection(Protection[Ticket, Flow]):
         """Apply the rules 2 to 4. Unless the request ``has_window``, leave rule 2 out."""
         caller = ticket.caller
         route = ticket.request_class.route
-        if self.database is not None and has_window and not self.database.admits(now, ticket):
+        if self.floods is not None and has_window and not self.floods.admits(now, ticket):
             return False
         if self.app_pool_waits.is_active and self.app_pool_waits.is_stalled(caller, route):
             return False
         return self.reserve.admits(now, caller, route)
 
     def blocks_until(self, ticket: Ticket) -> float:
-        return -inf if self.database is None else self.database.ledger.customer_of(ticket).looked_at_until
+        return -inf if self.floods is None else self.floods.ledger.customer_of(ticket).looked_at_until
 
     def passing_candidates(self) -> Iterable[Ticket]:
-        return () if self.database is None else self.database.passing_candidates()
+        return () if self.floods is None else self.floods.passing_candidates()
 
     def starts_instead_of_waiting(self, ticket: Ticket) -> bool:
         return self._lacks_thread(ticket) and self._is_on_trial(ticket)
 
     def note_queued(self, ticket: Ticket) -> None:
-        if self.database is not None:
-            self.database.ledger.add_waiting(ticket)
+        if self.floods is not None:
+            self.floods.ledger.add_waiting(ticket)
         if self.reserve.shared is not None:
             self.reserve.shared.note_queued(ticket.submitted_at, ticket, ticket.caller)
 
     def note_unqueued(self, ticket: Ticket) -> None:
-        if self.database is not None:
-            self.database.ledger.remove_waiting(ticket)
+        if self.floods is not None:
+            self.floods.ledger.remove_waiting(ticket)
         if self.reserve.shared is not None:
             self.reserve.shared.note_unqueued(ticket)
 
     def note_reassigned(self, now: float, ticket: Ticket) -> None:
-        if self.database is not None:
-            self.database.ledger.note_reassigned(now, ticket)
+        if self.floods is not None:
+            self.floods.ledger.note_reassigned(now, ticket)
 
     def note_slot_freed(self) -> None:
         bulkheads = self.containment.bulkheads
@@ -176,12 +176,12 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def is_in_window(self, caller: Caller, route: str) -> bool:
         """Return whether a request is a flooder's at the database. The other rules learn nothing from it."""
-        database = self.database
+        database = self.floods
         return database is not None and database.floods(caller) and database.governs(caller, route)
 
     def is_left_to_window(self, caller: Caller, route: str) -> bool:
         """Return whether the other rules that infer must leave a request alone. This keeps the promise above."""
-        database = self.database
+        database = self.floods
         if database is None or not database.governs(caller, route):
             return False
         return database.floods(caller) or (self.limit is not None and not self._is_overloaded)
@@ -272,7 +272,7 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def _has_unproven_window(self, now: float, ticket: Ticket) -> bool:
         """Return whether a request's customer is blocked at the database, although it may not be rejected for that."""
-        database = self.database
+        database = self.floods
         return database is not None and not database.admits(now, ticket) and not database.may_reject(now, ticket)
 
     # -- running -------------------------------------------------------------------------------------------------
@@ -342,16 +342,16 @@ class PoolProtection(Protection[Ticket, Flow]):
         route = ticket.request_class.route
         if self.app_pool_waits.is_active:
             self.app_pool_waits.note_start(caller, route)
-        if self.database is not None:
-            self.database.note_start(ticket)
+        if self.floods is not None:
+            self.floods.note_start(ticket)
         self.reserve.note_start(ticket.granted_at, ticket, caller, route)
         if self.containment.bulkheads:
             for bulkhead in self.containment.bulkheads_of(ticket):
                 bulkhead.running[ticket] = None
 
     def _uncount_holder(self, now: float, ticket: Ticket) -> None:
-        if self.database is not None:
-            self.database.note_end(now, ticket)
+        if self.floods is not None:
+            self.floods.note_end(now, ticket)
         self.reserve.note_release(now, ticket)
         if self.app_pool_waits.is_active:
             route = ticket.request_class.route
@@ -377,7 +377,7 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def fast_path_limit(self, limit: int) -> int:
         # These rules must see the end of each request.
-        if self.containment.bulkheads or self.app_pool_waits.is_active or self.database is not None:
+        if self.containment.bulkheads or self.app_pool_waits.is_active or self.floods is not None:
             return 0
         if self.limit is not None:
             budget = self.limit.adaptive.fast_path_budget
@@ -386,7 +386,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         return min(limit, self.reserve.size // 2) if self.reserve.size else limit
 
     def needs_tick_in_s(self) -> float:
-        if self.database is not None and self.database.is_busy:
+        if self.floods is not None and self.floods.is_busy:
             return MIN_TICK_S
         return _IDLE_TICK_S if self.app_pool_waits.is_active else inf
 
@@ -407,15 +407,15 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def note_statement(self, now: float, ticket: Ticket, time: StatementTime) -> None:
         """Record a running request's first statement. From the first of all on, floods are counted."""
-        if self.database is None:
+        if self.floods is None:
             self._pool.close_fast_path()
-            self.database = Crowding(now, self.app_pool_waits)
+            self.floods = Crowding(now, self.app_pool_waits)
             self._update_flags()
             for running in self._pool.running:
-                self.database.note_start(running)
+                self.floods.note_start(running)
             for waiting in self._waiting_tickets():
-                self.database.ledger.add_waiting(waiting)
-        if (run := self.database.ledger.runs.get(ticket)) is not None:
+                self.floods.ledger.add_waiting(waiting)
+        if (run := self.floods.ledger.runs.get(ticket)) is not None:
             run.time = time
 
     # -- turning rules on and off --------------------------------------------------------------------------------
@@ -475,7 +475,7 @@ class PoolProtection(Protection[Ticket, Flow]):
                 self.limit.forget(ticket)
 
     def forget_database(self) -> None:
-        self.database = None
+        self.floods = None
         self._update_flags()
 
     # -- time ----------------------------------------------------------------------------------------------------
@@ -492,7 +492,7 @@ class PoolProtection(Protection[Ticket, Flow]):
 
         pool.charge_pending()
         # A flood's first requests began before it was counted.
-        if self.database is not None and self.database.is_busy:
+        if self.floods is not None and self.floods.is_busy:
             for ticket in islice(pool.running, MAX_INSPECTED):
                 if ticket in limit.runs and self._is_left_to_other_rule(now, ticket):
                     limit.forget(ticket)
@@ -508,12 +508,12 @@ class PoolProtection(Protection[Ticket, Flow]):
             return False
 
         self.app_pool_waits.tick(now)
-        if self.database is not None:
-            self.database.census.processes = self._pool.peers.processes_in_all
-            self.database.tick(now)
+        if self.floods is not None:
+            self.floods.census.processes = self._pool.peers.processes_in_all
+            self.floods.tick(now)
             # The adaptive limit ends the slowdown, but not the overload.
             is_contained = self._is_overloaded and self.adaptive is not None and self.adaptive.is_limited
-            self._is_overloaded = is_contained or self.database.is_overloaded
+            self._is_overloaded = is_contained or self.floods.is_overloaded
         if self.reserve.shared is not None:
             self.reserve.shared.tick(now)
         self._update_flags()

@@ -5,9 +5,8 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.scheduling.protection.flooders import Count
-
 from .customers import LOOK_S
+from .flooders import Count
 from .neighbours import Neighbours, Presence, Report
 
 # A load balancer may send one customer's page to one server. So each of n servers takes what it counts for a part of

@@ -15,8 +15,7 @@ from zlib import crc32
 
 from msgspec import msgpack
 
-from ezthrottle_provider.scheduling.protection.flooders import Count
-
+from .flooders import Count
 from .locks import Unanswered
 from .slowdown import Sample
 

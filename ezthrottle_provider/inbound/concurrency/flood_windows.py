@@ -1,4 +1,4 @@
-"""Keeps the rules at the database (``scheduling/protection/database/``) where they apply, and says who floods it."""
+"""Keeps the rules at the database (``scheduling/protection/floods/``) where they apply, and says who floods it."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
 from ezthrottle_provider.monitor.formatting import describe_crowder
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, State, Ticket
-from ezthrottle_provider.scheduling.protection.database.crowding import Crowder
-from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours
-from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
+from ezthrottle_provider.scheduling.protection.floods.crowding import Crowder
+from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours
 from ezthrottle_provider.scheduling.protection.rules import protection_of
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 from .gate import Gate
 
@@ -30,7 +30,7 @@ _NO_NEIGHBOURS: Final = (
 )
 
 
-class DatabaseWindows:
+class FloodWindows:
     """``name_of`` returns the ``Customer.name`` of an account, and ``warn`` takes the id and the text of a warning."""
 
     def __init__(
@@ -75,13 +75,13 @@ class DatabaseWindows:
         time.copy_from(self._gate.clock(), total_s, is_running=is_running)
 
     def crowders(self, now: float) -> list[Crowder]:
-        databases = [protection_of(pool).database for pool in tuple(self._gate.scheduler.pools.values())]
+        databases = [protection_of(pool).floods for pool in tuple(self._gate.scheduler.pools.values())]
         # An idle server with threads has no tick that would end a flood.
         found = [database.crowder for database in databases if database is not None and database.ledger.active]
         return [one._replace(name=self._name_of(one.customer)) for one in found if one is not None]
 
     def on_tick(self, now: float, config: InboundConfig) -> None:
-        database = protection_of(self._gate.scheduler.pools["default"]).database
+        database = protection_of(self._gate.scheduler.pools["default"]).floods
         if database is not None:
             self._join_neighbours(config)
             database.census.neighbours = self.neighbours

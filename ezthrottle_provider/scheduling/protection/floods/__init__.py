@@ -2,7 +2,7 @@
 
 The pools of all workers together are far larger than a database can serve, so a fair share of each protects nobody.
 
-1. Who floods is counted (``../flooders.py``). Anybody else's burst waits a moment, until its size has shown, and runs.
+1. Who floods is counted (``flooders.py``). Anybody else's burst waits a moment, until its size has shown, and runs.
 2. All flooders share one *window*: how many of their requests run at once. Only its size is inferred (``window.py``),
    from the slowdown of the other customers' statements (``slowdown.py``).
 3. A customer whose requests have stopped coming back, as behind a locked row, starts few more (``locks.py``).

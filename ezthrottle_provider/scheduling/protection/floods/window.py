@@ -10,8 +10,7 @@ from __future__ import annotations
 from math import exp, inf, log
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.scheduling.protection.flooders import FREE_REQUESTS
-
+from .flooders import FREE_REQUESTS
 from .slowdown import TOLERATED, Slowdown
 
 _DOUBLING_S: Final = 0.6

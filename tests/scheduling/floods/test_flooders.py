@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.scheduling.protection.flooders import Count, Flooders
+from ezthrottle_provider.scheduling.protection.floods.flooders import Count, Flooders
 
 pytestmark = pytest.mark.unit
 

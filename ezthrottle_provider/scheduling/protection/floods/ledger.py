@@ -9,9 +9,9 @@ from math import inf
 from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
-from ezthrottle_provider.scheduling.protection.flooders import BURST_PART, Count, Flooders
 
 from .customers import LONG_S, LOOK_S, MAX_INSPECTED, MIN_USE, CustomerRequests, Run
+from .flooders import BURST_PART, Count, Flooders
 from .routes import NeedsByRoute, RouteNeeds, tag_of
 
 

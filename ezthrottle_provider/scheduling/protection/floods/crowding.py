@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
-from ezthrottle_provider.scheduling.protection.flooders import FREE_REQUESTS, WAVE_REQUESTS, Flooders
 from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
 
 from .census import Census
 from .customers import BURST_S, LONG_S, LOOK_S, MAX_REPORTED, MIN_USE, CustomerRequests
+from .flooders import FREE_REQUESTS, WAVE_REQUESTS, Flooders
 from .ledger import Ledger, name_of
 from .locks import is_locked, unanswered_of
 from .neighbours import Report

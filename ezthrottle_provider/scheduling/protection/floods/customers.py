@@ -9,9 +9,9 @@ from math import inf
 from typing import Final
 
 from ezthrottle_provider.scheduling.flows import Ticket
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 from .routes import RouteNeeds, tag_of
-from .statement_time import StatementTime
 
 LOOK_S: Final = 0.1  # a burst waits this long; by then, a flood has shown its size
 BURST_S: Final = 0.5  # requests that come within this time are one burst

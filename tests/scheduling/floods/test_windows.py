@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
-from ezthrottle_provider.scheduling.protection.database.customers import MAX_REPORTED
-from ezthrottle_provider.scheduling.protection.database.locks import Unanswered
-from ezthrottle_provider.scheduling.protection.database.neighbours import Neighbours, Report
-from ezthrottle_provider.scheduling.protection.database.slowdown import Sample, measure
-from ezthrottle_provider.scheduling.protection.database.statement_time import StatementTime
-from ezthrottle_provider.scheduling.protection.flooders import Count
+from ezthrottle_provider.scheduling.protection.floods.customers import MAX_REPORTED
+from ezthrottle_provider.scheduling.protection.floods.flooders import Count
+from ezthrottle_provider.scheduling.protection.floods.locks import Unanswered
+from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours, Report
+from ezthrottle_provider.scheduling.protection.floods.slowdown import Sample, measure
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 USUAL_S = 0.05
 TICK_S = 0.1
@@ -39,7 +39,7 @@ class Worker:
         self.running = []
         self._numbers = count()
         self.run(8.0)
-        self.crowding = self.rules.database
+        self.crowding = self.rules.floods
 
     def send(self, route, number=1, who=None):
         """Return how many of these requests start at once."""
