@@ -36,13 +36,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from math import sqrt
+from math import inf, sqrt
 from typing import Final, NamedTuple
 
 from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.runner import run
 from testsupport import days
-from testsupport.judge import ROWS, Judgement, judge_row, judge_row_at, lost_and_won
+from testsupport.judge import DAYS, ROWS, Judgement, judge_row, judge_row_at, lost_and_won
 from testsupport.simulation.random_scenarios import FIRST_UNSEEN, judge
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
@@ -87,7 +87,8 @@ _KINDS: Final = {
 _SLOW_FLOODS: Final = Group("flood, requests over 0.5 s", goal=0.7, bound=0.7)
 _FOUR_PROCESSES: Final = Group("flood, four processes", goal=0.7, bound=0.64)
 _SMALL_LOSSES: Final = Group("normal traffic, under 5 % lost", goal=0.99, bound=0.99)
-_FAMILIES: Final = ("day", "fleet", "hidden", "timed")
+_FAMILIES: Final = (*DAYS, "fleet", "hidden", "timed")
+_FEW_PLACES: Final = 4
 _SLOW_REQUEST_S: Final = 0.5
 _HEAVY_LOSS_PERCENT: Final = 5.0
 
@@ -109,7 +110,7 @@ QUICK: Final = Plan(seeds=3)
 def measure(plan: Plan) -> Report:
     """Simulate the rows on all cores."""
     settings = "nothing set" if plan.reserve == "on" else "reserve = false"
-    columns = ("Row", "Judged", "Passed", f"Failed seeds, less {FIRST_UNSEEN:,}")
+    columns = ("Row", "Judged", "Passed", f"With up to {_FEW_PLACES} places", f"Failed seeds, less {FIRST_UNSEEN:,}")
     report = Report(f"Random services with {settings}", *columns, max_noise=ANY_NOISE)
     seeds = range(FIRST_UNSEEN, FIRST_UNSEEN + plan.seeds)
     rows = [row for row in ROWS if row in plan.rows or row.split("/")[0] in plan.rows]
@@ -118,10 +119,12 @@ def measure(plan: Plan) -> Report:
     for row, judgements in found.items():
         judged = [one for one in judgements if one.is_right is not None]
         failed = [one.seed for one in judged if not one.is_right]
-        report.row(row, len(judged), len(judged) - len(failed), _list(failed))
+        few = [one.is_right for one in judged if one.figures.get("places", inf) <= _FEW_PLACES]
+        of_few = f"{few.count(True)} of {len(few)}" if few else ""
+        report.row(row, len(judged), len(judged) - len(failed), of_few, _list(failed))
         family, kind = row.split("/")
-        if family == "day":
-            _check_days(report, kind, judged)
+        if family in DAYS:
+            _check_days(report, row, judged)
         elif family == "hidden":
             _check_scenarios(report, plan, kind, judged)
 
@@ -138,17 +141,15 @@ def _list(seeds: Sequence[int]) -> str:
     return " ".join(str(seed - FIRST_UNSEEN) for seed in seeds)
 
 
-def _check_days(report: Report, kind: str, judged: Sequence[Judgement]) -> None:
+def _check_days(report: Report, row: str, judged: Sequence[Judgement]) -> None:
     def total(figure: str) -> float:
         return float(sum(one.figures[figure] for one in judged))
 
-    has_flood = bool(days.KINDS[kind].floods)
-    report.at_most(f"day/{kind}: failed requests", total("failed"), 0)
-    report.at_most(f"day/{kind}: days that blame an ordinary customer", total("is_blamed"), 0)
-    report.at_most(f"day/{kind}: stalled actions, %", 100 * total("stalled") / total("actions"), 0.2 * has_flood)
-    report.goal_at_most(
-        f"day/{kind}: time of calls", total("calls_s") / total("bare_calls_s"), 1.6 if has_flood else 1.1
-    )
+    has_flood = bool(days.KINDS[row.split("/")[1]].floods)
+    report.at_most(f"{row}: failed requests", total("failed"), 0)
+    report.at_most(f"{row}: days that blame an ordinary customer", total("is_blamed"), 0)
+    report.at_most(f"{row}: stalled actions, %", 100 * total("stalled") / total("actions"), 0.2 * has_flood)
+    report.goal_at_most(f"{row}: time of calls", total("calls_s") / total("bare_calls_s"), 1.6 if has_flood else 1.1)
 
 
 def _check_scenarios(report: Report, plan: Plan, kind: str, judged: Sequence[Judgement]) -> None:

@@ -164,9 +164,11 @@ def _draw_streams(random):
     return actions
 
 
-def judge_day(name, seed, *, has_middleware=True, **options) -> DayResult:
-    """``options`` are the middleware's."""
+def judge_day(name, seed, *, has_middleware=True, is_hidden=False, **options) -> DayResult:
+    """``options`` are the middleware's. If the bottleneck ``is_hidden``, it shows neither statements nor pools."""
     day = draw_day(name, seed)
+    if is_hidden:
+        day = replace(day, has_statements=False, pool_size=0)
     bare = run_fleet(replace(day, floods=()), seed, has_middleware=False).action_s
     outcome = run_fleet(day, seed, has_middleware=has_middleware, **options)
     ours = outcome.action_s
@@ -179,7 +181,7 @@ def judge_day(name, seed, *, has_middleware=True, **options) -> DayResult:
         actions=len(judged),
         stalled=sum(ours[number] > 3 * bare[number] + 1.0 for number in judged),
         failed=outcome.quiet_failed,
-        is_blamed=any(code in ("W049", "W062") and "quiet" in text for code, text in outcome.hints),
+        is_blamed=any(code in ("W049", "W060", "W062") and "quiet" in text for code, text in outcome.hints),
         calls_s=sum(ours[number] for number in calls),
         bare_calls_s=sum(bare[number] for number in calls),
         work=outcome.work,

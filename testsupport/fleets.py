@@ -62,6 +62,7 @@ class Fleet:
     pool_size: int = 15  # of each worker; 0: it has no pool
     cores: float = inf
     bouncer: int = 0  # its connections to the database; 0: there is none
+    has_statements: bool = True  # otherwise the middleware cannot time them, as with MongoDB
     usual_s: float = 0.05
     spread: float = 0.2  # of the quiet customers' statements, as the deviation of their logarithm
     quiet_per_s: float = 20.0
@@ -225,7 +226,7 @@ class _Trial:
         fleet = self._fleet
         self._loop = asyncio.get_running_loop()
         self._database = _Database(fleet)
-        self._execute = timed_async(self._database.execute)
+        self._execute = timed_async(self._database.execute) if fleet.has_statements else self._database.execute
         self._unlocked = asyncio.Event()
         async with AsyncExitStack() as stack:
             for _ in range(fleet.workers):

@@ -1,7 +1,8 @@
 """One judge for the rules against overload: ordinary days, random fleets and random scenarios, seed by seed.
 
 A *row* is a family and a kind, such as ``day/script``. The family ``hidden`` has the random scenarios, whose bottleneck
-shows no statements, and ``timed`` has the same scenarios before a database. All of them run in virtual time.
+shows no statements, and ``timed`` has the same scenarios before a database. Likewise, ``hidden-day`` has the days
+without statements. All of them run in virtual time.
 
     python -m testsupport.judge ROW SEED ...    prints each verdict as a line of JSON
 """
@@ -21,8 +22,9 @@ from typing import NamedTuple
 from testsupport import days, fleets, releases
 from testsupport.simulation import random_scenarios
 
+DAYS = ("day", "hidden-day")
 ROWS = (
-    *(f"day/{kind}" for kind in days.KINDS),
+    *(f"{family}/{kind}" for family in DAYS for kind in days.KINDS),
     *(f"fleet/{kind.replace(' ', '-')}" for kind in (*fleets.OUTAGES, *fleets.HARMLESS)),
     *(f"{family}/{kind}" for family in ("hidden", "timed") for kind in random_scenarios.KINDS),
 )
@@ -74,8 +76,8 @@ def lost_and_won(before, after) -> tuple[list[int], list[int]]:
 
 def judge(row, seed, **options) -> Judgement:
     family, kind = row.split("/")
-    if family == "day":
-        result = days.judge_day(kind, seed, **options)
+    if family in DAYS:
+        result = days.judge_day(kind, seed, is_hidden=family == "hidden-day", **options)
         return Judgement(seed, not (result.stalled or result.failed or result.is_blamed), result._asdict())
     if family == "fleet":
         return _judge_fleet(kind.replace("-", " "), seed, options)
@@ -84,6 +86,7 @@ def judge(row, seed, **options) -> Judgement:
     scenario = replace(draw(seed), has_statements=family == "timed")
     verdict = evaluate(scenario, random_scenarios.NOTHING_SET | options)
     figures = {"extra_loss": verdict.extra_loss, "work_s": scenario.work_s, "processes": scenario.processes}
+    figures["places"] = scenario.service.capacity
     return Judgement(seed, verdict.is_right, figures | {"text": f"{scenario}: {verdict.text}"})
 
 

@@ -331,7 +331,7 @@ class Simulation(simulation.Simulation):
 
     ``restarts`` has a (time, number) for each process that is replaced; the old one finishes its requests. ``phase_s``
     is added to the wall clock, by which the processes time their probes. ``pool_size`` gives each process a pool.
-    If the service ``has_statements``, the processes time its work, as the workers of one server.
+    The processes are the workers of one server. If the service ``has_statements``, they time its work.
     """
 
     _service_class = ServiceModel
@@ -350,15 +350,16 @@ class Simulation(simulation.Simulation):
         seed=0,
         **options,
     ):
-        if has_statements and options["queue"] is not None:
+        if options.get("queue") is not None:
             options["queue"] = {"secret": WORKERS_SECRET, **options["queue"]}
         super().__init__(service, (), seed=seed, **options)
         self._process_options = {"processes": 1, "threads": None, **options}
         self._phase_s = phase_s
         self._set_wall_clocks()
-        self._shared_memory = memoryview(bytearray(Neighbours.MEMORY_SIZE)) if has_statements else None
+        self._shared_memory = memoryview(bytearray(Neighbours.MEMORY_SIZE))
+        self._has_statements = has_statements
         for number in range(len(self._processes)):
-            self._time_statements(number)
+            self._join_server(number)
         self.placed_s = self._service.placed_s
         if pool_size:
             for process in self._processes:
@@ -412,12 +413,12 @@ class Simulation(simulation.Simulation):
             leaving.windows.neighbours = None
         self._processes[number] = self._process_class(self._loop, self._service, **self._process_options)
         self._set_wall_clocks()
-        self._time_statements(number)
+        self._join_server(number)
 
-    def _time_statements(self, number: int) -> None:
+    def _join_server(self, number: int) -> None:
         process = self._processes[number]
-        if self._shared_memory is not None and process.provider is not None:
-            process.has_statements = True
+        if process.provider is not None:
+            process.has_statements = self._has_statements
             workers = len(self._processes)
             process.provider.windows.neighbours = Neighbours(self._shared_memory, row=number, workers=workers)
 
