@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, MutableMapping, Sequence
 from typing import Any
 
-from ezthrottle_provider.scheduling.statement_time import StatementTime
-
 
 class RequestContext:
     """The ``Ticket.context`` of a request. The gate creates one for each, so it has defaults and no constructor."""
@@ -21,4 +19,3 @@ class RequestContext:
     # It has queued under its address, and has turned out to be a customer's (``identity/address_passes.py``).
     has_customer: bool = False
     # Set by its first statement at a database (``app_pools/statements.py``).
-    statement_time: StatementTime | None = None

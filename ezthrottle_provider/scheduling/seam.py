@@ -11,7 +11,7 @@ queue can be read with these answers in mind. ``protection/rules.py`` has the an
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from math import inf
 from typing import Final, Generic, TypeVar
 
@@ -27,8 +27,9 @@ MIN_TICK_S: Final = 0.1
 Answer = tuple[float, float, bool]
 """A ticket's ``headers_s``, ``first_byte_s`` and ``has_failed``. Records hold no ticket, which may hold its request."""
 
-EndedRequest = tuple[Flow, Caller, RequestClass, float, float, Answer, int]
-"""A request's flow, caller and class, its grant and its end, its answer, and how many others ran then."""
+EndedRequest = tuple[Flow, Caller, RequestClass, float, float, Answer, float, int]
+"""A request's flow, caller and class, its grant and its end, its answer, its time in statements, and how many others
+ran then."""
 
 
 class Parked:
@@ -70,6 +71,7 @@ class Protection(Generic[Ticket, Flow]):
     outage_until: float = -inf
     # The protection asks for this process's part of a shared limit, see ``needs_sync``.
     manages_lease: bool = False
+    quick_routes: Container[str] | None = None  # only these may take the fast path; None: all routes
 
     # -- blocking ------------------------------------------------------------------------------------------------
 

@@ -55,9 +55,9 @@ def _time_of(request: Admission) -> StatementTime | None:
     ticket = request.ticket
     if ticket is None or ticket.state is not State.GRANTED:
         return None
-    time: StatementTime | None = ticket.context.statement_time
+    time = ticket.statement_time
     if time is None:
-        time = ticket.context.statement_time = StatementTime()
+        time = ticket.statement_time = StatementTime()
         try:
             request.provider.note_statement(ticket, time)
         except Exception as error:  # a bug in the limiter must never take the API down

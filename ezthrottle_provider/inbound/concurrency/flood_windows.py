@@ -13,7 +13,7 @@ from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
 from ezthrottle_provider.monitor.formatting import describe_crowder
-from ezthrottle_provider.scheduling import UNENFORCED_POOL, State, Ticket
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, Ticket
 from ezthrottle_provider.scheduling.protection.floods.crowding import Crowder
 from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours
 from ezthrottle_provider.scheduling.protection.rules import protection_of
@@ -57,21 +57,21 @@ class FloodWindows:
 
     def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
         """Record that a running request begins its first statement."""
+        ticket.statement_time = time
         gate = self._gate
         name = ticket.request_class.pool
+        rules = protection_of(gate.scheduler.pools[name])
         # The garbage collector may run a statement in the middle of a decision.
-        if not self._are_kept or name == UNENFORCED_POOL or gate.holds_lock():
+        if rules.floods is not None or not self._are_kept or name == UNENFORCED_POOL or gate.holds_lock():
             return
         with gate.lock:
-            if ticket.state is State.GRANTED and self._are_kept:
-                protection_of(gate.scheduler.pools[name]).note_statement(gate.clock(), ticket, time)
+            if self._are_kept:
+                rules.count_floods(gate.clock())
 
     def note_reported(self, ticket: Ticket, total_s: float, *, is_running: bool) -> None:
         """In a dispatcher, record what a worker says about a request's time in statements."""
-        time = ticket.context.statement_time
-        if time is None:
-            time = ticket.context.statement_time = StatementTime()
-            self.note_statement(ticket, time)
+        time = ticket.statement_time or StatementTime()
+        self.note_statement(ticket, time)
         time.copy_from(self._gate.clock(), total_s, is_running=is_running)
 
     def crowders(self, now: float) -> list[Crowder]:

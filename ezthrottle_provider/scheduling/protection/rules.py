@@ -30,7 +30,6 @@ from ezthrottle_provider.scheduling.flows import Flow, PoolState, State, Ticket
 from ezthrottle_provider.scheduling.parking import Parking
 from ezthrottle_provider.scheduling.pools import Pool
 from ezthrottle_provider.scheduling.seam import MIN_TICK_S, Answer, EndedRequest, Parked, Patience, Protection
-from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
 from .app_pool_waits import AppPoolWaits
@@ -85,6 +84,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         self.may_block = self.is_reserving or bool(self.containment.bulkheads)
         self.may_throttle = self.limit is not None
         self.manages_lease = reserve.shared is not None
+        self.quick_routes = None if self.floods is None else self.floods.ledger.routes.quick
         self._may_spare = bool(self.containment.occupants or self.floods)
 
     # -- blocking ------------------------------------------------------------------------------------------------
@@ -236,7 +236,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         # A bulkhead on trial would show nothing if requests started in spite of it.
         if ticket.flow.customer.parked == Parked.BULKHEAD and self._is_on_trial(ticket):
             return True
-        return not self.may_reject(now, ticket)
+        return self._is_behind_unproven_window(now, ticket) or not self.may_reject(now, ticket)
 
     def delays_without_evidence(self, now: float, ticket: Ticket) -> bool:
         customer = ticket.flow.customer
@@ -247,6 +247,8 @@ class PoolProtection(Protection[Ticket, Flow]):
             has_no_other_limit = self._parking.blocking_limit(now, customer, pool, ticket) == Parked.RESERVED
             return self._has_room(now, ticket, has_window=False) and has_no_other_limit
 
+        if self._is_behind_unproven_window(now, ticket):
+            return not self._parking.blocking_limit(now, customer, pool, ticket)
         if customer.parked == Parked.BULKHEAD:
             blocked_by = self._parking.blocking_limit(now, customer, pool, ticket)
             return blocked_by in (Parked.NONE, Parked.BULKHEAD) and self._is_on_trial(ticket)
@@ -274,6 +276,13 @@ class PoolProtection(Protection[Ticket, Flow]):
         """Return whether a request's customer is blocked at the database, although it may not be rejected for that."""
         database = self.floods
         return database is not None and not database.admits(now, ticket) and not database.may_reject(now, ticket)
+
+    def _is_behind_unproven_window(self, now: float, ticket: Ticket) -> bool:
+        """Return whether a request that the window admits may be waiting behind one of its customer that it blocks."""
+        floods = self.floods
+        if floods is None or not floods.ledger.customer_of(ticket).is_held(now):
+            return False
+        return not floods.may_reject(now, ticket) and floods.admits(now, ticket)
 
     # -- running -------------------------------------------------------------------------------------------------
 
@@ -321,12 +330,14 @@ class PoolProtection(Protection[Ticket, Flow]):
             self._uncount_holder(now, ticket)
 
     def ended_fast(self, request: EndedRequest[Flow], requests: int) -> None:
-        flow, caller, request_class, granted_at, ended_at, answer, others = request
+        flow, caller, request_class, granted_at, ended_at, answer, _, others = request
         route = request_class.route
         held_s = ended_at - granted_at
         self.just_ended.append((caller, route, granted_at, ended_at, answer))
         if self.reserve.size:
             self.reserve.note_duration(ended_at, caller, route, held_s, requests=requests)
+        if self.floods is not None:
+            self.floods.note_fast_end(request)
         if self.limit is None:
             return
 
@@ -377,8 +388,10 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def fast_path_limit(self, limit: int) -> int:
         # These rules must see the end of each request.
-        if self.containment.bulkheads or self.app_pool_waits.is_active or self.floods is not None:
+        if self.containment.bulkheads or self.app_pool_waits.is_active:
             return 0
+        if self.floods is not None:
+            limit = min(limit, self.floods.fast_path_limit)
         if self.limit is not None:
             budget = self.limit.adaptive.fast_path_budget
             limit = ceil(min(limit, self._pool.charged_in_flight + budget)) if budget else 0
@@ -404,19 +417,6 @@ class PoolProtection(Protection[Ticket, Flow]):
             self.app_pool_waits.begin(now, ticket, ticket.caller, ticket.request_class.route)
             self._update_flags()
         self._pool.update_fast_path()
-
-    def note_statement(self, now: float, ticket: Ticket, time: StatementTime) -> None:
-        """Record a running request's first statement. From the first of all on, floods are counted."""
-        if self.floods is None:
-            self._pool.close_fast_path()
-            self.floods = Crowding(now, self.app_pool_waits)
-            self._update_flags()
-            for running in self._pool.running:
-                self.floods.note_start(running)
-            for waiting in self._waiting_tickets():
-                self.floods.ledger.add_waiting(waiting)
-        if (run := self.floods.ledger.runs.get(ticket)) is not None:
-            run.time = time
 
     # -- turning rules on and off --------------------------------------------------------------------------------
 
@@ -474,6 +474,18 @@ class PoolProtection(Protection[Ticket, Flow]):
             if self.limit is not None and ticket in self.limit.runs and span.occupant_in(occupants):
                 self.limit.forget(ticket)
 
+    def count_floods(self, now: float) -> None:
+        """Turn rule 2 on, since a request runs a statement."""
+        if self.floods is not None:
+            return
+        self._pool.close_fast_path()
+        self.floods = Crowding(now, self.app_pool_waits)
+        self._update_flags()
+        for running in self._pool.running:
+            self.floods.note_start(running)
+        for waiting in self._waiting_tickets():
+            self.floods.ledger.add_waiting(waiting)
+
     def forget_database(self) -> None:
         self.floods = None
         self._update_flags()
@@ -509,6 +521,7 @@ class PoolProtection(Protection[Ticket, Flow]):
 
         self.app_pool_waits.tick(now)
         if self.floods is not None:
+            self._pool.charge_pending()
             self.floods.census.processes = self._pool.peers.processes_in_all
             self.floods.tick(now)
             # The adaptive limit ends the slowdown, but not the overload.

@@ -31,14 +31,15 @@ def unnamed(name):
 class Worker:
     """The test's requests run until it ends them. In each tick, a quiet customer has one. Streams only idle."""
 
-    def __init__(self):
+    def __init__(self, usual_s=USUAL_S):
         self.now = 0.0
         self.scheduler = Scheduler(slots=10_000, max_queue=1_000, max_wait=1_000, protect=PoolProtection)
         self.rules = protection_of(self.scheduler.pools["default"])
+        self.rules.count_floods(self.now)
         self.acme = caller("acme")
         self.running = []
         self._numbers = count()
-        self.run(8.0)
+        self.run(8.0, quiet_s=lambda running: usual_s)
         self.crowding = self.rules.floods
 
     def send(self, route, number=1, who=None):
@@ -49,15 +50,17 @@ class Worker:
     def _begin(self, ticket):
         if ticket.state is not State.GRANTED:
             return False
-        ticket.context = StatementTime()
-        self.rules.note_statement(self.now, ticket, ticket.context)
+        ticket.statement_time = StatementTime()
         if ticket.request_class.route != "/stream":
-            ticket.context.begin(self.now)
+            ticket.statement_time.begin(self.now)
         self.running.append(ticket)
         return True
 
     def end(self, place=0, after_s=0.0):
-        self.scheduler.finish(self.now + after_s, self.running.pop(place))
+        ticket = self.running.pop(place)
+        if ticket.statement_time.running:
+            ticket.statement_time.end(self.now + after_s)
+        self.scheduler.finish(self.now + after_s, ticket)
         self.dispatch()
 
     def dispatch(self):
@@ -219,6 +222,30 @@ def test_a_flood_is_not_let_into_a_line_at_the_apps_pool():
     assert 18 <= len(worker.running) <= 21
 
 
+def test_a_request_behind_a_flood_that_does_no_harm_is_not_rejected():
+    worker = Worker()
+    worker.scheduler.set_limits(max_queue=100, max_wait=10, max_wait_in_outage=60)
+    worker.send("/report")
+    worker.end(0, 2.0)
+    worker.send("/export", 40)
+    report = worker.scheduler.submit(worker.now, worker.acme, RequestClass("/report"))
+    for _ in range(110):
+        worker.run(TICK_S)
+        for ticket in worker.running:
+            worker.rules.note_app_pool_wait(worker.now, ticket)
+    assert report.state is State.WAITING
+
+
+def test_a_worker_that_starts_in_a_flood_leaves_only_the_flooder_to_the_other_rules():
+    worker = Worker()
+    worker.rules.forget_database()
+    worker.rules.count_floods(worker.now)
+    worker.run(TICK_S)
+    worker.send("/items", 40)
+    worker.run(0.5)
+    assert [False, True] == [worker.rules.floods.governs(caller(name), "/items") for name in ("acme", "anna")]
+
+
 def test_a_hiccup_convicts_nobody():
     worker = Worker()
     worker.export(1)
@@ -263,7 +290,7 @@ def test_a_lock_shows_on_a_route_that_hardly_uses_the_database():
     worker = Worker()
     for _ in range(5):
         worker.send("/chat")
-        worker.running[0].context.end(worker.now + 0.001)
+        worker.running[0].statement_time.end(worker.now + 0.001)
         worker.run(0.2)
         worker.end()
     for _ in range(20):
@@ -290,6 +317,51 @@ def test_slow_queries_do_not_close_their_route(bursts):
         assert 1 == worker.send("/items")
         worker.end(-1, USUAL_S)
         worker.run(0.5)
+
+
+# -- the fast path -----------------------------------------------------------------------------------------------
+
+QUICK_S = 0.005
+
+
+@pytest.mark.parametrize(("route", "is_fast"), [("/items", True), ("/export", False)])
+def test_a_request_takes_the_fast_path_if_its_route_is_known_to_be_quick(route, is_fast):
+    worker = Worker(QUICK_S)
+    worker.send(route)
+    assert is_fast == worker.running[0].on_fast_path
+
+
+def test_a_wave_gets_no_more_than_a_page_through_the_fast_path_and_closes_it():
+    worker = Worker(QUICK_S)
+    assert worker.send("/items", 100) <= 9
+    assert worker.crowding.floods(worker.acme)
+    worker.send("/items", who=caller("anna"))
+    assert not worker.running[-1].on_fast_path
+
+
+def test_a_baseline_from_the_fast_path_shows_a_floods_harm():
+    worker = Worker(QUICK_S)
+    worker.export(10, quiet_s=lambda running: QUICK_S * (1 if running < 8 else 10))
+    assert ("acme", "/export") == worker.crowding.crowder[:2]
+
+
+def test_a_lock_shows_although_its_first_requests_took_the_fast_path():
+    worker = Worker(QUICK_S)
+    for _ in range(20):
+        worker.send("/items")
+        worker.run(0.3, quiet_s=lambda running: QUICK_S)
+    assert len(worker.running) <= 6
+
+
+def test_a_wave_of_instant_requests_is_let_in_within_half_a_second():
+    worker = Worker(QUICK_S)
+    for _ in range(50):
+        while worker.running and worker.running[0].granted_at < worker.now:
+            worker.end()
+        worker.send("/items", 60 - len(worker.running) - worker.scheduler.backlog.count)
+        worker.now += 0.01
+        worker.rules.review_blocked(worker.now)
+    assert 60 == len(worker.running)
 
 
 # -- large fleets ------------------------------------------------------------------------------------------------

@@ -5,23 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 from heapq import nlargest
 from itertools import chain, islice
-from math import inf
+from math import ceil, inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
-from ezthrottle_provider.scheduling.flows import Ticket
+from ezthrottle_provider.scheduling.flows import Flow, Ticket
 from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
 from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
+from ezthrottle_provider.scheduling.seam import EndedRequest
 
 from .census import Census
-from .customers import BURST_S, LONG_S, LOOK_S, MAX_REPORTED, MIN_USE, CustomerRequests
+from .customers import BURST_S, LONG_S, LOOK_S, MAX_REPORTED, MIN_USE, CustomerRequests, Timing
 from .flooders import FREE_REQUESTS, WAVE_REQUESTS, Flooders
 from .ledger import Ledger, name_of
 from .locks import is_locked, unanswered_of
 from .neighbours import Report
 from .routes import RouteNeeds, tag_of
-from .slowdown import CLEARLY_SLOW, PRESENT_S, SAMPLES_PER_CUSTOMER, Samples, Slowdown, measure
+from .slowdown import CLEARLY_SLOW, PRESENT_S, SAMPLES_PER_CUSTOMER, Samples, Slowdown, is_repeat, measure
 from .window import SLOWLY_S, Load, Window
 
 # This many quick requests start without a look, as a web page needs.
@@ -50,6 +51,7 @@ class Crowding:
         self._window: Window | None = None  # None while nobody floods
         self._flooding: dict[CustomerRequests, None] = {}  # the flooders that have requests in this worker
         self._locked: dict[CustomerRequests, None] = {}
+        self._may_be_locked = False  # any customer
         self._usual_others_use = 0.0
         self._turn_at = -inf  # when this worker last started a request in the window
         self._began_at = self._ticked_at = self._not_overloaded_at = now
@@ -63,6 +65,14 @@ class Crowding:
     def is_overloaded(self) -> bool:
         """Whether many customers together have kept the database slow, so that holding flooders back cannot help."""
         return self._ticked_at - self._not_overloaded_at > PRESENT_S
+
+    @property
+    def fast_path_limit(self) -> int:
+        """Up to this many running requests, quick ones start without ``admits``: the usual ones, and one page."""
+        if self.flooders or self.ledger.waiting or self._may_be_locked:
+            return 0
+        idle = len(self.ledger.runs) - self.ledger.use
+        return ceil(idle + (_PAGE_REQUESTS + self._usual_others_use) / (1 + len(self.census.reports)))
 
     # -- who may start -------------------------------------------------------------------------------------------
 
@@ -183,8 +193,8 @@ class Crowding:
 
     def governs(self, caller: Caller, route_name: str) -> bool:
         """Return whether these rules can judge a request alone. Unverified callers are too easy to multiply."""
-        # A worker that has started in a flood has nothing to compare with.
-        if not self._samples.has_calm_past and not self.flooders.is_calm:
+        # A worker that has started in a flood has nothing to compare with, so it cannot size the window.
+        if not self._samples.has_calm_past and not self.flooders.is_bystander(tag_of(name_of(caller))):
             return False
         return caller.verified and self.ledger.routes[route_name].is_at_database(self._ticked_at)
 
@@ -217,8 +227,26 @@ class Crowding:
         if run.customer.tag in self.flooders:
             self._show_presence(now)
         elif run.is_sample:
-            flood_slowdown = None if self.flooders.is_calm else self._slowdown.mean
-            self._samples.note_end(now, run, flood_slowdown, workers=1 + len(self.census.reports))
+            self._note_timing(now, run.timing(now))
+
+    def note_fast_end(self, request: EndedRequest[Flow]) -> None:
+        """Record a request that has begun and ended on the fast path."""
+        _, caller, request_class, granted_at, now, (_, _, has_failed), statements_s, _ = request
+        route = self.ledger.routes[request_class.route]
+        if granted_at - self.ledger.company_at > BURST_S:
+            self.ledger.note_caller(granted_at, caller)
+        if has_failed:
+            return
+        name = name_of(caller)
+        if statements_s and name in self.ledger.customers:
+            self.ledger.customers[name].note_answer(now, route, statements_s)
+        if not is_repeat(now, route):
+            self.ledger.routes.note_times(now, route, statements_s, now - granted_at)
+            self._note_timing(now, Timing(tag_of(name), route, granted_at, statements_s, has_failed))
+
+    def _note_timing(self, now: float, timing: Timing) -> None:
+        flood_slowdown = None if self.flooders.is_calm else self._slowdown.mean
+        self._samples.note_end(now, timing, flood_slowdown, workers=1 + len(self.census.reports))
 
     def _show_presence(self, now: float) -> None:
         last_start_at = self._turn_at if any(one.is_held(now) for one in self._flooding) else inf
@@ -235,6 +263,7 @@ class Crowding:
         accepted = 0.0 if self._window is None else self._window.accepted
         own = self._report(now, accepted)
         self.census.exchange(own)
+        self._may_be_locked = any(one.late_at <= now + LONG_S - LOOK_S for one in own.unanswered)
 
         samples = chain.from_iterable(report.samples for report in (own, *self.census.reports))
         self._slowdown = measure(now, (one for one in samples if self.flooders.is_bystander(one.tag)), accepted)

@@ -6,10 +6,9 @@ from collections import Counter, OrderedDict
 from dataclasses import dataclass
 from itertools import islice, takewhile
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.flows import Ticket
-from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 from .routes import RouteNeeds, tag_of
 
@@ -19,6 +18,16 @@ LONG_S: Final = 0.25  # by then, a request has shown whether it is at the databa
 MIN_USE: Final = 0.02  # a request with a smaller use counts as nothing
 MAX_INSPECTED: Final = 256  # requests, in one decision
 MAX_REPORTED: Final = 24  # entries of each kind, in a worker's report to its neighbours
+
+
+class Timing(NamedTuple):
+    """What has been measured of one request so far."""
+
+    tag: int  # of its customer
+    route: RouteNeeds
+    began_at: float
+    statements_s: float
+    has_failed: bool
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -32,14 +41,20 @@ class Run:
     use: float = 0.0
     is_of_burst: bool = False
     is_idle: bool = False  # it has outlasted its route's requests, mostly without the database
-    time: StatementTime | None = None  # None until its first statement
 
     @property
     def is_in_statement(self) -> bool:
-        return self.time is not None and self.time.running > 0
+        time = self.ticket.statement_time
+        return time is not None and time.running > 0
 
     def statements_s(self, now: float) -> float:
-        return 0.0 if self.time is None else self.time.total_s(now)
+        time = self.ticket.statement_time
+        return 0.0 if time is None else time.total_s(now)
+
+    def timing(self, now: float) -> Timing:
+        return Timing(
+            self.customer.tag, self.route, self.ticket.granted_at, self.statements_s(now), self.ticket.has_failed
+        )
 
 
 class CustomerRequests:

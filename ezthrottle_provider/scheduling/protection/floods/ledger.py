@@ -87,7 +87,7 @@ class Ledger:
             del customer.waiting[route]
         self._update_indexes(customer)
 
-    def _note_caller(self, now: float, caller: Caller) -> None:
+    def note_caller(self, now: float, caller: Caller) -> None:
         last = self._last_caller or caller
         self._last_caller = caller
         is_same_key = last.key == caller.key != NO_KEY
@@ -95,7 +95,7 @@ class Ledger:
             self.company_at = max(self.company_at, now)
 
     def add_run(self, ticket: Ticket) -> Run:
-        self._note_caller(ticket.granted_at, ticket.caller)
+        self.note_caller(ticket.granted_at, ticket.caller)
         customer = self.find(ticket.caller)
         route = self.routes[ticket.request_class.route]
         run = self.runs[ticket] = Run(ticket, customer, route, is_sample=customer.tag not in self._flooders)
@@ -112,7 +112,7 @@ class Ledger:
         # A failure says nothing about what a route needs, and a lock's timeout is no answer.
         if not run.ticket.has_failed:
             statements_s = run.statements_s(now)
-            run.route.note_times(now, statements_s, self._duration_s(now, run))
+            self.routes.note_times(now, run.route, statements_s, self._duration_s(now, run))
             if statements_s:
                 run.customer.note_answer(now, run.route, statements_s)
 

@@ -7,6 +7,8 @@ from math import exp, inf, log
 from typing import Final
 from zlib import crc32
 
+INSTANT_S: Final = 0.025  # a request with less time in statements is over before it can hold anybody up
+
 # This is added to each time before two are compared. Statements of 3 ms instead of 1 ms are no slowdown that matters.
 _NOISE_S: Final = 0.01
 # A baseline begins with this many requests, and later remembers ten times as many.
@@ -89,10 +91,18 @@ class RouteNeeds:
 class NeedsByRoute(dict[str, RouteNeeds]):
     """The routes by name. Indexing creates a missing one, in place of the oldest if there are too many."""
 
-    __slots__ = ()
+    def __init__(self) -> None:
+        self.quick: set[str] = set()  # the routes that need little of the database; may be read without the gate's lock
+
+    def note_times(self, now: float, route: RouteNeeds, statements_s: float, duration_s: float) -> None:
+        route.note_times(now, statements_s, duration_s)
+        if route.statements_s < INSTANT_S and route.name in self:
+            self.quick.add(route.name)
+        else:
+            self.quick.discard(route.name)
 
     def __missing__(self, name: str) -> RouteNeeds:
         if len(self) >= _MAX_ROUTES:
-            del self[next(iter(self))]
+            self.quick.discard(self.pop(next(iter(self))).name)
         route = self[name] = RouteNeeds(name, tag_of(name))
         return route

@@ -12,7 +12,8 @@ from heapq import nlargest
 from math import inf, log, sqrt
 from typing import Final, NamedTuple
 
-from .customers import LOOK_S, MAX_REPORTED, Run
+from .customers import LOOK_S, MAX_REPORTED, Run, Timing
+from .routes import RouteNeeds
 
 TOLERATED: Final = log(1.25)  # the slowdown at which the window keeps its size
 CLEARLY_SLOW: Final = log(2.0)
@@ -57,17 +58,13 @@ class Samples:
     def has_calm_past(self) -> bool:
         return self._calm_requests >= _CALM_REQUESTS
 
-    def note_end(self, now: float, run: Run, flood_slowdown: float | None, *, workers: int) -> None:
+    def note_end(self, now: float, timing: Timing, flood_slowdown: float | None, *, workers: int) -> None:
         """Learn from a request of a customer that does not flood. ``flood_slowdown`` is None if nobody does."""
-        route = run.route
-        tag = run.customer.tag
-        statements_s = run.statements_s(now)
-        is_quick_failure = run.ticket.has_failed and statements_s < route.usual_s
-        # Requests that have run together have seen the same.
-        is_repeat = route.has_baseline and now - route.sampled_at < max(route.usual_s, LOOK_S) / 4
+        tag, route, _, statements_s, has_failed = timing
+        is_quick_failure = has_failed and statements_s < route.usual_s
         # The first requests to end on a route are its quickest.
         is_too_early = now - route.first_at < 3 * route.statements_s
-        if not statements_s or is_quick_failure or is_repeat or is_too_early:
+        if not statements_s or is_quick_failure or is_repeat(now, route) or is_too_early:
             return
 
         route.sampled_at = now
@@ -75,7 +72,7 @@ class Samples:
             own = [sample for sample in self._ended if sample.tag == tag]
             if len(own) >= SAMPLES_PER_CUSTOMER:
                 self._ended.remove(own[-1])
-            self._ended.appendleft(self._sample_of(now, run))
+            self._ended.appendleft(self._sample_of(now, timing))
 
         usual, requests = self._customers.pop(tag, (0.0, 1))
         slowdown = route.slowdown_of(statements_s) - usual * route.sensitivity
@@ -94,17 +91,22 @@ class Samples:
     def latest(self, now: float, runs: Iterable[Run], *, accepted: float) -> list[Sample]:
         """Return the latest samples. Those of ``runs`` count once they are late: behind a full PgBouncer, none ends."""
         known = (run for run in runs if run.route.requests >= _MIN_BASELINE_REQUESTS)
-        running = (self._sample_of(now, run) for run in known if run.is_sample and run.is_in_statement)
+        running = (self._sample_of(now, run.timing(now)) for run in known if run.is_sample and run.is_in_statement)
         late = (one for one in running if one.slowdown - accepted > max(CLEARLY_SLOW, 2 * sqrt(one.variance)))
         return nlargest(MAX_REPORTED, (*self._ended, *late))
 
-    def _sample_of(self, now: float, run: Run) -> Sample:
-        route = run.route
-        usual, _ = self._customers.get(run.customer.tag, (0.0, 1))
-        slowdown = route.slowdown_of(run.statements_s(now)) / route.sensitivity - usual
+    def _sample_of(self, now: float, timing: Timing) -> Sample:
+        route = timing.route
+        usual, _ = self._customers.get(timing.tag, (0.0, 1))
+        slowdown = route.slowdown_of(timing.statements_s) / route.sensitivity - usual
         # A long request says less about the present.
         variance = route.variance / route.sensitivity**2 * (1.0 + route.usual_s)
-        return Sample(now, run.ticket.granted_at, slowdown, variance, run.customer.tag)
+        return Sample(now, timing.began_at, slowdown, variance, timing.tag)
+
+
+def is_repeat(now: float, route: RouteNeeds) -> bool:
+    """Return whether a route has just had a sample. Requests that have run together have seen the same."""
+    return route.has_baseline and now - route.sampled_at < max(route.usual_s, LOOK_S) / 4
 
 
 def measure(now: float, samples: Iterable[Sample], accepted: float) -> Slowdown:

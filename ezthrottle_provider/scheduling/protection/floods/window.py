@@ -10,7 +10,9 @@ from __future__ import annotations
 from math import exp, inf, log
 from typing import Final, NamedTuple
 
+from .customers import LOOK_S
 from .flooders import FREE_REQUESTS
+from .routes import INSTANT_S
 from .slowdown import TOLERATED, Slowdown
 
 _DOUBLING_S: Final = 0.6
@@ -111,5 +113,8 @@ class Window:
         if self.has_found_harm:
             # Long requests cannot be taken back, so they are added slowly.
             return _GAIN * error / max(1.0, load.request_s)
+        # Such requests can be taken back at once, and do not stay this quick at a full database.
+        if 0.0 < load.request_s < 2 * INSTANT_S:
+            return log(2.0) / LOOK_S
         # Old samples have not seen the present size, which matters more if the requests are long.
         return log(2.0) / max(_DOUBLING_S, slowdown.age_s, min(load.request_s, slowdown.age_s**2 / _SOON_S))
