@@ -119,6 +119,13 @@ def test_a_lone_customer_gets_everything(server):
     assert "fair_share" not in Summary.of(ours.requests).rejected
 
 
+@pytest.mark.parametrize(("every_s", "is_capped"), [(15, False), (1, True)], ids=["a monitor", "control: visitors"])
+def test_a_few_anonymous_requests_are_no_reason_to_reject_the_only_customer(every_s, is_capped):
+    anonymous = [SentRequest(at_s, "192.0.2.1", 0.005) for at_s in range(0, int(ENDS_S), every_s)]
+    simulation = run([anonymous, *exports()], "as many threads")
+    assert is_capped == bool(Summary.of(simulation.select(customer="noisy")).rejected)
+
+
 def charts(for_s):
     """Return 36 connections that ask for a chart at once, and go on for so long."""
     times = {"since_s": BEGINS_S, "until_s": BEGINS_S + for_s, "rejected_s": 0.5}

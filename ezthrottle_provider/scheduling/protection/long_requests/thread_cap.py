@@ -9,6 +9,7 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.protection.reserve import QUICK_S, places_for
+from ezthrottle_provider.scheduling.protection.shedding.flood_evidence import UNVERIFIED
 
 from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, find_stuck, typical_s
 
@@ -28,6 +29,8 @@ _BURST_S: Final = 1.0
 _MAX_BURST_WAIT_S: Final = 15.0
 # Occupants that run nothing for this long have ended a burst.
 _PAUSE_S: Final = 0.5
+# Up to this many anonymous requests are an uptime monitor's, and no reason to hold a customer back.
+_MAX_MONITOR_REQUESTS: Final = 3
 
 
 class ThreadCap(NamedTuple):
@@ -72,6 +75,9 @@ def _seconds_of_others(now: float, ended: Sequence[Span], heavy: set[str], long_
     """Return the time in other customers' short requests, for each request that has ended lately."""
     recent = [span for span in ended if span.ended_at > now - PRESENCE_S]
     others = [span for span in recent if span.seconds <= long_s and heavy.isdisjoint((span.customer, span.group))]
+    is_monitor = len(others) <= _MAX_MONITOR_REQUESTS and all(span.group == UNVERIFIED for span in others)
+    if is_monitor and any(span.customer in heavy and span.group != UNVERIFIED for span in recent):
+        return 0.0
     return sum(span.seconds for span in others) / max(1, len(recent))
 
 
