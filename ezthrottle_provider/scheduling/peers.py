@@ -41,6 +41,10 @@ class Peers(Generic[F]):
 
     def slots_in_all(self, own: int) -> int:
         """Return the slots of all processes together, given those of this one."""
-        in_all = own * self.processes if self.cluster is None else self.cluster.slots
+        if self.cluster is None:
+            in_all = own * self.processes
+        else:
+            # Redis learns of a worker at its first request, which may not come until clients are told of its slots.
+            in_all = self.cluster.slots + own * (self.processes_in_all - self.cluster.processes)
         slots = max(own, in_all)
         return slots if self.lease is None else min(slots, self.lease.limit)
