@@ -59,7 +59,7 @@ docs: $(VENV)/.docs ## the manual as a site with search, in build/site
 	@tar -cf - --exclude __pycache__ --exclude '*.db*' $(MANUAL) | tar -xf - -C build/manual
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build && echo "==> View it: $(BIN)/mkdocs serve"
 
-bench: $(VENV)/.dev ## all benchmarks (170 minutes); continues a stopped run, and writes loadtests/RESULTS.md
+bench: $(VENV)/.dev ## all benchmarks (several hours); continues a stopped run, and writes loadtests/RESULTS.md
 	@$(BIN)/python -m loadtests.run_all bench $(ARGS)
 
 chaos: $(VENV)/.dev ## all fault runs (20 minutes); likewise
