@@ -13,6 +13,18 @@ def test_no_ordinary_customer_fails_stalls_or_is_blamed(kind, seed):
     assert (0, 0, False) == (day.failed, day.stalled, day.is_blamed), day.worst
 
 
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    [
+        pytest.param("one-url", 8019, id="two pages at once, and then the others' slow charts"),
+        pytest.param("streams-flooded", 8016, id="streams that begin during a flood"),
+    ],
+)
+def test_on_hard_days_nobody_fails_or_is_blamed(kind, seed):
+    day = judge_day(kind, seed)
+    assert (0, False) == (day.failed, day.is_blamed)
+
+
 @pytest.mark.parametrize("kind", ["script", "reports"])
 def test_control_without_the_middleware_a_flood_stalls_the_others(kind):
     assert judge_day(kind, 1, has_middleware=False).stalled > 0

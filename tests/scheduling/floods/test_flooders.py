@@ -70,6 +70,14 @@ def test_a_flood_lasts_while_it_is_held_back_and_through_a_pause():
     assert [True, False] == [service.run(20, {}) for _ in range(2)]
 
 
+def test_requests_that_pile_up_for_a_moment_do_not_make_a_flood_certain():
+    service = Service()
+    service.burst(26)
+    service.run(10, {ACME: Count(1, held=10)})
+    service.run(1, {ACME: Count(1, held=28)})
+    assert not service.flooders.is_certain(ACME)
+
+
 def test_a_wave_that_has_drained_is_soon_forgotten():
     service = Service()
     service.burst(40)

@@ -381,8 +381,8 @@ def test_a_dashboard_on_one_of_many_servers_is_no_wave(one_of_many):
     assert 14 == one_of_many.run(0.2)
 
 
-def test_a_few_slow_queries_on_one_of_many_servers_are_no_lock(one_of_many):
-    for _ in range(5):
+def test_three_slow_queries_on_one_of_many_servers_are_no_lock(one_of_many):
+    for _ in range(4):
         assert 1 == one_of_many.send("/items")
         one_of_many.run(0.5)
 
@@ -392,6 +392,7 @@ def test_a_few_requests_behind_a_lock_on_one_of_many_servers_are_not_rejected(on
     for _ in range(10):
         worker.send("/items")
         worker.run(0.3)
+    assert 4 == len(worker.running)
     assert {False} == {worker.rules.may_reject(worker.now, ticket) for ticket in worker.scheduler.backlog.tickets()}
 
 

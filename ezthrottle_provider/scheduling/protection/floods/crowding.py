@@ -196,7 +196,9 @@ class Crowding:
         # A worker that has started in a flood has nothing to compare with, so it cannot size the window.
         if not self._samples.has_calm_past and not self.flooders.is_bystander(tag_of(name_of(caller))):
             return False
-        return caller.verified and self.ledger.routes[route_name].is_at_database(self._ticked_at)
+        # While a flood is held back, the other rules would blame its harm on somebody's streams.
+        is_beside_flood = any(one.is_held(self._ticked_at) for one in self._flooding) and not self.floods(caller)
+        return caller.verified and (is_beside_flood or self.ledger.routes[route_name].is_at_database(self._ticked_at))
 
     def holds(self, caller: Caller) -> bool:
         """Return whether a customer's requests wait because of these rules."""

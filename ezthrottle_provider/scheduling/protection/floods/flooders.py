@@ -52,6 +52,7 @@ class Count(NamedTuple):
 class _Flood:
     seen_at: float
     held_s: float = 0.0  # for how long it has been held back
+    wave_held_s: float = 0.0  # the same, with a whole wave waiting
     is_certain: bool = False
 
 
@@ -129,8 +130,8 @@ class Flooders:
         flood = self._floods[tag]
         if count.held:
             flood.held_s += elapsed_s
-            needed_s = _MEMORY_S if count.held >= WAVE_REQUESTS else _LASTING_S
-            flood.is_certain = flood.is_certain or flood.held_s >= needed_s
+            flood.wave_held_s += elapsed_s if count.held >= WAVE_REQUESTS else 0.0
+            flood.is_certain = flood.wave_held_s >= _MEMORY_S or flood.held_s >= _LASTING_S
         # A script may pause between its batches.
         if now - flood.seen_at > (_LASTING_S if flood.is_certain else _MEMORY_S):
             del self._floods[tag]

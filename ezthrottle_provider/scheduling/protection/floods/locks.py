@@ -55,7 +55,9 @@ def is_locked(
     if len({one.route for one in like if one.late_at <= now}) < _ATTEMPTS:
         like = [one for one in requests if one.route == route.tag and one.began_at >= answered_at]
 
-    if len(like) <= _FEW_REQUESTS or set(like).isdisjoint(own):
+    # All servers together must leave room in PgBouncer.
+    few = _FEW_REQUESTS if servers <= 1.0 else _FEW_REQUESTS - 1
+    if len(like) <= few or set(like).isdisjoint(own):
         return False
     if _count_attempts(like) < _ATTEMPTS or _count_attempts(one for one in like if one.late_at <= now) < _ATTEMPTS - 1:
         return False

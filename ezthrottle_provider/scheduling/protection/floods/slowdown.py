@@ -41,8 +41,8 @@ class Slowdown(NamedTuple):
 
     @property
     def is_slow(self) -> bool:
-        """Whether it is more than is tolerated, and not by chance."""
-        return self.mean > TOLERATED + self.error
+        """Whether it is more than is tolerated, and not by chance. Few samples also tell little of their spread."""
+        return self.mean > TOLERATED + self.error * (1.0 + self.error)
 
 
 class Samples:

@@ -109,12 +109,16 @@ class Window:
         """Return the change in one second, as a logarithm."""
         error = TOLERATED - max(0.0, slowdown.mean)
         if error < 0.0:
-            return _GAIN * error
+            # Uneven samples must not shrink the window by chance.
+            return _GAIN * error if self.has_found_harm or slowdown.is_slow else 0.0
         if self.has_found_harm:
             # Long requests cannot be taken back, so they are added slowly.
             return _GAIN * error / max(1.0, load.request_s)
         # Such requests can be taken back at once, and do not stay this quick at a full database.
         if 0.0 < load.request_s < 2 * INSTANT_S:
             return log(2.0) / LOOK_S
+        has_done_harm = self.calm_s < inf and self.accepted < TOLERATED
+        if has_done_harm:
+            return log(2.0) / max(_DOUBLING_S, slowdown.age_s, load.request_s)
         # Old samples have not seen the present size, which matters more if the requests are long.
         return log(2.0) / max(_DOUBLING_S, slowdown.age_s, min(load.request_s, slowdown.age_s**2 / _SOON_S))
