@@ -60,7 +60,7 @@ def measure(run, url, statement):
         began_at = clock()
         call = run(url, statement) if asyncio.iscoroutinefunction(run) else asyncio.to_thread(run, url, statement)
         [error] = await asyncio.gather(call, return_exceptions=True)
-        found.extend((RUNNING_REQUEST.get().ticket.context.statement_time, clock() - began_at, error))
+        found.extend((RUNNING_REQUEST.get().ticket.statement_time, clock() - began_at, error))
         await hello(scope, receive, send)
 
     asyncio.run(Exchange("/", key=b"key").through(ASGIFairQueue(app, trust_keys=True)))
