@@ -146,6 +146,8 @@ def _check_days(report: Report, row: str, judged: Sequence[Judgement]) -> None:
         return float(sum(one.figures[figure] for one in judged))
 
     has_flood = bool(days.KINDS[row.split("/")[1]].floods)
+    if has_flood:
+        report.figure(f"{row}: the database is at work, %", round(100 * total("work") / len(judged)))
     report.at_most(f"{row}: failed requests", total("failed"), 0)
     report.at_most(f"{row}: days that blame an ordinary customer", total("is_blamed"), 0)
     report.at_most(f"{row}: stalled actions, %", 100 * total("stalled") / total("actions"), 0.2 * has_flood)

@@ -53,7 +53,7 @@ class FloodWindows:
             return
         with self._gate.lock:
             for pool in self._gate.scheduler.pools.values():
-                protection_of(pool).forget_database()
+                protection_of(pool).stop_counting_floods()
 
     def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
         """Record that a running request begins its first statement."""

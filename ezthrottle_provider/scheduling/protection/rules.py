@@ -486,7 +486,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         for waiting in self._waiting_tickets():
             self.floods.ledger.add_waiting(waiting)
 
-    def forget_database(self) -> None:
+    def stop_counting_floods(self) -> None:
         self.floods = None
         self._update_flags()
 

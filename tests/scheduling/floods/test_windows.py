@@ -11,7 +11,8 @@ from ezthrottle_provider.scheduling.protection.floods.customers import MAX_REPOR
 from ezthrottle_provider.scheduling.protection.floods.flooders import Count
 from ezthrottle_provider.scheduling.protection.floods.locks import Unanswered
 from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours, Report
-from ezthrottle_provider.scheduling.protection.floods.slowdown import Sample, measure
+from ezthrottle_provider.scheduling.protection.floods.slowdown import Sample, Slowdown, measure
+from ezthrottle_provider.scheduling.protection.floods.window import Load, Window
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 
@@ -238,12 +239,20 @@ def test_a_request_behind_a_flood_that_does_no_harm_is_not_rejected():
 
 def test_a_worker_that_starts_in_a_flood_leaves_only_the_flooder_to_the_other_rules():
     worker = Worker()
-    worker.rules.forget_database()
+    worker.rules.stop_counting_floods()
     worker.rules.count_floods(worker.now)
     worker.run(TICK_S)
     worker.send("/items", 40)
     worker.run(0.5)
     assert [False, True] == [worker.rules.floods.governs(caller(name), "/items") for name in ("acme", "anna")]
+
+
+@pytest.mark.parametrize(("calm_s", "doubling_s"), [(20.0, 3.0), (float("inf"), 0.6)], ids=["after harm", "control"])
+def test_exports_that_have_done_harm_double_only_once_in_their_own_time(calm_s, doubling_s):
+    window = Window(4.0)
+    window.calm_s = calm_s
+    window.update(doubling_s, Load(use=4.0, others_burst=0.0, is_held=True, request_s=3.0), Slowdown(0.0, 0.1, 0.2))
+    assert pytest.approx(8.0) == window.size
 
 
 def test_a_hiccup_convicts_nobody():

@@ -9,8 +9,8 @@ from .customers import LOOK_S
 from .flooders import Count
 from .neighbours import Neighbours, Presence, Report
 
-# A load balancer may send one customer's page to one server. So each of n servers takes what it counts for a part of
-# only n to this power, and for at least a third.
+# A load balancer may send all of a customer's requests to one server. So each of n servers multiplies its counts not
+# by n, but by n to this power, up to a maximum.
 _SPREAD: Final = 0.75
 _MAX_SCALE: Final = 3.0
 _MAX_BURST_SCALE: Final = 1.5  # a dashboard of 15 charts is no wave, however many servers there are
@@ -30,6 +30,7 @@ class Census:
 
     @property
     def scale(self) -> float:
+        """The factor from this server's counts to the estimate for all servers."""
         return min(_MAX_SCALE, float(self.servers**_SPREAD))
 
     def in_all_workers(self, requests: int) -> float:

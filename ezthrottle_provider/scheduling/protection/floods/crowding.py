@@ -104,7 +104,7 @@ class Crowding:
 
     def _is_locked(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
         elsewhere = chain.from_iterable(report.unanswered for report in self.census.reports)
-        if not is_locked(now, customer, route, elsewhere, servers=self.census.scale):
+        if not is_locked(now, customer, route, elsewhere, scale=self.census.scale):
             return False
         customer.locked_at = now
         self._locked[customer] = None
@@ -233,7 +233,8 @@ class Crowding:
 
     def note_fast_end(self, request: EndedRequest[Flow]) -> None:
         """Record a request that has begun and ended on the fast path."""
-        _, caller, request_class, granted_at, now, (_, _, has_failed), statements_s, _ = request
+        _, caller, request_class, granted_at, now, answer, statements_s, _ = request
+        _, _, has_failed = answer
         route = self.ledger.routes[request_class.route]
         if granted_at - self.ledger.company_at > BURST_S:
             self.ledger.note_caller(granted_at, caller)
@@ -265,6 +266,7 @@ class Crowding:
         accepted = 0.0 if self._window is None else self._window.accepted
         own = self._report(now, accepted)
         self.census.exchange(own)
+        # The fast path does not look for locks, so it closes a little before a request is late.
         self._may_be_locked = any(one.late_at <= now + LONG_S - LOOK_S for one in own.unanswered)
 
         samples = chain.from_iterable(report.samples for report in (own, *self.census.reports))

@@ -130,7 +130,8 @@ class Flooders:
         flood = self._floods[tag]
         if count.held:
             flood.held_s += elapsed_s
-            flood.wave_held_s += elapsed_s if count.held >= WAVE_REQUESTS else 0.0
+            if count.held >= WAVE_REQUESTS:
+                flood.wave_held_s += elapsed_s
             flood.is_certain = flood.wave_held_s >= _MEMORY_S or flood.held_s >= _LASTING_S
         # A script may pause between its batches.
         if now - flood.seen_at > (_LASTING_S if flood.is_certain else _MEMORY_S):

@@ -103,6 +103,8 @@ class NeedsByRoute(dict[str, RouteNeeds]):
 
     def __missing__(self, name: str) -> RouteNeeds:
         if len(self) >= _MAX_ROUTES:
-            self.quick.discard(self.pop(next(iter(self))).name)
+            oldest = next(iter(self))
+            del self[oldest]
+            self.quick.discard(oldest)
         route = self[name] = RouteNeeds(name, tag_of(name))
         return route
