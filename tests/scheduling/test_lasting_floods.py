@@ -13,6 +13,7 @@ from ezthrottle_provider.scheduling.protection.adaptive.experiments import Exper
 from ezthrottle_provider.scheduling.protection.adaptive.latency_baseline import LogMean, RouteLatency
 from ezthrottle_provider.scheduling.protection.adaptive.window import Slowdown
 from ezthrottle_provider.scheduling.protection.flood_reports import FloodReport, RouteBaseline
+from ezthrottle_provider.scheduling.protection.floods.customers import LOOK_S
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.sharing.flood_board import Posting, RedisBoard, encode_posting, parse_posting
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, lognormal
@@ -148,7 +149,7 @@ def test_futile_experiments_delay_only_their_suspect_and_only_briefly():
     simulation.run(260.0)
 
     requests = simulation.select(since_s=100.0, until_s=255.0)
-    delayed = [one.sent for one in requests if one.began_s != one.sent.at_s]
+    delayed = [one.sent for one in requests if one.began_s - one.sent.at_s > 1.1 * LOOK_S]
     assert {"flooder"} == {sent.customer for sent in delayed}
     assert len({int(sent.at_s) for sent in delayed}) < 0.1 * 155
     assert not Summary.of(requests).rejected

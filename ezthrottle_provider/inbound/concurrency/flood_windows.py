@@ -1,4 +1,4 @@
-"""Keeps the rules at the database (``scheduling/protection/floods/``) where they apply, and says who floods it."""
+"""Turns ``scheduling/protection/floods/`` on where it applies, and says who floods the database."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ _REPORT_EVERY_S: Final = 60.0
 # A server that can hold this many requests, as one with greenlets does, loses nothing by those that wait.
 _MIN_HELD_REQUESTS: Final = 200
 _NO_NEIGHBOURS: Final = (
-    "the workers cannot share what they see of the database ({}), so they notice later who slows it down: set "
-    "state_dir to a writable folder"
+    "the workers cannot share what they count ({}), so they notice later who floods: set state_dir to a writable folder"
 )
 
 
@@ -41,32 +40,39 @@ class FloodWindows:
         self._name_of = name_of
         self._warn = warn
         self._are_kept = False
+        self.counts_threads = False  # in a dispatcher whose ``max_concurrent`` is only the number of the threads
         self.neighbours: Neighbours | None = None  # set by simulations too
         self._joined_pid = 0  # the process that has joined its neighbours, or tried to
         self._reported = ("", -inf)  # the account, and when
 
     def configure(self, config: InboundConfig) -> None:
+        """Call this after the pools have got their limits."""
+        threads = self._hosting.max_requests(config) or inf
         # On one of a few threads, a request that waits takes as much from the others as one that runs.
-        can_wait = (self._hosting.max_requests(config) or inf) >= _MIN_HELD_REQUESTS
+        can_wait = threads >= _MIN_HELD_REQUESTS
         self._are_kept = can_wait and bool(config.enforce) and config.reserve and config.fair_pools
-        if self._are_kept:
-            return
         with self._gate.lock:
             for pool in self._gate.scheduler.pools.values():
-                protection_of(pool).stop_counting_floods()
+                rules = protection_of(pool)
+                may_count = bool(config.enforce) and threads > 1 and pool.name != UNENFORCED_POOL
+                if may_count and (rules.adaptive is not None or (self.counts_threads and self._are_kept)):
+                    rules.keep_promise(self._gate.clock(), threads=threads, may_hold=self._are_kept)
+                elif not self._are_kept or rules.promise is not None:
+                    rules.stop_counting_floods()
 
     def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
-        """Record that a running request begins its first statement."""
+        """Record that a running request begins its first statement. Under a fixed limit, only that starts the count."""
         ticket.statement_time = time
         gate = self._gate
         name = ticket.request_class.pool
         rules = protection_of(gate.scheduler.pools[name])
+        if (floods := rules.floods) is not None:
+            floods.ledger.sees_statements = True
         # The garbage collector may run a statement in the middle of a decision.
-        if rules.floods is not None or not self._are_kept or name == UNENFORCED_POOL or gate.holds_lock():
-            return
-        with gate.lock:
-            if self._are_kept:
-                rules.count_floods(gate.clock())
+        elif self._are_kept and name != UNENFORCED_POOL and not gate.holds_lock():
+            with gate.lock:
+                if self._are_kept:
+                    rules.count_floods(gate.clock()).ledger.sees_statements = True
 
     def note_reported(self, ticket: Ticket, total_s: float, *, is_running: bool) -> None:
         """In a dispatcher, record what a worker says about a request's time in statements."""
@@ -98,7 +104,7 @@ class FloodWindows:
             return
 
         try:
-            path = rows_path(config.state_dir, f"{local_app_id()} {config.namespace}", ".database2")
+            path = rows_path(config.state_dir, f"{local_app_id()} {config.namespace}", ".counts")
             rows = SharedRows(path, rows=Neighbours.ROWS, size=Neighbours.MEMORY_SIZE)
         except OSError as error:
             self._warn("W052", _NO_NEIGHBOURS.format(error.strerror))

@@ -31,6 +31,7 @@ class AppliedLimit:
         self.adaptive = AdaptiveLimit(now, epoch_s)
         # The limit's record of each request that it counts. Requests that another rule is in charge of have none.
         self.runs: dict[Ticket, RunningRequest] = {}
+        self.window_capacity: float | None = None  # what the flooders' window has found
         self._announced = AnnouncedWindow(now)
         self._pool = pool
 
@@ -104,9 +105,10 @@ class AppliedLimit:
         """Derive the pool's ``slots``, ``announced_slots`` and ``limit``."""
         adaptive = self.adaptive
         pool = self._pool
-        slots = adaptive.capacity if adaptive.is_limited else max(_NOMINAL_SLOTS, 2 * pool.charged_in_flight)
+        capacity = adaptive.capacity if adaptive.is_limited else self.window_capacity
+        slots = capacity or max(_NOMINAL_SLOTS, 2 * pool.charged_in_flight)
         pool.resize(round(min(adaptive.maximum, max(adaptive.minimum, slots))))
-        if not adaptive.is_limited:
+        if capacity is None:
             size = self._announced.size * (pool.root.demand + pool.unverified.demand)
             pool.announced_slots = round(min(adaptive.maximum, max(adaptive.minimum, INITIAL_WINDOW, size)))
         pool.limit = int(min(adaptive.maximum, NO_LIMIT))

@@ -24,7 +24,7 @@ from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.pools import Pool
 
 from .adaptive.latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
-from .adaptive.window import Slowdown
+from .adaptive.window import GAIN, Slowdown
 from .rules import protection_of
 
 MAX_FLOODERS: Final = 8
@@ -53,35 +53,42 @@ class FloodReport(msgspec.Struct, frozen=True):
 
 
 def describe_flood(pool: Pool) -> FloodReport | None:
-    """Return a report if the pool's adaptive limit has been holding customers back for some seconds."""
-    limit = protection_of(pool).limit
-    if limit is None or not limit.adaptive.is_confirmed or not pool.waiting:
+    """Return a report if the pool has been holding customers back for some seconds."""
+    rules = protection_of(pool)
+    limit = rules.limit
+    found = rules.found_limit
+    if limit is None or found is None or not pool.waiting:
         return None
 
     adaptive = limit.adaptive
     flooders: Counter[str] = Counter()
     for ticket in islice(pool.running, _MAX_INSPECTED):
         waiting = ticket.flow.customer.contender.waiting
-        if waiting and ticket in limit.runs and limit.runs[ticket].is_excess:
+        is_excess = ticket in limit.runs and limit.runs[ticket].is_excess
+        if waiting and (is_excess or (rules.floods is not None and rules.floods.floods(ticket.caller))):
             flooders[_digest_of_customer(ticket.caller)] = waiting
 
-    limited = [name for name, route in adaptive.routes.items() if route.is_limited and route.baseline.weight]
+    # The flooders' window does not know which routes share the bottleneck.
+    routes = adaptive.routes.items()
+    shared = (name for name, route in routes if (route.is_limited if adaptive.is_limited else route.is_short))
+    limited = [name for name in shared if adaptive.routes[name].baseline.weight]
     limited.sort(key=lambda name: adaptive.routes[name].running, reverse=True)
     if not flooders or not limited:
         return None
     return FloodReport(
         flooders=[name for name, _ in flooders.most_common(MAX_FLOODERS)],
         routes={_digest(name): _baseline_of(adaptive.routes[name]) for name in limited[:MAX_ROUTES]},
-        window=adaptive.window.size,
+        window=adaptive.window.size if adaptive.is_limited else GAIN * found.capacity,
         usual_running=adaptive.usual_in_window,
-        evidence=adaptive.window.evidence,
+        evidence=found.evidence,
     )
 
 
 def should_join(pool: Pool, report: FloodReport) -> bool:
     """Return whether a reported flood is in this pool too, and not yet contained."""
     adaptive = protection_of(pool).adaptive
-    if adaptive is None or adaptive.surges.single_tenant:
+    floods = protection_of(pool).floods
+    if adaptive is None or adaptive.surges.single_tenant or (floods is not None and floods.harm is not None):
         return False
     flood = _running_flood(pool, report)
     if not any(_digest(ticket.request_class.route) in report.routes for ticket in flood):
@@ -112,7 +119,12 @@ def apply_report(now: float, pool: Pool, report: FloodReport) -> None:
     if limit is None:
         return
     adaptive = limit.adaptive
-    flood = [limit.runs[ticket] for ticket in _running_flood(pool, report) if ticket in limit.runs]
+    tickets = _running_flood(pool, report)
+    flood = [limit.runs[ticket] for ticket in tickets if ticket in limit.runs]
+    if (floods := protection_of(pool).floods) is not None:
+        for ticket in tickets:
+            if ticket.caller.account_queue:
+                floods.note_reported(now, ticket.caller)
 
     routes = set()
     for name, route in adaptive.routes.items():

@@ -22,8 +22,8 @@ from ezthrottle_provider.scheduling.seam import Answer
 from .adaptive.harm import Harm
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.hidden_places import HiddenPlaces, PoolTick
-from .long_requests.occupants import MIN_LONG_S, Occupant, Span, account_of_owner, owners_of
-from .long_requests.thread_cap import PRESENCE_S, RECENT_S, find_thread_cap, would_block
+from .long_requests.occupants import LONG_FACTOR, MIN_LONG_S, Occupant, Span, account_of_owner, owners_of
+from .long_requests.thread_cap import LONG_WAIT_S, PRESENCE_S, RECENT_S, find_thread_cap, would_block
 from .rules import protection_of
 
 _MIN_INTERVAL_S: Final = 0.19
@@ -86,7 +86,8 @@ class Occupancy:
 
     def occupations(self) -> Sequence[Occupation]:
         """Return who is known to occupy the pool. An idle server with threads has no ticks to end that."""
-        return self._occupations if any(one.running for one in self._rules.containment.bulkheads) else ()
+        is_held = any(one.running for one in self._rules.containment.bulkheads) or self._pool.waiting
+        return self._occupations if is_held else ()
 
     def causes_of_errors(self) -> frozenset[Occupant]:
         """Return those who are capped because other customers' requests have begun to fail beside theirs."""
@@ -127,7 +128,20 @@ class Occupancy:
         is_outage = cap is not None and cap.is_confirmed and cap.is_draining
         if is_outage or any(one.may_reject and len(one.running) > one.cap for one in bulkheads):
             self._rules.outage_until = now + _AFTERMATH_S
-        self._occupations = _blame(now, spans, self._for_long_requests(bulkheads))
+        self._occupations = _blame(now, by_ticket, spans, self._for_long_requests(bulkheads))
+        if not self._occupations:
+            self._occupations = self._in_window(now, by_ticket, spans)
+
+    def _in_window(self, now: float, running: Mapping[Ticket, Span], spans: Sequence[Span]) -> list[Occupation]:
+        """Describe the flooder whose long requests the window holds back."""
+        floods = self._rules.floods
+        if floods is None or floods.harm is None or floods.culprit is None:
+            return []
+        route = floods.culprit.main_route
+        own = [running[run.ticket] for run in islice(floods.culprit.runs, _MAX_RUNNING) if run.ticket in running]
+        occupants = frozenset((span.customer, span.route) for span in own if span.route == route.name)
+        long_s = max(LONG_WAIT_S, LONG_FACTOR * floods.harm.usual_s)
+        return occupations_of(spans, occupants) if _mean_s(now, spans, occupants) > long_s else []
 
     def _for_long_requests(self, bulkheads: Sequence[Bulkhead]) -> list[Bulkhead]:
         hidden = self._hidden
@@ -140,7 +154,10 @@ class Occupancy:
         is_full = self._pool.in_flight + 1 >= min(threads, self._pool.limit)
         ended, stride = self._take_ended(now)
         is_limited = adaptive is not None and adaptive.is_limited
-        is_held = is_full or (adaptive is not None and adaptive.holds_back)
+        floods = self._rules.floods
+        is_held = (
+            is_full or (adaptive is not None and adaptive.holds_back) or (floods is not None and floods.holds_back)
+        )
         elapsed_s = min(elapsed_s, _MAX_INTERVAL_S)
         tick = PoolTick(now, elapsed_s, running, ended, stride, is_limited, is_held)
         hidden.update(tick, may_cap=may_cap)
@@ -209,12 +226,15 @@ class Occupancy:
             return None
         # A wait at a counted pool of the app proves nothing about hidden places, unless it holds one of few threads.
         is_explained = self._rules.app_pool_waits.is_active and threads == inf
+        floods = self._rules.floods
+        is_confirmed = cap.is_confirmed or (floods is not None and floods.harm is not None and floods.is_harm_confirmed)
         return Bulkhead(
             occupants=self._hidden.capped,
             cap=cap.size,
             max_present=_max_present(cap.size, threads),
-            may_reject=cap.is_confirmed and not is_explained,
+            may_reject=is_confirmed and not is_explained,
             request_s=_mean_s(now, spans, self._hidden.capped),
+            is_inferred=True,
         )
 
     def _counted_bulkhead(
@@ -251,13 +271,22 @@ class Occupancy:
         )
 
 
-def _blame(now: float, spans: Sequence[Span], bulkheads: Sequence[Bulkhead]) -> list[Occupation]:
+def _blame(
+    now: float, running: Mapping[Ticket, Span], spans: Sequence[Span], bulkheads: Sequence[Bulkhead]
+) -> list[Occupation]:
     """Describe the occupants against whom there is evidence, while they use a good part of their cap."""
-    blamed = [one.occupants for one in bulkheads if one.may_reject and 2 * len(one.running) >= one.cap]
+    # An exempt occupant has no request in its bulkhead.
+    blamed = frozenset(
+        occupant
+        for one in bulkheads
+        if one.may_reject and 2 * len(one.running) >= one.cap
+        for ticket in one.running
+        if ticket in running and (occupant := running[ticket].occupant_in(one.occupants))
+    )
     if not blamed:
         return []
     recent = [span for span in spans if span.ended_at > now - RECENT_S]
-    return occupations_of(recent, frozenset().union(*blamed))
+    return occupations_of(recent, blamed)
 
 
 def _max_present(cap: int, threads: float) -> float:

@@ -12,8 +12,7 @@ alone the requests that one of the rules above is in charge of.
 
 Rule 2 and the adaptive limit may only suspect a customer. A suspicion delays requests, but rejects none.
 
-The *promise*: with no limit set, a customer that does not flood is not rejected at the database, and its burst waits
-about a tenth of a second. Rule 2 keeps that by itself, and ``is_left_to_window`` binds the other rules that infer.
+The rules that infer hold back only customers that flood, by the count of rule 2 (``promise.py``).
 """
 
 from __future__ import annotations
@@ -34,10 +33,12 @@ from ezthrottle_provider.scheduling.seam import MIN_TICK_S, Answer, EndedRequest
 from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
 from .app_pool_waits import AppPoolWaits
 from .applied_limit import MAX_INSPECTED, NO_LIMIT, AppliedLimit
-from .floods.crowding import Crowding
+from .floods.crowding import Crowding, Suspicions
+from .found_limit import FoundLimit, find_limit
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.containment import Containment
 from .long_requests.occupants import Occupant, Span, is_among
+from .promise import Promise
 from .shared_reserve import SharedReserve
 from .slot_reserve import SlotReserve
 
@@ -54,8 +55,9 @@ class PoolProtection(Protection[Ticket, Flow]):
         self._pool = pool
         self._parking = parking
 
-        self.containment = Containment(self.is_left_to_window)
-        self.floods: Crowding | None = None  # set once a request has run a statement
+        self.containment = Containment(self._is_exempt_from)
+        self.floods: Crowding | None = None  # None: they are not counted
+        self.promise: Promise | None = None  # None: a limit is set
         self.app_pool_waits = AppPoolWaits()
         self.reserve = SlotReserve()
         self.limit: AppliedLimit | None = None  # None: the pool has a fixed limit
@@ -63,7 +65,6 @@ class PoolProtection(Protection[Ticket, Flow]):
         # (caller, route, start, end, answer) of the latest measured requests, until ``Occupancy`` takes them
         self.just_ended: deque[tuple[Caller, str, float, float, Answer]] = deque(maxlen=_MAX_JUST_ENDED)
         self.is_reserving = False  # one of the rules 2 to 4 is on
-        self._is_overloaded = False  # all customers together send more than the database can take
         self._may_spare = False  # the adaptive limit may have to leave a request to another rule
 
     @property
@@ -75,8 +76,14 @@ class PoolProtection(Protection[Ticket, Flow]):
     @property
     def is_capacity_known(self) -> bool:
         """Whether the pool has a fixed limit, or an adaptive one that has found an overload."""
+        limit = self.limit
+        return limit is None or limit.adaptive.is_limited or limit.window_capacity is not None
+
+    @property
+    def found_limit(self) -> FoundLimit | None:
+        """None under a fixed limit, and until a flood or an overload has lasted."""
         adaptive = self.adaptive
-        return adaptive is None or adaptive.is_limited
+        return None if adaptive is None else find_limit(adaptive, self.floods)
 
     def _update_flags(self) -> None:
         reserve = self.reserve
@@ -91,6 +98,8 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def blocks(self, now: float, ticket: Ticket) -> int:
         if self.containment.bulkheads and self.containment.full_bulkheads_of(ticket):
+            if self.floods is not None:
+                self.floods.note_held(now, ticket)
             return Parked.BULKHEAD
         if self.is_reserving and not self._has_room(now, ticket):
             return Parked.RESERVED
@@ -155,7 +164,9 @@ class PoolProtection(Protection[Ticket, Flow]):
         limit = self.limit
         if limit is None or (self._may_spare and self._is_left_to_other_rule(now, ticket)):
             return True
-        if self.is_left_to_window(ticket.caller, ticket.request_class.route):
+        customer = ticket.flow.customer
+        limit.adaptive.note_arrival(now, customer.contender.id, customer.contender.in_flight)
+        if self._is_promised(ticket.caller):
             return True
 
         # Where customers take turns at one of the app's pools, they need no slow start.
@@ -164,34 +175,54 @@ class PoolProtection(Protection[Ticket, Flow]):
         if is_slow_start and waits.is_bottleneck(ticket.caller, ticket.request_class.route):
             return True
         # The limit cannot take back a flood that waits at the app's pool, so it would only delay the others.
-        customer = ticket.flow.customer
         if waits.waiting and customer.verified and not customer.contender.in_flight:
             return True
-        return limit.admits(now, ticket, in_turn=in_turn)
+        if limit.admits(now, ticket, in_turn=in_turn):
+            return True
+        if self.floods is not None:
+            self.floods.note_held(now, ticket)
+        return False
 
     def _is_left_to_other_rule(self, now: float, ticket: Ticket) -> bool:
         if self.containment.occupants and self.containment.is_occupant(ticket):
+            return True
+        if self.floods is not None and self.floods.is_cleared(ticket):
             return True
         return self.is_in_window(ticket.caller, ticket.request_class.route)
 
     def is_in_window(self, caller: Caller, route: str) -> bool:
         """Return whether a request is a flooder's at the database. The other rules learn nothing from it."""
-        database = self.floods
-        return database is not None and database.floods(caller) and database.governs(caller, route)
+        floods = self.floods
+        return floods is not None and floods.floods(caller) and caller.verified and floods.is_at_database(route)
 
-    def is_left_to_window(self, caller: Caller, route: str) -> bool:
-        """Return whether the other rules that infer must leave a request alone. This keeps the promise above."""
-        database = self.floods
-        if database is None or not database.governs(caller, route):
+    def _is_promised(self, caller: Caller) -> bool:
+        return self.promise is not None and self.promise.covers(caller)
+
+    def _is_exempt_from(self, bulkhead: Bulkhead, caller: Caller, route: str) -> bool:
+        if self.floods is None:
             return False
-        return database.floods(caller) or (self.limit is not None and not self._is_overloaded)
+        # A shared queue may flood as a whole, with one long request of each member.
+        is_counted_alone = caller.account_queue or self.floods.is_at_database(route)
+        is_promised = bulkhead.is_inferred and is_counted_alone and self._is_promised(caller)
+        return is_promised or self.is_in_window(caller, route)
+
+    def _has_grown(self, ticket: Ticket) -> bool:
+        if self.limit is not None and (run := self.limit.runs.get(ticket)) and self.limit.adaptive.suspects(run):
+            return True
+        return self.containment.suspects(ticket)
+
+    def _is_doubtful(self, ticket: Ticket) -> bool:
+        return self.promise is not None and self.promise.forbids_rejection(ticket.caller)
+
+    def _may_limit_reject(self, limit: AppliedLimit, ticket: Ticket) -> bool:
+        return limit.adaptive.may_reject and not self._is_doubtful(ticket)
 
     def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
         if self.limit is None:
             return False
         route = ticket.request_class.route
         is_other_route = route not in (ticket.flow.customer.waiting_by_route or ())
-        is_exempt = is_other_route and self.is_left_to_window(ticket.caller, route)
+        is_exempt = is_other_route and (self._is_promised(ticket.caller) or self.is_in_window(ticket.caller, route))
         return is_exempt or self.limit.may_overtake_own(now, ticket)
 
     def is_saturated(self) -> bool:
@@ -209,7 +240,8 @@ class PoolProtection(Protection[Ticket, Flow]):
 
         # While no lasting overload has been found, more requests may be allowed to run soon.
         pool = self._pool
-        may_run_soon = self.limit is not None and not self.limit.adaptive.may_reject and pool.in_flight < pool.limit
+        limit = self.limit
+        may_run_soon = limit is not None and not self._may_limit_reject(limit, ticket) and pool.in_flight < pool.limit
         if may_run_soon and (not self.is_reserving or self._has_room(now, ticket)):
             return Patience.UNLIMITED
         is_victim = ticket.submitted_at < self.outage_until and self.is_victim(ticket)
@@ -236,6 +268,8 @@ class PoolProtection(Protection[Ticket, Flow]):
         # A bulkhead on trial would show nothing if requests started in spite of it.
         if ticket.flow.customer.parked == Parked.BULKHEAD and self._is_on_trial(ticket):
             return True
+        if self.floods is not None and self.floods.bystanders.are_slow and self._is_doubtful(ticket):
+            return not ticket.flow.customer.parked or not self.may_reject(now, ticket)
         return self._is_behind_unproven_window(now, ticket) or not self.may_reject(now, ticket)
 
     def delays_without_evidence(self, now: float, ticket: Ticket) -> bool:
@@ -253,7 +287,7 @@ class PoolProtection(Protection[Ticket, Flow]):
             blocked_by = self._parking.blocking_limit(now, customer, pool, ticket)
             return blocked_by in (Parked.NONE, Parked.BULKHEAD) and self._is_on_trial(ticket)
 
-        if self.limit is None or (self.limit.adaptive.may_reject and not self.is_victim(ticket)):
+        if self.limit is None or (self._may_limit_reject(self.limit, ticket) and not self.is_victim(ticket)):
             return False
         return not customer.parked and not self._parking.is_blocked(now, customer, pool)
 
@@ -270,17 +304,18 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     def _is_on_trial(self, ticket: Ticket) -> bool:
         """Return whether no bulkhead that blocks a request has evidence enough to reject it."""
-        return not any(bulkhead.may_reject for bulkhead in self.containment.full_bulkheads_of(ticket))
+        proven = (one for one in self.containment.full_bulkheads_of(ticket) if one.may_reject)
+        return all(one.is_inferred and self._is_doubtful(ticket) for one in proven)
 
     def _has_unproven_window(self, now: float, ticket: Ticket) -> bool:
-        """Return whether a request's customer is blocked at the database, although it may not be rejected for that."""
-        database = self.floods
-        return database is not None and not database.admits(now, ticket) and not database.may_reject(now, ticket)
+        """Return whether a request's customer is blocked by rule 2, although it may not be rejected for that."""
+        floods = self.floods
+        return floods is not None and not floods.admits(now, ticket) and not floods.may_reject(now, ticket)
 
     def _is_behind_unproven_window(self, now: float, ticket: Ticket) -> bool:
         """Return whether a request that the window admits may be waiting behind one of its customer that it blocks."""
         floods = self.floods
-        if floods is None or not floods.ledger.customer_of(ticket).is_held(now):
+        if floods is None or not floods.waits_for_window(now, ticket):
             return False
         return not floods.may_reject(now, ticket) and floods.admits(now, ticket)
 
@@ -409,6 +444,9 @@ class PoolProtection(Protection[Ticket, Flow]):
         """Record that a running request takes its turn at one of the app's pools, other than its threads."""
         if self.limit is not None:
             self.limit.adaptive.note_app_pool()
+        if self.floods is not None:
+            self.floods.has_app_pool = True
+            self.unpark_reserved()
 
     def note_app_pool_wait(self, now: float, ticket: Ticket) -> None:
         """Record that a running request waits at one of the app's pools. ``app_pool_waits.end`` follows."""
@@ -469,26 +507,36 @@ class PoolProtection(Protection[Ticket, Flow]):
 
         for ticket, span in running.items():
             for bulkhead in bulkheads:
-                if bulkhead.contains(span) and not self.is_left_to_window(ticket.caller, span.route):
+                if bulkhead.contains(span) and not self._is_exempt_from(bulkhead, ticket.caller, span.route):
                     bulkhead.running[ticket] = None
             if self.limit is not None and ticket in self.limit.runs and span.occupant_in(occupants):
                 self.limit.forget(ticket)
 
-    def count_floods(self, now: float) -> None:
-        """Turn rule 2 on, since a request runs a statement."""
+    def count_floods(self, now: float) -> Crowding:
+        """Turn rule 2 on."""
         if self.floods is not None:
-            return
+            return self.floods
         self._pool.close_fast_path()
-        self.floods = Crowding(now, self.app_pool_waits)
+        self.floods = Crowding(now, self.app_pool_waits, Suspicions(self._has_grown, self.containment.suspects))
         self._update_flags()
         for running in self._pool.running:
             self.floods.note_start(running)
         for waiting in self._waiting_tickets():
             self.floods.ledger.add_waiting(waiting)
+        self._pool.update_fast_path()
+        return self.floods
+
+    def keep_promise(self, now: float, *, threads: float, may_hold: bool) -> None:
+        """Count floods from the start, since no limit is set. Unless it ``may_hold`` requests, rule 2 only counts."""
+        floods = self.count_floods(now)
+        floods.may_hold = may_hold
+        self.promise = self.promise or Promise(self._pool, floods)
+        self.promise.threads = threads
 
     def stop_counting_floods(self) -> None:
-        self.floods = None
+        self.floods = self.promise = None
         self._update_flags()
+        self._pool.update_fast_path()
 
     # -- time ----------------------------------------------------------------------------------------------------
 
@@ -511,7 +559,10 @@ class PoolProtection(Protection[Ticket, Flow]):
 
         if pool.peers.cluster is not None:
             processes = max(processes, pool.peers.cluster.processes)
-        limit.tick(now, processes, has_backlog=pool.root.active_count > 0 or bool(self.containment.bulkheads))
+        limit.window_capacity = None if self.floods is None else self.floods.capacity
+        limit.adaptive.are_others_well = self.floods is not None and self.floods.is_nobody_harmed
+        is_blocked = bool(self.containment.bulkheads) or (self.floods is not None and self.floods.has_window)
+        limit.tick(now, processes, has_backlog=pool.root.active_count > 0 or (is_blocked and pool.waiting > 0))
         return pool.root.active_count > 0
 
     def review_blocked(self, now: float) -> bool:
@@ -524,9 +575,8 @@ class PoolProtection(Protection[Ticket, Flow]):
             self._pool.charge_pending()
             self.floods.census.processes = self._pool.peers.processes_in_all
             self.floods.tick(now)
-            # The adaptive limit ends the slowdown, but not the overload.
-            is_contained = self._is_overloaded and self.adaptive is not None and self.adaptive.is_limited
-            self._is_overloaded = is_contained or self.floods.is_overloaded
+        if self.promise is not None:
+            self.promise.review(self.adaptive, has_bulkhead=bool(self.containment.bulkheads))
         if self.reserve.shared is not None:
             self.reserve.shared.tick(now)
         self._update_flags()

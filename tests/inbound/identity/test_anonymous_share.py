@@ -16,6 +16,8 @@ CAPACITY = 8
 SCRAPES_FROM_S = 15.0
 COUNTED_FROM_S = 30.0
 END_S = 45.0
+# With fewer connections, the customer has no request waiting when eight end together, and leaves its slots unused.
+ALWAYS_WAITING = 20
 
 
 async def resolve(key):
@@ -102,13 +104,17 @@ SCRAPERS = {
 
 @pytest.mark.parametrize(("scraper", "limit"), each_value_once(SCRAPERS, [CAPACITY, "auto"]))
 def test_a_scraper_with_many_addresses_leaves_customers_their_share(scraper, limit):
-    simulation = Simulation(**SCRAPERS[scraper], customer_connections=16).run(max_concurrent=limit)
+    simulation = Simulation(**SCRAPERS[scraper], customer_connections=ALWAYS_WAITING).run(max_concurrent=limit)
     assert 0.1 < simulation.scraper_share < 0.25
 
 
 @pytest.mark.parametrize("limit", [CAPACITY, "auto"])
 def test_the_share_is_the_same_with_resolve(limit):
-    assert 0.1 < Simulation(customer_connections=16).run(resolve=resolve, max_concurrent=limit).scraper_share < 0.25
+    assert (
+        0.1
+        < Simulation(customer_connections=ALWAYS_WAITING).run(resolve=resolve, max_concurrent=limit).scraper_share
+        < 0.25
+    )
 
 
 def test_control_without_the_cap_the_scraper_takes_nearly_all():

@@ -2,6 +2,7 @@
 
 import pytest
 
+from ezthrottle_provider.scheduling.protection.floods.customers import LOOK_S
 from testsupport.marks import extended_except
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, lognormal
 
@@ -29,7 +30,7 @@ def assert_only_the_flood_waits(calls, *, flood_at_s, seed=0):
     requests = simulation.select(since_s=flood_at_s + 25.0, until_s=flood_at_s + 45.0)
     quiet = [one for one in requests if one.sent.customer.startswith("quiet")]
     assert Summary.of(quiet).median_s < 3 * WORK_S
-    assert {True} == {one.began_s == one.sent.at_s for one in requests if one.sent.path == "/call"}
+    assert max(one.began_s - one.sent.at_s for one in requests if one.sent.path == "/call") < 1.1 * LOOK_S
 
 
 @pytest.mark.parametrize("since_s", extended_except([0.0, 20.0], 0.0))

@@ -13,6 +13,17 @@ def test_no_ordinary_customer_fails_stalls_or_is_blamed(kind, seed):
     assert (0, 0, False) == (day.failed, day.stalled, day.is_blamed), day.worst
 
 
+@pytest.mark.parametrize("kind", ["routes", "one-url", "streams", "script", "reports"])
+def test_the_same_holds_without_statements(kind):
+    day = judge_day(kind, 1, is_hidden=True)
+    assert (0, 0, False) == (day.failed, day.stalled, day.is_blamed), day.worst
+
+
+@pytest.mark.parametrize("kind", ["script", "reports"])
+def test_control_without_the_window_a_flood_without_statements_stalls_the_others(kind):
+    assert judge_day(kind, 0, is_hidden=True, fair_pools=False).stalled > 0
+
+
 @pytest.mark.parametrize(
     ("kind", "seed"),
     [

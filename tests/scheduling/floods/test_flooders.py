@@ -61,6 +61,19 @@ def test_only_the_ratio_of_weights_counts(running, floods, weight):
     assert floods == Service().run(60, counts)
 
 
+@pytest.mark.parametrize(("usual", "floods"), [(3.0, False), (0.1, True)], ids=["its usual part", "control"])
+def test_the_largest_customer_is_no_flooder_when_everybodys_requests_pile_up(usual, floods):
+    service = Service()
+    service.run(30, {ACME: Count(usual), **dict.fromkeys((2, 3, 4), Count(0.5))})
+    assert floods == service.run(20, {ACME: Count(60), **dict.fromkeys((2, 3, 4), Count(10))}, is_slow=True)
+
+
+@pytest.mark.parametrize("has_grown", [True, False], ids=["it has grown", "control"])
+def test_the_piles_of_its_victims_do_not_hide_a_flooder(has_grown):
+    counts = {ACME: Count(12, has_grown=has_grown), **LARGE_CUSTOMERS}
+    assert has_grown == Service().run(2, counts, is_slow=True)
+
+
 def test_a_flood_lasts_while_it_is_held_back_and_through_a_pause():
     service = Service()
     service.burst(40)

@@ -36,7 +36,7 @@ class Worker:
         self.now = 0.0
         self.scheduler = Scheduler(slots=10_000, max_queue=1_000, max_wait=1_000, protect=PoolProtection)
         self.rules = protection_of(self.scheduler.pools["default"])
-        self.rules.count_floods(self.now)
+        self.rules.count_floods(self.now).ledger.sees_statements = True
         self.acme = caller("acme")
         self.running = []
         self._numbers = count()
@@ -237,14 +237,15 @@ def test_a_request_behind_a_flood_that_does_no_harm_is_not_rejected():
     assert report.state is State.WAITING
 
 
-def test_a_worker_that_starts_in_a_flood_leaves_only_the_flooder_to_the_other_rules():
+def test_a_worker_that_starts_in_a_flood_leaves_the_flooder_to_the_other_rules_too():
     worker = Worker()
     worker.rules.stop_counting_floods()
-    worker.rules.count_floods(worker.now)
+    worker.rules.count_floods(worker.now).ledger.sees_statements = True
     worker.run(TICK_S)
     worker.send("/items", 40)
     worker.run(0.5)
-    assert [False, True] == [worker.rules.floods.governs(caller(name), "/items") for name in ("acme", "anna")]
+    assert worker.rules.floods.floods(worker.acme)
+    assert not worker.rules.is_in_window(worker.acme, "/items")
 
 
 @pytest.mark.parametrize(("calm_s", "doubling_s"), [(20.0, 3.0), (float("inf"), 0.6)], ids=["after harm", "control"])

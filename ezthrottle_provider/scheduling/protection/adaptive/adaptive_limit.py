@@ -91,6 +91,7 @@ class AdaptiveLimit:
         self.probes = ProbeSchedule()
         self.suspicion = Suspicion()
         self.harm = Harm.NO_SUSPECT
+        self.are_others_well = False  # then a surge is only slow by itself
         self._slow_start = SlowStart()
         self._experiment: Experiment | None = None
 
@@ -144,6 +145,12 @@ class AdaptiveLimit:
         """Whether all that this worker has measured may have been a flood."""
         return self.surges.age_s <= MEMORY_S and self._imposed_at == -inf
 
+    def suspects(self, run: RunningRequest) -> bool:
+        """Return whether the limit would hold back the customer of a request, for what that customer has sent."""
+        if self._experiment is not None:
+            return run.customer in self._experiment.caps
+        return run.route.is_limited and self.surges.is_surging(self.ticked_at, run.customer)
+
     def note_app_pool(self) -> None:
         """A new worker cannot tell a flood from a busy customer. If the app has a counted pool, leave both to that."""
         if self.state is _OPEN:
@@ -161,6 +168,12 @@ class AdaptiveLimit:
 
     # -- requests ------------------------------------------------------------------------------------------------
 
+    def note_arrival(self, now: float, customer: str, own_running: int) -> None:
+        """Call this for exempt requests too, or a new worker would take the first seconds of a flood for usual."""
+        if self.surges.age_s < WARM_UP_S:
+            usual_running = self.loads.unlimited.running - self.loads.unlimited.excess
+            self.surges.check_dominance(self.surges.bucket(now, customer), own_running, usual_running)
+
     def admits(self, now: float, customer: str, route_name: str, own_running: int) -> bool:
         """Return whether a request may start. ``own_running`` counts the running requests of its customer."""
         limited = self.loads.limited
@@ -170,8 +183,6 @@ class AdaptiveLimit:
             return limited.running + unlimited.running < self.minimum
 
         bucket = self.surges.bucket(now, customer)
-        if self.surges.age_s < WARM_UP_S:
-            self.surges.check_dominance(bucket, own_running, unlimited.running - unlimited.excess)
         is_excess = self.surges.is_excess(bucket)
         if not self.loads.find(now, route_name).is_limited:
             return not is_excess or self.surges.single_tenant or self._slow_start.admits(now, unlimited.excess)
@@ -379,7 +390,7 @@ class AdaptiveLimit:
             self._limit_routes(limited | joining)
             if joining:
                 self._resize_window(self.window.size)
-        elif slow and may_limit and sum(route.excess for route in affected) >= MIN_SURGE:
+        elif slow and may_limit and not self.are_others_well and sum(route.excess for route in affected) >= MIN_SURGE:
             self._limit_surge(now, affected, min(slow, key=lambda route: route.capacity))
 
     def _limit_surge(self, now: float, routes: set[RouteLatency], slowest: RouteLatency) -> None:

@@ -119,6 +119,11 @@ class SurgeDetector:
         for bucket in self._buckets.values() if self.age_s < WARM_UP_S else ():
             bucket.is_dominant = False
 
+    def is_surging(self, now: float, customer: str) -> bool:
+        """Return whether a customer has just sent far more than its usual rate."""
+        bucket = self._buckets.get(customer)
+        return bucket is not None and now - bucket.surged_at < WARM_UP_S / 2
+
     def is_excess(self, bucket: TokenBucket) -> bool:
         """Return whether a customer's next request is excess."""
         return bucket.tokens < 1.0 or self._total.tokens < 1.0

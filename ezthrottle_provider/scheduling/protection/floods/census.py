@@ -14,11 +14,12 @@ from .neighbours import Neighbours, Presence, Report
 _SPREAD: Final = 0.75
 _MAX_SCALE: Final = 3.0
 _MAX_BURST_SCALE: Final = 1.5  # a dashboard of 15 charts is no wave, however many servers there are
+_NOTHING: Final = Count()
 
 
 class Census:
     def __init__(self) -> None:
-        self.processes = 1  # that use the same database
+        self.processes = 1  # that serve the same app
         self.neighbours: Neighbours | None = None  # those of them that share memory with this one
         self.reports: list[Report] = []  # of the neighbours, at the last tick
         self.counts: dict[int, Count] = {}  # for all servers, by tag
@@ -69,6 +70,12 @@ class Census:
         parts = [part for report in (own, *self.reports) for part in report.counts.items()]
         scale = self.scale
         self.counts = {}
-        for tag, (running, held, weight, route) in sorted(parts, key=lambda part: part[1].demand):
-            before = self.counts.get(tag, Count())
-            self.counts[tag] = Count(before.running + scale * running, before.held + scale * held, weight, route)
+        for tag, part in sorted(parts, key=lambda part: part[1].demand):
+            before = self.counts.get(tag, _NOTHING)
+            self.counts[tag] = Count(
+                running=before.running + scale * part.running,
+                held=before.held + scale * part.held,
+                weight=part.weight,
+                route=part.route or before.route,
+                has_grown=part.has_grown or before.has_grown,
+            )

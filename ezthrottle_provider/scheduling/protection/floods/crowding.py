@@ -1,8 +1,9 @@
-"""Decides which requests of one pool of slots may go to the database. The rules are in the docstring of the package."""
+"""Decides which requests of one pool of slots may start. The rules are in the docstring of the package."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from heapq import nlargest
 from itertools import chain, islice
 from math import ceil, inf
@@ -15,18 +16,20 @@ from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWait
 from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
 from ezthrottle_provider.scheduling.seam import EndedRequest
 
+from .bystanders import Bystanders
 from .census import Census
-from .customers import BURST_S, LONG_S, LOOK_S, MAX_REPORTED, MIN_USE, CustomerRequests, Timing
-from .flooders import FREE_REQUESTS, WAVE_REQUESTS, Flooders
+from .customers import BURST_S, LONG_S, LOOK_S, MAX_REPORTED, MIN_USE, PAGE_REQUESTS, CustomerRequests, Run, Timing
+from .flooders import FREE_REQUESTS, WAVE_REQUESTS, Count, Flooders
+from .harmless import Harmless
 from .ledger import Ledger, name_of
 from .locks import is_locked, unanswered_of
 from .neighbours import Report
-from .routes import RouteNeeds, tag_of
-from .slowdown import CLEARLY_SLOW, PRESENT_S, SAMPLES_PER_CUSTOMER, Samples, Slowdown, is_repeat, measure
+from .routes import LASTING_S, QUICK_S, RouteNeeds, tag_of
+from .slowdown import CLEARLY_SLOW, PRESENT_S, SAMPLES_PER_CUSTOMER, measure
 from .window import SLOWLY_S, Load, Window
 
-# This many quick requests start without a look, as a web page needs.
-_PAGE_REQUESTS: Final = 8.0
+# The adaptive limit cannot measure a route whose requests usually take this long.
+_VERY_SLOW_S: Final = 4.0
 
 
 class Crowder(NamedTuple):
@@ -38,23 +41,52 @@ class Crowder(NamedTuple):
     name: str = ""  # the ``Customer.name``, if it has one
 
 
+class Harm(NamedTuple):
+    """What was measured when a flood without statements slowed the others down."""
+
+    at: float
+    route: RouteNeeds  # of the flood
+    running: float  # requests in this worker
+    usual_s: float
+    slowdown: float
+
+
+def _is_export(route: RouteNeeds) -> bool:
+    return route.usual_s > QUICK_S and 0.0 < route.duration_s < LASTING_S
+
+
+class Suspicions(NamedTuple):
+    """What the other rules think of the customer of a running request."""
+
+    has_grown: Callable[[Ticket], bool]  # far beyond its own past
+    takes_places: Callable[[Ticket], bool]  # that the others wait for
+
+
 class Crowding:
     """``waits`` are those of the same requests at the app's pools."""
 
-    def __init__(self, now: float, waits: AppPoolWaits) -> None:
+    def __init__(self, now: float, waits: AppPoolWaits, suspicions: Suspicions) -> None:
+        self.may_hold = True  # otherwise floods are only counted
+        self.has_app_pool = False
+        # Such a crowd is a flood that no count shows. The window would hold a customer back for its sake.
+        self.has_unverified_crowd = False
         self.flooders = Flooders()
+        self.bystanders = Bystanders(now)
         self.ledger = Ledger(self.flooders, waits)
         self.census = Census()
+        self.harm: Harm | None = None
+        self.culprit: CustomerRequests | None = None  # the largest flooder, once its harm is certain
         self.crowder: Crowder | None = None  # may be read without the gate's lock
-        self._samples = Samples()
-        self._slowdown = Slowdown()
+        self._suspicions = suspicions
+        self._harmless = Harmless(self.ledger, self.bystanders, suspicions.takes_places)
         self._window: Window | None = None  # None while nobody floods
         self._flooding: dict[CustomerRequests, None] = {}  # the flooders that have requests in this worker
         self._locked: dict[CustomerRequests, None] = {}
+        self._were_others_answered = False  # during the present flood
         self._may_be_locked = False  # any customer
-        self._usual_others_use = 0.0
         self._turn_at = -inf  # when this worker last started a request in the window
-        self._began_at = self._ticked_at = self._not_overloaded_at = now
+        self._first_at = inf  # of any request
+        self._ticked_at = now
 
     @property
     def is_busy(self) -> bool:
@@ -62,34 +94,71 @@ class Crowding:
         return bool(self.flooders) or self.ledger.use > 1.0
 
     @property
-    def is_overloaded(self) -> bool:
-        """Whether many customers together have kept the database slow, so that holding flooders back cannot help."""
-        return self._ticked_at - self._not_overloaded_at > PRESENT_S
+    def has_window(self) -> bool:
+        return self._window is not None
+
+    @property
+    def capacity(self) -> float | None:
+        """This worker's part of what the service can run, while the window holds back a flood without statements."""
+        window = self._window
+        if window is None or self.harm is None or self.culprit is None:
+            return None
+        return max(1.0, window.size / (1 + len(self.census.reports)) + self.usual_use)
+
+    @property
+    def usual_use(self) -> float:
+        """This worker's part of what the customers that do not flood usually run."""
+        return max(0.0, self.bystanders.usual_use) / (1 + len(self.census.reports))
 
     @property
     def fast_path_limit(self) -> int:
         """Up to this many running requests, quick ones start without ``admits``: the usual ones, and one page."""
+        is_alone = self._ticked_at - self.ledger.company_at > ALONE_S and self._ticked_at - self._first_at > LASTING_S
+        if is_alone and not self.ledger.waiting:
+            return sys.maxsize
         if self.flooders or self.ledger.waiting or self._may_be_locked:
             return 0
         idle = len(self.ledger.runs) - self.ledger.use
-        return ceil(idle + (_PAGE_REQUESTS + self._usual_others_use) / (1 + len(self.census.reports)))
+        return ceil(idle + (PAGE_REQUESTS + self.bystanders.usual_use) / (1 + len(self.census.reports)))
 
     # -- who may start -------------------------------------------------------------------------------------------
 
     def admits(self, now: float, ticket: Ticket) -> bool:
         """Return whether a request may start. This also counts its burst, and records why it has to wait."""
         route = self.ledger.routes[ticket.request_class.route]
-        if now - self.ledger.company_at > ALONE_S:
-            return True
         customer = self.ledger.customer_of(ticket)
-        if customer.use and self._is_locked(now, customer, route):
+        may_hold = self.may_hold and now - self.ledger.company_at <= ALONE_S
+        if may_hold and customer.use and self.ledger.sees_statements and self._is_locked(now, customer, route):
             return False
-        if route.use < MIN_USE:
+        if route.use < MIN_USE or (self.ledger.allowances and self.ledger.is_allowed(now, customer, route)):
             return True
         if customer.tag not in self.flooders and self._needs_look(now, ticket, customer, route):
-            return False
+            return not self._waits_for_look(now, customer, route)
         # Counting the burst may have found a flood.
-        return customer.tag not in self.flooders or self._admits_flooder(now, customer, route)
+        if customer.tag not in self.flooders or not may_hold or not self._is_windowed(route):
+            return True
+        return self._admits_flooder(now, customer, route)
+
+    def _waits_for_look(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
+        # A new worker has not met the other customers yet.
+        is_new = now - self._first_at < LASTING_S and not self.ledger.sees_statements
+        if not self.may_hold or (now - self.ledger.company_at > ALONE_S and not is_new):
+            return False
+        # Without the window, only slow start gains from the look. Customers that take turns at a pool need none.
+        has_slow_start = not self.has_app_pool and customer.use * self.census.processes >= PAGE_REQUESTS
+        return has_slow_start or self._is_windowed(route)
+
+    def _is_windowed(self, route: RouteNeeds) -> bool:
+        """Return whether the window applies to a route. Where its signal comes late, the adaptive limit does better."""
+        is_very_slow = _VERY_SLOW_S <= route.usual_s < inf and self.bystanders.usual_s >= _VERY_SLOW_S
+        has_signal = self.bystanders.answer_quickly and not (self._window is not None and self._window.is_blind)
+        return self.ledger.may_be_at_database(route) or ((has_signal or is_very_slow) and not self.has_unverified_crowd)
+
+    def note_held(self, now: float, ticket: Ticket) -> None:
+        """Record that another rule holds a request back. A flooder then stays one."""
+        customer = self.ledger.customer_of(ticket)
+        if customer.tag in self.flooders:
+            customer.held_at = now
 
     def _admits_flooder(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
         if customer not in self._flooding:
@@ -97,9 +166,11 @@ class Crowding:
             self._show_presence(now)
         has_room_to_pass = len(customer.passing) * self.census.processes < FREE_REQUESTS
         may_pass = has_room_to_pass and self._may_pass_flood(customer, route)
-        if may_pass or self._has_room(now, customer, route):
+        # Only a request that runs can show that it is a long poll.
+        is_untried = self.harm is not None and self.harm.route is not route and not customer.use
+        if may_pass or (is_untried and not _is_export(route)) or self._has_room(now, customer, route):
             return True
-        customer.held_at = now
+        customer.held_at = customer.windowed_at = now
         return False
 
     def _is_locked(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
@@ -112,7 +183,7 @@ class Crowding:
 
     def _needs_look(self, now: float, ticket: Ticket, customer: CustomerRequests, route: RouteNeeds) -> bool:
         """Count a customer's burst, and return whether a request waits until the size of that has shown."""
-        is_quick = route.usual_s < LONG_S / 2
+        is_quick = route.usual_s < QUICK_S
         if is_quick and not customer.use and not customer.waiting:
             return False
         arriving = 0.0 if ticket in self.ledger.waiting else route.use
@@ -120,7 +191,7 @@ class Crowding:
         burst = self.census.count_burst(now, customer.tag, key_tag, customer.burst(now) + arriving)
         self.flooders.note_burst(now, customer.tag, burst, customer.weight)
 
-        free = max(_PAGE_REQUESTS if is_quick else FREE_REQUESTS, self.flooders.usual_level * customer.weight)
+        free = max(PAGE_REQUESTS if is_quick else FREE_REQUESTS, self.flooders.usual_level * customer.weight)
         if burst <= free or customer.tag in self.flooders:
             return False
         # A sync that keeps eight requests running is one burst, and is looked at once.
@@ -132,11 +203,13 @@ class Crowding:
     def _may_pass_flood(self, customer: CustomerRequests, route: RouteNeeds) -> bool:
         """Return whether a flooder's requests on a route are quick, and no part of its flood."""
         waiting = len(customer.waiting.get(route, ()))
-        if route.statements_s > 2 * LONG_S or waiting >= WAVE_REQUESTS:
+        # Without statements, the latest requests may only have waited behind the flood.
+        work_s = route.work_s if route.is_at_database else min(route.work_s, route.usual_s)
+        if work_s > 2 * LONG_S or waiting >= WAVE_REQUESTS:
             return False
         count = self.census.counts.get(customer.tag)
         # Until a tick has counted the flood, its route is not known.
-        return count is not None and count.demand > FREE_REQUESTS and route.tag != count.route
+        return count is not None and count.demand > FREE_REQUESTS and count.route not in (0, route.tag)
 
     def _has_room(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
         """Return whether the window has room for a request, after the flooders and workers that have had less."""
@@ -153,7 +226,9 @@ class Crowding:
             ahead += has_less or has_waited_longer
         if self._window is None:
             spare = FREE_REQUESTS if self.flooders.has_used_credit(customer.tag) else 0.0
-            self._window = Window(max(use, 1.0, FREE_REQUESTS / self.census.servers) + spare)
+            began_at = min([self.flooders.quiet_at, *(run.ticket.granted_at for run in islice(customer.runs, 1))])
+            earlier = 0.0 if self.ledger.may_be_at_database(route) else self.bystanders.slowdown_before(began_at)
+            self._window = Window(max(use, 1.0, FREE_REQUESTS / self.census.servers) + spare, earlier)
         return use + (ahead + 1) * route.use <= max(1.0, self._window.size - self._others_burst)
 
     @property
@@ -167,7 +242,7 @@ class Crowding:
     @property
     def _others_burst(self) -> float:
         """What the others use beyond their usual. It is taken from the window at once, before any of them is slow."""
-        return max(0.0, self._others_use - self._usual_others_use - 1.0)
+        return max(0.0, self._others_use - self.bystanders.usual_use - 1.0)
 
     def passing_candidates(self) -> Iterator[Ticket]:
         """Yield the requests that need not wait behind their customer's flood or lock, since their route is another."""
@@ -186,19 +261,63 @@ class Crowding:
         return self._does_harm(customer) and not self._may_pass_flood(customer, route)
 
     def _does_harm(self, customer: CustomerRequests) -> bool:
-        return self._window is not None and self._window.has_found_harm and self.flooders.is_certain(customer.tag)
+        if not self.is_harm_confirmed or not self.flooders.is_certain(customer.tag):
+            return False
+        # Requests that have come after the harm, and have not ended yet, may be long polls.
+        route = self.census.counts.get(customer.tag, Count()).route
+        return self.harm is None or self.harm.route.tag == route or self.flooders.has_lasted(customer.tag)
 
     def floods(self, caller: Caller) -> bool:
         return bool(self.flooders) and tag_of(name_of(caller)) in self.flooders
 
-    def governs(self, caller: Caller, route_name: str) -> bool:
-        """Return whether these rules can judge a request alone. Unverified callers are too easy to multiply."""
-        # A worker that has started in a flood has nothing to compare with, so it cannot size the window.
-        if not self._samples.has_calm_past and not self.flooders.is_bystander(tag_of(name_of(caller))):
+    @property
+    def has_met_others(self) -> bool:
+        """Whether another customer has had a request during the present flood."""
+        return self._were_others_answered or any(tag not in self.flooders for tag in self.census.counts)
+
+    @property
+    def holds_back(self) -> bool:
+        return any(one.is_held(self._ticked_at) for one in self._flooding)
+
+    @property
+    def was_harmful(self) -> bool:
+        """Whether the others have been slow at some time since the window opened."""
+        return self._window is not None and self._window.calm_s < inf
+
+    @property
+    def is_harm_confirmed(self) -> bool:
+        return self._window is not None and self._window.is_confirmed
+
+    def is_cleared(self, ticket: Ticket) -> bool:
+        """Return whether a request's customer has an allowance on its route, and does not flood beyond that."""
+        if not self.ledger.allowances or self.has_unverified_crowd or self.floods(ticket.caller):
             return False
-        # While a flood is held back, the other rules would blame its harm on somebody's streams.
-        is_beside_flood = any(one.is_held(self._ticked_at) for one in self._flooding) and not self.floods(caller)
-        return caller.verified and (is_beside_flood or self.ledger.routes[route_name].is_at_database(self._ticked_at))
+        route = self.ledger.routes[ticket.request_class.route]
+        return self.ledger.allowances.size_of(self._ticked_at, tag_of(name_of(ticket.caller)), route) > FREE_REQUESTS
+
+    @property
+    def is_nobody_harmed(self) -> bool:
+        """Whether the other customers are as quick as ever, or have sent nothing since a flood began."""
+        is_unwitnessed = self.may_hold and self.bystanders.samples.has_calm_past and not self.has_met_others
+        return self.bystanders.are_well or (bool(self.flooders) and is_unwitnessed)
+
+    def waits_for_window(self, now: float, ticket: Ticket) -> bool:
+        """Return whether the window holds back any request of the same customer."""
+        customer = self.ledger.customer_of(ticket)
+        return bool(customer.waiting) and now - customer.windowed_at < BURST_S
+
+    def is_doubtful(self, caller: Caller) -> bool:
+        """Return whether a flood may yet be a few bursts, or has met no other customer."""
+        return self.floods(caller) and not (self.has_met_others and self.flooders.is_certain(tag_of(name_of(caller))))
+
+    def note_reported(self, now: float, caller: Caller) -> None:
+        """Record that another worker has counted a caller's flood."""
+        self.flooders.note_flood(now, tag_of(name_of(caller)))
+
+    def is_at_database(self, route_name: str) -> bool:
+        """Return whether the window alone can judge a route. A worker that has started in a flood cannot size it."""
+        has_window = self.may_hold and self.bystanders.samples.has_calm_past
+        return has_window and self.ledger.may_be_at_database(self.ledger.routes[route_name])
 
     def holds(self, caller: Caller) -> bool:
         """Return whether a customer's requests wait because of these rules."""
@@ -211,6 +330,7 @@ class Crowding:
         """Record that a request runs. Repeats do nothing."""
         if ticket in self.ledger.runs:
             return
+        self._first_at = min(self._first_at, ticket.granted_at)
         run = self.ledger.add_run(ticket)
         if run.customer.tag not in self.flooders:
             return
@@ -229,27 +349,34 @@ class Crowding:
         if run.customer.tag in self.flooders:
             self._show_presence(now)
         elif run.is_sample:
-            self._note_timing(now, run.timing(now))
+            self._note_timing(now, self.ledger.timing(now, run))
 
     def note_fast_end(self, request: EndedRequest[Flow]) -> None:
         """Record a request that has begun and ended on the fast path."""
         _, caller, request_class, granted_at, now, answer, statements_s, _ = request
-        _, _, has_failed = answer
+        _, first_byte_s, has_failed = answer
         route = self.ledger.routes[request_class.route]
         if granted_at - self.ledger.company_at > BURST_S:
             self.ledger.note_caller(granted_at, caller)
         if has_failed:
             return
-        name = name_of(caller)
-        if statements_s and name in self.ledger.customers:
-            self.ledger.customers[name].note_answer(now, route, statements_s)
-        if not is_repeat(now, route):
+        if statements_s and self.ledger.customers and (customer := self.ledger.customers.get(name_of(caller))):
+            customer.note_answer(now, route, statements_s)
+        # While nobody floods, a few samples a second are enough.
+        if now - route.sampled_at < 2 * LOOK_S and route.has_baseline:
+            return
+        tag = tag_of(name_of(caller))
+        if tag not in self.flooders:
             self.ledger.routes.note_times(now, route, statements_s, now - granted_at)
-            self._note_timing(now, Timing(tag_of(name), route, granted_at, statements_s, has_failed))
+            latency_s = min(first_byte_s, now - granted_at)
+            self._note_timing(now, Timing(tag, route, granted_at, latency_s, has_failed))
 
     def _note_timing(self, now: float, timing: Timing) -> None:
-        flood_slowdown = None if self.flooders.is_calm else self._slowdown.mean
-        self._samples.note_end(now, timing, flood_slowdown, workers=1 + len(self.census.reports))
+        self._were_others_answered = bool(self.flooders)
+        # An outage may begin before its cause has been counted.
+        is_suspicious = self.bystanders.steady > CLEARLY_SLOW and self.flooders.quiet_at < self._ticked_at
+        is_calm = self.flooders.is_calm and not is_suspicious
+        self.bystanders.note_answer(now, timing, is_calm=is_calm, workers=1 + len(self.census.reports))
 
     def _show_presence(self, now: float) -> None:
         last_start_at = self._turn_at if any(one.is_held(now) for one in self._flooding) else inf
@@ -262,67 +389,106 @@ class Crowding:
         # A longer pause is idle time.
         elapsed_s = min(now - self._ticked_at, LONG_S)
         self._ticked_at = now
-        self.ledger.review_runs(now)
+        runs = self.ledger.review_runs(now)
+        self._sample_streams(now, runs)
+        largest = self.ledger.largest()
         accepted = 0.0 if self._window is None else self._window.accepted
-        own = self._report(now, accepted)
+        own = self._report(now, largest, accepted)
         self.census.exchange(own)
         # The fast path does not look for locks, so it closes a little before a request is late.
         self._may_be_locked = any(one.late_at <= now + LONG_S - LOOK_S for one in own.unanswered)
 
         samples = chain.from_iterable(report.samples for report in (own, *self.census.reports))
-        self._slowdown = measure(now, (one for one in samples if self.flooders.is_bystander(one.tag)), accepted)
-        self.flooders.update(now, elapsed_s, self.census.counts, are_others_slow=self._slowdown.is_slow)
-        self._flooding = {one: None for one in self.ledger.active if one.tag in self.flooders}
+        of_bystanders = (one for one in samples if self.flooders.is_bystander(one.tag))
+        self.bystanders.follow(now, elapsed_s, measure(now, of_bystanders, accepted), has_culprit=self.was_harmful)
+        self.flooders.update(now, elapsed_s, self.census.counts, are_others_slow=self.bystanders.are_slow)
+        active = (one for one in (*self._flooding, *largest) if one in self.ledger.active)
+        self._flooding = {one: None for one in active if one.tag in self.flooders}
+        self._harmless.allow_lasting(now, runs, has_culprit=self.harm is not None)
+        self._harmless.clear_flooders(now, self._flooding)
         self._locked = {one: None for one in self._locked if now - one.locked_at < BURST_S}
         self._show_presence(now)
 
         self._follow_others(now, elapsed_s)
         if not self.flooders:
-            self._window = self.crowder = None
+            self._window = self.crowder = self.harm = self.culprit = None
         elif self._window is not None:
             self._resize(now, elapsed_s, self._window)
 
-    def _report(self, now: float, accepted: float) -> Report:
-        largest = nlargest(MAX_REPORTED, self.ledger.active, key=lambda one: one.use + one.waiting_count)
+    def _sample_streams(self, now: float, runs: list[Run]) -> None:
+        """A response that has begun is a sample before its end. An idle request is none."""
+        for run in runs:
+            if run.is_allowed or (run.is_idle and run.route.is_at_database and run.use < run.route.use / 8):
+                run.is_sample = False
+            elif run.is_sample and run.ticket.first_byte_s < inf:
+                run.is_sample = False
+                self._note_timing(now, self.ledger.timing(now, run))
+
+    def _count(self, now: float, customer: CustomerRequests) -> Count:
+        some = islice(customer.runs, int(PAGE_REQUESTS) if customer.use > 1.0 else 0)
+        has_grown = not self.bystanders.are_well and any(self._suspicions.has_grown(run.ticket) for run in some)
+        return self.ledger.count(now, customer, has_grown=has_grown)
+
+    def _report(self, now: float, largest: list[CustomerRequests], accepted: float) -> Report:
         newest = (run for one in largest for run in islice(reversed(one.runs), SAMPLES_PER_CUSTOMER))
-        unanswered = chain.from_iterable(unanswered_of(now, one) for one in largest)
+        timings = (self.ledger.timing(now, run) for run in newest if run.is_sample)
+        unanswered = chain.from_iterable(unanswered_of(now, one) for one in largest if self.ledger.sees_statements)
         return Report(
             at=now,
             window=0.0 if self._window is None else self._window.size,
             others_use=self.ledger.use - self._flooders_use,
-            counts={one.tag: self.ledger.count(now, one) for one in largest},
-            samples=self._samples.latest(now, newest, accepted=accepted),
+            counts={one.tag: self._count(now, one) for one in largest},
+            samples=self.bystanders.samples.latest(now, timings, accepted=accepted),
             unanswered=list(islice(unanswered, MAX_REPORTED)),
+            accepted=accepted,
+            is_sending=any(one.batch_at == inf for one in self._flooding),
         )
 
     def _follow_others(self, now: float, elapsed_s: float) -> None:
-        others_use = self._others_use
-        memory_s = min(SLOWLY_S, (now - self._began_at) / 2 + LONG_S)
-        self._usual_others_use += (others_use - self._usual_others_use) * elapsed_s / memory_s
-
-        # Two customers' dashboards are no crowd.
-        running = (count.running for tag, count in self.census.counts.items() if tag not in self.flooders)
-        crowd = others_use - sum(nlargest(2, running))
-        is_flooded = self._window is not None and self._window.size > FREE_REQUESTS
-        if is_flooded or crowd < _PAGE_REQUESTS or self._slowdown.mean < CLEARLY_SLOW:
-            self._not_overloaded_at = now
+        use = self._others_use
+        counts = self.census.counts
+        crowd = use - sum(nlargest(2, (count.running for tag, count in counts.items() if tag not in self.flooders)))
+        is_flooded = sum(count.running for tag, count in counts.items() if tag in self.flooders) > FREE_REQUESTS
+        self.bystanders.follow_use(now, elapsed_s, use, crowd=crowd, is_flooded=is_flooded)
 
     def _resize(self, now: float, elapsed_s: float, window: Window) -> None:
         # Each worker computes the size from the same samples. The mean keeps their results together.
         sizes = [window.size, *(report.window for report in self.census.reports if report.window)]
         window.size += (fmean(sizes) - window.size) * elapsed_s
-        oldest_s = [run.statements_s(now) for one in self._flooding for run in islice(one.runs, 1)]
-        load = Load(
-            use=self._flooders_use + sum(worker.flooders_use for worker in self.census.presences(now)),
-            others_burst=self._others_burst,
-            is_held=any(count.held for count in self.census.counts.values()),
-            request_s=max([0.0, *oldest_s, *(one.main_route.statements_s for one in self._flooding)]),
-        )
-        window.update(elapsed_s, load, self._slowdown)
-
-        crowder = None
+        load = self._load(now)
+        window.update(elapsed_s, load, self.bystanders.slowdown)
+        window.adopt(max((report.accepted for report in self.census.reports), default=0.0))
         for one in self._flooding:
             one.mean_use += (one.use - one.mean_use) * elapsed_s / PRESENT_S
-            if one.tag == self.flooders.largest and self._does_harm(one):
-                crowder = Crowder(one.account, one.main_route.name, is_slow_now=window.calm_s < SLOWLY_S)
+
+        if load.is_at_database or not window.has_found_harm:
+            self.harm = None
+        elif self.harm is None and self._flooding and self.bystanders.usual_s < inf:
+            route = max(self._flooding, key=lambda one: one.use + one.waiting_count).main_route
+            self.harm = Harm(now, route, self.ledger.use, self.bystanders.usual_s, self.bystanders.slowdown.mean)
+        if self.harm is not None:
+            self.harm.route.harmful_until = now + (ALONE_S if window.is_confirmed else SLOWLY_S)
+        largest = (one for one in self._flooding if one.tag == self.flooders.largest)
+        culprit = self.culprit = next(filter(self._does_harm, largest), None)
+        crowder = None
+        if culprit is not None and load.is_at_database:
+            crowder = Crowder(culprit.account, culprit.main_route.name, is_slow_now=window.calm_s < SLOWLY_S)
         self.crowder = crowder
+
+    def _load(self, now: float) -> Load:
+        routes = [one.main_route for one in self._flooding]
+        is_at_database = any(map(self.ledger.may_be_at_database, routes)) if routes else self.ledger.sees_statements
+        oldest = [run for one in self._flooding for run in islice(one.runs, 1) if run.use]
+        oldest_s = [run.statements_s(now) if is_at_database else now - run.ticket.granted_at for run in oldest]
+        use = self._flooders_use + sum(worker.flooders_use for worker in self.census.presences(now))
+        held = sum(count.held for count in self.census.counts.values())
+        is_batch = bool(routes) and not is_at_database and all(one.is_batch_proven(now) for one in self._flooding)
+        return Load(
+            use=use,
+            others_burst=self._others_burst,
+            is_held=held > 0.0,
+            request_s=max([0.0, *oldest_s, *(route.work_s for route in routes)]),
+            is_at_database=is_at_database,
+            has_answers=any(one.has_answer for one in self._flooding),
+            batch=use + held if is_batch and not any(report.is_sending for report in self.census.reports) else 0.0,
+        )

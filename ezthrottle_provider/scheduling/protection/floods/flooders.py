@@ -7,9 +7,10 @@ A customer *becomes* a flooder in one of two ways:
    twelve seconds. While the other customers are slow, the largest customer's credit runs out sooner.
 
 Both numbers are relative to the other customers, by weight. Where three customers always run 30 requests, a customer
-of the same weight may run 90.
+of the same weight may run 90. In a slowdown everybody's requests pile up, and a customer keeps its usual part of them.
+But a customer that has grown by itself is not compared with the piles of its victims.
 
-A customer *stays* a flooder while the window holds it back. But requests that have piled up in a queue never make one.
+A customer *stays* a flooder while a rule holds it back. But requests that have piled up in a queue never make one.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from heapq import nlargest
-from math import exp
+from math import exp, inf, sqrt
 from typing import Final, NamedTuple
+
+from .usual_parts import UsualParts
 
 FREE_REQUESTS: Final = 3.0
 WAVE_REQUESTS: Final = 24.0
@@ -33,15 +36,18 @@ _SEVERAL: Final = 3
 _MEMORY_S: Final = 2.0
 # One customer's overlapping dashboards are over by then.
 _LASTING_S: Final = 30.0
+# In a slowdown, a customer may have this many times its usual part of the running requests.
+_PART_MARGIN: Final = 1.75
 
 
 class Count(NamedTuple):
     """The requests of one customer."""
 
     running: float = 0.0
-    held: float = 0.0  # by the window
+    held: float = 0.0  # by the window, or by another rule
     weight: float = 1.0
-    route: int = 0  # the tag of its main route
+    route: int = 0  # the tag of its main route, if it floods
+    has_grown: bool = False  # far beyond its own past, and not as a victim
 
     @property
     def demand(self) -> float:
@@ -63,6 +69,8 @@ class Flooders:
         self.largest: int | None = None  # the customer that wants most for its weight
         self.usual_level = 0.0  # what the third largest customer runs beyond one request, for a weight of one
         self.is_calm = True  # nobody floods or is about to, so the present may be taken as usual
+        self.quiet_at = -inf  # when nobody last had a debt or a flood
+        self._parts = UsualParts()
         self._debts_s: dict[int, float] = {}
         self._floods: dict[int, _Flood] = {}
 
@@ -76,6 +84,9 @@ class Flooders:
         """Return whether a flood is too large or too long to be a few bursts. Only then is it rejected or named."""
         return tag in self._floods and self._floods[tag].is_certain
 
+    def has_lasted(self, tag: int) -> bool:
+        return tag in self._floods and self._floods[tag].held_s >= _LASTING_S
+
     def has_used_credit(self, tag: int) -> bool:
         """Return whether a flooder has grown over time. Unlike a wave, it has few requests that are yet to start."""
         return self._debts_s.get(tag, 0.0) > _CREDIT_S / _SPEEDUP
@@ -87,7 +98,12 @@ class Flooders:
     def note_burst(self, now: float, tag: int, requests: float, weight: float) -> None:
         """Record how many requests a customer has just sent at once."""
         if requests >= WAVE_REQUESTS + _SEVERAL * self.usual_level * weight:
-            self._note_flood(now, tag)
+            self.note_flood(now, tag)
+
+    def forgive(self, tag: int) -> None:
+        """Record that a customer's requests have turned out to count as nothing."""
+        self._floods.pop(tag, None)
+        self._debts_s.pop(tag, None)
 
     def rename(self, old: int, new: int) -> None:
         """Record that the customer of a key has become known."""
@@ -106,24 +122,45 @@ class Flooders:
         self.usual_level = level + (self.usual_level - level) * kept
         self.largest = max(counts, key=lambda tag: counts[tag].demand / counts[tag].weight, default=None)
 
-        for tag in {*counts, *self._debts_s, *self._floods}:
+        if not self._debts_s and not self._floods:
+            self.quiet_at = now
+        if self.is_calm and not are_others_slow:
+            self._parts.learn(elapsed_s, {tag: count.running for tag, count in counts.items()})
+
+        many = (tag for tag, count in counts.items() if count.running > FREE_REQUESTS)
+        for tag in {*many, *self._debts_s, *self._floods}:
             count = counts.get(tag, Count())
-            excess = count.running - FREE_REQUESTS - _SEVERAL * self.usual_level * count.weight
+            excess = count.running - FREE_REQUESTS - self._ordinary_level(tag, count, counts)
             debt_s = self._debts_s.pop(tag, 0.0)
             if excess > 0.0:
-                speedup = _SPEEDUP if are_others_slow and tag == self.largest else 1.0
+                speedup = self._speedup_of(tag, count) if are_others_slow else 1.0
                 debt_s = self._debts_s[tag] = min(_CREDIT_S, debt_s + excess * speedup * elapsed_s)
             elif debt_s > 1.0:
                 debt_s = self._debts_s[tag] = debt_s * fading
 
             goes_on = (count.held > 0.0 and count.demand > FREE_REQUESTS) or (excess > 0.0 and tag in self._floods)
             if goes_on or debt_s >= _CREDIT_S:
-                self._note_flood(now, tag)
+                self.note_flood(now, tag)
             if tag in self._floods:
                 self._review(now, elapsed_s, tag, count)
         self.is_calm = not self._floods and max(self._debts_s.values(), default=0.0) < _CREDIT_S / _SPEEDUP
 
-    def _note_flood(self, now: float, tag: int) -> None:
+    def _speedup_of(self, tag: int, count: Count) -> float:
+        if count.has_grown:
+            return _SEVERAL * _SPEEDUP
+        return _SPEEDUP if tag == self.largest else 1.0
+
+    def _ordinary_level(self, tag: int, count: Count, counts: Mapping[int, Count]) -> float:
+        """Return how many requests a customer may run beyond the free ones, for what the others run."""
+        others = sum(one.running for other, one in counts.items() if other != tag and other not in self._floods)
+        pile = self._parts.pile_of(tag, others)
+        if count.has_grown:
+            return pile if self._parts.is_large(tag) else 0.0
+        pile *= _PART_MARGIN
+        return max(_SEVERAL * self.usual_level * count.weight, min(pile + sqrt(pile), _SEVERAL * others))
+
+    def note_flood(self, now: float, tag: int) -> None:
+        """Record that a customer floods, or still does."""
         self._floods.setdefault(tag, _Flood(now)).seen_at = now
 
     def _review(self, now: float, elapsed_s: float, tag: int, count: Count) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from heapq import nlargest
 from itertools import islice
 from math import inf
 
@@ -10,13 +11,24 @@ from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
 
-from .customers import LONG_S, LOOK_S, MAX_INSPECTED, MIN_USE, CustomerRequests, Run
+from .allowances import Allowances
+from .customers import LONG_S, LOOK_S, MAX_INSPECTED, MAX_REPORTED, MIN_USE, CustomerRequests, Run, Timing
 from .flooders import BURST_PART, Count, Flooders
-from .routes import NeedsByRoute, RouteNeeds, tag_of
+from .routes import LASTING_S, NeedsByRoute, RouteNeeds, tag_of
 
 
 def name_of(caller: Caller) -> str:
     return caller.key if caller.is_unnamed and caller.key != NO_KEY else caller.account
+
+
+def _add(counts: dict[RouteNeeds, int], route: RouteNeeds, change: int) -> None:
+    if number := counts.pop(route, 0) + change:
+        counts[route] = number
+
+
+def _set_allowed(run: Run, *, is_allowed: bool) -> None:
+    _add(run.customer.allowed, run.route, is_allowed - run.is_allowed)
+    run.is_allowed = is_allowed
 
 
 class Ledger:
@@ -24,15 +36,18 @@ class Ledger:
 
     def __init__(self, flooders: Flooders, waits: AppPoolWaits) -> None:
         self.routes = NeedsByRoute()
+        self.allowances = Allowances()
+        self.sees_statements = False  # of any request; may be set without the gate's lock
         self.runs: dict[Ticket, Run] = {}
         self.use = 0.0  # of all runs
         self.customers: dict[str, CustomerRequests] = {}
         self.active: dict[CustomerRequests, None] = {}  # those that have more than idle streams
         self.waiting: dict[Ticket, tuple[CustomerRequests, RouteNeeds]] = {}
         self.company_at = -inf  # when a request last followed one of another customer
+        self._largest: list[CustomerRequests] = []
         self._last_caller: Caller | None = None
         self._newest = CustomerRequests("", "")  # its first request is about to start or to wait
-        self._flooders = flooders
+        self.flooders = flooders
         self._waits = waits
 
     def find(self, caller: Caller) -> CustomerRequests:
@@ -43,21 +58,24 @@ class Ledger:
             customer = self._newest = CustomerRequests(name, caller.account)
         customer.weight = caller.limits.weight
         # A key's first requests come before its customer is known.
-        if name != caller.key and not self._flooders.is_calm:
-            self._flooders.rename(tag_of(caller.key), customer.tag)
+        if name != caller.key and not self.flooders.is_calm:
+            self.flooders.rename(tag_of(caller.key), customer.tag)
         if name != caller.key and caller.key in self.customers:
             self._merge(self.customers[caller.key], customer)
         return customer
 
     def _merge(self, key: CustomerRequests, customer: CustomerRequests) -> None:
-        self._flooders.rename(key.tag, customer.tag)
+        self.flooders.rename(key.tag, customer.tag)
         for run in key.runs:
+            _set_allowed(run, is_allowed=False)
             run.customer = customer
+            _add(customer.running, run.route, 1)
         customer.runs |= key.runs
         customer.use += key.use
         customer.burst_at = max(customer.burst_at, key.burst_at)
         customer.looked_at_until = max(customer.looked_at_until, key.looked_at_until)
         key.runs = {}
+        key.running = {}
         key.passing.clear()
         key.use = 0.0
         for ticket in [ticket for tickets in key.waiting.values() for ticket in tickets]:
@@ -77,6 +95,7 @@ class Ledger:
         customer = customer or self.find(ticket.caller)
         route = self.routes[ticket.request_class.route]
         self.waiting[ticket] = (customer, route)
+        customer.batch_at = inf if customer.has_answer else ticket.submitted_at
         customer.waiting.setdefault(route, OrderedDict())[ticket] = None
         self._update_indexes(customer)
 
@@ -98,62 +117,104 @@ class Ledger:
         self.note_caller(ticket.granted_at, ticket.caller)
         customer = self.find(ticket.caller)
         route = self.routes[ticket.request_class.route]
-        run = self.runs[ticket] = Run(ticket, customer, route, is_sample=customer.tag not in self._flooders)
+        run = self.runs[ticket] = Run(ticket, customer, route, is_sample=customer.tag not in self.flooders)
         customer.runs[run] = None
         route.first_at = min(route.first_at, ticket.granted_at)
+        _add(customer.running, route, 1)
+        if self.allowances and self.is_allowed(ticket.granted_at, customer, route):
+            _set_allowed(run, is_allowed=True)
         self._set_use(run, route.use)
         return run
+
+    def may_be_at_database(self, route: RouteNeeds) -> bool:
+        return route.is_at_database or (self.sees_statements and not route.duration_s)
+
+    def is_allowed(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
+        """Return whether a further request would be within its customer's allowance."""
+        return customer.allowed.get(route, 0) < self.allowances.size_of(now, customer.tag, route)
 
     def remove_run(self, now: float, run: Run) -> None:
         del self.runs[run.ticket]
         del run.customer.runs[run]
         run.customer.passing.discard(run)
+        _add(run.customer.running, run.route, -1)
+        if run.is_allowed:
+            _set_allowed(run, is_allowed=False)
         self._set_use(run, 0.0)
         # A failure says nothing about what a route needs, and a lock's timeout is no answer.
         if not run.ticket.has_failed:
+            run.customer.has_answer = True
             statements_s = run.statements_s(now)
-            self.routes.note_times(now, run.route, statements_s, self._duration_s(now, run))
+            self.routes.note_times(now, run.route, statements_s, self.duration_s(now, run))
             if statements_s:
                 run.customer.note_answer(now, run.route, statements_s)
 
-    def review_runs(self, now: float) -> None:
-        """Count old requests by their own time in statements, since a stream or a long poll may not end for long."""
-        for run in list(islice(self.runs.values(), MAX_INSPECTED)):
-            # The next call goes on with the other requests.
+    def review_runs(self, now: float) -> list[Run]:
+        """Update what some running requests count as, and return them. The next call goes on with the others."""
+        runs = list(islice(self.runs.values(), MAX_INSPECTED))
+        for run in runs:
             self.runs[run.ticket] = self.runs.pop(run.ticket)
-            duration_s = self._duration_s(now, run)
-            if duration_s < LONG_S:
-                continue
+            use = self._review_statements(now, run) if self.sees_statements else 1.0
+            if run.is_allowed:
+                _set_allowed(run, is_allowed=False)
+            if self.allowances and not run.is_in_statement and self.is_allowed(now, run.customer, run.route):
+                _set_allowed(run, is_allowed=True)
+                use = 0.0
+            if use != run.use:
+                self._set_use(run, use)
+        return runs
 
-            use = min(1.0, run.statements_s(now) / duration_s)
-            is_idle = not run.is_in_statement and 2 * use < run.route.use and duration_s > 2 * run.route.statements_s
-            if is_idle and not run.is_idle and duration_s > run.route.duration_s:
-                run.route.note_times(now, run.statements_s(now), duration_s)
-            run.is_idle = is_idle or (run.is_idle and not run.is_in_statement)
-            self._set_use(run, use if run.is_idle else max(use, run.route.use))
+    def _review_statements(self, now: float, run: Run) -> float:
+        """Return the use of a request by its own statements, since a stream or a long poll may not end for long."""
+        route = run.route
+        duration_s = self.duration_s(now, run)
+        if duration_s < LONG_S:
+            return route.use if run.is_allowed else run.use
 
-    def count(self, now: float, customer: CustomerRequests) -> Count:
+        use = min(1.0, run.statements_s(now) / duration_s)
+        is_idle = not run.is_in_statement and 2 * use < route.use and duration_s > 2 * route.statements_s
+        if is_idle and not run.is_idle and route.is_at_database and duration_s > route.duration_s:
+            route.note_times(now, run.statements_s(now), duration_s)
+        run.is_idle = is_idle or (run.is_idle and not run.is_in_statement)
+        return use if run.is_idle and route.is_at_database else max(use, route.use)
+
+    def largest(self) -> list[CustomerRequests]:
+        """Return the customers with the most requests. Of very many customers, each call compares some more."""
+        some = list(islice(self.active, MAX_INSPECTED))
+        for customer in some:
+            self.active[customer] = self.active.pop(customer)
+        compared = dict.fromkeys([*some, *(one for one in self._largest if one in self.active)])
+        self._largest = nlargest(MAX_REPORTED, compared, key=lambda one: one.use + one.waiting_count)
+        return self._largest
+
+    def timing(self, now: float, run: Run) -> Timing:
+        ticket = run.ticket
+        latency_s = min(now - ticket.granted_at, ticket.first_byte_s) - self._waits.waited_s(now, ticket)
+        return Timing(run.customer.tag, run.route, ticket.granted_at, max(0.0, latency_s), ticket.has_failed)
+
+    def count(self, now: float, customer: CustomerRequests, *, has_grown: bool) -> Count:
         """A request that waits at one of the app's pools does not count, and one of a burst only in part."""
         running = customer.use
         for run in islice(reversed(customer.runs), MAX_INSPECTED):
             if 0.0 <= customer.looked_at_until - run.ticket.submitted_at < 2 * LOOK_S:
                 run.is_of_burst = True
-            if self._waits.is_waiting(run.ticket):
+            if self._waits.waiting and self._waits.is_waiting(run.ticket):
                 running -= run.use
-            elif run.is_of_burst:
+            elif run.is_of_burst and now - run.ticket.granted_at < 2 * LASTING_S:
                 running -= (1.0 - BURST_PART) * run.use
         held = customer.waiting_count if customer.is_held(now) else 0
-        return Count(running, held, customer.weight, customer.main_route.tag)
+        route = customer.main_route.tag if customer.tag in self.flooders else 0
+        return Count(running, held, customer.weight, route, has_grown)
 
     def waiting_at_pools(self, customer: CustomerRequests) -> list[Run]:
         latest = islice(reversed(customer.runs), MAX_INSPECTED if self._waits.waiting else 0)
         return [run for run in latest if self._waits.is_waiting(run.ticket)]
 
-    def _duration_s(self, now: float, run: Run) -> float:
+    def duration_s(self, now: float, run: Run) -> float:
         return now - run.ticket.granted_at - self._waits.waited_s(now, run.ticket)
 
     def _set_use(self, run: Run, use: float) -> None:
-        use = use if use >= MIN_USE else 0.0
+        use = use if use >= MIN_USE and not run.is_allowed else 0.0
         run.customer.use += use - run.use
         self.use += use - run.use
         run.use = use

@@ -41,6 +41,8 @@ class Report(NamedTuple):
     counts: dict[int, Count]
     samples: list[Sample]
     unanswered: list[Unanswered]
+    accepted: float = 0.0  # the slowdown that has another cause
+    is_sending: bool = False  # a flooder goes on sending as its responses arrive
 
 
 class Neighbours:

@@ -1,4 +1,4 @@
-"""What the requests of each route need of the database."""
+"""What the requests of each route need: of the database, and in all."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from typing import Final
 from zlib import crc32
 
 INSTANT_S: Final = 0.025  # a request with less time in statements is over before it can hold anybody up
+QUICK_S: Final = 0.125  # a web page may send several of these requests at once
+LASTING_S: Final = 5.0  # a request that takes this long is no part of a page, but an export, a long poll or a stream
 
-# This is added to each time before two are compared. Statements of 3 ms instead of 1 ms are no slowdown that matters.
+# This is added to each time before two are compared. Requests of 3 ms instead of 1 ms are no slowdown that matters.
 _NOISE_S: Final = 0.01
 # A baseline begins with this many requests, and later remembers ten times as many.
 _BASELINE_REQUESTS: Final = 20
@@ -17,8 +19,8 @@ _BASELINE_REQUESTS: Final = 20
 _LEARNING_GAP_S: Final = 0.2
 # The weight of the latest request in the means that follow the present.
 _SMOOTHING: Final = 0.2
-# A route with a smaller use for this long may have another bottleneck. Long polls may share a route with queries.
-_DATABASE_USE: Final = 0.3
+# A route is *at the database* for a while after its statements took this part of its time. Long polls may share it.
+_DATABASE_PART: Final = 0.3
 _DATABASE_S: Final = 60.0
 _MAX_ROUTES: Final = 512
 
@@ -34,16 +36,21 @@ class RouteNeeds:
     tag: int
     first_at: float = inf  # when its first request began
     sampled_at: float = -inf
-    # The part of a connection that one running request stands for. Until that is known, it is a whole one.
+    harmful_until: float = -inf  # a flood on it has slowed the others down, so its long requests are no polls
+    overtaken_until: float = -inf  # a request that began before then, and still runs, is long by itself
+    # What one running request counts as: at the database its part of a connection, and elsewhere one.
     use: float = 1.0
+    is_at_database: bool = False
+    _statements_part: float = 0.0
     _at_database_until: float = -inf
     # The means of the latest requests, whoever has sent them.
     statements_s: float = 0.0
     duration_s: float = 0.0
 
-    # The *baseline*: the mean logarithm of the time in statements, while nobody floods.
+    # The *baseline*: the mean logarithm of the latency, while nobody floods.
     requests: int = 0
     variance: float = 0.5  # of these logarithms; it begins as if two requests had shown a wide spread
+    usual_s: float = inf  # the latency of a typical request
     _baseline: float = 0.0
     _learnt_at: float = -inf
 
@@ -52,29 +59,28 @@ class RouteNeeds:
         return self.requests >= _BASELINE_REQUESTS
 
     @property
-    def usual_s(self) -> float:
-        """The time in statements of a typical request; infinite if that is unknown."""
-        return exp(self._baseline) - _NOISE_S if self.requests else inf
-
-    @property
     def sensitivity(self) -> float:
         """The part of a real slowdown that ``slowdown_of`` shows, beside the noise. It is taken as at least half."""
         return max(0.5, 1.0 - _NOISE_S / exp(self._baseline))
 
-    def is_at_database(self, now: float) -> bool:
-        return self.use >= _DATABASE_USE or now < self._at_database_until
+    @property
+    def work_s(self) -> float:
+        """For how long one of the latest requests has used the bottleneck, as far as that can be seen."""
+        return self.statements_s if self.is_at_database else self.duration_s
 
-    def slowdown_of(self, statements_s: float) -> float:
-        return log(statements_s + _NOISE_S) - self._baseline
+    def slowdown_of(self, latency_s: float) -> float:
+        return log(latency_s + _NOISE_S) - self._baseline
 
     def note_times(self, now: float, statements_s: float, duration_s: float) -> None:
         smoothing = _SMOOTHING if self.duration_s else 1.0
         self.statements_s += smoothing * (statements_s - self.statements_s)
         self.duration_s += smoothing * (duration_s - self.duration_s)
-        use = min(1.0, statements_s / duration_s) if duration_s > 0.0 else 0.0
-        self.use += smoothing * (use - self.use)
-        if self.use >= _DATABASE_USE:
+        part = min(1.0, statements_s / duration_s) if duration_s > 0.0 else 0.0
+        self._statements_part += smoothing * (part - self._statements_part)
+        if self._statements_part >= _DATABASE_PART:
             self._at_database_until = now + _DATABASE_S
+        self.is_at_database = now < self._at_database_until
+        self.use = self._statements_part if self.is_at_database else 1.0
 
     def learn(self, now: float, slowdown: float) -> bool:
         """Take a request with this slowdown as usual, unless the last one was just now. Return whether it is."""
@@ -83,6 +89,7 @@ class RouteNeeds:
         self._learnt_at = now
         self.requests = min(self.requests + 1, 10 * _BASELINE_REQUESTS)
         self._baseline += slowdown / self.requests
+        self.usual_s = exp(self._baseline) - _NOISE_S
         if self.requests > 1:
             self.variance += (slowdown**2 - self.variance) / (self.requests + 1)
         return True
@@ -92,11 +99,11 @@ class NeedsByRoute(dict[str, RouteNeeds]):
     """The routes by name. Indexing creates a missing one, in place of the oldest if there are too many."""
 
     def __init__(self) -> None:
-        self.quick: set[str] = set()  # the routes that need little of the database; may be read without the gate's lock
+        self.quick: set[str] = set()  # the routes that may take the fast path; may be read without the gate's lock
 
     def note_times(self, now: float, route: RouteNeeds, statements_s: float, duration_s: float) -> None:
         route.note_times(now, statements_s, duration_s)
-        if route.statements_s < INSTANT_S and route.name in self:
+        if route.statements_s < INSTANT_S and route.work_s < QUICK_S and route.name in self:
             self.quick.add(route.name)
         else:
             self.quick.discard(route.name)

@@ -1,6 +1,6 @@
-"""How much slower than usual the database is for the customers that do not flood.
+"""How much slower than usual the service is for the customers that do not flood.
 
-A *slowdown* is the logarithm of a request's time in statements, less the baseline of its route. A *sample* counts by
+A *slowdown* is the logarithm of a request's latency, less the baseline of its route. A *sample* counts by
 how steady its route is. The slowest customer's samples are capped, since its queries may be slow by themselves.
 """
 
@@ -12,8 +12,8 @@ from heapq import nlargest
 from math import inf, log, sqrt
 from typing import Final, NamedTuple
 
-from .customers import LOOK_S, MAX_REPORTED, Run, Timing
-from .routes import RouteNeeds
+from .customers import LONG_S, LOOK_S, MAX_REPORTED, Timing
+from .routes import LASTING_S, QUICK_S, RouteNeeds
 
 TOLERATED: Final = log(1.25)  # the slowdown at which the window keeps its size
 CLEARLY_SLOW: Final = log(2.0)
@@ -60,14 +60,18 @@ class Samples:
 
     def note_end(self, now: float, timing: Timing, flood_slowdown: float | None, *, workers: int) -> None:
         """Learn from a request of a customer that does not flood. ``flood_slowdown`` is None if nobody does."""
-        tag, route, _, statements_s, has_failed = timing
-        is_quick_failure = has_failed and statements_s < route.usual_s
+        tag, route, began_at, latency_s, has_failed = timing
+        is_quick_failure = has_failed and latency_s < route.usual_s
         # The first requests to end on a route are its quickest.
-        is_too_early = now - route.first_at < 3 * route.statements_s
-        if not statements_s or is_quick_failure or is_repeat(now, route) or is_too_early:
+        is_too_early = now - route.first_at < min(3 * route.work_s, PRESENT_S + route.work_s)
+        is_long_poll = latency_s > LASTING_S and began_at < route.overtaken_until and route.usual_s < QUICK_S
+        if not latency_s or is_quick_failure or is_long_poll or _is_repeat(now, route) or is_too_early:
             return
 
         route.sampled_at = now
+        # A hit of a cache overtakes anything.
+        if latency_s >= route.usual_s:
+            route.overtaken_until = max(route.overtaken_until, began_at - max(LONG_S, 4 * latency_s))
         if route.requests >= _MIN_BASELINE_REQUESTS:
             own = [sample for sample in self._ended if sample.tag == tag]
             if len(own) >= SAMPLES_PER_CUSTOMER:
@@ -75,7 +79,7 @@ class Samples:
             self._ended.appendleft(self._sample_of(now, timing))
 
         usual, requests = self._customers.pop(tag, (0.0, 1))
-        slowdown = route.slowdown_of(statements_s) - usual * route.sensitivity
+        slowdown = route.slowdown_of(latency_s) - usual * route.sensitivity
         if flood_slowdown is None:
             self._calm_requests += workers
             if route.learn(now, slowdown) and route.requests > _MIN_BASELINE_REQUESTS:
@@ -88,23 +92,23 @@ class Samples:
         if len(self._customers) > _MAX_CUSTOMERS:
             del self._customers[next(iter(self._customers))]
 
-    def latest(self, now: float, runs: Iterable[Run], *, accepted: float) -> list[Sample]:
-        """Return the latest samples. Those of ``runs`` count once they are late: behind a full PgBouncer, none ends."""
-        known = (run for run in runs if run.route.requests >= _MIN_BASELINE_REQUESTS)
-        running = (self._sample_of(now, run.timing(now)) for run in known if run.is_sample and run.is_in_statement)
+    def latest(self, now: float, unanswered: Iterable[Timing], *, accepted: float) -> list[Sample]:
+        """Return the latest samples. ``unanswered`` requests count once they are late: in an outage, none ends."""
+        known = (one for one in unanswered if one.route.requests >= _MIN_BASELINE_REQUESTS)
+        running = (self._sample_of(now, one) for one in known if one.began_at > one.route.overtaken_until)
         late = (one for one in running if one.slowdown - accepted > max(CLEARLY_SLOW, 2 * sqrt(one.variance)))
         return nlargest(MAX_REPORTED, (*self._ended, *late))
 
     def _sample_of(self, now: float, timing: Timing) -> Sample:
         route = timing.route
         usual, _ = self._customers.get(timing.tag, (0.0, 1))
-        slowdown = route.slowdown_of(timing.statements_s) / route.sensitivity - usual
+        slowdown = route.slowdown_of(timing.latency_s) / route.sensitivity - usual
         # A long request says less about the present.
         variance = route.variance / route.sensitivity**2 * (1.0 + route.usual_s)
         return Sample(now, timing.began_at, slowdown, variance, timing.tag)
 
 
-def is_repeat(now: float, route: RouteNeeds) -> bool:
+def _is_repeat(now: float, route: RouteNeeds) -> bool:
     """Return whether a route has just had a sample. Requests that have run together have seen the same."""
     return route.has_baseline and now - route.sampled_at < max(route.usual_s, LOOK_S) / 4
 

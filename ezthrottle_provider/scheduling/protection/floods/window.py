@@ -1,8 +1,10 @@
-"""The size of the flooders' window: how many connections their requests may stand for, in one server.
+"""The size of the flooders' window: how many of their requests run at once, in one server.
 
 1. It begins small, and doubles until the other customers are slow, as in TCP's slow start.
 2. From then on it follows their slowdown steadily, which averages the noise.
 3. A slowdown has another cause if the flooders run no more than has been harmless. That slowdown is *accepted*.
+4. Requests without statements may need nothing of what the others need. So it takes a larger slowdown to stop their
+   doubling, and the first one may be a coincidence: once it is over, the window grows quickly again.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from typing import Final, NamedTuple
 from .customers import LOOK_S
 from .flooders import FREE_REQUESTS
 from .routes import INSTANT_S
-from .slowdown import TOLERATED, Slowdown
+from .slowdown import CLEARLY_SLOW, PRESENT_S, TOLERATED, Slowdown
 
 _DOUBLING_S: Final = 0.6
 # The size changes by this much each second, for a slowdown that is off by one. Both are logarithms.
@@ -23,6 +25,7 @@ _MARGIN: Final = 1.5
 # The time constants of the means that follow quickly, and of those that follow slowly.
 _SOON_S: Final = 1.0
 SLOWLY_S: Final = 15.0
+_LONG_S: Final = 2.0  # one such request too many stalls the others
 
 
 class Load(NamedTuple):
@@ -30,37 +33,67 @@ class Load(NamedTuple):
     others_burst: float  # the part of the window that the other customers take
     is_held: bool  # a flooder's request waits for the window
     request_s: float  # how long the flooders' requests take
+    is_at_database: bool = True
+    has_answers: bool = True  # otherwise their requests may take much longer yet
+    batch: float = 0.0  # all that the flooders want, if they have stopped sending and their first requests have ended
 
 
 class Window:
-    """It lasts as long as anybody floods."""
+    """It lasts as long as anybody floods. ``earlier`` is the slowdown that was there before the flood."""
 
-    def __init__(self, size: float) -> None:
+    def __init__(self, size: float, earlier: float = 0.0) -> None:
         self.size = size
-        self.accepted = 0.0  # the slowdown that has another cause
+        self.accepted = earlier if earlier > TOLERATED else 0.0  # the slowdown that has another cause
+        self.is_confirmed = False  # the harm is no coincidence
         self.calm_s = inf  # since the others were last slow
         self._slow_s = 0.0  # for how long they have been slow lately
         self._harmful_use = 0.0  # when they last were
         self._starved_s = 0.0  # for how long the flooders have had next to nothing
         self._unheld_s = 0.0  # for how long the flooders have had all that they want
         self._harmless_use = 0.0  # meanwhile
+        self._came_in_trouble = earlier > CLEARLY_SLOW
+        self._is_retrying = False
+        self._draining_use = 0.0  # at the end of the latest outage
+        self._full_use = inf  # when the latest outage began
+        self._is_outage = False
+        self._since_outage_s = inf
 
     @property
     def has_found_harm(self) -> bool:
         return self._harmful_use > 0.0
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether the others were slow before the flood and still are, so that they show nothing of its effect."""
+        return self._came_in_trouble and self.accepted > CLEARLY_SLOW
+
+    def adopt(self, accepted: float) -> None:
+        """Follow a neighbour that has just found another cause. Its share of the window would hide that cause here."""
+        if accepted > self.accepted + CLEARLY_SLOW and self.size <= 2 * _MARGIN:
+            self.accepted = accepted
+            self._slow_s = 0.0
+            self._forget_harm()
 
     def update(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
         self._learn_harmless_use(elapsed_s, load, slowdown)
         if self._accept_other_cause(elapsed_s, load, slowdown):
             return
         self._fade_accepted(elapsed_s, slowdown)
+        self._note_outage(elapsed_s, load, slowdown)
+        is_quick = slowdown.mean < TOLERATED
+        is_short = load.has_answers and load.request_s < _LONG_S
+        if not load.is_at_database and is_short and (self._is_retrying or not self.has_found_harm):
+            slowdown = slowdown._replace(mean=slowdown.mean - TOLERATED - self.accepted / 4)
         self._note_harm(elapsed_s, load, slowdown)
         self._resize(elapsed_s, load, slowdown)
+        # A harmless batch takes about twice its own time, however large it is.
+        if self.calm_s == inf and is_quick:
+            self.size = max(self.size, load.batch)
 
     def _learn_harmless_use(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
         is_quick = slowdown.mean + self.accepted + slowdown.error / 2 < TOLERATED
         self._unheld_s = 0.0 if load.is_held else self._unheld_s + elapsed_s
-        if is_quick and self._unheld_s > slowdown.age_s and self.calm_s > SLOWLY_S:
+        if is_quick and self._unheld_s > slowdown.age_s and self.calm_s > SLOWLY_S and load.is_at_database:
             self._harmless_use += (load.use - self._harmless_use) * 2 * elapsed_s / max(_SOON_S, slowdown.age_s)
 
     def _accept_other_cause(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> bool:
@@ -70,11 +103,14 @@ class Window:
             self.size = max(self.size, _MARGIN * self._harmless_use)
             return True
 
-        has_next_to_nothing = self.size <= _MARGIN and max(load.use, load.others_burst) <= FREE_REQUESTS
+        # The others' backlog may still be the flood's doing. But behind a slow upstream API it never ends.
+        may_be_aftermath = load.others_burst > FREE_REQUESTS and (load.is_at_database or self.is_confirmed)
+        has_next_to_nothing = self.size <= _MARGIN and load.use <= FREE_REQUESTS and not may_be_aftermath
         self._starved_s = self._starved_s + elapsed_s if has_next_to_nothing else 0.0
         if self._starved_s > _SOON_S + 2 * slowdown.age_s and slowdown.mean > TOLERATED:
             self.accepted += slowdown.mean
-            self._harmful_use = self._slow_s = self._starved_s = 0.0
+            self._slow_s = self._starved_s = 0.0
+            self._forget_harm()
             return True
         return False
 
@@ -90,6 +126,9 @@ class Window:
         # A size far from the use has not been tried.
         untried = load.use + 1.0 if slowdown.is_slow and self.has_found_harm else _MARGIN * load.use + FREE_REQUESTS
         largest = max(untried, min(self.size, untried + load.others_burst))
+        # Another rule may be why the window is not used. If each followed the other down, the service would idle.
+        if load.is_held and not load.is_at_database and not slowdown.is_slow:
+            largest = max(largest, self.size)
         smallest = max(1.0, min(self.size, load.use / 2))
         self.size = max(smallest, min(size, largest))
 
@@ -99,11 +138,37 @@ class Window:
         change_s = elapsed_s if slowdown.is_slow else -elapsed_s / 2
         self._slow_s = min(max(0.0, self._slow_s + change_s), _DOUBLING_S)
         if self._slow_s >= _DOUBLING_S:
-            self.calm_s = 0.0
-            self._harmful_use = max(load.use, self.size)
-            self._harmless_use = 0.0
+            self.is_confirmed = self.is_confirmed or self._is_retrying or load.is_at_database
+            is_new_slowdown = self.is_confirmed and self.calm_s > _DOUBLING_S
+            if is_new_slowdown or load.is_at_database or not self.has_found_harm:
+                self._harmful_use = max(load.use, self.size)
+            self._is_retrying = False
+            self.calm_s = self._harmless_use = 0.0
         elif self.size > _MARGIN * self._harmful_use + FREE_REQUESTS:
-            self._harmful_use = 0.0
+            self._forget_harm()
+        elif self.has_found_harm and not (self.is_confirmed or self._is_retrying or self._slow_s):
+            # An outage that has ended as long requests drained is not worth repeating.
+            self.is_confirmed = load.request_s > _LONG_S and FREE_REQUESTS < self._draining_use < self._full_use
+            self._is_retrying = not self.is_confirmed
+            self.size = max(self.size, load.use)
+
+    def _forget_harm(self) -> None:
+        self._harmful_use = 0.0
+        self.is_confirmed = self._is_retrying = False
+
+    def _note_outage(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
+        self._since_outage_s += elapsed_s
+        if slowdown.mean > 2 * CLEARLY_SLOW:
+            if not self._is_outage:
+                self._full_use = self._draining_use = load.use
+            self._is_outage = True
+            self._since_outage_s = 0.0
+            self._draining_use += (load.use - self._draining_use) * elapsed_s / _SOON_S
+        elif slowdown.mean < TOLERATED and self._is_outage:
+            self._is_outage = False
+            # At a pool, an outage ends suddenly. The window has gone on shrinking while the others' backlog drained.
+            if load.request_s > _LONG_S > self._since_outage_s and not load.is_at_database:
+                self.size = max(self.size, min(self._full_use, self._draining_use) / _MARGIN)
 
     def _growth(self, load: Load, slowdown: Slowdown) -> float:
         """Return the change in one second, as a logarithm."""
@@ -111,10 +176,13 @@ class Window:
         if error < 0.0:
             # Uneven samples must not shrink the window by chance.
             return _GAIN * error if self.has_found_harm or slowdown.is_slow else 0.0
+        if self._is_retrying:
+            return log(2.0) / max(_SOON_S, slowdown.age_s, 2 * min(load.request_s, PRESENT_S))
         if self.has_found_harm:
-            # Long requests cannot be taken back, so they are added slowly.
-            return _GAIN * error / max(1.0, load.request_s)
-        # Such requests can be taken back at once, and do not stay this quick at a full database.
+            # Long requests cannot be taken back, so they are added slowly. One too many may take a pool's last place.
+            is_nearly_full = self._full_use / _MARGIN < self.size < self._full_use + 1.0 and load.request_s > _LONG_S
+            return _GAIN * error / max(1.0, load.request_s, SLOWLY_S if is_nearly_full else 0.0)
+        # Such requests can be taken back at once, and do not stay this quick at a full bottleneck.
         if 0.0 < load.request_s < 2 * INSTANT_S:
             return log(2.0) / LOOK_S
         has_done_harm = self.calm_s < inf and self.accepted < TOLERATED

@@ -19,6 +19,7 @@ class Bulkhead(Struct, eq=False, kw_only=True):
     # Until there is evidence enough, a request that cannot wait any longer runs.
     may_reject: bool
     request_s: float  # how long the occupants' requests take, as far as is known
+    is_inferred: bool = False  # its places are hidden, not counted
     running: dict[Any, None] = field(default_factory=dict)  # tickets
 
     def contains(self, span: Span) -> bool:

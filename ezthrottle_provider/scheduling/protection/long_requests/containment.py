@@ -24,7 +24,7 @@ class _Queued(Protocol):
 class Containment(Struct, eq=False):
     """The defaults hold nobody back."""
 
-    is_exempt: Callable[[Caller, str], bool]  # from all bulkheads, on a route
+    is_exempt: Callable[[Bulkhead, Caller, str], bool]  # on a route
     bulkheads: tuple[Bulkhead, ...] = ()
     occupants: frozenset[Occupant] = frozenset()  # those whom the adaptive limit spares, see ``hidden_places``
     shed_at: float = -inf  # when a bulkhead last rejected a request for lack of threads
@@ -35,10 +35,16 @@ class Containment(Struct, eq=False):
     def is_occupant(self, request: _Queued) -> bool:
         return is_among(self.occupants, request.caller, request.request_class.route)
 
+    def suspects(self, request: _Queued) -> bool:
+        """Return whether a request seems to take hidden places, even if it is exempt."""
+        route = request.request_class.route
+        return any(one.is_inferred and is_among(one.occupants, request.caller, route) for one in self.bulkheads)
+
     def bulkheads_of(self, request: _Queued) -> list[Bulkhead]:
-        if self.is_exempt(request.caller, request.request_class.route):
-            return []
-        return [one for one in self.bulkheads if is_among(one.occupants, request.caller, request.request_class.route)]
+        caller = request.caller
+        route = request.request_class.route
+        found = (one for one in self.bulkheads if is_among(one.occupants, caller, route))
+        return [one for one in found if not self.is_exempt(one, caller, route)]
 
     def full_bulkheads_of(self, request: _Queued) -> list[Bulkhead]:
         return [one for one in self.bulkheads_of(request) if one.is_full]

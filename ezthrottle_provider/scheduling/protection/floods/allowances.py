@@ -1,0 +1,56 @@
+"""An *allowance*: how many requests of a customer on one route count as nothing. ``harmless.py`` grants it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from .routes import RouteNeeds
+
+_MARGIN: Final = 1.25  # a number counts as the same up to this factor
+_UNUSED_S: Final = 300.0  # then an allowance is forgotten
+_MAX_ALLOWANCES: Final = 4096
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Allowance:
+    used_at: float
+    size: int = 0
+    _level: int = 0
+    _steady_since: float = inf
+
+    def raise_to(self, requests: int) -> None:
+        self.size = max(self.size, int(_MARGIN * requests))
+
+    def interrupt(self) -> None:
+        """Record that the present proves nothing, since the others are slow or the customer is held back."""
+        self._level = 0
+
+    def note_harmless(self, now: float, running: int) -> float:
+        """Record that the others are quick beside so many requests. Return for how many seconds that has been so."""
+        if running > _MARGIN * self._level:
+            self._level = running
+            self._steady_since = now
+        return now - self._steady_since
+
+
+class Allowances(dict[tuple[int, RouteNeeds], Allowance]):
+    """By the tag of the customer, and the route."""
+
+    def size_of(self, now: float, tag: int, route: RouteNeeds) -> int:
+        allowance = self.get((tag, route))
+        if allowance is None or now - allowance.used_at > _UNUSED_S:
+            return 0
+        allowance.used_at = now
+        return allowance.size
+
+    def find(self, now: float, tag: int, route: RouteNeeds) -> Allowance:
+        """Create a missing allowance, in place of the oldest if there are too many."""
+        allowance = self.pop((tag, route), None)
+        if allowance is None or now - allowance.used_at > _UNUSED_S:
+            allowance = Allowance(now)
+        if len(self) >= _MAX_ALLOWANCES:
+            del self[next(iter(self))]
+        self[tag, route] = allowance
+        return allowance

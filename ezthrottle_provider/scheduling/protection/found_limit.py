@@ -1,0 +1,31 @@
+"""What has been found out about the capacity of a service, for the log, the dashboard and other workers."""
+
+from __future__ import annotations
+
+from math import log
+from typing import Final, NamedTuple
+
+from .adaptive.adaptive_limit import AdaptiveLimit
+from .adaptive.latency_baseline import LogMean
+from .adaptive.window import Slowdown
+from .floods.crowding import Crowding
+
+_MIN_LATENCY_S: Final = 1e-6
+
+
+class FoundLimit(NamedTuple):
+    since: float
+    capacity: float  # this worker's part, in running requests
+    evidence: Slowdown
+
+
+def find_limit(adaptive: AdaptiveLimit, floods: Crowding | None) -> FoundLimit | None:
+    """Return what the flooders' window or the adaptive limit has found, once that is certain enough to reject."""
+    if floods is not None and (harm := floods.harm) is not None and (capacity := floods.capacity) is not None:
+        usual = log(max(_MIN_LATENCY_S, harm.usual_s))
+        loaded = LogMean(1.0, usual + harm.slowdown, log(max(1.0, harm.running)))
+        unloaded = LogMean(1.0, usual, log(max(1.0, floods.usual_use)))
+        return FoundLimit(harm.at, capacity, Slowdown(loaded, unloaded))
+    if adaptive.is_confirmed:
+        return FoundLimit(adaptive.window.since, adaptive.capacity, adaptive.window.evidence)
+    return None

@@ -1,0 +1,57 @@
+"""The *promise*: with no limit set, a customer that does not flood is not rejected, and its burst waits 0.1 s at most.
+
+``floods/`` keeps that by itself. The other rules that infer, the adaptive limit and ``hidden_places``, ask here.
+
+The promise ends in an *overload*: when all customers together send too much, or have taken all threads of the server.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from ezthrottle_provider.scheduling.callers import Caller
+from ezthrottle_provider.scheduling.pools import Pool
+
+from .adaptive.adaptive_limit import AdaptiveLimit
+from .floods.crowding import Crowding
+from .floods.flooders import WAVE_REQUESTS
+
+
+class Promise:
+    """That of one pool."""
+
+    def __init__(self, pool: Pool, floods: Crowding) -> None:
+        self.threads = inf  # how many requests the server can hold, running or waiting
+        self.is_overloaded = False
+        self._pool = pool
+        self._floods = floods
+
+    def covers(self, caller: Caller) -> bool:
+        """Return whether the rules that infer must leave a caller alone."""
+        if self.is_overloaded or self._floods.floods(caller):
+            return False
+        # Beside customers, unverified callers are too easy to multiply.
+        return caller.verified or not self._pool.root.demand
+
+    def forbids_rejection(self, caller: Caller) -> bool:
+        """Return whether a flooder may be delayed, but not yet rejected. On a thread, its request cannot wait long."""
+        return not self.is_overloaded and self._floods.may_hold and self._floods.is_doubtful(caller)
+
+    def review(self, adaptive: AdaptiveLimit | None, *, has_bulkhead: bool) -> None:
+        """Look for an overload. Call this after each tick of the count."""
+        pool = self._pool
+        floods = self._floods
+        unverified = min(len(floods.ledger.active), pool.unverified_flow.in_flight + pool.unverified_flow.waiting)
+        floods.has_unverified_crowd = bool(pool.root.demand) and unverified >= WAVE_REQUESTS
+
+        is_limited = adaptive is not None and adaptive.is_limited
+        begins = floods.bystanders.is_overloaded and not self.is_overloaded and not floods.flooders
+        if begins and adaptive is not None and is_limited:
+            # It has held nobody back so far, so it has not been tested either.
+            adaptive.window.since = adaptive.ticked_at
+
+        # Further requests wait inside the server, where they cannot be counted.
+        lacks_threads = pool.in_flight + pool.waiting + 1 >= self.threads
+        # A limit ends the slowdown, but not the overload.
+        goes_on = self.is_overloaded and (is_limited or has_bulkhead) and not (floods.flooders and floods.may_hold)
+        self.is_overloaded = goes_on or lacks_threads or floods.bystanders.is_overloaded
