@@ -426,7 +426,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         if self.containment.bulkheads or self.app_pool_waits.is_active:
             return 0
         if self.floods is not None:
-            limit = min(limit, self.floods.fast_path_limit)
+            limit = self.floods.fast_path_limit(limit)
         if self.limit is not None:
             budget = self.limit.adaptive.fast_path_budget
             limit = ceil(min(limit, self._pool.charged_in_flight + budget)) if budget else 0

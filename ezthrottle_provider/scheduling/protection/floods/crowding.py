@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from heapq import nlargest
 from itertools import chain, islice
@@ -110,16 +109,15 @@ class Crowding:
         """This worker's part of what the customers that do not flood usually run."""
         return max(0.0, self.bystanders.usual_use) / (1 + len(self.census.reports))
 
-    @property
-    def fast_path_limit(self) -> int:
-        """Up to this many running requests, quick ones start without ``admits``: the usual ones, and one page."""
+    def fast_path_limit(self, limit: int) -> int:
+        """Return up to how many running requests quick ones start without ``admits``: the usual ones, and a page."""
         is_alone = self._ticked_at - self.ledger.company_at > ALONE_S and self._ticked_at - self._first_at > LASTING_S
         if is_alone and not self.ledger.waiting:
-            return sys.maxsize
+            return limit
         if self.flooders or self.ledger.waiting or self._may_be_locked:
             return 0
         idle = len(self.ledger.runs) - self.ledger.use
-        return ceil(idle + (PAGE_REQUESTS + self.bystanders.usual_use) / (1 + len(self.census.reports)))
+        return min(limit, ceil(idle + (PAGE_REQUESTS + self.bystanders.usual_use) / (1 + len(self.census.reports))))
 
     # -- who may start -------------------------------------------------------------------------------------------
 
