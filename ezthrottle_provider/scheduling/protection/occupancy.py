@@ -128,9 +128,29 @@ class Occupancy:
         is_outage = cap is not None and cap.is_confirmed and cap.is_draining
         if is_outage or any(one.may_reject and len(one.running) > one.cap for one in bulkheads):
             self._rules.outage_until = now + _AFTERMATH_S
-        self._occupations = _blame(now, by_ticket, spans, self._for_long_requests(bulkheads))
+        self._occupations = self._blame(now, by_ticket, spans, self._for_long_requests(bulkheads))
         if not self._occupations:
             self._occupations = self._in_window(now, by_ticket, spans)
+
+    def _blame(
+        self, now: float, running: Mapping[Ticket, Span], spans: Sequence[Span], bulkheads: Sequence[Bulkhead]
+    ) -> list[Occupation]:
+        """Describe the occupants against whom there is evidence, while they use a good part of their cap."""
+        blamed = set()
+        for bulkhead in bulkheads:
+            if not bulkhead.may_reject or 2 * len(bulkhead.running) < bulkhead.cap:
+                continue
+            # An exempt occupant has no request in its bulkhead.
+            for ticket in bulkhead.running:
+                may_be_burst = bulkhead.is_inferred and self._rules.is_doubtful(ticket)
+                occupant = running[ticket].occupant_in(bulkhead.occupants) if ticket in running else None
+                if occupant is not None and not may_be_burst:
+                    blamed.add(occupant)
+        if not blamed:
+            return []
+
+        recent = [span for span in spans if span.ended_at > now - RECENT_S]
+        return occupations_of(recent, frozenset(blamed))
 
     def _in_window(self, now: float, running: Mapping[Ticket, Span], spans: Sequence[Span]) -> list[Occupation]:
         """Describe the flooder whose long requests the window holds back."""
@@ -269,24 +289,6 @@ class Occupancy:
             may_reject=True,
             request_s=found.request_s,
         )
-
-
-def _blame(
-    now: float, running: Mapping[Ticket, Span], spans: Sequence[Span], bulkheads: Sequence[Bulkhead]
-) -> list[Occupation]:
-    """Describe the occupants against whom there is evidence, while they use a good part of their cap."""
-    # An exempt occupant has no request in its bulkhead.
-    blamed = frozenset(
-        occupant
-        for one in bulkheads
-        if one.may_reject and 2 * len(one.running) >= one.cap
-        for ticket in one.running
-        if ticket in running and (occupant := running[ticket].occupant_in(one.occupants))
-    )
-    if not blamed:
-        return []
-    recent = [span for span in spans if span.ended_at > now - RECENT_S]
-    return occupations_of(recent, blamed)
 
 
 def _max_present(cap: int, threads: float) -> float:

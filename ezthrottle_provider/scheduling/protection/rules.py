@@ -211,11 +211,21 @@ class PoolProtection(Protection[Ticket, Flow]):
             return True
         return self.containment.suspects(ticket)
 
-    def _is_doubtful(self, ticket: Ticket) -> bool:
+    def is_doubtful(self, ticket: Ticket) -> bool:
         return self.promise is not None and self.promise.forbids_rejection(ticket.caller)
 
+    def _is_awaiting_proof(self, ticket: Ticket) -> bool:
+        """Return whether a flood has shown signs of harm, but may not be rejected yet. Its wave must not run either."""
+        floods = self.floods
+        adaptive = self.adaptive
+        if floods is None or not floods.floods(ticket.caller):
+            return False
+        if adaptive is not None and adaptive.is_limited and not adaptive.is_confirmed:
+            return True
+        return floods.bystanders.are_slow and self.is_doubtful(ticket)
+
     def _may_limit_reject(self, limit: AppliedLimit, ticket: Ticket) -> bool:
-        return limit.adaptive.may_reject and not self._is_doubtful(ticket)
+        return limit.adaptive.may_reject and not self.is_doubtful(ticket)
 
     def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
         if self.limit is None:
@@ -268,7 +278,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         # A bulkhead on trial would show nothing if requests started in spite of it.
         if ticket.flow.customer.parked == Parked.BULKHEAD and self._is_on_trial(ticket):
             return True
-        if self.floods is not None and self.floods.bystanders.are_slow and self._is_doubtful(ticket):
+        if self._is_awaiting_proof(ticket):
             return not ticket.flow.customer.parked or not self.may_reject(now, ticket)
         return self._is_behind_unproven_window(now, ticket) or not self.may_reject(now, ticket)
 
@@ -305,7 +315,7 @@ class PoolProtection(Protection[Ticket, Flow]):
     def _is_on_trial(self, ticket: Ticket) -> bool:
         """Return whether no bulkhead that blocks a request has evidence enough to reject it."""
         proven = (one for one in self.containment.full_bulkheads_of(ticket) if one.may_reject)
-        return all(one.is_inferred and self._is_doubtful(ticket) for one in proven)
+        return all(one.is_inferred and self.is_doubtful(ticket) for one in proven)
 
     def _has_unproven_window(self, now: float, ticket: Ticket) -> bool:
         """Return whether a request's customer is blocked by rule 2, although it may not be rejected for that."""

@@ -127,9 +127,13 @@ class Flooders:
         if self.is_calm and not are_others_slow:
             self._parts.learn(elapsed_s, {tag: count.running for tag, count in counts.items()})
 
+        # Beside a certain flood, whoever else has grown is taken for its victim.
+        is_explained = any(flood.is_certain for flood in self._floods.values())
         many = (tag for tag, count in counts.items() if count.running > FREE_REQUESTS)
         for tag in {*many, *self._debts_s, *self._floods}:
             count = counts.get(tag, Count())
+            if is_explained and not self.is_certain(tag):
+                count = count._replace(has_grown=False)
             excess = count.running - FREE_REQUESTS - self._ordinary_level(tag, count, counts)
             debt_s = self._debts_s.pop(tag, 0.0)
             if excess > 0.0:
@@ -171,5 +175,6 @@ class Flooders:
                 flood.wave_held_s += elapsed_s
             flood.is_certain = flood.wave_held_s >= _MEMORY_S or flood.held_s >= _LASTING_S
         # A script may pause between its batches.
-        if now - flood.seen_at > (_LASTING_S if flood.is_certain else _MEMORY_S):
+        memory_s = _LASTING_S if flood.is_certain else max(_MEMORY_S, flood.held_s)
+        if now - flood.seen_at > memory_s:
             del self._floods[tag]
