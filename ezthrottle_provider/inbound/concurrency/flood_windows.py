@@ -14,7 +14,7 @@ from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
 from ezthrottle_provider.monitor.formatting import describe_crowder
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Ticket
-from ezthrottle_provider.scheduling.protection.floods.crowding import Crowder
+from ezthrottle_provider.scheduling.protection.floods.applied_window import Crowder
 from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.scheduling.statement_time import StatementTime
@@ -83,7 +83,7 @@ class FloodWindows:
     def crowders(self, now: float) -> list[Crowder]:
         databases = [protection_of(pool).floods for pool in tuple(self._gate.scheduler.pools.values())]
         # An idle server with threads has no tick that would end a flood.
-        found = [database.crowder for database in databases if database is not None and database.ledger.active]
+        found = [database.window.crowder for database in databases if database is not None and database.ledger.active]
         return [one._replace(name=self._name_of(one.customer)) for one in found if one is not None]
 
     def on_tick(self, now: float, config: InboundConfig) -> None:

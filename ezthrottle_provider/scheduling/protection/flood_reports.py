@@ -88,7 +88,7 @@ def should_join(pool: Pool, report: FloodReport) -> bool:
     """Return whether a reported flood is in this pool too, and not yet contained."""
     adaptive = protection_of(pool).adaptive
     floods = protection_of(pool).floods
-    if adaptive is None or adaptive.surges.single_tenant or (floods is not None and floods.harm is not None):
+    if adaptive is None or adaptive.surges.single_tenant or (floods is not None and floods.window.harm is not None):
         return False
     flood = _running_flood(pool, report)
     if not any(_digest(ticket.request_class.route) in report.routes for ticket in flood):

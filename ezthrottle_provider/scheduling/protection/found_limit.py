@@ -21,10 +21,11 @@ class FoundLimit(NamedTuple):
 
 def find_limit(adaptive: AdaptiveLimit, floods: Crowding | None) -> FoundLimit | None:
     """Return what the flooders' window or the adaptive limit has found, once that is certain enough to reject."""
-    if floods is not None and (harm := floods.harm) is not None and (capacity := floods.capacity) is not None:
+    window = None if floods is None else floods.window
+    if window is not None and (harm := window.harm) is not None and (capacity := window.capacity) is not None:
         usual = log(max(_MIN_LATENCY_S, harm.usual_s))
         loaded = LogMean(1.0, usual + harm.slowdown, log(max(1.0, harm.running)))
-        unloaded = LogMean(1.0, usual, log(max(1.0, floods.usual_use)))
+        unloaded = LogMean(1.0, usual, log(max(1.0, window.usual_use)))
         return FoundLimit(harm.at, capacity, Slowdown(loaded, unloaded))
     if adaptive.is_confirmed:
         return FoundLimit(adaptive.window.since, adaptive.capacity, adaptive.window.evidence)

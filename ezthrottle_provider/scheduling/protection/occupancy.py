@@ -154,12 +154,12 @@ class Occupancy:
     def _in_window(self, now: float, running: Mapping[Ticket, Span], spans: Sequence[Span]) -> list[Occupation]:
         """Describe the flooder whose long requests the window holds back."""
         floods = self._rules.floods
-        if floods is None or floods.harm is None or floods.culprit is None:
+        if floods is None or floods.window.harm is None or floods.window.culprit is None:
             return []
-        route = floods.culprit.main_route
-        own = [running[run.ticket] for run in islice(floods.culprit.runs, _MAX_RUNNING) if run.ticket in running]
+        route = floods.window.culprit.main_route
+        own = [running[run.ticket] for run in islice(floods.window.culprit.runs, _MAX_RUNNING) if run.ticket in running]
         occupants = frozenset((span.customer, span.route) for span in own if span.route == route.name)
-        long_s = max(LONG_WAIT_S, LONG_FACTOR * floods.harm.usual_s)
+        long_s = max(LONG_WAIT_S, LONG_FACTOR * floods.window.harm.usual_s)
         return occupations_of(spans, occupants) if _mean_s(now, spans, occupants) > long_s else []
 
     def _for_long_requests(self, bulkheads: Sequence[Bulkhead]) -> list[Bulkhead]:
@@ -237,12 +237,12 @@ class Occupancy:
         # A wait at a counted pool of the app proves nothing about hidden places, unless it holds one of few threads.
         is_explained = self._rules.app_pool_waits.is_active and threads == inf
         floods = self._rules.floods
-        is_confirmed = cap.is_confirmed or (floods is not None and floods.harm is not None and floods.is_harm_confirmed)
+        is_confirmed_by_window = floods is not None and floods.window.harm is not None and floods.window.is_confirmed
         return Bulkhead(
             occupants=self._hidden.capped,
             cap=cap.size,
             max_present=_max_present(cap.size, threads),
-            may_reject=is_confirmed and not is_explained,
+            may_reject=(cap.is_confirmed or is_confirmed_by_window) and not is_explained,
             request_s=_mean_s(now, spans, self._hidden.capped),
             is_inferred=True,
         )

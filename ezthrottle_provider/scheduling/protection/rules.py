@@ -562,9 +562,9 @@ class PoolProtection(Protection[Ticket, Flow]):
             self._show_floods_to(limit, now, self.floods)
 
         limit.adaptive.has_flooder = self.floods is not None and bool(self.floods.flooders)
-        limit.window_capacity = None if self.floods is None else self.floods.capacity
+        limit.window_capacity = None if self.floods is None else self.floods.window.capacity
         limit.adaptive.are_others_well = self.floods is not None and self.floods.is_nobody_harmed
-        is_blocked = bool(self.containment.bulkheads) or (self.floods is not None and self.floods.has_window)
+        is_blocked = bool(self.containment.bulkheads) or (self.floods is not None and self.floods.window.is_open)
         limit.tick(now, has_backlog=pool.root.active_count > 0 or (is_blocked and pool.waiting > 0))
         return pool.root.active_count > 0
 

@@ -36,6 +36,15 @@ def test_on_hard_days_nobody_fails_or_is_blamed(kind, seed):
     assert (0, False) == (day.failed, day.is_blamed)
 
 
+def test_dashboards_and_syncs_that_pile_up_beside_a_flood_do_not_wait_in_its_window():
+    day = judge_day("reports", 10)
+    assert 0 == day.stalled, day.worst
+
+
+def test_slow_charts_on_the_only_url_are_not_named_as_the_culprit():
+    assert not judge_day("one-url", 300_010, is_hidden=True).is_blamed
+
+
 @pytest.mark.parametrize("kind", ["script", "reports"])
 def test_control_without_the_middleware_a_flood_stalls_the_others(kind):
     assert judge_day(kind, 1, has_middleware=False).stalled > 0

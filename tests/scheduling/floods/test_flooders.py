@@ -103,3 +103,19 @@ def test_three_requests_are_never_a_flood_whatever_the_others_do(steps):
     for running, others, is_slow in steps:
         counts = {tag: Count(number) for tag, number in enumerate(others, 2)}
         assert not service.run(2, {ACME: Count(running), **counts}, is_slow=is_slow)
+
+
+@pytest.mark.parametrize(("held", "floods"), [(40, False), (0, True)], ids=["beside a certain flood", "control"])
+def test_a_dashboard_that_has_piled_up_is_no_second_flood(held, floods):
+    service = Service()
+    service.flooders.note_flood(service.now, 2)
+    service.run(3, {2: Count(1, held=held)}, is_slow=True)
+    assert floods == service.run(2, {2: Count(1, held=held), ACME: Count(8, has_grown=True)}, is_slow=True)
+
+
+@pytest.mark.parametrize(("pause_s", "floods"), [(8, True), (12, False)])
+def test_a_small_flood_is_remembered_for_as_long_as_it_was_held_back(pause_s, floods):
+    service = Service()
+    service.burst(24)
+    service.run(10, {ACME: Count(2, held=15)})
+    assert floods == service.run(pause_s, {})

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from heapq import nlargest
 from itertools import chain, islice
 from math import ceil, inf
-from statistics import fmean
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
@@ -15,6 +14,7 @@ from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWait
 from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
 from ezthrottle_provider.scheduling.seam import EndedRequest
 
+from .applied_window import AppliedWindow
 from .bystanders import Bystanders
 from .census import Census
 from .customers import BURST_S, LONG_S, LOOK_S, MAX_REPORTED, MIN_USE, PAGE_REQUESTS, CustomerRequests, Run, Timing
@@ -24,34 +24,10 @@ from .ledger import Ledger, name_of
 from .locks import is_locked, unanswered_of
 from .neighbours import Report
 from .routes import LASTING_S, QUICK_S, RouteNeeds, tag_of
-from .slowdown import CLEARLY_SLOW, PRESENT_S, SAMPLES_PER_CUSTOMER, measure
-from .window import SLOWLY_S, Load, Window
+from .slowdown import CLEARLY_SLOW, SAMPLES_PER_CUSTOMER, measure
 
 # The adaptive limit cannot measure a route whose requests usually take this long.
 _VERY_SLOW_S: Final = 4.0
-
-
-class Crowder(NamedTuple):
-    """The flooder of a slow database, for the log and the dashboard."""
-
-    customer: str  # an account
-    route: str
-    is_slow_now: bool  # otherwise it was, until the customer was held back
-    name: str = ""  # the ``Customer.name``, if it has one
-
-
-class Harm(NamedTuple):
-    """What was measured when a flood without statements slowed the others down."""
-
-    at: float
-    route: RouteNeeds  # of the flood
-    running: float  # requests in this worker
-    usual_s: float
-    slowdown: float
-
-
-def _is_export(route: RouteNeeds) -> bool:
-    return route.usual_s > QUICK_S and 0.0 < route.duration_s < LASTING_S
 
 
 class Suspicions(NamedTuple):
@@ -73,17 +49,12 @@ class Crowding:
         self.bystanders = Bystanders(now)
         self.ledger = Ledger(self.flooders, waits)
         self.census = Census()
-        self.harm: Harm | None = None
-        self.culprit: CustomerRequests | None = None  # the largest flooder, once its harm is certain
-        self.crowder: Crowder | None = None  # may be read without the gate's lock
+        self.window = AppliedWindow(self.ledger, self.census, self.bystanders)
         self._suspicions = suspicions
         self._harmless = Harmless(self.ledger, self.bystanders, suspicions.takes_places)
-        self._window: Window | None = None  # None while nobody floods
-        self._flooding: dict[CustomerRequests, None] = {}  # the flooders that have requests in this worker
         self._locked: dict[CustomerRequests, None] = {}
         self._were_others_answered = False  # during the present flood
         self._may_be_locked = False  # any customer
-        self._turn_at = -inf  # when this worker last started a request in the window
         self._first_at = inf  # of any request
         self._ticked_at = now
 
@@ -91,23 +62,6 @@ class Crowding:
     def is_busy(self) -> bool:
         """Whether ``tick`` should come often."""
         return bool(self.flooders) or self.ledger.use > 1.0
-
-    @property
-    def has_window(self) -> bool:
-        return self._window is not None
-
-    @property
-    def capacity(self) -> float | None:
-        """This worker's part of what the service can run, while the window holds back a flood without statements."""
-        window = self._window
-        if window is None or self.harm is None or self.culprit is None:
-            return None
-        return max(1.0, window.size / (1 + len(self.census.reports)) + self.usual_use)
-
-    @property
-    def usual_use(self) -> float:
-        """This worker's part of what the customers that do not flood usually run."""
-        return max(0.0, self.bystanders.usual_use) / (1 + len(self.census.reports))
 
     def fast_path_limit(self, limit: int) -> int:
         """Return up to how many running requests quick ones start without ``admits``: the usual ones, and a page."""
@@ -135,7 +89,7 @@ class Crowding:
         # Counting the burst may have found a flood.
         if customer.tag not in self.flooders or not may_hold or not self._is_windowed(route):
             return True
-        return self._admits_flooder(now, customer, route)
+        return self.window.admits(now, customer, route)
 
     def _waits_for_look(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
         # A new worker has not met the other customers yet.
@@ -149,7 +103,7 @@ class Crowding:
     def _is_windowed(self, route: RouteNeeds) -> bool:
         """Return whether the window applies to a route. Where its signal comes late, the adaptive limit does better."""
         is_very_slow = _VERY_SLOW_S <= route.usual_s < inf and self.bystanders.usual_s >= _VERY_SLOW_S
-        has_signal = self.bystanders.answer_quickly and not (self._window is not None and self._window.is_blind)
+        has_signal = self.bystanders.answer_quickly and not self.window.is_blind
         return self.ledger.may_be_at_database(route) or ((has_signal or is_very_slow) and not self.has_unverified_crowd)
 
     def note_held(self, now: float, ticket: Ticket) -> None:
@@ -157,19 +111,6 @@ class Crowding:
         customer = self.ledger.customer_of(ticket)
         if customer.tag in self.flooders:
             customer.held_at = now
-
-    def _admits_flooder(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
-        if customer not in self._flooding:
-            self._flooding[customer] = None
-            self._show_presence(now)
-        has_room_to_pass = len(customer.passing) * self.census.processes < FREE_REQUESTS
-        may_pass = has_room_to_pass and self._may_pass_flood(customer, route)
-        # Only a request that runs can show that it is a long poll.
-        is_untried = self.harm is not None and self.harm.route is not route and not customer.use
-        if may_pass or (is_untried and not _is_export(route)) or self._has_room(now, customer, route):
-            return True
-        customer.held_at = customer.windowed_at = now
-        return False
 
     def _is_locked(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
         elsewhere = chain.from_iterable(report.unanswered for report in self.census.reports)
@@ -198,55 +139,11 @@ class Crowding:
         customer.burst_at = now
         return now < customer.looked_at_until and (customer.use + route.use) * self.census.processes > free
 
-    def _may_pass_flood(self, customer: CustomerRequests, route: RouteNeeds) -> bool:
-        """Return whether a flooder's requests on a route are quick, and no part of its flood."""
-        waiting = len(customer.waiting.get(route, ()))
-        # Without statements, the latest requests may only have waited behind the flood.
-        work_s = route.work_s if route.is_at_database else min(route.work_s, route.usual_s)
-        if work_s > 2 * LONG_S or waiting >= WAVE_REQUESTS:
-            return False
-        count = self.census.counts.get(customer.tag)
-        # Until a tick has counted the flood, its route is not known.
-        return count is not None and count.demand > FREE_REQUESTS and count.route not in (0, route.tag)
-
-    def _has_room(self, now: float, customer: CustomerRequests, route: RouteNeeds) -> bool:
-        """Return whether the window has room for a request, after the flooders and workers that have had less."""
-        # More would get no connection either, and would cost threads and CPU time.
-        if sum(run.route is route for run in self.ledger.waiting_at_pools(customer)) >= FREE_REQUESTS:
-            return False
-
-        own_use = use = self._flooders_use
-        ahead = sum(one.is_held(now) and one.use_by_weight < customer.use_by_weight for one in self._flooding)
-        for worker in self.census.presences(now):
-            use += worker.flooders_use
-            has_less = worker.last_start_at < inf and worker.flooders_use < own_use - route.use / 2
-            has_waited_longer = not worker.flooders_use and worker.last_start_at < self._turn_at
-            ahead += has_less or has_waited_longer
-        if self._window is None:
-            spare = FREE_REQUESTS if self.flooders.has_used_credit(customer.tag) else 0.0
-            began_at = min([self.flooders.quiet_at, *(run.ticket.granted_at for run in islice(customer.runs, 1))])
-            earlier = 0.0 if self.ledger.may_be_at_database(route) else self.bystanders.slowdown_before(began_at)
-            self._window = Window(max(use, 1.0, FREE_REQUESTS / self.census.servers) + spare, earlier)
-        return use + (ahead + 1) * route.use <= max(1.0, self._window.size - self._others_burst)
-
-    @property
-    def _flooders_use(self) -> float:
-        return sum(one.use for one in self._flooding)
-
-    @property
-    def _others_use(self) -> float:
-        return self.ledger.use - self._flooders_use + sum(report.others_use for report in self.census.reports)
-
-    @property
-    def _others_burst(self) -> float:
-        """What the others use beyond their usual. It is taken from the window at once, before any of them is slow."""
-        return max(0.0, self._others_use - self.bystanders.usual_use - 1.0)
-
     def passing_candidates(self) -> Iterator[Ticket]:
         """Yield the requests that need not wait behind their customer's flood or lock, since their route is another."""
-        for customer in self._flooding | self._locked:
+        for customer in self.window.flooding | self._locked:
             for route, tickets in customer.waiting.items():
-                if customer in self._locked or self._may_pass_flood(customer, route):
+                if customer in self._locked or self.window.may_pass_flood(customer, route):
                     yield next(iter(tickets))
 
     def may_reject(self, now: float, ticket: Ticket) -> bool:
@@ -256,14 +153,7 @@ class Crowding:
             # All of these would wait for the lock without this queue too.
             return self.census.in_all_workers(customer.waiting_count) >= WAVE_REQUESTS
         route = self.ledger.routes[ticket.request_class.route]
-        return self._does_harm(customer) and not self._may_pass_flood(customer, route)
-
-    def _does_harm(self, customer: CustomerRequests) -> bool:
-        if not self.is_harm_confirmed or not self.flooders.is_certain(customer.tag):
-            return False
-        # Requests that have come after the harm, and have not ended yet, may be long polls.
-        route = self.census.counts.get(customer.tag, Count()).route
-        return self.harm is None or self.harm.route.tag == route or self.flooders.has_lasted(customer.tag)
+        return self.window.does_harm(customer) and not self.window.may_pass_flood(customer, route)
 
     def floods(self, caller: Caller) -> bool:
         return bool(self.flooders) and tag_of(name_of(caller)) in self.flooders
@@ -275,16 +165,7 @@ class Crowding:
 
     @property
     def holds_back(self) -> bool:
-        return any(one.is_held(self._ticked_at) for one in self._flooding)
-
-    @property
-    def was_harmful(self) -> bool:
-        """Whether the others have been slow at some time since the window opened."""
-        return self._window is not None and self._window.calm_s < inf
-
-    @property
-    def is_harm_confirmed(self) -> bool:
-        return self._window is not None and self._window.is_confirmed
+        return any(one.is_held(self._ticked_at) for one in self.window.flooding)
 
     def is_cleared(self, ticket: Ticket) -> bool:
         """Return whether a request's customer has an allowance on its route, and does not flood beyond that."""
@@ -330,14 +211,8 @@ class Crowding:
             return
         self._first_at = min(self._first_at, ticket.granted_at)
         run = self.ledger.add_run(ticket)
-        if run.customer.tag not in self.flooders:
-            return
-        self._flooding[run.customer] = None
-        if self._may_pass_flood(run.customer, run.route):
-            run.customer.passing.add(run)
-        else:
-            self._turn_at = ticket.granted_at
-        self._show_presence(ticket.granted_at)
+        if run.customer.tag in self.flooders:
+            self.window.note_start(run)
 
     def note_end(self, now: float, ticket: Ticket) -> None:
         if (run := self.ledger.runs.get(ticket)) is None:
@@ -345,7 +220,7 @@ class Crowding:
         self.census.note_end(run.customer.tag, run.use)
         self.ledger.remove_run(now, run)
         if run.customer.tag in self.flooders:
-            self._show_presence(now)
+            self.window.show_presence(now)
         elif run.is_sample:
             self._note_timing(now, self.ledger.timing(now, run))
 
@@ -376,10 +251,6 @@ class Crowding:
         is_calm = self.flooders.is_calm and not is_suspicious
         self.bystanders.note_answer(now, timing, is_calm=is_calm, workers=1 + len(self.census.reports))
 
-    def _show_presence(self, now: float) -> None:
-        last_start_at = self._turn_at if any(one.is_held(now) for one in self._flooding) else inf
-        self.census.show(self.census.own._replace(at=now, flooders_use=self._flooders_use, last_start_at=last_start_at))
-
     # -- ticks ---------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
@@ -390,7 +261,7 @@ class Crowding:
         runs = self.ledger.review_runs(now)
         self._sample_streams(now, runs)
         largest = self.ledger.largest()
-        accepted = 0.0 if self._window is None else self._window.accepted
+        accepted = self.window.accepted
         own = self._report(now, largest, accepted)
         self.census.exchange(own)
         # The fast path does not look for locks, so it closes a little before a request is late.
@@ -398,20 +269,17 @@ class Crowding:
 
         samples = chain.from_iterable(report.samples for report in (own, *self.census.reports))
         of_bystanders = (one for one in samples if self.flooders.is_bystander(one.tag))
-        self.bystanders.follow(now, elapsed_s, measure(now, of_bystanders, accepted), has_culprit=self.was_harmful)
+        slowdown = measure(now, of_bystanders, accepted)
+        self.bystanders.follow(now, elapsed_s, slowdown, has_culprit=self.window.was_harmful)
         self.flooders.update(now, elapsed_s, self.census.counts, are_others_slow=self.bystanders.are_slow)
-        active = (one for one in (*self._flooding, *largest) if one in self.ledger.active)
-        self._flooding = {one: None for one in active if one.tag in self.flooders}
-        self._harmless.allow_lasting(now, runs, has_culprit=self.harm is not None)
-        self._harmless.clear_flooders(now, self._flooding)
+        self.window.find_flooding(largest)
+        self._harmless.allow_lasting(now, runs, has_culprit=self.window.harm is not None)
+        self._harmless.clear_flooders(now, self.window.flooding)
         self._locked = {one: None for one in self._locked if now - one.locked_at < BURST_S}
-        self._show_presence(now)
+        self.window.show_presence(now)
 
         self._follow_others(now, elapsed_s)
-        if not self.flooders:
-            self._window = self.crowder = self.harm = self.culprit = None
-        elif self._window is not None:
-            self._resize(now, elapsed_s, self._window)
+        self.window.tick(now, elapsed_s)
 
     def _sample_streams(self, now: float, runs: list[Run]) -> None:
         """A response that has begun is a sample before its end. An idle request is none."""
@@ -433,60 +301,18 @@ class Crowding:
         unanswered = chain.from_iterable(unanswered_of(now, one) for one in largest if self.ledger.sees_statements)
         return Report(
             at=now,
-            window=0.0 if self._window is None else self._window.size,
-            others_use=self.ledger.use - self._flooders_use,
+            window=self.window.size,
+            others_use=self.ledger.use - self.window.flooders_use,
             counts={one.tag: self._count(now, one) for one in largest},
             samples=self.bystanders.samples.latest(now, timings, accepted=accepted),
             unanswered=list(islice(unanswered, MAX_REPORTED)),
             accepted=accepted,
-            is_sending=any(one.batch_at == inf for one in self._flooding),
+            is_sending=any(one.batch_at == inf for one in self.window.flooding),
         )
 
     def _follow_others(self, now: float, elapsed_s: float) -> None:
-        use = self._others_use
+        use = self.window.others_use
         counts = self.census.counts
         crowd = use - sum(nlargest(2, (count.running for tag, count in counts.items() if tag not in self.flooders)))
         is_flooded = sum(count.running for tag, count in counts.items() if tag in self.flooders) > FREE_REQUESTS
         self.bystanders.follow_use(now, elapsed_s, use, crowd=crowd, is_flooded=is_flooded)
-
-    def _resize(self, now: float, elapsed_s: float, window: Window) -> None:
-        # Each worker computes the size from the same samples. The mean keeps their results together.
-        sizes = [window.size, *(report.window for report in self.census.reports if report.window)]
-        window.size += (fmean(sizes) - window.size) * elapsed_s
-        load = self._load(now)
-        window.update(elapsed_s, load, self.bystanders.slowdown)
-        window.adopt(max((report.accepted for report in self.census.reports), default=0.0))
-        for one in self._flooding:
-            one.mean_use += (one.use - one.mean_use) * elapsed_s / PRESENT_S
-
-        if load.is_at_database or not window.has_found_harm:
-            self.harm = None
-        elif self.harm is None and self._flooding and self.bystanders.usual_s < inf:
-            route = max(self._flooding, key=lambda one: one.use + one.waiting_count).main_route
-            self.harm = Harm(now, route, self.ledger.use, self.bystanders.usual_s, self.bystanders.slowdown.mean)
-        if self.harm is not None:
-            self.harm.route.harmful_until = now + (ALONE_S if window.is_confirmed else SLOWLY_S)
-        largest = (one for one in self._flooding if one.tag == self.flooders.largest)
-        culprit = self.culprit = next(filter(self._does_harm, largest), None)
-        crowder = None
-        if culprit is not None and load.is_at_database:
-            crowder = Crowder(culprit.account, culprit.main_route.name, is_slow_now=window.calm_s < SLOWLY_S)
-        self.crowder = crowder
-
-    def _load(self, now: float) -> Load:
-        routes = [one.main_route for one in self._flooding]
-        is_at_database = any(map(self.ledger.may_be_at_database, routes)) if routes else self.ledger.sees_statements
-        oldest = [run for one in self._flooding for run in islice(one.runs, 1) if run.use]
-        oldest_s = [run.statements_s(now) if is_at_database else now - run.ticket.granted_at for run in oldest]
-        use = self._flooders_use + sum(worker.flooders_use for worker in self.census.presences(now))
-        held = sum(count.held for count in self.census.counts.values())
-        is_batch = bool(routes) and not is_at_database and all(one.is_batch_proven(now) for one in self._flooding)
-        return Load(
-            use=use,
-            others_burst=self._others_burst,
-            is_held=held > 0.0,
-            request_s=max([0.0, *oldest_s, *(route.work_s for route in routes)]),
-            is_at_database=is_at_database,
-            has_answers=any(one.has_answer for one in self._flooding),
-            batch=use + held if is_batch and not any(report.is_sending for report in self.census.reports) else 0.0,
-        )
