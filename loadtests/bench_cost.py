@@ -1,7 +1,10 @@
 """What an ordinary request costs with a quota, behind ours and behind its framework's usual limiter.
 
-FastAPI runs on uvicorn, the others on gunicorn with 32 threads, each with one worker. The handler does nothing but name
-its customer. The peers have their default strategy and send no rate limit headers; ours sends its five default headers.
+FastAPI runs on uvicorn, the others on gunicorn with 32 threads, each with one worker. The handler names its customer,
+and runs three statements on SQLite: through SQLAlchemy's pool, or Django's connection. FastAPI's handler is a ``def``.
+With ``--statements 0`` there is no database, and FastAPI's handler is an ``async def``.
+
+The peers have their default strategy and send no rate limit headers; ours sends its five default headers.
 All use hiredis, and Django's peers use django-redis. The first run installs these two in ``build/``.
 
 1,000 customers with a long tail send 100 requests a second, and 3 % of the requests come from new customers. With a
@@ -54,6 +57,7 @@ class Plan:
     period_s: float
     periods: int = 5
     per_s: float = 100.0
+    statements: int = 3
     quotas: tuple[int, ...] = (1_200, 60)
     only: tuple[str, ...] = field(default=(), metadata={"choices": [framework.name for framework in FRAMEWORKS]})
 
@@ -72,7 +76,10 @@ def measure(plan: Plan) -> Report:
     frameworks = [framework for framework in FRAMEWORKS if not plan.only or framework.name in plan.only]
     for framework, quota in product(frameworks, plan.quotas):
         print(f"==> {framework.name}, {quota}/minute", flush=True)
-        _compare(report, framework, Traffic(customers=plan.customers, per_s=plan.per_s, quota_per_minute=quota), plan)
+        traffic = Traffic(
+            customers=plan.customers, per_s=plan.per_s, quota_per_minute=quota, statements=plan.statements
+        )
+        _compare(report, framework, traffic, plan)
     return report
 
 

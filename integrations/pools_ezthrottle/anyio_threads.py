@@ -15,7 +15,7 @@ of threads, there are no spare ones. The call then goes ahead of the others, and
 from __future__ import annotations
 
 import sys
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial, wraps
@@ -46,7 +46,7 @@ class _Threads:
     def __init__(self, limiter: Any) -> None:
         self.limiter = limiter
         self.counted = AppPool("AnyIO threads", 0, is_of_threads=True, keeps_last=self._keeps_last)
-        self._running: Counter[Hashable] = Counter()  # the calls that have a thread, by step and also by request
+        self._running: dict[Hashable, int] = {}  # the calls that have a thread, by step and also by request
         self._later_calls: dict[Hashable, OrderedDict[PlaceClaim, None]] = {}  # that wait, by step
         self._spare: dict[Borrower, PlaceClaim] = {}  # the calls that have a spare thread
         self._between_calls: WeakSet[Borrower] = WeakSet()  # requests that had a connection when a call ended
@@ -96,7 +96,7 @@ class _Threads:
         running = self._running
         keys = (claim.step, claim.borrower)
         for key in keys:
-            running[key] += 1
+            running[key] = running.get(key, 0) + 1
         try:
             return await run(limiter=sys.modules["anyio"].CapacityLimiter(1) if is_spare else self.limiter)
         finally:
@@ -110,7 +110,7 @@ class _Threads:
     def _keep_moving(self, step: Hashable) -> None:
         """If no thread runs at a later step, its first call is urgent."""
         calls = self._later_calls.get(step)
-        if calls and not self._running[step]:
+        if calls and step not in self._running:
             self._treat_as_urgent(next(iter(calls)))
 
     def _treat_as_urgent(self, claim: PlaceClaim) -> None:

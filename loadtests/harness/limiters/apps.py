@@ -5,6 +5,7 @@ Annotations are not postponed, because FastAPI could not look up the names that 
 """
 
 import os
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from ezthrottle_provider import set_customer
 _IS_OURS: Final = os.environ["APP_LIMITER"] == "ours"
 _IS_PEER: Final = os.environ["APP_LIMITER"] == "peer"
 _QUOTA: Final = os.environ["APP_QUOTA"]
+_STATEMENTS: Final = int(os.environ["APP_STATEMENTS"])
 _REDIS_URL: Final = os.environ["APP_REDIS_URL"]
 
 
@@ -25,10 +27,18 @@ def fastapi() -> Any:
 
     app = FastAPI()
 
-    async def view(request: Request) -> str:
+    query = _sqlalchemy_query()
+
+    def def_view(request: Request) -> str:
+        _authenticate(request)
+        query()
+        return "done"
+
+    async def async_view(request: Request) -> str:
         _authenticate(request)
         return "done"
 
+    view: Any = def_view if _STATEMENTS else async_view
     if _IS_OURS:
         app.add_middleware(FairQueueMiddleware, **_our_config())
     if _IS_PEER:
@@ -47,10 +57,12 @@ def flask() -> Any:
     from flask_ezthrottle import FairQueue
 
     app = Flask(__name__)
+    query = _sqlalchemy_query()
 
     @app.get("/")
     def view() -> str:
         _authenticate(request)
+        query()
         return "done"
 
     if _IS_OURS:
@@ -71,6 +83,7 @@ def django() -> Any:
         if _IS_PEER and request.limited:
             return HttpResponse(status=429)
         _authenticate(request)
+        _django_query()
         return HttpResponse("done")
 
     if _IS_PEER:
@@ -99,6 +112,7 @@ def rest_framework() -> Any:
         throttle_classes = (UserRateThrottle,) if _IS_PEER else ()
 
         def get(self, request: Any) -> Response:
+            _django_query()
             return Response("done")
 
     return _django_app(View.as_view())
@@ -112,6 +126,33 @@ def _authenticate(request: Any) -> None:
     customer = _customer(request)
     if _IS_OURS:
         set_customer(request, customer)
+
+
+def _sqlalchemy_query() -> Callable[[], None]:
+    if not _STATEMENTS:
+        return lambda: None
+
+    from sqlalchemy import create_engine
+
+    engine = create_engine("sqlite:///shop.db")
+
+    def query() -> None:
+        with engine.connect() as connection:
+            for _ in range(_STATEMENTS):
+                connection.exec_driver_sql("SELECT 1").all()
+
+    return query
+
+
+def _django_query() -> None:
+    if not _STATEMENTS:
+        return
+
+    from django.db import connection
+
+    with connection.cursor() as cursor:
+        for _ in range(_STATEMENTS):
+            cursor.execute("SELECT 1")
 
 
 def _our_config() -> dict[str, Any]:
@@ -132,6 +173,10 @@ def _configure_django(**more: Any) -> None:
     # Django's own backend for Redis builds a client for each command, which would count against the peers.
     if _IS_PEER and _REDIS_URL:
         more["CACHES"] = {"default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": _REDIS_URL}}
+
+    if _STATEMENTS:
+        database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "CONN_MAX_AGE": None}
+        more["DATABASES"] = {"default": database}
 
     settings.configure(ALLOWED_HOSTS=["*"], MIDDLEWARE=middleware, SECRET_KEY="load test", **more)
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 from http.client import HTTPConnection
 from itertools import accumulate, count, islice
@@ -27,6 +28,7 @@ class Traffic:
     customers: int
     per_s: float
     quota_per_minute: int
+    statements: int = 0  # of each request
 
     def senders(self) -> Iterator[str]:
         """Yield the customer of each request, endlessly. No customer uses more than five sixths of its quota."""
@@ -114,7 +116,8 @@ def measure_costs(
     requests = round(period_s * per_s)
     quota = f"{traffic.quota_per_minute}/minute"
     with ExitStack() as stack:
-        servers = {setup: stack.enter_context(serving(setup, quota=quota)) for setup in setups}
+        serve = partial(serving, quota=quota, statements=traffic.statements)
+        servers = {setup: stack.enter_context(serve(setup)) for setup in setups}
         clients = {setup: stack.enter_context(closing(Client(server))) for setup, server in servers.items()}
 
         # The first request waits until the app is loaded. Then every customer calls once.

@@ -72,10 +72,11 @@ def setups_of(framework: Framework) -> list[Setup]:
 
 
 @contextmanager
-def serving(setup: Setup, *, quota: str) -> Iterator[Server]:
-    """Run a setup with a quota for each customer."""
+def serving(setup: Setup, *, quota: str, statements: int = 0) -> Iterator[Server]:
+    """Run a setup with a quota for each customer. Its handler runs this many ``statements``."""
     with TemporaryDirectory() as folder, ExitStack() as stack:
         variables = {"APP_LIMITER": setup.limiter, "APP_QUOTA": quota, "APP_REDIS_URL": ""}
+        variables["APP_STATEMENTS"] = str(statements)
         redis = None
         if setup.store == "Redis":
             redis = stack.enter_context(redis_server(own=True))
