@@ -125,7 +125,7 @@ def test_a_wave_begins_with_three_requests_and_all_run_within_seconds_while_the_
     worker = Worker()
     worker.send("/export", 40)
     assert [3, 40] == [worker.run(0.2), worker.run(3.0)]
-    assert worker.crowding.crowder is None
+    assert worker.crowding.window.crowder is None
 
 
 @pytest.mark.parametrize(("parts", "floods"), [((10, 10, 10), True), ((14, 0, 0), False)])
@@ -185,7 +185,7 @@ def test_the_window_settles_where_the_others_become_slow():
     worker = Worker()
     worker.export(10, quiet_s=shared_by(8))
     assert set(worker.export(30, quiet_s=shared_by(8))) <= set(range(7, 12))
-    assert ("acme", "/export") == worker.crowding.crowder[:2]
+    assert ("acme", "/export") == worker.crowding.window.crowder[:2]
 
 
 def test_a_page_passes_the_exports_of_its_customer_a_few_requests_at_a_time():
@@ -261,7 +261,7 @@ def test_a_hiccup_convicts_nobody():
     worker.export(1)
     worker.export(0.2, quiet_s=lambda running: 3 * USUAL_S)
     assert 40 == max(worker.export(4))
-    assert worker.crowding.crowder is None
+    assert worker.crowding.window.crowder is None
 
 
 def test_a_steady_customer_is_not_held_back_when_the_database_becomes_slower_for_everybody():
@@ -352,7 +352,7 @@ def test_a_wave_gets_no_more_than_a_page_through_the_fast_path_and_closes_it():
 def test_a_baseline_from_the_fast_path_shows_a_floods_harm():
     worker = Worker(QUICK_S)
     worker.export(10, quiet_s=lambda running: QUICK_S * (1 if running < 8 else 10))
-    assert ("acme", "/export") == worker.crowding.crowder[:2]
+    assert ("acme", "/export") == worker.crowding.window.crowder[:2]
 
 
 def test_a_lock_shows_although_its_first_requests_took_the_fast_path():

@@ -169,7 +169,7 @@ class Flooders:
 
     def _review(self, now: float, elapsed_s: float, tag: int, count: Count) -> None:
         flood = self._floods[tag]
-        if count.held:
+        if count.held and count.demand > FREE_REQUESTS:
             flood.held_s += elapsed_s
             if count.held >= WAVE_REQUESTS:
                 flood.wave_held_s += elapsed_s
