@@ -3,20 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ezthrottle_provider import instrumentation as events
 from ezthrottle_provider.errors import Problem
 from ezthrottle_provider.instrumentation import Hooks, describe_error
 from ezthrottle_provider.logs import LoggingHook, RejectionLog
+from ezthrottle_provider.scheduling import Caller, Ticket
 
-from .routes import RouteQuota
+from .routes import RoutePolicy, RouteQuota
+from .wait_record import WaitRecord
 
 if TYPE_CHECKING:
     from .quotas.enforcement import QuotaLeft
 
 # The texts of ``warn_once`` may come from the app, so their number needs a bound.
 _MAX_WARNINGS: Final = 100
+
+
+class EndedWaits(NamedTuple):
+    """What a tracer gets when a request leaves a place of waiting, or is rejected."""
+
+    waits: tuple[events.Wait, ...]  # one after the other
+    ended_at: float
+    rejection: str  # the ``Refused.reason``, or ""
+    caller: Caller | None  # None if the request has not been identified
+    policy: RoutePolicy
+    ticket: Ticket | None
+    record: WaitRecord
 
 
 class Reporter:

@@ -18,4 +18,5 @@ class RequestContext:
     app_values: MutableMapping[str, Any] | None = None
     # It has queued under its address, and has turned out to be a customer's (``identity/address_passes.py``).
     has_customer: bool = False
-    # Set by its first statement at a database (``app_pools/statements.py``).
+    # Its ``WaitRecord``, once it has waited anywhere.
+    waits: Any = None

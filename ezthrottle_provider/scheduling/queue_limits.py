@@ -8,8 +8,10 @@ from __future__ import annotations
 from typing import Final
 
 from .backlog import Backlog, choose_victim, is_lifo, note_arrival, note_overflow, note_rejected
+from .causes import QueueWait, WaitCause
 from .flow_table import FlowTable, Protect, Unit
 from .flows import Flow, State, Ticket, demand_weights
+from .parking import cause_of
 from .pools import Pool
 from .seam import Parked, Patience
 from .shared_queues import is_capped, note_waiting
@@ -99,6 +101,7 @@ class QueueLimits(FlowTable):
             reason = "max_queue_total"
 
         if reason:
+            _begin_wait(now, ticket, blocked_by)
             note_rejected(now, customer)
             self._reject(ticket, reason)
             if leaf is not customer:
@@ -108,6 +111,17 @@ class QueueLimits(FlowTable):
             self._enqueue(now, ticket, pool, blocked_by)
             if customer.contender is not customer:
                 self.parking.park_queue_if_blocked(now, customer.contender, pool)
+            _begin_wait(now, ticket, blocked_by)
+
+    def review_causes(self, now: float) -> None:
+        """Record why each request waits by now. Call this in each tick, after ``dispatch``."""
+        causes: dict[Flow, WaitCause] = {}
+        for ticket in self.backlog.tickets():
+            leaf = ticket.flow
+            # The other requests of a key wait behind its oldest.
+            cause = causes.get(leaf) or causes.setdefault(leaf, cause_of(ticket))
+            if ticket.wait is not None and ticket.wait.cause != cause:
+                ticket.wait.note_cause(now, cause)
 
     def _enqueue(self, now: float, ticket: Ticket, pool: Pool, blocked_by: int) -> None:
         leaf = ticket.flow
@@ -260,3 +274,13 @@ class QueueLimits(FlowTable):
         if not customer.waiting and customer.is_active:
             pool.deactivate(customer)
         pool.note_withdrawn(now, leaf)
+
+
+def _begin_wait(now: float, ticket: Ticket, blocked_by: int) -> None:
+    head = ticket.flow.head
+    ahead = None if head is None or head is ticket else head.wait
+    cause = cause_of(ticket, blocked_by) if ahead is None else ahead.cause
+    if ticket.wait is None:
+        ticket.wait = QueueWait(now, cause, now)
+    else:
+        ticket.wait.note_cause(now, cause)

@@ -16,6 +16,7 @@ from math import inf
 from typing import Final, Generic, TypeVar
 
 from .callers import Caller, RequestClass
+from .causes import WaitCause
 
 # The module of these two classes imports this one.
 Ticket = TypeVar("Ticket")
@@ -126,6 +127,10 @@ class Protection(Generic[Ticket, Flow]):
     def patience_with(self, now: float, ticket: Ticket) -> Patience:
         """Return which limits apply to a new request that cannot start at once."""
         return Patience.USUAL
+
+    def cause_of(self, ticket: Ticket, parked: int) -> WaitCause:
+        """Return why a request waits that no configured limit holds back. ``parked`` is how its flow is blocked."""
+        return "turn"
 
     def is_victim(self, ticket: Ticket) -> bool:
         """Return whether a request came during an outage that another customer caused. It may exceed a full backlog."""

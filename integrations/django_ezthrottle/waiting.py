@@ -27,9 +27,12 @@ from ezthrottle_provider.inbound.middleware import limit_checks
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
 from ezthrottle_provider.inbound.middleware.asgi import acquire
 from ezthrottle_provider.inbound.middleware.blocking_admission import BlockingAdmission, EarlyAdmission
+from ezthrottle_provider.inbound.middleware.wait_reports import note_waits
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import ASGI_TICKET, HANDOVER, WSGI_TICKET, EnvironValue, Scope, scope_of
+from ezthrottle_provider.inbound.wait_record import QUEUE
+from ezthrottle_provider.instrumentation import WaitCause
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 
 from .conf import provider
@@ -48,6 +51,7 @@ ARRIVAL: Final = "ezthrottle.arrival"
 _REJECTIONS_AT_ONCE: Final = 4
 # Rejections that hang in the middleware must not stop all others for good.
 _MAX_REJECTION_WAIT_S: Final = 10.0
+_MIN_TURNSTILE_WAIT_S: Final = 0.01  # less is only the time to pass them
 _MAX_CACHED_POLICIES: Final = 4096
 
 
@@ -102,6 +106,8 @@ class Arrival:
         self._expected: tuple[Caller, RoutePolicy] | None = None  # what it has queued as
         self._refusal: Refusal | None = None  # set if it was shed
         self._is_rejected = False  # or is about to be, for a pause or a quota
+        self._arrived_at = current.gate.clock()
+        self._queued_s: dict[WaitCause, float] = {}  # its early wait for a slot
         self._started_at = 0.0  # when it went on to the middleware
         self._has_reached_view = False
 
@@ -165,6 +171,8 @@ class Arrival:
     def _after_queue(self, early: EarlyAdmission, refusal: Refusal | None) -> None:
         self._refusal = refusal
         ticket = early.ticket
+        if ticket is not None and ticket.wait is not None:
+            self._queued_s = ticket.wait.seconds_by_cause(self._provider.gate.clock())
         if ticket is None:
             self._is_rejected = refusal is not None
         elif ticket.state is State.GRANTED:
@@ -199,6 +207,16 @@ class Arrival:
 
         if not self._matches(self._expected, caller, policy):
             self._leave()
+        self._note_waits()
+
+    def _note_waits(self) -> None:
+        """Record the waits at the turnstiles, and that for a ticket which the view's admission does not take over."""
+        seconds = self._queued_s if self._early is None else {}
+        turnstiles_s = self._started_at - self._arrived_at - sum(self._queued_s.values())
+        if turnstiles_s >= _MIN_TURNSTILE_WAIT_S:
+            seconds["turn"] = seconds.get("turn", 0.0) + turnstiles_s
+        if seconds and (request := RUNNING_REQUEST.get()) is not None:
+            note_waits(request, QUEUE, seconds, ended_at=self._arrived_at + sum(seconds.values()))
 
     def _matches(self, expected: tuple[Caller, RoutePolicy] | None, caller: Caller, policy: RoutePolicy) -> bool:
         if expected is None:

@@ -6,15 +6,15 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any
 from uuid import UUID
 
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope, User, reported_customer
-from ezthrottle_provider.inbound.servers.dispatcher import FairRate
-from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.inbound.servers.dispatcher import MIN_DISPATCHER_WAIT_S, FairRate
+from ezthrottle_provider.instrumentation import Refused, WaitCause
 from ezthrottle_provider.scheduling import Caller, Ticket
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 
@@ -52,6 +52,8 @@ class JobHandover:
         self._has_reached = False  # the middleware
         self.refusal = job.refusal
         self.arrived_at = job.arrived_at
+        self.account = job.account
+        self.waited_s = _unexplained_wait(job) if job.waited_s is None else job.waited_s
         self.rejection: Refused | None = None  # by the middleware
         self._job = job
         self._channel: Channel | None = channel  # None once the job has been reported
@@ -168,7 +170,8 @@ class JobHandover:
             customer=self._customer,
             account=self._account,
             client=self._client,
-            rejection=self.rejection,
+            # After an upgrade and a reload, the dispatcher may not know the class of a wait.
+            rejection=self.rejection and replace(self.rejection, waits=()),
             next_job=next_job,
         )
 
@@ -177,6 +180,11 @@ class JobHandover:
         with self._lock, suppress(OSError):
             if self._channel is not None:
                 self._channel.send(message)
+
+
+def _unexplained_wait(job: Job) -> dict[WaitCause, float]:
+    waited_s = time.monotonic() - job.arrived_at
+    return {"turn": waited_s} if waited_s >= MIN_DISPATCHER_WAIT_S else {}
 
 
 def plain_customer(named: object) -> Customer | User | str | int | UUID | None:

@@ -18,7 +18,7 @@ from ezthrottle_provider.errors import Refusal
 from ezthrottle_provider.inbound.route_table import RouteTable
 from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.servers.dispatcher import FairRate
-from ezthrottle_provider.instrumentation import Event, Refused
+from ezthrottle_provider.instrumentation import Event, Refused, WaitCause
 
 __all__ = [
     "NAMED",
@@ -132,6 +132,7 @@ class Job(NamedTuple):
     account: str  # whose limits the dispatcher has enforced; "" if it has no config yet
     route: tuple[Any, ...]  # ``route_of`` the policy with which it has queued
     rate: FairRate | None
+    waited_s: dict[WaitCause, float] | None = None  # by cause; None if an older dispatcher has sent the job
 
 
 class Leave(NamedTuple):

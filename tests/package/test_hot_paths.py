@@ -142,7 +142,7 @@ async def test_rejected_request_stays_within_its_call_budget():
 
     app.provider.gate.pause(paused=False)
     assert 200 == (await waiting).status
-    assert calls <= TOLERANCE * 57
+    assert calls <= TOLERANCE * 70
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ LAYERS = """
     inbound.concurrency inbound.identity
     inbound.servers inbound.refusals inbound.cost inbound.rollout
     inbound.route_table
-    inbound.routes inbound.scope inbound.request_context
+    inbound.routes inbound.scope inbound.request_context inbound.wait_record
     inbound.route_names inbound.probes inbound.app_layers inbound.optional_parts
     page
     outbound.steps outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures

@@ -263,7 +263,7 @@ def test_max_wait_stays_unset_through_a_file_and_an_update(tmp_path):
 def test_the_dashboard_says_why_the_culprit_waits():
     [provider] = run([quiet(), long_exports()], until_s=45).providers
     pool = provider.gate.scheduler.pools["default"]
-    causes = {(name.partition(" ")[0], wait_cause(pool, flow)) for name, flow in pool.root.children.items()}
+    causes = {(name.partition(" ")[0], wait_cause(flow)) for name, flow in pool.root.children.items()}
     assert ("id:noisy", "long requests") in causes
     assert ("id:quiet", "long requests") not in causes
 

@@ -54,6 +54,9 @@ class AppPool:
         self.provider: Callable[[], Any] = lambda: None  # a weak reference to the one whose request came last
         # The waiter of this claim keeps the pool's one timer. It is woken when it gets that job.
         self.timekeeper: PlaceClaim | None = None
+        # The total time for which claims have waited beside a free place, and since when they do now.
+        self._reserved_s = 0.0
+        self._reserved_since = inf
         self.reviewed_at = -inf
         self.reported_at = -inf
         # These are set once a request has made a blocking checkout in an event loop (``promises.py``).
@@ -137,6 +140,10 @@ class AppPool:
         self._settle([])
         return longest_s
 
+    def reserved_s(self, now: float) -> float:
+        """Return for how long claims have waited beside a free place, in all. Only a difference of two has meaning."""
+        return self._reserved_s + max(0.0, now - self._reserved_since)
+
     def holdings(self) -> tuple[list[Holding], list[tuple[PlaceClaim, int]]]:
         """Return the places in use, and one claim of each holder that waits, with the number of its claims."""
         # The status is written under the gate's lock, so this takes none.
@@ -158,6 +165,7 @@ class AppPool:
 
     def _with_timekeeper_locked(self, granted: list[PlaceClaim]) -> list[PlaceClaim]:
         """Return the granted claims, and a new timekeeper if one is needed. The newest claim stays longest."""
+        self._time_reserve_locked()
         if self.timekeeper is not None and self.timekeeper.is_waiting:
             return granted
         if not self.state.waiting:
@@ -165,6 +173,14 @@ class AppPool:
             return granted
         self.timekeeper = self.state.order.newest
         return [*granted, self.timekeeper]
+
+    def _time_reserve_locked(self) -> None:
+        state = self.state
+        is_reserving = state.waiting > 0 and state.in_use < state.size
+        if is_reserving != (self._reserved_since < inf):
+            now = self.clock()
+            self._reserved_s = self.reserved_s(now)
+            self._reserved_since = now if is_reserving else inf
 
     def _settle(self, to_wake: list[PlaceClaim]) -> None:
         """Wake the waiters of some claims, and end the claims that are due. Follows each release of the lock."""

@@ -14,11 +14,13 @@ from contextlib import suppress
 from math import inf
 from typing import Final, Self
 
-from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST
+from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
+from ezthrottle_provider.inbound.middleware.wait_reports import note_waits
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.loops import Signal, is_in_loop, running_loop
 from ezthrottle_provider.monitor.app_pools import describe_app_pool
 from ezthrottle_provider.scheduling import Ticket
+from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
 
 from .app_pool import AppPool
@@ -29,6 +31,8 @@ from .usage import snapshot_of_pool
 _MAX_OVERDUE_S: Final = 10.0
 # So often, the timekeeper looks whether the reserve has shrunk, or the queue has been switched off.
 _REVIEW_S: Final = 0.25
+# A shorter part of a wait is only the time until its thread or task runs again.
+_MIN_RECORDED_S: Final = 0.0002
 _REPORT_AFTER_S: Final = 1.0
 _REPORT_EVERY_S: Final = 60.0
 
@@ -77,10 +81,13 @@ class CheckoutWait:
         self._request = RUNNING_REQUEST.get()
         self._ticket: Ticket | None = None  # set if the gate has been told
 
+        self._began_at = pool.clock()
+        self._reserved_before_s = pool.reserved_s(self._began_at)
+
         timeout_s = inf if timeout_s is None else timeout_s
         self._ends_at = clock() + timeout_s
         overdue_s = min(timeout_s / 2, _MAX_OVERDUE_S)
-        claim.overdue_at = pool.clock() + overdue_s
+        claim.overdue_at = self._began_at + overdue_s
         # With a very short timeout, the timekeeper's next review might come too late.
         self._own_review_s = overdue_s / 2 if overdue_s < 2 * _REVIEW_S else inf
 
@@ -104,6 +111,16 @@ class CheckoutWait:
         self._claim.wake = None
         if self._request is not None and self._ticket is not None:
             self._request.provider.note_app_pool_pass(self._ticket)
+        if self._request is not None:
+            self._record(self._request)
+
+    def _record(self, request: Admission) -> None:
+        now = self._pool.clock()
+        waited_s = now - self._began_at
+        reserved_s = min(waited_s, self._pool.reserved_s(now) - self._reserved_before_s)
+        parts: dict[WaitCause, float] = {"reserve": reserved_s, "app pool": waited_s - reserved_s}
+        if seconds := {cause: part_s for cause, part_s in parts.items() if part_s >= _MIN_RECORDED_S}:
+            note_waits(request, self._pool.name, seconds, ended_at=now)
 
     def next_sleep_s(self) -> float:
         """Return for how long to wait for the claim's ``wake``, which must be set by now; 0 if the wait is over."""

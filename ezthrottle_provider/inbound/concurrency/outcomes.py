@@ -63,6 +63,11 @@ class Outcomes:
             self.close(ticket)
         return outcome.is_reported
 
+    def reason_of(self, ticket: Ticket) -> str:
+        """Return why a request is rejected, once ``on_response`` has said that it is."""
+        rejection = self.pending[ticket].rejection
+        return "" if rejection is None else rejection.reason
+
     def close(self, ticket: Ticket) -> None:
         """Emit the events that were kept for a request. A second call does nothing."""
         outcome = self.pending.pop(ticket, None)

@@ -29,6 +29,7 @@ from .admission import Admission
 from .app_routes import AppRoutes
 from .asgi_refusals import reject
 from .sync_or_async import run_async
+from .wait_reports import server_timing
 
 _GRANTED: Final = State.GRANTED
 # ASGI extensions: a file in place of the body or of a chunk, and the trailers that may follow the body.
@@ -140,6 +141,8 @@ class AsgiRequest(Admission):
                 provider.record_response(ticket, scope, message)
 
             headers = [*message.get("headers", ()), *provider.header_builder.headers(ticket)]
+            if self.waits is not None:
+                headers += server_timing(self)
             # The app may send the same message again, so it is copied.
             message = {**message}
             message["headers"] = headers

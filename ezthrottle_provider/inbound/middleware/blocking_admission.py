@@ -25,7 +25,7 @@ from ezthrottle_provider.inbound.servers.dispatcher import Handover
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 from ezthrottle_provider.scheduling.protection.shedding.shedder import NOTICEABLE_WAIT_S
 
-from . import limit_checks
+from . import limit_checks, wait_reports
 from .admission import RUNNING_REQUEST, Admission
 from .early_rejection import EarlyRejection, early_rejection_of
 from .sync_or_async import run_blocking
@@ -57,6 +57,7 @@ class BlockingAdmission(Admission):
         is_stand_in = type(outer) is Admission and outer.caller is None
         if is_stand_in:
             self.borrower = outer.borrower
+            self.waits = outer.waits
         if is_stand_in or outer.is_running:
             self._outer = outer
 
@@ -89,7 +90,7 @@ class BlockingAdmission(Admission):
 
             result = self.enter_from_server(environ)
             if isinstance(result, Refusal):
-                return result
+                return self.refuse(result)
 
             # With no more threads than slots, requests wait in the server for a thread, and the client may have left.
             queues_in_server = provider.hosting.queues_in_server or self._watched_since is not None
@@ -111,11 +112,15 @@ class BlockingAdmission(Admission):
             ticket.granted_at = gate.clock()
 
     def _enter_handed_over(self, handover: Handover) -> Ticket | Refusal:
+        provider = self.provider
         if handover.refusal is not None:
+            wait_reports.note_dispatcher_wait(self, handover)
             return handover.refusal
 
-        provider = self.provider
-        result = self.enter(provider.identify(self.scope) or provider.resolve_blocking(self.scope))
+        caller = self.caller = provider.identify(self.scope) or provider.resolve_blocking(self.scope)
+        if handover.waited_s:
+            wait_reports.note_dispatcher_wait(self, handover)
+        result = self.enter(caller)
         if not isinstance(result, Refusal) and (rate := handover.on_ticket(result)) is not None:
             provider.header_builder.announce(result, rate)
         return result
@@ -242,6 +247,9 @@ class EarlyAdmission(BlockingAdmission):
 
     def _check_limits(self, now: float, caller: Caller) -> None:
         return None
+
+    def refuse(self, refusal: Refusal) -> Refusal:
+        return refusal
 
     def after_wait(self) -> None:
         return None

@@ -14,10 +14,11 @@ from ezthrottle_provider.inbound.concurrency.server_queue import RenderedRejecti
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.routes import RoutePolicy
-from ezthrottle_provider.inbound.scope import EARLY_REJECTION, REFUSAL, Environ, EnvironValue, scope_of
+from ezthrottle_provider.inbound.scope import EARLY_REJECTION, HANDOVER, REFUSAL, Environ, EnvironValue, scope_of
 from ezthrottle_provider.scheduling import Caller
 
-from . import limit_checks
+from . import limit_checks, wait_reports
+from .admission import Admission
 
 _KEEP_FOR_S: Final = 5.0
 _MAX_BODY_BYTES: Final = 65_536
@@ -64,6 +65,7 @@ class EarlyRejection:
         if rendered is None or now >= rendered.expires_at:
             return None
         if rendered.flooder is None:
+            self._report_repeat(self._refusal)
             return rendered.response
 
         caller, policy = rendered.flooder
@@ -77,7 +79,21 @@ class EarlyRejection:
 
         self.is_judged = True
         refusal = limit_checks.check_flood(provider, caller, policy, self._scope, wait_s)
+        self._report_repeat(refusal, caller, policy)
         return None if refusal is None else rendered.response
+
+    def _report_repeat(
+        self, refusal: Refusal | None, caller: Caller | None = None, policy: RoutePolicy | None = None
+    ) -> None:
+        """Give a rejection its span and its log line, although it does not reach the middleware."""
+        if refusal is None or not wait_reports.is_observed(self._provider):
+            return
+        request = Admission(self._provider, self._scope, policy)
+        request.caller = caller
+        if HANDOVER in self._environ:
+            wait_reports.note_dispatcher_wait(request, self._environ[HANDOVER].value)
+        wait_reports.note_rejection(request, refusal.reason)
+        request.release()
 
     def keep(self, status: int, headers: Iterable[tuple[str, str]], body: bytes) -> None:
         """Keep the response to a rejected request, without what belongs to this request alone."""
@@ -101,7 +117,7 @@ class EarlyRejection:
 
 def _is_per_response(name: str) -> bool:
     key = name.upper().replace("-", "_")
-    return key in ("SET_COOKIE", "DATE") or f"HTTP_{key}" in _PER_REQUEST
+    return key in ("SET_COOKIE", "DATE", "SERVER_TIMING") or f"HTTP_{key}" in _PER_REQUEST
 
 
 def early_rejection_of(environ: Mapping[str, Any]) -> EarlyRejection | None:

@@ -7,7 +7,7 @@ turn, so it does not queue again. The middleware still identifies it, charges it
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakMethod
 
@@ -17,7 +17,11 @@ from ezthrottle_provider.inbound.routes import RoutePolicy
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
 from ezthrottle_provider.scheduling import Caller, Ticket
+from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.statement_time import StatementTime
+
+MIN_DISPATCHER_WAIT_S: Final = 0.01
+"""Handing a request to a free thread takes some time too. Less than this is no wait."""
 
 _SECRET_BYTES: Final = 32
 
@@ -40,6 +44,14 @@ class Handover(Protocol):
     @property
     def arrived_at(self) -> float:
         """When the request began to wait, by ``time.monotonic``."""
+
+    @property
+    def waited_s(self) -> Mapping[WaitCause, float]:
+        """The parts of its wait, by their cause. It is empty if the request got a thread at once."""
+
+    @property
+    def account(self) -> str:
+        """The customer as which it has queued, or ""."""
 
     def begin(self, provider: Any, policy: RoutePolicy) -> None:
         """Record that the request has reached the middleware of a ``Provider``, which has found its route."""

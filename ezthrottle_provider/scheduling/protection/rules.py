@@ -25,6 +25,7 @@ from typing import Final
 
 from ezthrottle_provider.scheduling.backlog import waiting_tickets_of
 from ezthrottle_provider.scheduling.callers import Caller
+from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.flows import Flow, PoolState, State, Ticket
 from ezthrottle_provider.scheduling.parking import Parking
 from ezthrottle_provider.scheduling.pools import Pool
@@ -264,6 +265,19 @@ class PoolProtection(Protection[Ticket, Flow]):
             self.containment.note_shed(now)
             return Patience.NONE
         return Patience.NO_PREDICTION
+
+    def cause_of(self, ticket: Ticket, parked: int) -> WaitCause:
+        # An occupant is unparked at each tick, and stays so while no slot is free.
+        if self.containment.bulkheads and parked != Parked.RESERVED and self.containment.full_bulkheads_of(ticket):
+            return "long requests"
+        waits = self.app_pool_waits
+        if waits.is_active and waits.is_stalled(ticket.caller, ticket.request_class.route):
+            return "app pool"
+        if self.floods is not None and (cause := self.floods.cause_of(ticket)):
+            return cause
+        if parked == Parked.BULKHEAD:
+            return "long requests"
+        return "reserve" if parked else "turn"
 
     def is_victim(self, ticket: Ticket) -> bool:
         return ticket.submitted_at < self.outage_until and not self.is_culprit(ticket)

@@ -23,7 +23,9 @@ from ezthrottle_provider.inbound.auto_identify import AutoIdentify
 from ezthrottle_provider.inbound.refusals import PAUSED_RETRY_AFTER_S, reject_caller, reject_ticket
 from ezthrottle_provider.inbound.routes import RoutePolicy, is_preflight, unenforced
 from ezthrottle_provider.inbound.scope import Scope
-from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER, FairRate
+from ezthrottle_provider.inbound.servers.dispatcher import MIN_DISPATCHER_WAIT_S, THIS_SERVER, FairRate
+from ezthrottle_provider.inbound.wait_record import DISPATCHER
+from ezthrottle_provider.instrumentation import Wait, WaitCause
 from ezthrottle_provider.scheduling import MIN_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
 from ezthrottle_provider.scheduling.protection.reserve import QUICK_S
 from gunicorn_ezthrottle import messages
@@ -76,6 +78,18 @@ class Request:
         self.is_passed_over = False  # it is not expected to reach the middleware
         self.refusal: Refusal | None = None
         self.rejected_at = inf
+        self.queued_s: dict[WaitCause, float] = {}  # its wait for a slot, once that is over
+
+    def waited_s(self, now: float) -> dict[WaitCause, float]:
+        """Return the parts of its wait by their cause. Beside the wait for a slot, it has waited for a thread."""
+        seconds = {cause: part_s for cause, part_s in self.queued_s.items() if part_s > 0.0}
+        rest_s = now - self.arrived_at - sum(seconds.values())
+        if rest_s >= MIN_DISPATCHER_WAIT_S:
+            seconds["turn"] = seconds.get("turn", 0.0) + rest_s
+        return seconds
+
+    def waits(self, now: float) -> tuple[Wait, ...]:
+        return tuple(Wait(place=DISPATCHER, cause=cause, wait_s=part_s) for cause, part_s in self.waited_s(now).items())
 
 
 class FairQueue:
@@ -314,11 +328,14 @@ class FairQueue:
     def _decide(self, request: Request, ticket: Ticket) -> None:
         if request.ticket is not ticket:
             return
+        provider = self.provider
+        now = provider.gate.clock()
+        if ticket.wait is not None:
+            request.queued_s = ticket.wait.seconds_by_cause(now)
         if ticket.state is State.REJECTED:
-            provider = self.provider
             headers = provider.header_builder.rate_of(ticket).headers
-            request.rejected_at = provider.gate.clock()
-            request.refusal, event = reject_ticket(ticket, at=request.rejected_at, headers=headers)
+            request.rejected_at = now
+            request.refusal, event = reject_ticket(ticket, at=now, headers=headers, waits=request.waits(now))
             provider.reporter.report(event)
             self._end_stream(request, was_served=False)
         self._on_decided(request)
@@ -340,15 +357,25 @@ class FairQueue:
         if now - request.arrived_at < provider.config.max_wait_in_outage:
             return False
 
-        self._reject(now, request, ticket.caller, request.policy, "max_wait", ticket.pool.costs.held_s)
+        self._reject(now, request, ticket.caller, request.policy, "max_wait", ticket.pool.costs.held_s, cause="turn")
         return True
 
     def _reject(
-        self, now: float, request: Request, caller: Caller, policy: RoutePolicy, reason: str, wait_s: float
+        self,
+        now: float,
+        request: Request,
+        caller: Caller,
+        policy: RoutePolicy,
+        reason: str,
+        wait_s: float,
+        *,
+        cause: WaitCause = "",
     ) -> None:
         self.withdraw(request)
         request.rejected_at = now
-        request.refusal, event = reject_caller(caller, policy, reason, wait_s, at=now, headers=(), enforced=True)
+        request.refusal, event = reject_caller(
+            caller, policy, reason, wait_s, at=now, headers=(), enforced=True, cause=cause, waits=request.waits(now)
+        )
         self.provider.reporter.report(event)
 
     def withdraw(self, request: Request) -> None:

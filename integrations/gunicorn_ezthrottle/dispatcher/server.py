@@ -276,6 +276,7 @@ class _Server:
             refusal=request.refusal,
             account="" if request.ticket is None else request.ticket.caller.account,
             route=() if request.policy is None or request.is_passed_over else route_of(request.policy),
+            waited_s=request.waited_s(now),
             rate=None if request.queue is None else request.queue.begin(now, request),
         )
 

@@ -9,6 +9,7 @@ from math import ceil, inf
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
+from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.flows import Flow, Ticket
 from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
 from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
@@ -198,10 +199,17 @@ class Crowding:
         has_window = self.may_hold and self.bystanders.samples.has_calm_past
         return has_window and self.ledger.may_be_at_database(self.ledger.routes[route_name])
 
-    def holds(self, caller: Caller) -> bool:
-        """Return whether a customer's requests wait because of these rules."""
-        one = self.ledger.customers.get(name_of(caller))
-        return one is not None and self._ticked_at - max(one.held_at, one.locked_at, one.looked_at_until) < BURST_S
+    def cause_of(self, ticket: Ticket) -> WaitCause:
+        """Return why these rules, or others for the sake of a flood, hold a customer back; "" if they do not."""
+        customer = self.ledger.customers.get(name_of(ticket.caller))
+        if customer is None:
+            return ""
+        if self._ticked_at - customer.locked_at < BURST_S:
+            return "database"
+        if self._ticked_at - customer.held_at < BURST_S:
+            route = self.ledger.routes.get(ticket.request_class.route)
+            return "database" if route is not None and self.ledger.may_be_at_database(route) else "flood"
+        return "burst" if max(self._ticked_at, ticket.submitted_at) < customer.looked_at_until else ""
 
     # -- running requests ----------------------------------------------------------------------------------------
 
