@@ -51,6 +51,7 @@ SYSTEM = (
     "integrations/test_served_sites.py",
     "integrations/test_shedding.py",
     "integrations/test_wide_quotas.py",
+    "integrations/waits/",
     "monitor/test_calm_sampling.py",
     "monitor/test_diagnosis.py",
     "monitor/test_situations.py",

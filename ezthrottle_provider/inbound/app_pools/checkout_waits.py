@@ -31,8 +31,8 @@ from .usage import snapshot_of_pool
 _MAX_OVERDUE_S: Final = 10.0
 # So often, the timekeeper looks whether the reserve has shrunk, or the queue has been switched off.
 _REVIEW_S: Final = 0.25
-# A shorter part of a wait is only the time until its thread or task runs again.
-_MIN_RECORDED_S: Final = 0.0002
+# A shorter part of a wait has no cause of its own: it is the time until its thread or task runs again.
+_MIN_PART_S: Final = 0.01
 _REPORT_AFTER_S: Final = 1.0
 _REPORT_EVERY_S: Final = 60.0
 
@@ -118,8 +118,10 @@ class CheckoutWait:
         now = self._pool.clock()
         waited_s = now - self._began_at
         reserved_s = min(waited_s, self._pool.reserved_s(now) - self._reserved_before_s)
-        parts: dict[WaitCause, float] = {"reserve": reserved_s, "app pool": waited_s - reserved_s}
-        if seconds := {cause: part_s for cause, part_s in parts.items() if part_s >= _MIN_RECORDED_S}:
+        seconds: dict[WaitCause, float] = {"reserve": reserved_s, "app pool": waited_s - reserved_s}
+        if min(seconds.values()) < _MIN_PART_S:
+            seconds = {max(seconds, key=seconds.__getitem__): waited_s}
+        if waited_s > 0.0:
             note_waits(request, self._pool.name, seconds, ended_at=now)
 
     def next_sleep_s(self) -> float:
