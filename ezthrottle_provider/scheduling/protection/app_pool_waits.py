@@ -70,6 +70,11 @@ class AppPoolWaits:
         waits = self._requests.get(request)
         return waits is not None and waits.tasks > 0
 
+    def waiting_since(self, request: Hashable) -> float | None:
+        """Return when the present wait of a request began; None if it does not wait. This needs no lock."""
+        waits = self._requests.get(request)
+        return waits.since if waits is not None and waits.tasks else None
+
     def waited_s(self, now: float, request: Hashable) -> float:
         """Return for how long a running request has waited."""
         waits = self._requests.get(request)

@@ -86,10 +86,13 @@ class AppliedLimit:
         if (run := self.runs.pop(ticket, None)) is not None:
             self.adaptive.count(run, -1)
 
-    def tick(self, now: float, *, has_backlog: bool) -> None:
-        """Adjust the limit."""
+    def tick(self, now: float, processes: int, *, has_backlog: bool) -> None:
+        """Adjust the limit. So many ``processes`` have a limit like this one."""
         adaptive = self.adaptive
         pool = self._pool
+        if adaptive.suspicion.has_reason:
+            runs = [self.runs[ticket] for ticket in islice(pool.running, MAX_INSPECTED) if ticket in self.runs]
+            adaptive.run_experiment(now, processes, runs, pool.waiting)
         adaptive.tick(now, has_backlog=has_backlog)
 
         for ticket in islice(reversed(pool.running), _WINDOW_SAMPLE_SIZE):

@@ -113,6 +113,7 @@ class Occupancy:
         by_ticket = self._sample_running(now)
         running = list(by_ticket.values())
         self._judge(now, elapsed_s, running, threads=threads, may_cap=may_cap)
+        self._report_flooders(by_ticket)
 
         has_long = any(span.seconds > MIN_LONG_S for span in running[:1])
         spans = [*running, *self._history]
@@ -187,6 +188,15 @@ class Occupancy:
         # The adaptive limit may have taken the first long requests for a flood, and would now hold back only victims.
         if hidden.has_long_requests and not had_long_requests:
             adaptive.remove_window()
+
+    def _report_flooders(self, running: Mapping[Ticket, Span]) -> None:
+        limit = self._rules.limit
+        flooders = self._hidden.likely_flooders
+        if limit is None or not flooders:
+            return
+        for ticket, span in running.items():
+            if ticket in limit.runs and span.occupant_in(flooders):
+                limit.adaptive.note_likely_flood(limit.runs[ticket])
 
     def _sample_running(self, now: float) -> dict[Ticket, Span]:
         pool = self._pool

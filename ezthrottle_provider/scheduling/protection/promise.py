@@ -37,6 +37,14 @@ class Promise:
         """Return whether a flooder may be delayed, but not yet rejected. On a thread, its request cannot wait long."""
         return not self.is_overloaded and self._floods.may_hold and self._floods.is_doubtful(caller)
 
+    def awaits_proof(self, caller: Caller, adaptive: AdaptiveLimit | None) -> bool:
+        """Return whether a flood has shown signs of harm, but may not be rejected yet. Its wave must not run either."""
+        if not self._floods.floods(caller):
+            return False
+        if adaptive is not None and adaptive.is_limited and not adaptive.is_confirmed:
+            return True
+        return self._floods.bystanders.are_slow and self.forbids_rejection(caller)
+
     def review(self, adaptive: AdaptiveLimit | None, *, has_bulkhead: bool) -> None:
         """Look for an overload. Call this after each tick of the count."""
         pool = self._pool

@@ -215,18 +215,8 @@ class PoolProtection(Protection[Ticket, Flow]):
     def is_doubtful(self, ticket: Ticket) -> bool:
         return self.promise is not None and self.promise.forbids_rejection(ticket.caller)
 
-    def _is_awaiting_proof(self, ticket: Ticket) -> bool:
-        """Return whether a flood has shown signs of harm, but may not be rejected yet. Its wave must not run either."""
-        floods = self.floods
-        adaptive = self.adaptive
-        if floods is None or not floods.floods(ticket.caller):
-            return False
-        if adaptive is not None and adaptive.is_limited and not adaptive.is_confirmed:
-            return True
-        return floods.bystanders.are_slow and self.is_doubtful(ticket)
-
     def _may_limit_reject(self, limit: AppliedLimit, ticket: Ticket) -> bool:
-        return limit.adaptive.is_confirmed and not self.is_doubtful(ticket)
+        return limit.adaptive.may_reject and not self.is_doubtful(ticket)
 
     def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
         if self.limit is None:
@@ -292,7 +282,7 @@ class PoolProtection(Protection[Ticket, Flow]):
         # A bulkhead on trial would show nothing if requests started in spite of it.
         if ticket.flow.customer.parked == Parked.BULKHEAD and self._is_on_trial(ticket):
             return True
-        if self._is_awaiting_proof(ticket):
+        if self.promise is not None and self.promise.awaits_proof(ticket.caller, self.adaptive):
             return not ticket.flow.customer.parked or not self.may_reject(now, ticket)
         return self._is_behind_unproven_window(now, ticket) or not self.may_reject(now, ticket)
 
@@ -564,33 +554,30 @@ class PoolProtection(Protection[Ticket, Flow]):
 
     # -- time ----------------------------------------------------------------------------------------------------
 
-    def update_limit(self, now: float) -> bool:
-        """Update the adaptive limit; return whether a waiting request may be able to start."""
+    def update_limit(self, now: float, processes: int) -> bool:
+        """Update the adaptive limit; return whether a waiting request may be able to start.
+
+        ``processes`` is the number of workers on this machine. The count from Redis is used if it is higher.
+        """
         limit = self.limit
         pool = self._pool
         if limit is None or now - limit.adaptive.ticked_at <= MIN_TICK_S / 2:
             return False
 
         pool.charge_pending()
+        # A flood's first requests began before it was counted.
         if self.floods is not None and self.floods.is_busy:
-            self._show_floods_to(limit, now, self.floods)
+            for ticket in islice(pool.running, MAX_INSPECTED):
+                if ticket in limit.runs and self._is_left_to_other_rule(now, ticket):
+                    limit.forget(ticket)
 
-        limit.adaptive.has_flooder = self.floods is not None and bool(self.floods.flooders)
+        if pool.peers.cluster is not None:
+            processes = max(processes, pool.peers.cluster.processes)
         limit.window_capacity = None if self.floods is None else self.floods.window.capacity
         limit.adaptive.are_others_well = self.floods is not None and self.floods.is_nobody_harmed
         is_blocked = bool(self.containment.bulkheads) or (self.floods is not None and self.floods.window.is_open)
-        limit.tick(now, has_backlog=pool.root.active_count > 0 or (is_blocked and pool.waiting > 0))
+        limit.tick(now, processes, has_backlog=pool.root.active_count > 0 or (is_blocked and pool.waiting > 0))
         return pool.root.active_count > 0
-
-    def _show_floods_to(self, limit: AppliedLimit, now: float, floods: Crowding) -> None:
-        """A flood's first requests began before it was counted, and one that grew slowly has never been a surge."""
-        for ticket in islice(self._pool.running, MAX_INSPECTED):
-            if ticket not in limit.runs:
-                continue
-            if self._is_left_to_other_rule(now, ticket):
-                limit.forget(ticket)
-            elif floods.floods(ticket.caller):
-                limit.adaptive.note_flooder(limit.runs[ticket])
 
     def review_blocked(self, now: float) -> bool:
         """Let time pass for the rules 2 to 4; return whether a waiting request may be able to start."""

@@ -3,6 +3,6 @@
 ``adaptive_limit`` states the rules, and joins the parts. ``surges`` tells excess requests from usual ones, and
 ``slow_start`` lets the excess in gradually. ``harm`` is the verdict on a surge.
 ``latency_baseline`` and ``route_loads`` find the slow routes. ``window``
-is the limit on them, and ``probes`` times its adjustments.
+is the limit on them, and ``probes`` times its adjustments. ``experiments`` finds a flood that has become usual.
 ``announced_window`` is the concurrency in our response headers while there is no limit.
 """

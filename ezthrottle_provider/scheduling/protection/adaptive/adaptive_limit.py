@@ -4,10 +4,9 @@
    (``surges``). Excess requests are let in gradually (``slow_start``).
 2. If a route is then slower than its *baseline* (``latency_baseline``), it and related routes share a limit, the
    ``window``. Excess requests get the part of it that usual requests leave free. While one customer stands out, this
-   waits until its ``harm`` has been shown. On a route that is slow for others, a flooder loses its usual rate.
+   waits until its ``harm`` has been shown. On a slow route, one that does harm or keeps growing loses its usual rate.
 3. The window is adjusted in steps, and ``probes`` keep the baselines true.
-4. While a flood is counted (``floods/``), the baselines stay as they are. So a flood that grows slowly, or begins at
-   night, is still compared with the calm before it. A new worker gets the baselines from ``flood_reports``.
+4. A flood that has become usual is found by ``experiments``, or from another worker's report (``flood_reports``).
 
 State    A usual request starts               An excess one starts    Next state
 OPEN     always                               within slow start       LIMITED if a route is slow during a surge
@@ -23,11 +22,13 @@ its own latency is no evidence either.
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from dataclasses import dataclass, replace
 from math import exp, inf, log
 from statistics import fmean
 from typing import Final
 
+from .experiments import Experiment, ExperimentResult, Measurement, Suspicion, may_be_flooded
 from .harm import Harm
 from .latency_baseline import BASELINE_REQUESTS, LogMean, RouteLatency
 from .probes import DEEP_PROBE_FRACTION, PROBE_FRACTION, ProbeSchedule
@@ -88,11 +89,13 @@ class AdaptiveLimit:
         self.usual = UsualConcurrency()
         self.window = ConcurrencyWindow(-inf, Slowdown(LogMean(), LogMean()))
         self.probes = ProbeSchedule()
+        self.suspicion = Suspicion()
         self.harm = Harm.NO_SUSPECT
         self.are_others_well = False  # then a surge is only slow by itself
-        self.has_flooder = False  # by the count of ``floods/``
         self._slow_start = SlowStart()
+        self._experiment: Experiment | None = None
 
+        self._is_flooded_by_one = False
         self._imposed_at = -inf
 
     @property
@@ -108,12 +111,17 @@ class AdaptiveLimit:
     @property
     def holds_back(self) -> bool:
         """Whether a surge may be running fewer requests than it wants to."""
-        return self.state is not _OPEN or self._slow_start.is_holding
+        return self.state is not _OPEN or self._slow_start.is_holding or self._experiment is not None
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether the window has lasted CONFIRM_AFTER_S. Only then is a long wait evidence of overload."""
+        """Whether the window has lasted CONFIRM_AFTER_S."""
         return self.state is not _OPEN and self.ticked_at - self.window.since >= CONFIRM_AFTER_S
+
+    @property
+    def may_reject(self) -> bool:
+        """Whether a long wait is evidence of overload. If not, only ``max_queue_total`` rejects requests."""
+        return self.is_confirmed and self._experiment is None
 
     @property
     def capacity(self) -> float:
@@ -128,7 +136,7 @@ class AdaptiveLimit:
     @property
     def fast_path_budget(self) -> float:
         """How many more requests may take the fast path. They skip ``admits``, so each must be assumed to be excess."""
-        if self.state is not _OPEN:
+        if self.state is not _OPEN or self._experiment is not None:
             return 0.0
         return max(0.0, self._slow_start.allowed - self.loads.unlimited.excess)
 
@@ -137,12 +145,10 @@ class AdaptiveLimit:
         """Whether all that this worker has measured may have been a flood."""
         return self.surges.age_s <= MEMORY_S and self._imposed_at == -inf
 
-    @property
-    def _is_slow_in_flood(self) -> bool:
-        return self.has_flooder and self.loads.is_slow
-
     def suspects(self, run: RunningRequest) -> bool:
         """Return whether the limit would hold back the customer of a request, for what that customer has sent."""
+        if self._experiment is not None:
+            return run.customer in self._experiment.caps
         return run.route.is_limited and self.surges.is_surging(self.ticked_at, run.customer)
 
     def note_app_pool(self) -> None:
@@ -150,14 +156,14 @@ class AdaptiveLimit:
         if self.state is _OPEN:
             self.surges.stop_guessing()
 
-    def note_flooder(self, run: RunningRequest) -> None:
-        """Record that a request's customer is a flooder. If others are slower on its route, its next are excess.
+    def note_likely_flood(self, run: RunningRequest) -> None:
+        """Record that a request's customer may be a flooder. If others are slower on its route, its next are excess.
 
         Once the service is full, more connections get no more responses. So a slow flood has no excess by its rate.
         """
         route = run.route
         is_overlooked = not route.is_limited and route.excess < MIN_SURGE
-        if is_overlooked and route.is_slower(for_bystanders=True):
+        if is_overlooked and self._experiment is None and route.is_slower(for_bystanders=True):
             run.bucket.mark_as_flood()
 
     # -- requests ------------------------------------------------------------------------------------------------
@@ -172,6 +178,10 @@ class AdaptiveLimit:
         """Return whether a request may start. ``own_running`` counts the running requests of its customer."""
         limited = self.loads.limited
         unlimited = self.loads.unlimited
+        experiment = self._experiment
+        if experiment is not None and experiment.holds_back(now, customer, own_running):
+            return limited.running + unlimited.running < self.minimum
+
         bucket = self.surges.bucket(now, customer)
         is_excess = self.surges.is_excess(bucket)
         if not self.loads.find(now, route_name).is_limited:
@@ -200,10 +210,14 @@ class AdaptiveLimit:
         is_excess = self.surges.is_excess(bucket)
         running = self._concurrency()
 
+        if self._experiment is not None and customer in self._experiment.caps:
+            # What an experiment has held back is no surge when it is let go, so it takes no tokens.
+            return RunningRequest(customer, now, route, bucket, running + 1, None, is_excess)
+
         # Neither throttled requests nor a flood raise their customer's usual rate.
         is_overloaded = self.loads.is_slow or self.state is not _OPEN
         is_throttled = has_backlog and is_overloaded
-        is_flood = is_excess and (route.is_limited or self.harm is Harm.SHOWN or self._is_slow_in_flood)
+        is_flood = is_excess and (route.is_limited or self.harm is Harm.SHOWN or self._is_flooded_by_one)
         learn = not (is_throttled or is_flood)
         self.surges.take(bucket, 1.0, learn=learn, is_slow=self.loads.is_slow)
 
@@ -237,6 +251,7 @@ class AdaptiveLimit:
             return
 
         self.usual.busy_s += latency_s
+        run.route.finished += 1.0
         # A surge that waits for its turns at a pool is held back already. If it does harm, other requests will show it.
         if is_bound_by_pool and now - run.bucket.surged_at <= WARM_UP_S:
             return
@@ -256,11 +271,12 @@ class AdaptiveLimit:
         """
         route = self.loads.find(now, name)
         bucket = self.surges.bucket(now, customer)
-        learn = not self._is_slow_in_flood
+        learn = not self._is_flooded_by_one
         self.surges.take(bucket, float(requests), learn=learn, is_slow=self.loads.is_slow)
         if latency_s is None:
             return
         self.usual.busy_s += latency_s * requests
+        route.finished += requests
 
         if now - route.seen_at >= _SAMPLE_EVERY_S or not route.samples:
             concurrency = max(0, running - self.loads.long_polls) + 1
@@ -278,6 +294,11 @@ class AdaptiveLimit:
         route = run.route
         latency = log(latency_s if latency_s > _MIN_LATENCY_S else _MIN_LATENCY_S)
         concurrency = log(running)
+        if self._experiment is not None:
+            self._experiment.record(Measurement(run.customer, route, run.began_at, latency))
+            return
+        if self.suspicion.has_reason:
+            self.suspicion.latest.append(Measurement(run.customer, route, run.began_at, latency))
 
         # Before a window was imposed, the flood was taken for the usual load.
         phase = run.phase if run.began_at >= self._imposed_at else None
@@ -285,8 +306,6 @@ class AdaptiveLimit:
             route.baseline.add(latency, concurrency, _PROBE_SPAN)
             return
         route.record(latency, concurrency, is_bystander=now - latency_s - run.bucket.surged_at > WARM_UP_S)
-        if self.has_flooder and route.baseline.weight >= BASELINE_REQUESTS / 2:
-            return
         if phase is _OPEN and (self.state is _OPEN or route.baseline.weight < BASELINE_REQUESTS):
             route.learn(now, latency, concurrency, is_slow=self.loads.is_slow)
 
@@ -296,15 +315,21 @@ class AdaptiveLimit:
         """Update the limits. The caller has passed all running requests to ``count``; ``has_backlog``: some wait."""
         elapsed_s = min(now - self.ticked_at, _MAX_TICK_S)
         self.ticked_at = now
-        self.surges.tick(elapsed_s)
-        self._update(now, elapsed_s, has_backlog=has_backlog)
+        # During an experiment, nothing else may change the load, and nothing is learned from it.
+        self.surges.tick(elapsed_s, is_frozen=self._experiment is not None)
+        if self._experiment is None:
+            self._update(now, elapsed_s, has_backlog=has_backlog)
         self.usual.end_tick()
 
     def _update(self, now: float, elapsed_s: float, *, has_backlog: bool) -> None:
         self.loads.evict_idle(now)
         slow = self.loads.update()
         short = [route for route in self.routes.values() if route.is_short]
+        # The only customer may flood the service. But that must not become usual, or others would return to it.
+        is_surge = self.loads.unlimited.excess >= MIN_SURGE
+        self._is_flooded_by_one = self.surges.single_tenant and self.loads.is_slow and is_surge
 
+        self._update_suspicion(elapsed_s)
         self._learn_usual_concurrency(elapsed_s, short)
         self._grow_slow_start(now, elapsed_s, short)
         self._update_limited_routes(now, slow)
@@ -312,8 +337,16 @@ class AdaptiveLimit:
             self._end_step(now)
             self._begin_step(now, short, has_backlog=has_backlog)
 
+    def _update_suspicion(self, elapsed_s: float) -> None:
+        surges = self.surges
+        for route in self.routes.values():
+            route.update_rate(elapsed_s, surges.history_s)
+        # Earlier baselines are too low, because the quickest requests finish first.
+        if surges.age_s > WARM_UP_S:
+            self.suspicion.update(elapsed_s, self.routes.values())
+
     def _learn_usual_concurrency(self, elapsed_s: float, short: list[RouteLatency]) -> None:
-        if self.state is not _OPEN or self.loads.unlimited.excess >= MIN_SURGE or self.has_flooder:
+        if self.state is not _OPEN or self.loads.unlimited.excess >= MIN_SURGE:
             return
         weight = elapsed_s / self.surges.history_s
         # During a slowdown, it is learned as slowly as the baselines.
@@ -429,6 +462,51 @@ class AdaptiveLimit:
             self.state = _LIMITED
             window.open_fraction = 1.0
 
+    # -- floods that have become usual ---------------------------------------------------------------------------
+
+    def run_experiment(self, now: float, processes: int, runs: list[RunningRequest], waiting: int) -> None:
+        """Begin, judge or end an experiment. Call this before ``tick``, while ``suspicion.has_reason``."""
+        experiment = self._experiment
+        if experiment is None:
+            elapsed_s = min(now - self.ticked_at, _MAX_TICK_S)
+            # A window that holds a long queue back must stay free to reject. Its probes are experiments enough.
+            has_long_queue = waiting > len(runs) / 2
+            is_contained = self.is_limited and (has_long_queue or self.window.is_draining(len(runs)))
+            if self.suspicion.is_due(now, elapsed_s, self.epoch_s) and not is_contained:
+                running = Counter(run.customer for run in runs if may_be_flooded(run.route))
+                self._experiment = self.suspicion.begin(now, running, processes)
+            return
+        if experiment.result is ExperimentResult.FUTILE:
+            # It has stayed for one more tick, in which the requests that it held back have started.
+            self._experiment = None
+            return
+
+        experiment.judge(now, [run.began_at for run in runs if run.route in experiment.routes])
+        # Waiting requests occupy threads, which the other customers must not run out of.
+        if experiment.running_before < self.maximum - 1 <= len(runs) + waiting:
+            experiment.stop()
+        if experiment.result is not ExperimentResult.UNDECIDED:
+            self.suspicion.end(now, experiment)
+        if experiment.result is ExperimentResult.FLOOD:
+            self._limit_suspects(now, experiment, runs)
+
+    def _limit_suspects(self, now: float, experiment: Experiment, runs: list[RunningRequest]) -> None:
+        concurrency = log(max(1, len(runs)))
+        size = GAIN * min(experiment.running_before / exp(experiment.gain), len(runs))
+        flood = [run for run in runs if run.customer in experiment.caps]
+        flooded = {run.route for run in flood}
+        baselines = {
+            route: baseline
+            for route, baseline in experiment.baselines(concurrency).items()
+            if route in flooded or fits_window(route, size)
+        }
+        for route, baseline in baselines.items():
+            route.baseline = baseline
+
+        loaded = LogMean(1.0, experiment.latency_before, log(experiment.running_before))
+        unloaded = LogMean(1.0, loaded.latency - experiment.gain, concurrency)
+        self.impose(now, flood, set(baselines), size=size, usual_running=0.0, evidence=Slowdown(loaded, unloaded))
+
     def impose(
         self,
         now: float,
@@ -447,6 +525,7 @@ class AdaptiveLimit:
             run.bucket.mark_as_flood()
 
         self._imposed_at = now
+        self._experiment = None
         self.usual = UsualConcurrency(usual_running)
         since = self.window.since if self.is_confirmed else now - CONFIRM_AFTER_S
         self._start_limiting(since, routes, size, evidence)

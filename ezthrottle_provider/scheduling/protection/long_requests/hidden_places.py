@@ -81,6 +81,14 @@ class HiddenPlaces:
         return case.harm
 
     @property
+    def likely_flooders(self) -> frozenset[Occupant]:
+        """Those who go on growing or whose harm is confirmed, unless a cap is in charge."""
+        if self.cap is not None:
+            return frozenset()
+        case = self.investigation
+        return self._cleared.growing.union(case.suspects if case is not None and case.is_harm_confirmed else ())
+
+    @property
     def capped(self) -> frozenset[Occupant]:
         return frozenset(() if self.cap is None or self.investigation is None else self.investigation.suspects)
 
