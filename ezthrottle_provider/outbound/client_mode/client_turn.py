@@ -171,6 +171,7 @@ class ClientTurn(Turn):
         should_flush = super()._finish(error)
         failure = self._binding.failure_of(error) if error is not None and has_no_response else None
         if failure is not None:
+            self._last_result = failure.reason
             if self._reservation is not None and not failure.maybe_sent:
                 self._pacer.record_usage(self._key, self._reservation, NOT_SERVED)
             self._plan_retry(self._retries.next_delay_s(self._job, failure, RateLimitInfo()))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from functools import cache, partial
-from typing import Self
+from typing import Final, Self
 
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.loops import Signal
@@ -26,9 +26,13 @@ from .adapters import AdapterCore
 from .call_arguments import Body, Headers, body_bytes, check_amounts, checked_status, header_pairs
 from .pacer.key_state import KeyState
 from .pacer.redirects import expect_redirect, take_redirect
+from .pacer.wait_causes import call_log
 from .pacer.waiting_line import PacerWaiter
 
 __all__ = ["Turn"]
+
+# With Redis, every request waits for a round trip.
+_MIN_LOGGED_WAIT_S: Final = 0.005
 
 
 class Turn:
@@ -67,6 +71,7 @@ class Turn:
             core.retry_budgets, self._origin, self._limits, rewind, idempotent=destination.idempotent
         )
         self._retry_at: float | None = None
+        self._last_result: int | str = 0  # of the previous attempt: its status, or why it had no response
 
         # The present attempt.
         self._holder: PacerWaiter | None = None  # set while the block owns a slot
@@ -176,6 +181,8 @@ class Turn:
         if self._holder is not None:
             raise RuntimeError("this turn is in use; each concurrent request needs its own")
         wait_s = 0.0 if self._retry_at is None else max(0.0, self._retry_at - time.monotonic())
+        if self._retry_at is not None:
+            self._log_retry(wait_s)
         self._retry_at = None
         self._limits.count_wait(wait_s)
         return wait_s
@@ -184,7 +191,22 @@ class Turn:
         """Return whether a request that has given up is to wait on, since a pause that fits is what holds it back."""
         now = time.monotonic()
         self._limits.count_wait(now - waiter.arrived_at)
-        return self._limits.try_pause_of_key(now, self._pacer.paused_until(self._key, waiter))
+        has_time = self._limits.try_pause_of_key(now, self._pacer.paused_until(self._key, waiter))
+        if waiter.causes_at_arrival_s is not None:
+            self._log_wait(
+                waiter, now - waiter.arrived_at, "has so far waited" if has_time else "gave up after waiting"
+            )
+        return has_time
+
+    def _log_wait(self, waiter: PacerWaiter, waited_s: float, verb: str) -> None:
+        """Only the origin is logged, since a path or a query may hold a secret."""
+        causes = " and ".join(self._pacer.causes_of_wait(self._key, waiter)) or "its turn"
+        attempt = self._retries.attempts + 1
+        call_log.debug("attempt %d of a call to %s %s %.3f s for %s", attempt, self._origin, verb, waited_s, causes)
+
+    def _log_retry(self, wait_s: float) -> None:
+        text = "attempt %d of a call to %s ended with %s; the next asks for its turn in %.3f s"
+        call_log.debug(text, self._retries.attempts, self._origin, self._last_result, wait_s)
 
     def _plan_retry(self, wait_s: float | None) -> None:
         self._retry_at = None if wait_s is None else time.monotonic() + wait_s
@@ -204,12 +226,16 @@ class Turn:
         self._reservation = waiter.reservation
         self._started_at = time.monotonic()
         self._is_reported = False
-        self._limits.count_wait(self._started_at - waiter.arrived_at)
+        waited_s = self._started_at - waiter.arrived_at
+        self._limits.count_wait(waited_s)
+        if waiter.causes_at_arrival_s is not None and waited_s >= _MIN_LOGGED_WAIT_S:
+            self._log_wait(waiter, waited_s, "waited")
         if not self._retries.attempts:
             self._core.retry_budgets.record_request(self._origin)
 
     def _record_response(self, waiter: PacerWaiter, analysis: ResponseAnalysis) -> None:
         self._is_reported = True
+        self._last_result = analysis.status
         took_s = time.monotonic() - self._started_at
         # A rejected retry counts as waiting, or 429s that ask for no wait would never use up ``max_wait``.
         if analysis.classification.limited and self._retries.attempts:

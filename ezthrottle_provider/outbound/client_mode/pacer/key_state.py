@@ -29,6 +29,7 @@ from .send_times import BATCH_S, HORIZON_S, SendTimes
 from .slots import Slots
 from .spending import Spending
 from .timetable import Timetable
+from .wait_causes import Cause, CauseClock
 from .waiting_line import MAX_SCANNED, SILENCE_S, PacerWaiter, WaitingLine
 
 _WARNING_INTERVAL_S: Final = 60.0
@@ -59,6 +60,7 @@ class KeyState:
         self.delayed: Timetable[PacerWaiter] = Timetable()  # taken out of ``waiting``, and until when
         self.ended_waits = 0  # by a start, or by giving up
         self.holders: Counter[Hashable] = Counter()  # the threads and tasks that hold slots
+        self.causes = CauseClock()
         self._warned_at = -inf  # of a long wait
 
         # The key's own rate, concurrency and budgets.
@@ -168,6 +170,7 @@ class KeyState:
 
         self.waiting.discard(waiter)
         self.delayed.advance(waiter, until)
+        waiter.was_delayed = True
         if waiter is self.total_permit.waiter:
             self.total_permit.cancel()
         return True
@@ -223,6 +226,23 @@ class KeyState:
         if not has_slots:
             return "other requests have all slots of max_concurrent or max_concurrent_total"
         return f"{len(self.waiting)} are queued at a rate of {self.limiter.rps:.3g} a second"
+
+    def wait_cause(self, now: float, *, has_slots: bool, is_sharing: bool) -> Cause:
+        """Return what the next request waits for. ``has_slots`` is as in ``explain_wait``."""
+        if self.limiter.not_before > now or not self.waiting:
+            return "a cooldown"
+        # A slot is only asked for shortly before the request can start.
+        lacks_lease = not has_slots and self.needs_slot_at <= now
+        has_limit = any(slots.limit for slots in self.all_slots)
+        if self.slot_free_at > now or (lacks_lease and has_limit):
+            return "a free slot"
+        if self._awaited_units(now):
+            return "a budget"
+        if self.total_permit.expected_at > now:
+            return "rps_total or budget_total"
+
+        has_send_time = self.send_times.reserved or self.send_times.next_request_at > now
+        return "Redis" if is_sharing and not has_send_time else "the rate"
 
     def _awaited_units(self, now: float) -> list[str]:
         """Return the units of the budgets for which the next request waits, if it waits for any."""

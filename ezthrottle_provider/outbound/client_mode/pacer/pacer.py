@@ -47,6 +47,7 @@ from .redis_ledgers import RedisLedgers
 from .redis_link import THREAD_IDLE_S, RedisLink
 from .slots import Slots
 from .timetable import Timetable
+from .wait_causes import Cause, call_log
 from .waiting_line import PacerWaiter, WaiterError
 
 _log = logging.getLogger("ezthrottle_provider.outbound.pacer.pacer")
@@ -371,16 +372,33 @@ class Pacer:
             is_behind_others = len(key.waiting) > 1 and not is_nested
             if is_behind_others and not key.cooldowns.is_scope_unknown(now) and not key.budgets:
                 # The request can start no sooner than the earlier ones, so nothing has changed for the granter.
+                self._begin_wait_locked(key, waiter, now)
                 return
 
             self._check_locked(key, now)
             if waiter.decided:
                 return
 
+            self._begin_wait_locked(key, waiter, now)
             if not self._granter_running:
                 threading.Thread(target=self._run_granter, name="ezthrottle-pacer", daemon=True).start()
                 self._granter_running = True
             self._changed.notify()
+
+    def _begin_wait_locked(self, key: KeyState, waiter: PacerWaiter, now: float) -> None:
+        if call_log.isEnabledFor(logging.DEBUG):
+            waiter.causes_at_arrival_s = key.causes.read(now)
+
+    def causes_of_wait(self, key: KeyState, waiter: PacerWaiter) -> list[Cause]:
+        """Return what a request that has ``causes_at_arrival_s`` has just waited for, the longest first."""
+        with self._changed:
+            causes = key.causes.main_causes(time.monotonic(), waiter.causes_at_arrival_s or {})
+        if waiter.was_delayed and "a cooldown" not in causes:
+            causes.insert(0, "a cooldown")
+        return causes
+
+    def _has_slots_locked(self, key: KeyState, now: float) -> bool:
+        return self._only_budgets or all(self._link.has_slot_locked(slots, now) for slots in key.all_slots)
 
     def log_long_wait(self, key: KeyState, wait_s: float) -> None:
         """Log why a key's requests are waiting, unless the wait ``wait_s`` is short."""
@@ -388,8 +406,7 @@ class Pacer:
             now = time.monotonic()
             if wait_s < _LONG_WAIT_S or not key.claim_warning(now):
                 return
-            has_slots = self._only_budgets or all(self._link.has_slot_locked(slots, now) for slots in key.all_slots)
-            why = key.explain_wait(now, has_slots=has_slots)
+            why = key.explain_wait(now, has_slots=self._has_slots_locked(key, now))
         _log.warning("requests to %s are waiting longer than usual: %s", key.origin, why)
 
     def _give_up(self, key: KeyState, waiter: PacerWaiter) -> bool:
@@ -481,6 +498,9 @@ class Pacer:
         if key.waiting or key.delayed:
             self._keys_with_waiters[key] = None
             self._checks.advance(key, min(at, key.delayed.next_at))
+            if call_log.isEnabledFor(logging.DEBUG):
+                has_slots = self._has_slots_locked(key, now)
+                key.causes.switch(now, key.wait_cause(now, has_slots=has_slots, is_sharing=self._link.is_sharing))
         else:
             self._keys_with_waiters.pop(key, None)
         for slots in key.all_slots:

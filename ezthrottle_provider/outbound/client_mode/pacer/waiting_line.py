@@ -18,6 +18,8 @@ from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Scopes
 from ezthrottle_provider.scheduling.callers import Limits
 from ezthrottle_provider.scheduling.round_robin import FlowNode, RoundRobin
 
+from .wait_causes import Cause
+
 # This bounds every scan of the waiters, and the lists sent to Redis.
 MAX_SCANNED: Final = 1_000
 # The longest that a nested request waits for a slot, and the delay of a request whose scope is stalled.
@@ -62,6 +64,8 @@ class PacerWaiter:
     decided: bool = False  # granted or given up; set once, under the pacer's lock
     gave_up: bool = False
     error: Exception | None = None  # why it has given up, unless that was for lack of time
+    causes_at_arrival_s: dict[Cause, float] | None = None  # the key's ``CauseClock``, if the wait is to be logged
+    was_delayed: bool = False  # by a cooldown of its own scope, during which other requests may start
 
     def arrive(
         self, now: float, deadline: float, caller: Hashable, wake: Callable[[], object], *, is_nested: bool

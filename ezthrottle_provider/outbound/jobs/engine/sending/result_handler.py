@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from dataclasses import replace
 from math import inf
@@ -54,6 +55,8 @@ _MAX_GUESSED_COOLDOWN_S: Final = 60.0
 _REVOKED_TURNS: Final = 100.0
 # A job that fails for one of these reasons does not count as a failure of its destination.
 _UNSENT_REASONS: Final = frozenset({CANCELLED, RECEIVER_GONE, RECEIVER_PAUSED, NO_CREDENTIALS.reason, REVOKED.reason})
+
+_log = logging.getLogger("ezthrottle_provider.outbound.engine.result_handler")
 
 
 class ResultHandler:
@@ -242,6 +245,10 @@ class ResultHandler:
             return
 
         reason = result.reason if isinstance(result, Failure) else ""
+        if _log.isEnabledFor(logging.DEBUG):
+            wait_s = max(0.0, decision.due / 1000 - time.time())
+            text = "attempt %d of the job %s to %s ended with %s; the next is due in %.3f s"
+            _log.debug(text, attempts, pending.id, pending.job.origin, reason or status, wait_s)
         if self._events.has_listeners:
             event = JobEvent(kind="retrying", job_id=pending.id, attempt=attempts, status=status, reason=reason)
             self._events.emit(replace(event, next_at=decision.due))
