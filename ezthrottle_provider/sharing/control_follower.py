@@ -2,6 +2,8 @@
 
 A process *follows* the file if it runs in a server, or has a ``state_dir``. Any other is a script or a test. It sends
 its changes to the app if that is running, and stores nothing otherwise: the next test must not find a customer paused.
+
+A process that does not enforce all limits holds one more lock beside the file, whose name tells that to the commands.
 """
 
 from __future__ import annotations
@@ -10,12 +12,14 @@ import logging
 import time
 from collections.abc import Callable
 from math import inf
+from pathlib import Path
 from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.config.enforcement import NOTES, Enforcement, enforcement_of
 
 from .control_changes import MAX_CHANGES, AppFiles, Changes, ChangesFile, Edits, current_user
-from .presence import Presence
+from .presence import Presence, is_present
 
 _KEEP_EVERY_S: Final = 3600.0
 _RETRY_AFTER_S: Final = 5.0
@@ -30,6 +34,17 @@ _FULL: Final = (
 _log = logging.getLogger("ezthrottle_provider")
 
 
+def enforcements_at(file: ChangesFile) -> set[Enforcement]:
+    """Return the enforcements, other than the full one, of the running processes that follow a file."""
+    paths = {enforcement: _lock_of(file, enforcement) for enforcement in NOTES}
+    # On Windows every lock counts as held, but none is created.
+    return {enforcement for enforcement, path in paths.items() if path.exists() and is_present(path)}
+
+
+def _lock_of(file: ChangesFile, enforcement: Enforcement) -> Path:
+    return file.readers.with_suffix(f".{enforcement}")
+
+
 class ChangesFollower:
     """``is_serving`` says whether the process runs in a server. Not thread-safe."""
 
@@ -40,6 +55,9 @@ class ChangesFollower:
         self._is_serving = is_serving
         self._file: ChangesFile | None = None  # set once the process follows it
         self._presence: Presence | None = None
+        self._is_running = False  # it counts as a running app
+        self._enforcement = enforcement_of(config)
+        self._enforcement_lock: Presence | None = None
         self._kept_at = -inf
         self._retry_at = -inf
         self._warned_of = ""
@@ -73,6 +91,8 @@ class ChangesFollower:
         """Stop counting as a running app for scripts and commands."""
         if self._presence is not None:
             self._presence.release()
+        self._is_running = False
+        self._release_enforcement()
 
     def hold(self) -> None:
         """Count as a running app."""
@@ -80,9 +100,29 @@ class ChangesFollower:
         if file is None or self._presence is None:
             return
         self._presence.hold()
+        self._is_running = True
+        self._show_enforcement()
         if time.monotonic() - self._kept_at >= _KEEP_EVERY_S:
             self._kept_at = time.monotonic()
             file.keep()
+
+    def set_enforcement(self, enforcement: Enforcement) -> None:
+        """Tell the commands of a changed config at once, since an idle process does not call ``hold``."""
+        if enforcement != self._enforcement:
+            self._enforcement = enforcement
+            self._release_enforcement()
+            self._show_enforcement()
+
+    def _show_enforcement(self) -> None:
+        if self._file is None or not self._is_running or self._enforcement == "full":
+            return
+        self._enforcement_lock = self._enforcement_lock or Presence(_lock_of(self._file, self._enforcement))
+        self._enforcement_lock.hold()
+
+    def _release_enforcement(self) -> None:
+        if self._enforcement_lock is not None:
+            self._enforcement_lock.release()
+        self._enforcement_lock = None
 
     def _send_to_app(self, edits: Edits) -> None:
         """In a script, pass a change on to the running app, which root may run as another user."""
