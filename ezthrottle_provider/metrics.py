@@ -84,10 +84,12 @@ _SCRAPED = {
     "slots_reason": ("Always 1; labels explain the automatic limit", "pool", "reason", "bottleneck"),
     "in_flight": ("Requests that run now", "pool"),
     "waiting": ("Requests that wait for their turn", "pool"),
-    "would_wait": ("Requests that would wait, if limits were enforced", "pool"),
+    "would_wait": ("Requests that would wait for a limit that is set; other waits are not predicted", "pool"),
     "streams": ("Open streams and WebSockets", "pool"),
     "oldest_wait_seconds": ("For how long the oldest waiting request has waited",),
-    "within_share_wait_seconds": ("The longest current wait of an identified customer within its share",),
+    "within_share_wait_seconds": (
+        "The longest current wait of an identified customer within its share, also at the app's pools",
+    ),
     "server_wait_seconds": ("How long the latest requests waited inside the WSGI server, before the middleware",),
     "app_pool_size": ("Size of a connection pool, a thread pool or a FairSemaphore", "pool"),
     "app_pool_in_use": ("Connections, threads or permits of that pool that are in use", "pool"),
@@ -142,7 +144,9 @@ class PrometheusHook:
         self._slow_readers = counter("slow_readers", "Transfers of slow clients, closed to make room", "closed")
         self._service = _ServiceCounters(self.registry, collector)
         self._waits = cache(histogram("wait_seconds", "How long admitted requests waited for their turn").labels)
-        self._would_wait = histogram("would_wait_seconds", "How long requests would have waited, in a dry run").labels
+        self._would_wait = histogram(
+            "would_wait_seconds", "Waits of a dry run for limits that are set; other waits are not predicted"
+        ).labels
         self.registry.register(collector)
 
         # Create the series at zero: Prometheus detects an increase only in a series that already exists.

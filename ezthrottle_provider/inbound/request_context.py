@@ -18,5 +18,7 @@ class RequestContext:
     app_values: MutableMapping[str, Any] | None = None
     # It has queued under its address, and has turned out to be a customer's (``identity/address_passes.py``).
     has_customer: bool = False
+    # The account of that customer, under which the dashboard shows it.
+    named_account: str = ""
     # Its ``WaitRecord``, once it has waited anywhere.
     waits: Any = None

@@ -6,7 +6,7 @@ the requests of a victim sees them pile up, and cannot know that another custome
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -62,11 +62,29 @@ def culprit_of(finding: Finding) -> str:
     return finding.customer if finding.kind in _BLAMING and finding.customer.startswith(ACCOUNT_KINDS) else ""
 
 
-def main_holders(pools: Iterable[AppPoolSnapshot]) -> list[MainHolder]:
+def main_holders(pools: Sequence[AppPoolSnapshot]) -> list[MainHolder]:
     """Return the main holder of each pool that has one, by the part of the pool that it holds."""
-    found = [holder for pool in pools if (holder := _main_holder(pool)) is not None]
+    holders = (_main_holder(_without_waiters(pool, pools)) for pool in pools)
+    found = [holder for holder in holders if holder is not None]
     # Threads come last, because they are mostly held by requests that wait for another pool.
     return sorted(found, key=lambda one: (one.pool.name.startswith(_THREADS), -one.held / max(1, one.pool.size)))
+
+
+def _without_waiters(pool: AppPoolSnapshot, pools: Sequence[AppPoolSnapshot]) -> AppPoolSnapshot:
+    """Leave out the threads whose requests wait at another pool. They pile up for a victim too."""
+    if not pool.name.startswith(_THREADS):
+        return pool
+
+    waiting: Counter[str] = Counter()
+    for row in (row for other in pools if not other.name.startswith(_THREADS) for row in other.holders):
+        waiting[row.customer] += row.waiting
+
+    rows = []
+    for row in pool.holders:
+        blocked = min(row.held, waiting[row.customer])
+        waiting[row.customer] -= blocked
+        rows.append(replace(row, held=row.held - blocked))
+    return replace(pool, holders=tuple(rows))
 
 
 def _main_holder(pool: AppPoolSnapshot) -> MainHolder | None:

@@ -6,7 +6,7 @@ Counting the requests that run at each sample would miss those of a sync worker,
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median_low
 
 from ezthrottle_provider.scheduling import Ticket
@@ -22,6 +22,7 @@ class TimeUseMeter:
         self._sampled_at: float | None = None
         self._ages_s: Mapping[tuple[str, str], float] = {}  # of the running requests, summed by customer and route
         self._requests: Mapping[str, int] = {}  # completed so far, by customer
+        self._owners: Mapping[Ticket, str] = {}
 
     def measure(
         self,
@@ -31,12 +32,17 @@ class TimeUseMeter:
         customers: Mapping[str, CustomerState],
         *,
         unlisted: int,
+        owners: Mapping[Ticket, str],
     ) -> TimeUse:
-        """Return the use since the last call. ``unlisted`` more requests run than ``running`` has."""
+        """Return the use since the last call. ``unlisted`` more requests run than ``running`` has.
+
+        ``owners`` has the customers of the requests that have queued under an address.
+        """
         span_s = 0.0 if self._sampled_at is None else max(0.0, now - self._sampled_at)
-        by_route = self._measure_routes(now, span_s, running, completed)
+        by_route = self._measure_routes(now, span_s, running, self._under_owners(completed, owners), owners)
         by_customer = self._estimate_unmeasured(completed, customers)
         self._sampled_at = now
+        self._owners = owners
         self._requests = {name: state.requests for name, state in customers.items()}
         if not span_s:
             return TimeUse()
@@ -59,14 +65,31 @@ class TimeUseMeter:
             routes=routes,
         )
 
+    def _under_owners(
+        self, completed: Iterable[tuple[str, str, float, float]], owners: Mapping[Ticket, str]
+    ) -> Iterator[tuple[str, str, float, float]]:
+        """A request that the last sample has counted for its customer leaves its record under its address."""
+        ended: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+        for ticket in self._owners.keys() - owners.keys():
+            ended[ticket.customer, ticket.request_class.route].append(self._owners[ticket])
+
+        for name, route, wait_s, latency_s in completed:
+            accounts = ended.get((name, route))
+            yield accounts.pop() if accounts else name, route, wait_s, latency_s
+
     def _measure_routes(
-        self, now: float, span_s: float, running: Iterable[Ticket], completed: Iterable[tuple[str, str, float, float]]
+        self,
+        now: float,
+        span_s: float,
+        running: Iterable[Ticket],
+        completed: Iterable[tuple[str, str, float, float]],
+        owners: Mapping[Ticket, str],
     ) -> dict[tuple[str, str], float]:
         counts: Counter[tuple[str, str]] = Counter()
         ages_s: defaultdict[tuple[str, str], float] = defaultdict(float)
         for ticket in running:
             yield_gil()
-            key = (ticket.flow.customer.id, ticket.request_class.route)
+            key = (owners.get(ticket) or ticket.customer, ticket.request_class.route)
             ages_s[key] += max(0.0, now - ticket.granted_at)
             counts[key] += 1
 

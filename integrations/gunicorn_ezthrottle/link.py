@@ -23,6 +23,7 @@ from ezthrottle_provider.inbound.route_table import RouteTable
 from ezthrottle_provider.inbound.scope import scope_of
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
+from ezthrottle_provider.monitor.app_pools import merge_app_pools
 from ezthrottle_provider.scheduling import Ticket
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 
@@ -201,7 +202,7 @@ class Link:
     def app_pools(self) -> tuple[AppPoolSnapshot, ...]:
         if self._routes is not None:
             with suppress(ConnectionError):
-                return tuple(self.ask("app_pools"))
+                return merge_app_pools(self.ask("app_pools"))
         return () if self.provider is None else self.provider.app_pools()
 
     def ask(self, question: str, *arguments: object) -> Any:

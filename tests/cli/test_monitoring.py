@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import shutil
 import subprocess
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +23,7 @@ from ezthrottle_provider.instrumentation import LimiterFailed
 from ezthrottle_provider.metrics import PrometheusHook
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 from ezthrottle_provider.outbound.metrics import OutboundCollector
+from testsupport.dashboard.pooled_app import PooledApp
 from testsupport.dashboard.simulation import MonitorSimulation
 
 
@@ -169,6 +173,52 @@ INFO = {"EzthrottleSlotsAreFull": "info", "EzthrottleRefusesVerifiedRequests": "
 def test_prometheus_pages_only_when_other_customers_are_affected(
     series: dict[str, str], at: str, firing: dict[str, str], tmp_path: Path
 ) -> None:
+    check_alerts(series, at, firing, tmp_path)
+
+
+async def victim_at_a_full_pool(app: PooledApp) -> None:
+    for name in ("acme", "globex", "initech", "umbrella", "anna"):
+        await app.send(name)
+
+
+async def flood_at_the_reserve(app: PooledApp) -> None:
+    await app.send("ben", 20)
+    await app.send("anna")
+
+
+async def flood_that_fills_the_pool(app: PooledApp) -> None:
+    for name in ("acme", "globex", "initech", *["ben"] * 20):
+        await app.send(name)
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)")
+@pytest.mark.parametrize(
+    ("traffic", "firing"),
+    [
+        (victim_at_a_full_pool, {"EzthrottleRequestsWaitLong": "critical"}),
+        (flood_at_the_reserve, {}),
+        (flood_that_fills_the_pool, {}),
+    ],
+)
+async def test_prometheus_pages_for_a_victim_at_a_pool_but_not_for_a_flood_that_waits_there(
+    traffic: Callable[[PooledApp], Awaitable[None]], firing: dict[str, str], tmp_path: Path, state_dir: Path
+) -> None:
+    values: defaultdict[str, list[float]] = defaultdict(list)
+    async with PooledApp(size=4) as app:
+        hook = PrometheusHook(snapshot=app.provider.snapshot)
+        await traffic(app)
+        for _ in range(14):
+            app.clock.advance(15.0)
+            for name, value in re.findall(r"^ezthrottle_inbound_(.+) (\S+)$", hook.render()[0].decode(), re.MULTILINE):
+                values[name].append(float(value))
+
+    assert min(values['app_pool_waiting{pool="database"}']) > 0
+    finite = {name: own for name, own in values.items() if math.inf not in own}
+    check_alerts({name: " ".join(map(str, own)) for name, own in finite.items()}, "3m", firing, tmp_path)
+
+
+def check_alerts(series: dict[str, str], at: str, firing: dict[str, str], tmp_path: Path) -> None:
+    """Let promtool check that exactly these alerts fire, given the values of scrapes every 15 s."""
     (tmp_path / "rules.yml").write_text(printed("--alerts"))
     expected = [{"labels": f'{{alertname="{name}",severity="{level}"}}', "value": 1} for name, level in firing.items()]
     query = 'count by (alertname, severity) (ALERTS{alertstate="firing"})'

@@ -43,7 +43,7 @@ def browser() -> Iterator[Any]:
             started.close()
 
 
-def log_in(page: Any, url: str) -> None:
+def log_in(page: Any, url: str, token: str = TOKEN) -> None:
     """Open the dashboard at this URL with a session cookie."""
-    page.request.post(f"{url}login", form={"key": TOKEN})
+    page.request.post(f"{url}login", form={"key": token})
     page.goto(url)

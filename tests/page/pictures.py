@@ -1,19 +1,26 @@
-"""Takes the pictures of the manual in Chromium: ``python -m tests.page.pictures``, about two minutes.
+"""Takes the pictures of the manual in Chromium: ``python -m tests.page.pictures``, about three minutes.
 
-Four uvicorn workers share a Redis, with no limit set. They serve a shop's API, until a scraper floods it. During
-the flood, gunicorn replaces the workers every 20 s.
+``quick-start``: the README's app, during its flood.
+
+``shop``: four uvicorn workers share a Redis, with no limit set. They serve a shop's API, until a scraper floods it.
+During the flood, gunicorn replaces the workers every 20 s.
+
+With one of these names as its argument, it takes only those pictures.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 from uuid import NAMESPACE_DNS, uuid5
 
@@ -27,7 +34,8 @@ from ezthrottle_provider.testing import redis_server
 from tests.page.browsers import browser, log_in
 from testsupport.dashboard.clients import Site
 from testsupport.dashboard.serving import TOKEN
-from testsupport.helpers import ROOT
+from testsupport.helpers import ROOT, unused_port
+from testsupport.launcher import Launched
 
 PICTURES = {
     "page.png": (1400, 960, "light"),
@@ -40,6 +48,7 @@ START_S = 8.0
 CALM_S = 50.0
 RELOAD_EVERY_S = 20.0
 RELOADS = 2
+QUICK_START_FLOOD_S = 20.0
 
 
 def create_app() -> ASGIFairQueue:
@@ -88,7 +97,7 @@ def take_pictures(chromium: Any, url: str) -> None:
         print(f"docs/images/{name}: {page.inner_text('h1')}")
 
 
-def main() -> None:
+def picture_shop() -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     options = f"--bind 127.0.0.1:{port} --workers 4 --reuse-port --no-control-socket --log-level warning"
@@ -109,5 +118,31 @@ def main() -> None:
             server.terminate()  # it stops its workers
 
 
+def picture_quick_start() -> None:
+    """Run the README's own app and commands. Anna goes on calling, so that she is in the table."""
+    section = (ROOT / "README.md").read_text().partition("## Quick start")[2]
+    app = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
+    flood = re.findall(r"```bash\n(anna.*?)```", section, re.DOTALL)[0]
+    [token] = re.findall(r'token="(.*?)"', app)
+    port = unused_port()
+    script = flood.replace("localhost:8000", f"127.0.0.1:{port}") + "while sleep 2; do anna; done"
+    uvicorn = [sys.executable, "-m", "uvicorn", "app:app", "--no-access-log", "--port", port]
+
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "app.py").write_text(app)
+        with Launched(uvicorn, cwd=folder) as server, browser() as chromium:
+            server.wait_for_port(port)
+            page = chromium.new_page(device_scale_factor=1.5, viewport={"width": 1400, "height": 860})
+            with Launched(["bash", "-c", script]):
+                time.sleep(QUICK_START_FLOOD_S)
+                log_in(page, f"http://127.0.0.1:{port}/-/queue/", token)
+                page.wait_for_selector("#live:visible")
+                page.screenshot(path=ROOT / "docs" / "images" / "quick-start.png", animations="disabled")
+                print(f"docs/images/quick-start.png: {page.inner_text('h1')}")
+
+
+SCENES = {"quick-start": picture_quick_start, "shop": picture_shop}
+
 if __name__ == "__main__":
-    main()
+    for scene in sys.argv[1:] or SCENES:
+        SCENES[scene]()

@@ -7,8 +7,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Customers within their share wait up to {{ $value | humanizeDuration }} for a slot, or inside the server"
-          description: "Open the dashboard, or run `ezthrottle status`: the status message says who waits, and who holds the slots."
+          summary: "Customers within their share wait up to {{ $value | humanizeDuration }} for a slot, at a pool of the app, or inside the server"
+          description: "Open the dashboard, or run `ezthrottle status`: they show who waits, and who holds the slots, connections and threads."
       - alert: EzthrottleRefusesWithinShare
         expr: "sum by (job) (increase(ezthrottle_inbound_refused_within_share_total[2m])) > 0"
         for: 3m

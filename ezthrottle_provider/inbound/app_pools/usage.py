@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from math import inf
 from typing import Final
 from weakref import WeakValueDictionary
+
+from msgspec import Struct
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
 from ezthrottle_provider.monitor.app_pools import largest_holders
 from ezthrottle_provider.scheduling import Caller
-from ezthrottle_provider.scheduling.callers import NO_KEY
+from ezthrottle_provider.scheduling.callers import EQUAL_WEIGHT, NO_KEY
 from ezthrottle_provider.scheduling.protection.holders import Holding
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
@@ -24,6 +27,17 @@ CurrentCaller = Callable[[Caller, str], Caller]
 
 # An app may have an engine for each of its tenants.
 _MAX_SHOWN: Final = 20
+
+
+class _Demand(Struct):
+    """What a customer, or a tier that shares a queue, holds and wants of one pool."""
+
+    weight: float
+    held: int = 0
+    waiting: int = 0
+    # The latest of: when it took a place, and when the step that waits returned one.
+    served_at: float = -inf
+    waits_since: float = inf  # of its oldest claim that counts for an identified customer
 
 
 class AppPoolUsage:
@@ -60,6 +74,8 @@ def snapshot_of_pool(pool: AppPool, current_caller: CurrentCaller) -> AppPoolSna
     rows += [PlacesHeld(customer=customer_of(claim), route=claim.route, waiting=number) for claim, number in waiting]
 
     state = pool.state
+    is_full = bool(waiting) and len(held) >= state.size
+    demands = _demands(held, waiting, customer_of)
     # Code outside requests that waits in the library's own pool is counted as if it had its place.
     return AppPoolSnapshot(
         name=pool.name,
@@ -67,7 +83,63 @@ def snapshot_of_pool(pool: AppPool, current_caller: CurrentCaller) -> AppPoolSna
         in_use=min(len(held), state.size),
         waiting=state.waiting,
         holders=largest_holders(rows),
+        is_full=is_full,
+        within_share_wait_s=round(_within_share_wait_s(now, demands, state.size, is_full=is_full), 3),
     )
+
+
+def _demands(
+    held: Iterable[Holding], waiting: Sequence[tuple[PlaceClaim, int]], customer_of: Callable[[Holding], str]
+) -> list[_Demand]:
+    """Return who competes for a pool; nobody if no claim waits. A new key counts for the customer that it names."""
+    if not waiting:
+        return []
+    demands: dict[str, _Demand] = {}
+
+    def demand_of(holding: Holding) -> _Demand:
+        caller = holding.caller
+        if caller is None:
+            return demands.setdefault("", _Demand(EQUAL_WEIGHT.weight))
+        if caller.account_queue or caller.is_unnamed:
+            return demands.setdefault(customer_of(holding), _Demand(caller.limits.weight))
+        return demands.setdefault(caller.queue_name, _Demand((caller.tier_limits or EQUAL_WEIGHT).weight))
+
+    for holding in held:
+        demand = demand_of(holding)
+        demand.held += 1
+        demand.served_at = max(demand.served_at, holding.taken_at)
+
+    for claim, number in waiting:
+        demand = demand_of(claim)
+        demand.waiting += number
+        if (use := claim.holder.steps.get(claim.step)) is not None:
+            demand.served_at = max(demand.served_at, use.returned_at)
+        if _is_identified(claim, customer_of(claim)):
+            demand.waits_since = min(demand.waits_since, claim.waits_since)
+    return list(demands.values())
+
+
+def _is_identified(claim: PlaceClaim, customer: str) -> bool:
+    caller = claim.caller
+    if caller is None or not claim.is_limited:
+        return False
+    return caller.verified or customer != caller.account
+
+
+def _within_share_wait_s(now: float, demands: Sequence[_Demand], size: int, *, is_full: bool) -> float:
+    """Return the longest time for which a customer within its share has waited without getting a turn.
+
+    Who holds nothing is within its share. Who holds something is not if the reserve keeps it from a free place, or if
+    it wants more than half of the pool: such a customer waits behind its own requests.
+    """
+    total_weight = sum(demand.weight for demand in demands)
+    longest_s = 0.0
+    for demand in demands:
+        is_modest = 2 * (demand.held + demand.waiting) <= size
+        has_room = demand.held + 1 <= size * demand.weight / total_weight
+        if not demand.held or (is_full and is_modest and has_room):
+            longest_s = max(longest_s, now - max(demand.waits_since, demand.served_at))
+    return longest_s
 
 
 def _named_account(holding: Holding) -> str:
