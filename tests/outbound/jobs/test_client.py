@@ -140,6 +140,17 @@ def test_events_report_each_attempt_and_the_outcome(client: EZThrottle, destinat
     assert events == [("dispatching", 1, 0), ("retrying", 1, 503), ("dispatching", 2, 0), ("completed", 0, 200)]
 
 
+def test_a_retry_is_logged_at_debug_without_the_query(client: EZThrottle, destination: API, caplog) -> None:
+    caplog.set_level("DEBUG", "ezthrottle_provider.outbound")
+    destination.responses.append(web.Response(status=503, headers={"Retry-After": "0.1"}))
+    job_id = client.submit_job(url=f"{destination.url}?key=hunter2")["job_id"]
+    client.wait(job_id, timeout=30)
+
+    [line] = [message for message in caplog.messages if message.startswith(f"attempt 1 of the job {job_id}")]
+    assert "ended with 503" in line
+    assert "hunter2" not in line
+
+
 def test_unknown_option_raises_with_its_path_and_a_suggestion() -> None:
     with pytest.raises(ConfigError, match=r"E007 outbound\.allow_privat.*did you mean"):
         EZThrottle(allow_privat=True)
