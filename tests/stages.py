@@ -26,6 +26,7 @@ HERE = Path(__file__).parent
 SYSTEM = (
     "benchmarks/",
     "cli/test_doctor.py",
+    "cli/test_enforcement.py",
     "cli/test_monitoring.py",
     "cli/test_pause.py",
     "docs/",
@@ -91,6 +92,7 @@ SYSTEM = (
     "page/test_behind_a_proxy.py",
     "page/test_cluster.py",
     "page/test_outbound.py",
+    "page/test_pool_waits_on_servers.py",
     "released/",
     "replay/test_blind_spots.py",
     "replay/test_command.py",

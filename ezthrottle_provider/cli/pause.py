@@ -18,6 +18,7 @@ from ezthrottle_provider.sharing.control_store import ControlStore
 
 from .common.changes import describe_limits, followed_files, look_up, stored_in
 from .common.config import SharedRedis, load_app_config
+from .common.enforcement import read_notes
 from .common.output import CommandError, Output
 from .common.redis import ClusterReader, redis_options
 from .on_off import has_app, no_app_text
@@ -40,7 +41,8 @@ def pause(*, customer: str, config_path: str | None, redis_url: str | None, name
 
     CUSTOMER is an id, or an account as the dashboard's command shows it (ip:192.0.2.7). The id of "user 4" is 4.
     An id that the app has not seen is paused too, with a warning. If it is another customer's name, the warning has
-    the command for that customer.
+    the command for that customer. It also warns of a dry run, a partial rollout and `ezthrottle off`, in which the
+    pause is stored, but requests are still served.
 
     The change reaches all processes that share the config's Redis within two seconds. Without Redis it reaches those
     on this machine: run it in the app's directory, as the app's user or as root.
@@ -56,6 +58,7 @@ def pause(*, customer: str, config_path: str | None, redis_url: str | None, name
     config, shared = load_app_config(config_path, redis_url, namespace)
     _send(config, shared, Edits().with_pause(account, paused=True))
     Output().line(f"paused {account}; `ezthrottle resume {customer_argument(account)}` ends that")
+    _warn_if_not_enforced(config, shared)
     _warn_if_unknown(config, shared, account, "paused")
 
 
@@ -125,7 +128,13 @@ def limit(
         return
     Output().line(f"{account} has {describe_limits(limits) or 'its limits in the config'}")
     if not undo:
+        _warn_if_not_enforced(config, shared)
         _warn_if_unknown(config, shared, account, "limited")
+
+
+def _warn_if_not_enforced(config: InboundConfig, shared: SharedRedis | None) -> None:
+    for note in read_notes(config, shared):
+        Output().line(f"Warning: the change is stored, but {note}.", "bold red")
 
 
 def _warn_if_unknown(config: InboundConfig, shared: SharedRedis | None, account: str, state: str) -> None:

@@ -1,10 +1,14 @@
-"""Turns ``scheduling/protection/floods/`` on where it applies, and says who floods the database."""
+"""Turns ``scheduling/protection/floods/`` on where it applies, and says who floods the database.
+
+A dry run counts floods wherever the same config would if it were enforced. It only names the flooders.
+"""
 
 from __future__ import annotations
 
 import os
 import time
 from collections.abc import Callable
+from heapq import nlargest
 from math import inf
 from typing import Final
 
@@ -12,7 +16,7 @@ from ezthrottle_provider.app_identity import local_app_id
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
-from ezthrottle_provider.monitor.formatting import describe_crowder
+from ezthrottle_provider.monitor.formatting import describe_crowder, describe_flooder
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Ticket
 from ezthrottle_provider.scheduling.protection.floods.applied_window import Crowder
 from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours
@@ -22,6 +26,10 @@ from ezthrottle_provider.scheduling.statement_time import StatementTime
 from .gate import Gate
 
 _REPORT_EVERY_S: Final = 60.0
+_MAX_NAMED_FLOODERS: Final = 3  # of a dry run, at a time
+_MAX_LOGGED_FLOODERS: Final = 10  # of a dry run, in ``_REPORT_EVERY_S``
+_NAMED_FOR_S: Final = 5.0  # so that a short wave is in the dashboard's next sample
+_NOT_HELD_BACK: Final = "A dry run holds nobody back, and cannot predict how long its requests would wait"
 # A server that can hold this many requests, as one with greenlets does, loses nothing by those that wait.
 _MIN_HELD_REQUESTS: Final = 200
 _NO_NEIGHBOURS: Final = (
@@ -39,26 +47,33 @@ class FloodWindows:
         self._hosting = hosting
         self._name_of = name_of
         self._warn = warn
-        self._are_kept = False
+        self._are_kept = False  # or would be, if this were no dry run
+        self._is_dry_run = False
         self.counts_threads = False  # in a dispatcher whose ``max_concurrent`` is only the number of the threads
         self.neighbours: Neighbours | None = None  # set by simulations too
         self._joined_pid = 0  # the process that has joined its neighbours, or tried to
         self._reported = ("", -inf)  # the account, and when
+        self._flooders: tuple[list[Crowder], float] = ([], -inf)  # the latest of a dry run, and when they were seen
+        self._logged_at: dict[str, float] = {}  # by account
 
     def configure(self, config: InboundConfig) -> None:
         """Call this after the pools have got their limits."""
         threads = self._hosting.max_requests(config) or inf
         # On one of a few threads, a request that waits takes as much from the others as one that runs.
         can_wait = threads >= _MIN_HELD_REQUESTS
-        self._are_kept = can_wait and bool(config.enforce) and config.reserve and config.fair_pools
+        self._are_kept = can_wait and config.reserve and config.fair_pools
+        self._is_dry_run = not config.enforce
+        may_hold = self._are_kept and not self._is_dry_run
         with self._gate.lock:
             for pool in self._gate.scheduler.pools.values():
                 rules = protection_of(pool)
-                may_count = bool(config.enforce) and threads > 1 and pool.name != UNENFORCED_POOL
+                may_count = threads > 1 and pool.name != UNENFORCED_POOL
                 if may_count and (rules.adaptive is not None or (self.counts_threads and self._are_kept)):
-                    rules.keep_promise(self._gate.clock(), threads=threads, may_hold=self._are_kept)
+                    rules.keep_promise(self._gate.clock(), threads=threads, may_hold=may_hold)
                 elif not self._are_kept or rules.promise is not None:
                     rules.stop_counting_floods()
+                elif rules.floods is not None:
+                    rules.floods.may_hold = may_hold
 
     def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
         """Record that a running request begins its first statement. Under a fixed limit, only that starts the count."""
@@ -72,7 +87,9 @@ class FloodWindows:
         elif self._are_kept and name != UNENFORCED_POOL and not gate.holds_lock():
             with gate.lock:
                 if self._are_kept:
-                    rules.count_floods(gate.clock()).ledger.sees_statements = True
+                    floods = rules.count_floods(gate.clock())
+                    floods.may_hold = not self._is_dry_run
+                    floods.ledger.sees_statements = True
 
     def note_reported(self, ticket: Ticket, total_s: float, *, is_running: bool) -> None:
         """In a dispatcher, record what a worker says about a request's time in statements."""
@@ -81,6 +98,11 @@ class FloodWindows:
         time.copy_from(self._gate.clock(), total_s, is_running=is_running)
 
     def crowders(self, now: float) -> list[Crowder]:
+        """Return who floods a slow database; in a dry run, whoever counts as a flooder."""
+        if self._is_dry_run:
+            flooders, seen_at = self._flooders
+            return flooders if now - seen_at < _NAMED_FOR_S else []
+
         databases = [protection_of(pool).floods for pool in tuple(self._gate.scheduler.pools.values())]
         # An idle server with threads has no tick that would end a flood.
         found = [database.window.crowder for database in databases if database is not None and database.ledger.active]
@@ -91,7 +113,10 @@ class FloodWindows:
         if database is not None:
             self._join_neighbours(config)
             database.census.neighbours = self.neighbours
-        self._report_crowder(now)
+        if self._is_dry_run:
+            self._report_flooders(now)
+        else:
+            self._report_crowder(now)
 
     def _join_neighbours(self, config: InboundConfig) -> None:
         # Simulated workers have a clock of their own.
@@ -110,6 +135,30 @@ class FloodWindows:
             self._warn("W052", _NO_NEIGHBOURS.format(error.strerror))
         else:
             self.neighbours = Neighbours(memoryview(rows.memory), row=rows.own_row, workers=workers)
+
+    def _find_flooders(self) -> list[Crowder]:
+        """Return the largest of the customers that count as flooders and have requests in this process."""
+        with self._gate.lock:
+            counted = [protection_of(pool).floods for pool in self._gate.scheduler.pools.values()]
+            found = [(one, floods) for floods in counted if floods is not None for one in floods.window.flooding]
+            running = [(one, floods) for one, floods in found if one.runs]
+            largest = nlargest(_MAX_NAMED_FLOODERS, running, key=lambda pair: pair[0].use)
+            return [
+                Crowder(one.account, one.main_route.name, floods.bystanders.are_slow, self._name_of(one.account))
+                for one, floods in largest
+            ]
+
+    def _report_flooders(self, now: float) -> None:
+        flooders = self._find_flooders()
+        if not flooders:
+            return
+
+        self._flooders = (flooders, now)
+        self._logged_at = {account: at for account, at in self._logged_at.items() if now - at < _REPORT_EVERY_S}
+        for flooder in flooders:
+            if flooder.customer not in self._logged_at and len(self._logged_at) < _MAX_LOGGED_FLOODERS:
+                self._logged_at[flooder.customer] = now
+                self._warn("W069", f"{describe_flooder(flooder)}. {_NOT_HELD_BACK}")
 
     def _report_crowder(self, now: float) -> None:
         reported, reported_at = self._reported
