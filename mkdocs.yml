@@ -40,8 +40,10 @@ nav:
           - docs/logins.md
       - Run it:
           - docs/production.md
+          - docs/rollout.md
           - docs/monitoring.md
           - Runbook: docs/runbook.md
+          - Slow or rejected: docs/why-slow.md
           - docs/troubleshooting.md
           - docs/testing.md
           - Load testing: docs/load-testing.md
