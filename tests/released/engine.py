@@ -281,6 +281,7 @@ def _metrics(client: Any) -> dict[str, Any]:
     provider = Provider()
     hook = PrometheusHook(snapshot=provider.snapshot)
     samples = {"str": "a", "float": 1.0, "int": 1, "bool": True, "int | None": 1}
+    samples |= {"WaitCause": "turn", "tuple[Wait, ...]": ()}
     for name in instrumentation.__all__:
         event = getattr(instrumentation, name)
         fields = getattr(event, "__dataclass_fields__", {})
