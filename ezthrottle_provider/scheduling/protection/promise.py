@@ -41,8 +41,9 @@ class Promise:
         """Return whether a flood has shown signs of harm, but may not be rejected yet. Its wave must not run either."""
         if not self._floods.floods(caller):
             return False
-        if adaptive is not None and adaptive.is_limited and not adaptive.is_confirmed:
-            return True
+        # Under a limit, the others may be quick only because the flood waits.
+        if adaptive is not None and adaptive.is_limited:
+            return not adaptive.is_confirmed or self.forbids_rejection(caller)
         return self._floods.bystanders.are_slow and self.forbids_rejection(caller)
 
     def review(self, adaptive: AdaptiveLimit | None, *, has_bulkhead: bool) -> None:
