@@ -40,6 +40,7 @@ SYSTEM = (
     "inbound/parity/",
     "inbound/quotas/test_login_attempts.py",
     "inbound/quotas/test_moving_window.py",
+    "inbound/quotas/test_wrong_keys.py",
     "inbound/wiring/test_unmatched_routes.py",
     "integrations/app_pools/test_django_pool.py",
     "integrations/app_pools/test_random_apps.py",

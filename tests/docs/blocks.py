@@ -13,7 +13,19 @@ from typing import Final
 
 from testsupport.helpers import ROOT
 
-__all__ = ["LANGUAGES", "PAGES", "ROOT", "SERVER_PAGES", "SPECIAL", "Block", "Run", "blocks_of", "treatment"]
+__all__ = [
+    "LANGUAGES",
+    "PAGES",
+    "ROOT",
+    "SERVER_PAGES",
+    "SPECIAL",
+    "Block",
+    "Run",
+    "blocks_of",
+    "fenced",
+    "recipe",
+    "treatment",
+]
 
 PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
 SERVER_PAGES: Final = (
@@ -305,12 +317,24 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
 
 def blocks_of(page: str, text: str) -> list[Block]:
     """Return the blocks of a page in the languages that run."""
-    fenced = re.compile(r"^```(\w+)\n(.*?)^```$", flags=re.DOTALL | re.MULTILINE)
+    pattern = re.compile(r"^```(\w+)\n(.*?)^```$", flags=re.DOTALL | re.MULTILINE)
     return [
         Block(page, text.count("\n", 0, found.start(2)) + 1, found[1], found[2])
-        for found in fenced.finditer(text)
+        for found in pattern.finditer(text)
         if found[1] in LANGUAGES
     ]
+
+
+def recipe(page: str, text: str) -> str:
+    """Return the only block of a page of the manual that has a text."""
+    [code] = [block.code for block in blocks_of(page, (ROOT / "docs" / page).read_text()) if text in block.code]
+    return code
+
+
+def fenced(*python: str, toml: str = "") -> str:
+    """Return a page with a config, if there is one, and blocks of Python."""
+    blocks = [("toml", toml), *(("python", code) for code in python)]
+    return "".join(f"```{language}\n{code}\n```\n" for language, code in blocks if code)
 
 
 def treatment(block: Block) -> Run:

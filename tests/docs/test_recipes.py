@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from .blocks import ROOT, blocks_of
+from .blocks import fenced, recipe
 
 pytestmark = pytest.mark.slow
 
@@ -87,18 +87,6 @@ for folder in ("/static", "/admin/files", "/admin/reports/static"):
 assert [200, 200, 429] == statuses("/admin/is-static")
 assert [200] * 3 == statuses("/admin/files/site.css")
 """
-
-
-def recipe(page: str, text: str) -> str:
-    """Return the only block of a page of the manual that has a text."""
-    [code] = [block.code for block in blocks_of(page, (ROOT / "docs" / page).read_text()) if text in block.code]
-    return code
-
-
-def fenced(*python: str, toml: str = "") -> str:
-    """Return a page with a config, if there is one, and blocks of Python."""
-    blocks = [("toml", toml), *(("python", code) for code in python)]
-    return "".join(f"```{language}\n{code}\n```\n" for language, code in blocks if code)
 
 
 def try_login_view(read_page: ReadPage, view: str) -> None:

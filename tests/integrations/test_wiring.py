@@ -53,7 +53,20 @@ def wrong_path(path, fix, right="/api/login", **fields):
     return Mistake(Setup(config=guard(path), requests=LOGIN, **fields), "W064", fix, {"config": guard(right)})
 
 
+def taken_in(place, call, frameworks=FRAMEWORKS):
+    config = {"tiers": {"unverified": {"quota": "100 logins/hour"}}} if call == "take_unit" else {}
+    setup = Setup(config=config, call=call, call_in=place, requests=LOGIN)
+    return Mistake(setup, "W070", "take_quota has no effect", {"call_in": "view"}, frameworks)
+
+
 MISTAKES = {
+    "take_quota with a key before the queue": taken_in("outer", "take_quota"),
+    "take_quota without a key before the queue": taken_in("outer", "take_unit"),
+    "take_quota with a key in middleware after the queue's": taken_in("inner", "take_quota", FRAMEWORKS[2:]),
+    "take_quota without a key in middleware after the queue's": taken_in("inner", "take_unit", FRAMEWORKS[2:]),
+    "take_quota with a key after the response": taken_in("after", "take_quota"),
+    # Flask tears a request down while it is still in the queue, so the caller is charged.
+    "take_quota without a key after the response": taken_in("after", "take_unit", ("fastapi", *FRAMEWORKS[2:])),
     "a proxy that is not trusted": Mistake(
         Setup(requests=visitors("x-forwarded-for")), "W010", 'trusted_proxies = ["127.0.0.1"]', trusting("127.0.0.1")
     ),
@@ -173,6 +186,15 @@ def log_of(framework):
     command = [sys.executable, "-m", wiring_apps.__name__, framework]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         yield run
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [Setup(requests=(("GET", "/ready", {}),)), Setup(config={"enabled": False}, call_in="outer")],
+    ids=["exempt", "disabled"],
+)
+def test_take_quota_is_silent_where_no_limit_is_meant_to_apply(log_of, setup):
+    assert log_of(setup) == log_of(replace(setup, call="take_quota"))
 
 
 @pytest.mark.parametrize("name", MISTAKES)

@@ -17,6 +17,7 @@ import threading
 import time
 import traceback
 from dataclasses import dataclass, field
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from wsgiref.simple_server import WSGIRequestHandler, make_server
@@ -40,6 +41,7 @@ CALLS = {
     "set_customer": lambda request: set_customer(request, "acme"),
     "set_cost": lambda request: set_cost(request, 2),
     "take_quota": lambda request: take_quota(request, {"logins": 1}, key="ada", quota="100/hour"),
+    "take_unit": lambda request: take_quota(request, {"logins": 1}),
     "plan": lambda request: set_customer(request, Customer("acme", quota="100/minute")),
     "swapped": lambda request: set_customer("acme", request),
 }
@@ -56,10 +58,16 @@ class Setup:
     outer_queue: str = ""  # the ASGI or WSGI middleware around the app, with its "own" or the "same" provider
     quota_on: str = ""  # the path of a view with a ``policy``
     call: str = ""  # what each view does: a key of ``CALLS``
+    call_in: str = "view"  # where else: in "inner" or "outer" middleware before the view, or in the outer "after" it
     workers: int = 1
     prefix: str = ""  # ``root_path`` or ``SCRIPT_NAME``
     has_catch_all: bool = False
     requests: tuple = (("GET", "/api/search", {}),)
+
+
+def call(setup, place, request):
+    if place == setup.call_in:
+        CALLS[setup.call](request)
 
 
 def fastapi_app(setup, options):
@@ -68,13 +76,25 @@ def fastapi_app(setup, options):
     from starlette_ezthrottle import FairQueueMiddleware, policy
 
     def view(request):
-        CALLS[setup.call](request)
+        call(setup, "view", request)
+
+    def add_middleware(before, after):
+        async def dispatch(request, call_next):
+            call(setup, before, request)
+            response = await call_next(request)
+            call(setup, after, request)
+            return response
+
+        if setup.call_in in (before, after):
+            app.middleware("http")(dispatch)
 
     view.__annotations__["request"] = Request
     app = FastAPI()
     provider = Provider(**options) if setup.provider else None
+    add_middleware("inner", "")
     if setup.has_middleware:
         app.add_middleware(FairQueueMiddleware, **({"provider": provider} if setup.provider == "passed" else options))
+    add_middleware("outer", "after")
     for path, method in _views(setup, "/{rest:path}").items():
         dependencies = [Depends(policy(quota="50/minute"))] if path == setup.quota_on else []
         app.add_api_route(path, view, methods=[method], dependencies=dependencies)
@@ -90,10 +110,13 @@ def flask_app(setup, options):
     provider = Provider(**options) if setup.provider else None
     if setup.has_middleware:
         FairQueue(app, **({"provider": provider} if setup.provider == "passed" else options))
+    app.url_value_preprocessor(lambda *_: call(setup, "outer", flask.request))
+    app.before_request(lambda: call(setup, "inner", flask.request))
+    app.teardown_request(lambda error: call(setup, "after", flask.request))
     for path, method in _views(setup, "/<path:rest>").items():
 
         def view(**arguments):
-            return CALLS[setup.call](flask.request) or ""
+            return call(setup, "view", flask.request) or ""
 
         decorated = FairQueue.policy(quota="50/minute")(view) if path == setup.quota_on else view
         app.add_url_rule(path, path, decorated, methods=[method])
@@ -113,10 +136,12 @@ def django_app(setup, options, *, is_asgi):
     from django_ezthrottle.decorators import policy
 
     def handler(self, request, **arguments):
-        return HttpResponse(CALLS[setup.call](request) or "")
+        return HttpResponse(call(setup, "view", request) or "")
 
     middleware = ["django_ezthrottle.middleware.FairQueueMiddleware"] * setup.has_middleware
-    settings.configure(ALLOWED_HOSTS=["*"], LOGGING_CONFIG=None, MIDDLEWARE=middleware, EZTHROTTLE=options)
+    if setup.call_in != "view":
+        middleware = [f"{__name__}.outer_middleware", *middleware, f"{__name__}.inner_middleware"]
+    settings.configure(ALLOWED_HOSTS=["*"], LOGGING_CONFIG=None, MIDDLEWARE=middleware, EZTHROTTLE=options, SETUP=setup)
     django.setup()
     urls = []
     for path, method in _views(setup, "/<path:rest>").items():
@@ -126,6 +151,22 @@ def django_app(setup, options, *, is_asgi):
 
     provider = {"": lambda: None, "passed": conf.provider, "forgotten": lambda: Provider(**options)}[setup.provider]()
     return ASGIHandler() if is_asgi else WSGIHandler(), provider
+
+
+def django_middleware(before, after, get_response):
+    from django.conf import settings
+
+    def middleware(request):
+        call(settings.SETUP, before, request)
+        response = get_response(request)
+        call(settings.SETUP, after, request)
+        return response
+
+    return middleware
+
+
+outer_middleware = partial(django_middleware, "outer", "after")
+inner_middleware = partial(django_middleware, "inner", "")
 
 
 def _views(setup, catch_all):

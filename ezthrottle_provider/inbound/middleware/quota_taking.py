@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.cost import parse_credit
@@ -22,13 +23,17 @@ from ezthrottle_provider.scheduling import Ticket
 
 from .admission import RUNNING_REQUEST
 from .metering import Meter
-from .outside_queue import note_call_outside_queue
+from .outside_queue import note_call_outside_queue, warn_if_not_queued
 from .sync_or_async import Steps, run_async, run_blocking
 
 _NO_KEY: Final = object()  # None is a key: it is what a form returns for a missing field
 _BLOCKS_LOOP: Final = (
     "take_quota was called with a key in an event loop, which it blocks while it asks Redis: use await "
     "take_quota_async(...)"
+)
+_TOO_LATE: Final = (
+    "take_quota has no effect on a request that has been answered, as in middleware after the view: it cannot reject "
+    "that. Call it in the view, before the work"
 )
 _COUNTED_APART: Final = (
     "the quota of each key that takes {!r} applies to each of {} processes separately: set redis_url, or usage_db if "
@@ -46,6 +51,8 @@ def take_quota(request: Any, cost: Mapping[str, int], *, key: object = _NO_KEY, 
     ``take_quota(request, {"logins": 1}, key=email, quota="10/hour")`` charges a value of the request, whoever sends it.
     The caller's own quotas still hold. The key is compared as text, and only its hash is stored. With Redis, each such
     call blocks for one round trip, also in an event loop.
+
+    It has no effect on an exempt request, nor outside the queue, as in a Django middleware's ``__call__`` (W070).
     """
     run_blocking(_take_quota(request, cost, key, quota, may_wait=not is_in_loop()))
 
@@ -70,6 +77,7 @@ def _take_quota(
     ticket = ticket_of(request)
     if ticket is None:
         note_call_outside_queue("take_quota", request)
+        warn_if_not_queued(request)
     if ticket is None or not amounts:
         return
     provider = provider_of(ticket)
@@ -78,6 +86,8 @@ def _take_quota(
 
     # Parsing raises an error if an amount is invalid.
     parse_credit(amounts)
+    if _has_left_queue(ticket):
+        provider.reporter.warn_once("W070", _TOO_LATE)
     meter: Meter | None = ticket.context.meter
     if keyed is None:
         provider.check_units(amounts)
@@ -89,7 +99,22 @@ def _take_quota(
 
     if reported := reported_by(request):
         yield from meter.name(reported, may_wait=may_wait)
-    yield from meter.take(amounts, may_wait=may_wait) if keyed is None else meter.take_by_key(keyed, may_wait=may_wait)
+    if keyed is None:
+        yield from meter.take(amounts, may_wait=may_wait)
+        return
+
+    yield from meter.take_by_key(keyed, may_wait=may_wait)
+    # A key's count appears in no report, so its only use is to reject.
+    if meter.has_had_effect:
+        provider.reporter.warn_once("W070", _TOO_LATE)
+
+
+def _has_left_queue(ticket: Ticket) -> bool:
+    """Return whether a request has been answered and released, as it is in outer middleware after the view."""
+    if ticket.headers_s == inf or ticket.context.meter is not None:
+        return False
+    admission = RUNNING_REQUEST.get()
+    return admission is None or admission.has_ended
 
 
 def _warn_of_setup(provider: Provider, cost: KeyedCost, *, may_wait: bool) -> None:

@@ -98,19 +98,20 @@ def test_the_recipe_of_the_manual_limits_the_address_and_the_email_address():
     page = ROOT / "docs" / "logins.md"
     if not page.exists():
         pytest.skip("the documents are not part of the wheel")
-    section = page.read_text(encoding="utf-8").partition("## A quota by any value")[2]
-    config, code = re.findall(r"```\w+\n(.*?)```", section, flags=re.DOTALL)[:2]
+    blocks = re.findall(r"```\w+\n(.*?)```", page.read_text(encoding="utf-8"), flags=re.DOTALL)
+    [config] = [block for block in blocks if 'path = "/login"' in block]
+    [code] = [block for block in blocks if "def login(" in block]
     exec(code, names := {})
     app = Flask(__name__)
-    app.post("/login")(lambda: names["login"]() or "")
+    app.post("/login")(lambda: names["login"]() or ("", 401))
     FairQueue(app, **tomllib.loads(config)["inbound"])
 
     def log_in(email, address):
         post = app.test_client().post
         return post("/login", data={"email": email}, environ_base={"REMOTE_ADDR": address}, buffered=True).status_code
 
-    assert [200] * 5 + [429] == [log_in(f"{number}@example.com", "192.0.2.1") for number in range(6)]
-    assert [200] * 10 + [429] == [log_in(ADA, next(addresses)) for _ in range(11)]
+    assert [401] * 5 + [429] == [log_in(f"{number}@example.com", "192.0.2.1") for number in range(6)]
+    assert [401] * 10 + [429] == [log_in(ADA, next(addresses)) for _ in range(11)]
 
 
 def test_a_key_counts_across_addresses_and_apart_from_other_keys_and_units(start, store):

@@ -102,7 +102,7 @@ async def test_known_customer_gets_no_extra_guesses(make_worker, strategy):
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 async def test_login_behind_stalled_ones_is_told_to_retry_in_a_second(make_worker, strategy):
-    worker = make_worker(strategy, trust_keys=True)
+    worker = make_worker(strategy, identify="ip")
     stalled = await worker.start(3, 200)
     worker.clock.advance(3)
     response = await worker.log_in(200)
