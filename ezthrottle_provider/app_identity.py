@@ -1,18 +1,21 @@
 """Tells apps apart that have no ``namespace`` of their own.
 
-On one machine, an app is known by where its code is (``local_app_id``). That says nothing across machines and deploys:
-one app may run from many folders, and many apps are ``/app/main.py``. There it is known by the names that its code
-defines (``code_sketch``), most of which outlast a deploy.
+On one machine, an app is known by its directory (``home_of``), and each of its programs by where its code is
+(``local_app_id``). That says nothing across machines: many apps are ``/app/main.py``. There an app is known by the
+names that its code defines (``code_sketch``), most of which outlast a deploy.
 """
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import sys
 import sysconfig
 import traceback
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
 from hashlib import blake2b
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -32,25 +35,62 @@ _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib") + os.sep
 # Servers name an app as "module:attribute".
 _TARGET: Final = re.compile(r"([\w.]+):[^\W\d].*")
 _SKETCH_SIZE: Final = 24
+# The part of a path that changes with each deploy: releases/NAME, release-7, or a time such as 20270102093000.
+_RELEASE: Final = re.compile(r"(?:(?<=/releases/)[^/]+|(?<=/release)[-_.]?\d[^/]*|(?<=/)20\d{10,12})(?=/|$)")
+_PROJECT_FILES: Final = ("ezthrottle.toml", "manage.py", "pyproject.toml", "requirements*.txt", "*/__init__.py")
+
+
+# The result must not change when a deploy moves the link.
+@lru_cache(maxsize=64)
+def home_of(directory: str) -> str:
+    """Return a path that the directories of all releases of an app have in common. ``*`` stands for the release."""
+    if _RELEASE.search(directory):
+        return _RELEASE.sub("*", directory)
+
+    real = Path(directory)
+    for link in (folder / "current" for folder in real.parents):
+        if os.path.islink(link) and real.is_relative_to(target := os.path.realpath(link)):  # noqa: PTH114 - no error
+            return str(link / real.relative_to(target))
+    given = (path for path in (*map(str, sys.path), os.environ.get("PWD", "")) if path.startswith(os.sep))
+    return next((path for path in given if path != directory and os.path.realpath(path) == directory), directory)
+
+
+def releases_of(home: str) -> list[str]:
+    """Return the directories that exist of an app's releases, as far as their names tell."""
+    paths = glob.glob(glob.escape(home).replace("[*]", "*"))  # noqa: PTH207 - the pattern is absolute
+    return [path for path in paths if home_of(path) == home]
+
+
+def is_project(folder: Path) -> bool:
+    """Return whether a folder has the code of an app, which may be down or keep its files elsewhere."""
+    with suppress(OSError):
+        has_project_file = any(any(folder.glob(pattern)) for pattern in _PROJECT_FILES)
+        return has_project_file or any(b"ezthrottle" in file.read_bytes() for file in folder.glob("*.py"))
+    return False
 
 
 def local_app_id() -> str:
-    """Return a hash that all workers of this app on this machine have, whatever their ports, also after a reload."""
-    return _digest(ascii(_local_traits()), size=6)
+    """Return a hash that all workers of this program on this machine have, whatever their ports and releases."""
+    return digest(ascii([_RELEASE.sub("*", trait) for trait in _local_traits()]))
+
+
+def code_file() -> str:
+    """Return the path of the app's main file or its settings; of its directory if it has neither."""
+    return os.path.realpath(_local_traits()[0])
 
 
 def _local_traits() -> list[str]:
     # A Django project is one app, even if both a WSGI and an ASGI server run it.
     settings = sys.modules.get(os.environ.get("DJANGO_SETTINGS_MODULE", ""))
     if settings_file := getattr(settings, "__file__", None):
-        return [_absolute(settings_file)]
+        return [absolute(settings_file)]
 
     arguments = [str(argument) for argument in getattr(sys, "argv", ())[1:]]
     if _ENTRY_POINTS:
         return [*_ENTRY_POINTS.values(), *filter(_is_target, arguments)]
 
     # A gateway has no code of its own. The numbers among its arguments include its port.
-    return [_absolute("."), *(argument for argument in arguments if not argument.rpartition("=")[2].isdecimal())]
+    return [absolute("."), *(argument for argument in arguments if not argument.rpartition("=")[2].isdecimal())]
 
 
 def _is_target(argument: str) -> bool:
@@ -68,14 +108,14 @@ def _find_entry_points() -> dict[str, str]:
         if name.startswith(_OWN_PACKAGES):
             break
         if name not in _MAIN_MODULES:
-            found[name] = _absolute(file)
+            found[name] = absolute(file)
             break
         if _is_users_file(file):
-            found[name] = _absolute(file)
+            found[name] = absolute(file)
     return found
 
 
-def _absolute(path: str) -> str:
+def absolute(path: str) -> str:
     """Return an absolute path. Links stay, because a deploy may point ``current`` to another folder."""
     try:
         return str(Path(path).absolute())
@@ -96,7 +136,7 @@ def code_sketch() -> str:
 
 def sketch_of(names: set[str]) -> str:
     """Return the lowest hashes of some names (Broder, "On the resemblance and containment of documents", 1997)."""
-    hashes = sorted({_digest(name, size=3) for name in names})
+    hashes = sorted({digest(name, size=3) for name in names})
     return " ".join(hashes[:_SKETCH_SIZE])
 
 
@@ -133,8 +173,8 @@ def _defined_names(module: str, members: dict[str, Any]) -> list[str]:
     return [f"{module}.{name}" for name in own] or [module]
 
 
-def _digest(text: str, *, size: int) -> str:
-    return blake2b(text.encode(errors="replace"), digest_size=size).hexdigest()
+def digest(text: str, *, size: int = 6) -> str:
+    return blake2b(os.fsencode(text), digest_size=size).hexdigest()
 
 
 # The app imports this library while it is itself imported. Later its module is no longer in the call stack.

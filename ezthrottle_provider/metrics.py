@@ -35,15 +35,12 @@ except ImportError as error:
     raise ImportError(f"ezthrottle_provider.metrics needs prometheus-client. {install_hint('metrics')}") from error
 
 from . import instrumentation as events
-from .app_identity import local_app_id
-from .config import InboundConfig
 from .inbound.provider import Provider
 from .instrumentation import Event, Snapshot
 from .loops import run_in_thread
 from .page.auth import Access
 from .page.token_file import TokenFile
 from .private_files import remove_abandoned
-from .sharing.control_messages import ControlFile
 from .worker_totals import Values, WorkerTotals
 
 __all__ = ["MetricsApp", "PrometheusHook", "SharingState"]
@@ -252,12 +249,15 @@ class MetricsApp:
         self._access = Access(TokenFile(provider.config), token=token)
         self._hook = PrometheusHook(snapshot=provider.snapshot, sharing=provider.sharing, top_customers=top_customers)
         self._provider = provider
-        self._path = _totals_path(provider.config)
         self._totals = WorkerTotals(self._path)
         self._lock = threading.Lock()
         self._reporter: threading.Thread | None = None
         provider.hooks.add(self._count)
         provider.on_close.append(self._stop)
+
+    @property
+    def _path(self) -> Path:
+        return self._provider.controls.app.measurements(".metrics")
 
     def __call__(self, *args: Any) -> Any:
         """Serve a scrape: three arguments are an ASGI call, two a WSGI call."""
@@ -342,6 +342,8 @@ class MetricsApp:
 
             dispatcher = self._provider.dispatcher
             server = "" if dispatcher is None else dispatcher.name
+            # The server may have changed its user since it has loaded the app.
+            self._totals.path = self._path
             totals, workers = self._totals.exchange(counters, {} if is_last else gauges, now=time.time(), server=server)
             return families, totals, workers
 
@@ -368,14 +370,6 @@ class MetricsApp:
         if reporter and reporter.is_alive():
             with suppress(OSError):
                 self._exchange(is_last=True)
-
-
-def _totals_path(config: InboundConfig) -> Path:
-    """Return the file in which the workers of this app add up their metrics."""
-    path = ControlFile(config).path.with_suffix(".metrics")
-    if config.namespace != "default":
-        return path
-    return path.with_stem(f"{path.stem}-{local_app_id()}")
 
 
 def without_customers(scrape: bytes) -> bytes:

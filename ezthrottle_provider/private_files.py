@@ -7,7 +7,9 @@ import os
 import stat
 import tempfile
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +21,16 @@ _ABANDONED_AFTER_S: Final = 7 * 86_400.0
 
 # Windows has no user ids, and no root.
 _user = getattr(os, "geteuid", lambda: None)
+# Another user may have put a link in a file's place, or a pipe that would block.
+_SAFE_FLAGS: Final = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
+_MAX_FILE_BYTES: Final = 2**26
+
+STAND_IN_FOLDERS: Final[list[Path]] = []
+"""The last of these has all state files instead of ``state_dir``. Only ``isolated_providers`` adds one."""
+
+
+def current_user() -> int:
+    return _user() or 0
 
 
 def open_private(path: Path, flags: int, *, like: Path) -> int:
@@ -53,6 +65,17 @@ def lock_file(file: int, *, wait: bool) -> None:
     fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+def try_lock(file: int, *, is_shared: bool = False) -> bool:
+    """Lock a file until it is closed, unless it is locked. Windows has no such locks, so there it always succeeds."""
+    try:
+        import fcntl
+
+        fcntl.flock(file, fcntl.LOCK_NB | (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX))
+    except (BlockingIOError, ImportError) as error:
+        return isinstance(error, ImportError)
+    return True
+
+
 def make_folder(path: Path) -> None:
     """Create a folder and its parents. Root gives each to the owner of the folder above it."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
@@ -76,8 +99,15 @@ def give(file: Path | int, owner: tuple[int, int]) -> None:
             os.chown(file, *owner, follow_symlinks=isinstance(file, int))
 
 
-def state_folder(configured: str) -> Path:
+def state_folder(configured: str | Path) -> Path:
     """Return the folder for the setting ``state_dir``. Other users may be able to create files in it."""
+    folder = configured_folder(configured)
+    if STAND_IN_FOLDERS:
+        return STAND_IN_FOLDERS[-1] / blake2b(os.fsencode(folder), digest_size=6).hexdigest()
+    return folder
+
+
+def configured_folder(configured: str | Path) -> Path:
     return Path(configured or os.environ.get("TMPDIR") or _default_state_folder()).absolute()
 
 
@@ -90,7 +120,7 @@ def _default_state_folder() -> str:
 
 def own_state_file(state_dir: str, name: str, suffix: str) -> Path:
     """Return the path of a file in ``state_dir`` that each user of the machine has for itself."""
-    return state_folder(state_dir) / f"ezthrottle-{name}-{_user() or 0}{suffix}"
+    return state_folder(state_dir) / f"ezthrottle-{name}-{current_user()}{suffix}"
 
 
 def remove_abandoned(like: Path) -> None:
@@ -98,46 +128,55 @@ def remove_abandoned(like: Path) -> None:
     with suppress(OSError):
         for path in like.parent.glob(f"ezthrottle-*{like.suffix}"):
             status = path.lstat()
-            if status.st_uid == (_user() or 0) and status.st_mtime < time.time() - _ABANDONED_AFTER_S:
+            if status.st_uid == current_user() and status.st_mtime < time.time() - _ABANDONED_AFTER_S:
                 path.unlink()
 
 
-def read_own(path: Path) -> bytes | None:
-    """Return the content of a file, or None if there is none. Raises ``OSError``, also if it is not private."""
-    # Another user may have put a link there, or a pipe that would block.
-    flags = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
-    try:
-        descriptor = os.open(path, flags)
-    except FileNotFoundError:
-        return None
-
+@contextmanager
+def open_own(path: Path, flags: int, *, user: int | None = None) -> Iterator[int]:
+    """Open a state file of the present user, or of ``user``. Raises ``OSError``, also if it is somebody else's."""
+    if flags & os.O_CREAT and not path.parent.exists():
+        make_folder(path.parent)
+    descriptor = os.open(path, flags | _SAFE_FLAGS, 0o600)
     try:
         status = os.fstat(descriptor)
-        is_private = status.st_uid == _user() and not status.st_mode & stat.S_IRWXO
-        if _user() is not None and not is_private:
+        is_open_to_all = os.name != "nt" and status.st_mode & stat.S_IWOTH
+        if status.st_uid != (current_user() if user is None else user) or is_open_to_all:
             raise PermissionError(errno.EPERM, "it belongs to another user, or is open to all users")
-        with os.fdopen(descriptor, "rb", closefd=False) as file:
-            return file.read()
+        yield descriptor
     finally:
         os.close(descriptor)
 
 
+def read_own(path: Path, *, user: int | None = None, is_public: bool = False) -> bytes | None:
+    """Return the content of a file, or None if there is none. Raises ``OSError``, also if it is not private."""
+    with suppress(FileNotFoundError), open_own(path, os.O_RDONLY, user=user) as descriptor:
+        status = os.fstat(descriptor)
+        if os.name != "nt" and status.st_mode & stat.S_IRWXO and not is_public:
+            raise PermissionError(errno.EPERM, "it belongs to another user, or is open to all users")
+        with os.fdopen(descriptor, "rb", closefd=False) as file:
+            return file.read(min(status.st_size, _MAX_FILE_BYTES))
+    return None
+
+
 def write_own(
-    path: Path, content: bytes, *, replace: bool, is_durable: bool = True, owner: tuple[int, int] | None = None
+    path: Path, content: bytes, *, replace: bool, is_durable: bool = True, user: int | None = None, mode: int = 0o600
 ) -> None:
     """Write a private file atomically. Without ``replace``, an existing file is kept. Raises ``OSError``.
 
-    ``is_durable`` waits for the disk. Root gives the file to ``owner``.
+    ``is_durable`` waits for the disk. Root gives the file to ``user``.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(path.parent)
     descriptor, name = tempfile.mkstemp(prefix=path.name, dir=path.parent)
     temporary = Path(name)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
-            if owner is not None:
-                give(file.fileno(), owner)
+            if os.name != "nt":
+                os.fchmod(file.fileno(), mode)
+            if user is not None:
+                give(file.fileno(), (user, -1))
             if is_durable:
                 os.fsync(file.fileno())
 

@@ -13,6 +13,8 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final
 
+from .private_files import open_own
+
 try:
     import fcntl
 except ImportError:  # Windows
@@ -30,7 +32,7 @@ class WorkerTotals:
     """One worker's access to the file. Not thread-safe."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path = path
         self._added: Values = {}  # this worker's counters, as far as the totals include them
         # This replaces the file on Windows, where each worker reports only itself.
         self._unshared: dict[str, Any] = {}
@@ -42,7 +44,7 @@ class WorkerTotals:
 
         If the gauges are those of a whole ``server``, they replace what its other workers have stored.
         """
-        with _locked_json(self._path) if fcntl else nullcontext(self._unshared) as state:
+        with _locked_json(self.path) if fcntl else nullcontext(self._unshared) as state:
             workers = _live_workers(state, now)
             is_new_server = not workers and not self._added and state.get("parent") != os.getppid()
             totals = {} if is_new_server else _unexpired_totals(state, now)
@@ -77,12 +79,7 @@ def _unexpired_totals(state: dict[str, Any], now: float) -> dict[str, tuple[floa
 @contextmanager
 def _locked_json(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the content of a private file, and write it back. Other workers wait meanwhile."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    with os.fdopen(descriptor, "r+b", buffering=0) as file:
-        if os.fstat(file.fileno()).st_uid != os.geteuid():
-            raise PermissionError(f"{path} belongs to another user: remove it, or set state_dir")
-
+    with open_own(path, os.O_RDWR | os.O_CREAT) as descriptor, os.fdopen(descriptor, "rb", closefd=False) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         try:
             stored = file.read()

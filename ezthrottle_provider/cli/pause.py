@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -13,24 +13,28 @@ from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.overrides import with_overrides
 from ezthrottle_provider.inbound.cost import account_of
 from ezthrottle_provider.monitor.commands import customer_argument
-from ezthrottle_provider.sharing.control_changes import MAX_CHANGES, AppFiles, Changes, ChangesFile, Edits
+from ezthrottle_provider.sharing.control_changes import MAX_CHANGES, Changes, ChangesFile, Edits
 from ezthrottle_provider.sharing.control_store import ControlStore
+from ezthrottle_provider.sharing.local_app import Found
 
-from .common.changes import describe_limits, followed_files, look_up, stored_in
+from .common.changes import describe_limits, look_up, stored_in
 from .common.config import SharedRedis, load_app_config
 from .common.enforcement import read_notes
+from .common.local_app import find_local_app, no_app_text
 from .common.output import CommandError, Output
 from .common.redis import ClusterReader, redis_options
-from .on_off import has_app, no_app_text
+from .on_off import reached_by, stored_for
 
 _MAX_NAME_LENGTH: Final = 512
 _MAX_LISTED: Final = 5  # customers in one message
 # These options of the running command belong to a command that it suggests.
 _REPEATED_OPTIONS: Final = ("max_concurrent", "rps", "weight", "undo", "config_path", "redis_url", "namespace")
-_SEVERAL_APPS: Final = (
-    "several apps run on this machine in the namespace default, and none in this directory. Run this in the working "
-    "directory of the app. Nothing was changed."
-)
+
+
+class _Sent(NamedTuple):
+    app: Found
+    reached: str  # a line that says which processes have the change
+    before: Changes
 
 
 @click.command("pause")
@@ -56,9 +60,10 @@ def pause(*, customer: str, config_path: str | None, redis_url: str | None, name
     """
     account = _account(customer)
     config, shared = load_app_config(config_path, redis_url, namespace)
-    _send(config, shared, Edits().with_pause(account, paused=True))
+    sent = _send(config, shared, Edits().with_pause(account, paused=True))
     Output().line(f"paused {account}; `ezthrottle resume {customer_argument(account)}` ends that")
-    _warn_if_not_enforced(config, shared)
+    Output().line(sent.reached)
+    _warn_if_not_enforced(sent.app, shared)
     _warn_if_unknown(config, shared, account, "paused")
 
 
@@ -74,11 +79,12 @@ def resume(*, customer: str, config_path: str | None, redis_url: str | None, nam
     """
     account = _account(customer)
     config, shared = load_app_config(config_path, redis_url, namespace)
-    before = _send(config, shared, Edits().with_pause(account, paused=False))
-    if account in before.paused:
+    sent = _send(config, shared, Edits().with_pause(account, paused=False))
+    if account in sent.before.paused:
         Output().line(f"resumed {account}")
     else:
-        _report_nothing_ended(config, shared, account, "paused", before.paused)
+        _report_nothing_ended(config, shared, account, "paused", sent.before.paused)
+    Output().line(sent.reached)
 
 
 @click.command("limit")
@@ -121,19 +127,20 @@ def limit(
         option = "--" + str(problems[0].path[-1]).replace("_", "-")
         raise click.BadParameter(problems[0].message, param_hint=option)
 
-    before = _send(config, shared, Edits().with_limits(change))
-    limited = set(map(account_of, before.limits))
+    sent = _send(config, shared, Edits().with_limits(change))
+    limited = set(map(account_of, sent.before.limits))
     if undo and account not in limited:
         _report_nothing_ended(config, shared, account, "limited by an operator", limited)
-        return
-    Output().line(f"{account} has {describe_limits(limits) or 'its limits in the config'}")
+    else:
+        Output().line(f"{account} has {describe_limits(limits) or 'its limits in the config'}")
+    Output().line(sent.reached)
     if not undo:
-        _warn_if_not_enforced(config, shared)
+        _warn_if_not_enforced(sent.app, shared)
         _warn_if_unknown(config, shared, account, "limited")
 
 
-def _warn_if_not_enforced(config: InboundConfig, shared: SharedRedis | None) -> None:
-    for note in read_notes(config, shared):
+def _warn_if_not_enforced(app: Found, shared: SharedRedis | None) -> None:
+    for note in read_notes(app, shared):
         Output().line(f"Warning: the change is stored, but {note}.", "bold red")
 
 
@@ -155,7 +162,8 @@ def _warn_if_unknown(config: InboundConfig, shared: SharedRedis | None, account:
         advice = "Check its spelling and case, and pass the id instead of a name."
         if _is_address(word):
             advice = f"For an address, run `{_same_command('ip:' + word)}`."
-        out.line(f"Warning: the app has seen no customer with the id {word!r} lately. {advice}", "yellow")
+        text = f"Warning: the app has seen no customer with the id {word!r} since its present workers started."
+        out.line(f"{text} {advice}", "yellow")
 
 
 def _report_nothing_ended(
@@ -208,22 +216,21 @@ def _account(customer: str) -> str:
     return customer if customer.startswith("tier:") else account_of(customer)
 
 
-def _send(config: InboundConfig, shared: SharedRedis | None, edits: Edits) -> Changes:
-    """Store edits, and return what was in force before. Raises ``CommandError``."""
+def _send(config: InboundConfig, shared: SharedRedis | None, edits: Edits) -> _Sent:
+    """Store edits. Raises ``CommandError``, also if the app is down."""
+    app = find_local_app(config, shared)
     if shared is None:
-        followed = followed_files(config)
-        if followed is None:
-            raise CommandError(_SEVERAL_APPS)
-        before = stored_in(followed)
-        for file in followed or [AppFiles(config).own()]:
-            change_file(file, edits)
-        is_running = bool(followed)
+        app = app._replace(running=app.followers)
+        before = stored_in(app)
+        for files in app.files:
+            change_file(ChangesFile(files), edits)
     else:
         before = _send_to_redis(shared, edits)
-        is_running = has_app(config, shared)
-    if not is_running:
-        raise CommandError(f"{no_app_text(config, shared)}\nAn app that starts with this config will have the change.")
-    return before
+
+    reached = reached_by(app, shared)
+    if not reached:
+        raise CommandError(f"{no_app_text(config, shared, app)}\n{stored_for(app, shared)} it will have the change.")
+    return _Sent(app, f"reached {reached}", before)
 
 
 def _send_to_redis(shared: SharedRedis, edits: Edits) -> Changes:

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.private_files import read_own, write_own
-from ezthrottle_provider.sharing.control_changes import AppFiles
+from ezthrottle_provider.sharing.local_app import LocalApp
 
 from .servers.dispatcher import THIS_SERVER
 from .servers.worker_count import detect_process_count
@@ -25,10 +25,13 @@ def secret_of(config: InboundConfig) -> bytes:
     if THIS_SERVER.secret is not None or (detect_process_count() or 1) < 2:
         return own
 
-    path = AppFiles(config).own().path.with_suffix(".secret")
+    app = LocalApp(config)
+    path = app.own().path(".secret")
     with suppress(OSError):
         if read_own(path) is None:
-            write_own(path, own, replace=False)
+            # A paused key is known by its hash, which must outlast a deploy.
+            earlier = (read_own(files.path(".secret")) for files in app.releases())
+            write_own(path, next(filter(None, earlier), own), replace=False)
         stored = read_own(path) or b""
         if len(stored) == len(own):
             return stored

@@ -1,8 +1,7 @@
 """Stores operators' pauses and limits in a file, for the processes of an app on this machine that has no Redis.
 
-An app is known by its ``namespace`` and ``state_dir``. If it sets neither, it is known by its working directory, since
-a pause of "4" must not stop the user 4 of another app. Each OS user has its own file, which nobody else can read,
-because it names customers. Root changes the file of the user who runs the app.
+Each OS user has its own file, which nobody else can read, because it names customers. Root changes the file of the user
+who runs the app.
 
 A change rewrites the file under a lock. Releases up to 0.6.0 know nothing of this file, and keep their changes to
 themselves.
@@ -12,22 +11,17 @@ from __future__ import annotations
 
 import errno
 import os
-import re
-import stat
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from hashlib import blake2b
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.private_files import give, lock_file, remove_abandoned, state_folder, write_own
+from ezthrottle_provider.private_files import open_own, read_own, try_lock, write_own
 
 from .control_limits import LimitChange, Override
-from .presence import is_present
+from .presence import AppFiles
 from .wakeups import wake_workers
 
 MAX_CHANGES: Final = 1_000
@@ -36,10 +30,6 @@ MAX_CHANGES: Final = 1_000
 _TTL_S: Final = 24 * 3600.0  # how long the changes outlive the last process
 _LOCK_TIMEOUT_S: Final = 0.5
 _LOCK_RETRY_S: Final = 0.002
-_MAX_FILE_BYTES: Final = 2**23
-_WHOLE_NAMESPACE: Final = "all"
-# Another user may have put a link there, or a pipe that would block.
-_READ_FLAGS: Final = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
 class Changes(msgspec.Struct, frozen=True):
@@ -107,21 +97,22 @@ class Edits(msgspec.Struct, frozen=True):
 
 
 class ChangesFile:
-    """The file of one app and one OS user. The processes that follow it hold a ``Presence`` on ``readers``."""
+    """The file of one app, directory and OS user."""
 
-    def __init__(self, path: Path, user: int) -> None:
-        self.path = path
-        self.readers = path.with_suffix(".readers")
-        self.user = user
+    def __init__(self, files: AppFiles) -> None:
+        self.files = files
+        self.path = files.path(".changes")
         self._known: tuple[object, Changes] = (None, Changes())  # a version of the file, and its content
 
     def read(self) -> Changes:
         """Return the stored changes; none if the file is missing, damaged, expired or somebody else's."""
         try:
             # While the file stays the same, this costs one system call.
-            if _version_of(self.path.lstat()) != self._known[0]:
-                with self._opened() as descriptor:
-                    self._known = (_version_of(os.fstat(descriptor)), _parse(descriptor))
+            status = self.path.lstat()
+            version = (status.st_ino, status.st_mtime_ns, status.st_size)
+            if version != self._known[0]:
+                is_expired = status.st_mtime < time.time() - _TTL_S
+                self._known = (version, Changes() if is_expired else self._parse())
         except (FileNotFoundError, NotADirectoryError, PermissionError):
             self._known = (None, Changes())
         except OSError:
@@ -129,136 +120,43 @@ class ChangesFile:
             pass
         return self._known[1]
 
-    def read_bytes(self) -> bytes:
-        """Return the content, if the file is a regular one of its user. Raises ``OSError``."""
-        with self._opened() as descriptor, os.fdopen(descriptor, "rb", closefd=False) as file:
-            return file.read(_MAX_FILE_BYTES)
-
     def change(self, edits: Edits) -> Edits:
         """Store edits, and return those for which there is no room. Raises ``OSError``."""
-        with self._locked() as stored:
+        with self._locked():
+            # A new file may have the inode, the time and the size of an earlier one.
+            self._known = (None, self._known[1])
+            stored = self.read()
             fitting, left = edits.split(stored)
             changes = fitting.applied_to(stored)
             if changes != stored:
-                content = msgspec.json.encode(changes)
-                write_own(self.path, content, replace=True, is_durable=False, owner=(self.user, -1))
-                wake_workers(self.path.parent)
+                self.write(changes, replace=True)
         return left
 
-    def keep(self) -> None:
-        """Keep this app's files from expiring, and delete those that other apps have left behind."""
-        with suppress(OSError):
-            os.utime(self.readers)
-            if self.read() != Changes():
-                os.utime(self.path)
-        remove_abandoned(self.path)
-        remove_abandoned(self.readers)
+    def write(self, changes: Changes, *, replace: bool) -> None:
+        """Store changes. Without ``replace``, an existing file is kept. Raises ``OSError``."""
+        write_own(self.path, msgspec.json.encode(changes), replace=replace, is_durable=False, user=self.files.user)
+        wake_workers(self.path.parent)
+
+    def _parse(self) -> Changes:
+        with suppress(ValueError):
+            return msgspec.json.decode(read_own(self.path, user=self.files.user) or b"", type=Changes)
+        return Changes()
 
     @contextmanager
-    def _opened(self) -> Iterator[int]:
-        descriptor = os.open(self.path, _READ_FLAGS)
-        try:
-            status = os.fstat(descriptor)
-            if status.st_uid != self.user or not stat.S_ISREG(status.st_mode):
-                raise PermissionError(errno.EPERM, "it belongs to another user")
-            yield descriptor
-        finally:
-            os.close(descriptor)
-
-    @contextmanager
-    def _locked(self) -> Iterator[Changes]:
-        """Yield the stored changes, which no other process changes meanwhile."""
+    def _locked(self) -> Iterator[None]:
         # Windows has no such locks, and cannot replace a file that is open.
         if os.name == "nt":
-            yield self.read()
+            yield
             return
 
+        if not self.path.exists():
+            self.write(Changes(), replace=False)
         deadline = time.monotonic() + _LOCK_TIMEOUT_S
-        self._create()
         while time.monotonic() < deadline:
-            with self._opened() as descriptor:
+            with open_own(self.path, os.O_RDONLY, user=self.files.user) as descriptor:
                 # The previous holder of the lock may have replaced the file.
-                if _try_lock(descriptor) and os.fstat(descriptor).st_ino == self.path.lstat().st_ino:
-                    yield _parse(descriptor)
+                if try_lock(descriptor) and os.fstat(descriptor).st_ino == self.path.lstat().st_ino:
+                    yield
                     return
             time.sleep(_LOCK_RETRY_S)
         raise TimeoutError(errno.ETIMEDOUT, "another process keeps it locked")
-
-    def _create(self) -> None:
-        self.path.parent.mkdir(parents=True, exist_ok=True)
-        with suppress(FileExistsError):
-            descriptor = os.open(self.path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
-            give(descriptor, (self.user, -1))
-            os.close(descriptor)
-
-
-class AppFiles:
-    """Finds the files of the app that has this config, and that runs in the present working directory."""
-
-    def __init__(self, config: InboundConfig) -> None:
-        self._folder = state_folder(config.state_dir)
-        self._prefix = f"ezthrottle-{config.namespace}."
-        is_named = config.state_dir or config.namespace != "default"
-        self._app = _WHOLE_NAMESPACE if is_named else _digest_of_directory()
-
-    def own(self) -> ChangesFile:
-        """Return the file of the present user, who is another one after a server has given up root."""
-        return ChangesFile(self._folder / f"{self._prefix}{self._app}.{current_user()}.changes", current_user())
-
-    def followed(self, *, in_any_directory: bool = False) -> list[ChangesFile]:
-        """Return the files that running processes follow, and that this user may change."""
-        app = r"\w+" if in_any_directory else self._app
-        pattern = re.compile(rf"{re.escape(self._prefix)}{app}\.(\d+)\.readers")
-        if current_user() != 0 and not in_any_directory:
-            candidates = [self.own().readers]
-        else:
-            candidates = sorted(self._folder.glob("ezthrottle-*.readers"))
-
-        found = []
-        for path in candidates:
-            match = pattern.fullmatch(path.name)
-            if match and current_user() in (0, int(match[1])) and _is_held_by(path, int(match[1])):
-                found.append(ChangesFile(path.with_suffix(".changes"), int(match[1])))
-        return found
-
-
-def current_user() -> int:
-    return os.geteuid() if hasattr(os, "geteuid") else 0
-
-
-def _digest_of_directory() -> str:
-    try:
-        directory = os.fsencode(Path.cwd())
-    except OSError:
-        # It was deleted.
-        directory = b""
-    return blake2b(directory, digest_size=6).hexdigest()
-
-
-def _is_held_by(readers: Path, user: int) -> bool:
-    try:
-        return readers.lstat().st_uid == user and is_present(readers)
-    except OSError:
-        return False
-
-
-def _try_lock(descriptor: int) -> bool:
-    try:
-        lock_file(descriptor, wait=False)
-    except BlockingIOError:
-        return False
-    return True
-
-
-def _version_of(status: os.stat_result) -> object:
-    return status.st_ino, status.st_mtime_ns, status.st_size
-
-
-def _parse(descriptor: int) -> Changes:
-    if os.fstat(descriptor).st_mtime < time.time() - _TTL_S:
-        return Changes()
-    with os.fdopen(descriptor, "rb", closefd=False) as file:
-        try:
-            return msgspec.json.decode(file.read(_MAX_FILE_BYTES), type=Changes)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            return Changes()

@@ -2,24 +2,20 @@
 
 A process *follows* the file if it runs in a server, or has a ``state_dir``. Any other is a script or a test. It sends
 its changes to the app if that is running, and stores nothing otherwise: the next test must not find a customer paused.
-
-A process that does not enforce all limits holds one more lock beside the file, whose name tells that to the commands.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from math import inf
-from pathlib import Path
 from typing import Final
 
-from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.config.enforcement import NOTES, Enforcement, enforcement_of
-
-from .control_changes import MAX_CHANGES, AppFiles, Changes, ChangesFile, Edits, current_user
-from .presence import Presence, is_present
+from .control_changes import MAX_CHANGES, Changes, ChangesFile, Edits
+from .local_app import LocalApp
 
 _KEEP_EVERY_S: Final = 3600.0
 _RETRY_AFTER_S: Final = 5.0
@@ -34,46 +30,32 @@ _FULL: Final = (
 _log = logging.getLogger("ezthrottle_provider")
 
 
-def enforcements_at(file: ChangesFile) -> set[Enforcement]:
-    """Return the enforcements, other than the full one, of the running processes that follow a file."""
-    paths = {enforcement: _lock_of(file, enforcement) for enforcement in NOTES}
-    # On Windows every lock counts as held, but none is created.
-    return {enforcement for enforcement, path in paths.items() if path.exists() and is_present(path)}
-
-
-def _lock_of(file: ChangesFile, enforcement: Enforcement) -> Path:
-    return file.readers.with_suffix(f".{enforcement}")
-
-
 class ChangesFollower:
-    """``is_serving`` says whether the process runs in a server. Not thread-safe."""
+    """``may_follow`` says whether the process is to follow the file. Not thread-safe."""
 
-    def __init__(self, config: InboundConfig, is_serving: Callable[[], bool]) -> None:
+    def __init__(self, app: LocalApp, may_follow: Callable[[], bool]) -> None:
+        self.file: ChangesFile | None = None  # the one that this process follows, as of its last ``sync``
+        self._app = app
+        self._may_follow = may_follow
+        self._stored = Changes()  # as last read
         self._unsent = Edits()  # they apply in this process at once
-        self._files = AppFiles(config)
-        self._has_state_dir = bool(config.state_dir)
-        self._is_serving = is_serving
-        self._file: ChangesFile | None = None  # set once the process follows it
-        self._presence: Presence | None = None
-        self._is_running = False  # it counts as a running app
-        self._enforcement = enforcement_of(config)
-        self._enforcement_lock: Presence | None = None
         self._kept_at = -inf
         self._retry_at = -inf
         self._warned_of = ""
 
-    @property
-    def file(self) -> ChangesFile | None:
-        """The file that this process follows, as of its last ``sync``."""
-        return self._file
-
     def send(self, edit: Callable[[Edits], Edits]) -> Changes:
         """Make a change here and in the other processes, and return what is in force here."""
+        self.sync()
         self._unsent = edit(self._unsent)
         self._retry_at = -inf
-        self._send_to_app(edit(Edits()))
-        if self._followed_file() is None:
+        if self.file is None:
             self._unsent = self._unsent.without_endings()
+
+        # The app may have other releases, and root may run a script for another user's app.
+        app = self._app.find()
+        for files in app.files if app.followers or self.file else ():
+            if self.file is None or files != self.file.files:
+                self._write(ChangesFile(files), edit(Edits()))
         return self.sync()
 
     def sync(self) -> Changes:
@@ -81,65 +63,38 @@ class ChangesFollower:
         file = self._followed_file()
         if file is None:
             return self._unsent.applied_to(Changes())
+        if self._stored != Changes():
+            self._keep(file)
         if self._unsent and time.monotonic() >= self._retry_at:
             self._retry_at = time.monotonic() + _RETRY_AFTER_S
             self._unsent = self._write(file, self._unsent)
-        stored = file.read()
-        return self._unsent.applied_to(stored) if self._unsent else stored
+        self._stored = file.read()
+        return self._unsent.applied_to(self._stored) if self._unsent else self._stored
 
-    def close(self) -> None:
-        """Stop counting as a running app for scripts and commands."""
-        if self._presence is not None:
-            self._presence.release()
-        self._is_running = False
-        self._release_enforcement()
-
-    def hold(self) -> None:
-        """Count as a running app."""
-        file = self._followed_file()
-        if file is None or self._presence is None:
-            return
-        self._presence.hold()
-        self._is_running = True
-        self._show_enforcement()
-        if time.monotonic() - self._kept_at >= _KEEP_EVERY_S:
-            self._kept_at = time.monotonic()
-            file.keep()
-
-    def set_enforcement(self, enforcement: Enforcement) -> None:
-        """Tell the commands of a changed config at once, since an idle process does not call ``hold``."""
-        if enforcement != self._enforcement:
-            self._enforcement = enforcement
-            self._release_enforcement()
-            self._show_enforcement()
-
-    def _show_enforcement(self) -> None:
-        if self._file is None or not self._is_running or self._enforcement == "full":
-            return
-        self._enforcement_lock = self._enforcement_lock or Presence(_lock_of(self._file, self._enforcement))
-        self._enforcement_lock.hold()
-
-    def _release_enforcement(self) -> None:
-        if self._enforcement_lock is not None:
-            self._enforcement_lock.release()
-        self._enforcement_lock = None
-
-    def _send_to_app(self, edits: Edits) -> None:
-        """In a script, pass a change on to the running app, which root may run as another user."""
-        if not self._is_serving():
-            own = self._followed_file()
-            for file in self._files.followed():
-                if own is None or file.path != own.path:
-                    self._write(file, edits)
+    def _keep(self, file: ChangesFile) -> None:
+        """Keep the file from expiring, and restore it if a cleaner has deleted it."""
+        with suppress(OSError):
+            if not file.path.exists():
+                file.write(self._stored, replace=False)
+            if time.monotonic() - self._kept_at >= _KEEP_EVERY_S:
+                self._kept_at = time.monotonic()
+                os.utime(file.path)
 
     def _followed_file(self) -> ChangesFile | None:
-        is_new = self._file is None and (self._has_state_dir or self._is_serving())
-        has_other_user = self._file is not None and self._file.user != current_user()
-        if is_new or has_other_user:
-            self.close()
-            self._file = self._files.own()
-            self._presence = Presence(self._file.readers)
-        return self._file
+        is_due = self._may_follow() if self.file is None else self.file.files != self._app.own()
+        if is_due:
+            self.file = ChangesFile(self._app.own())
+            self._take_over(self.file)
+        return self.file
+
+    def _take_over(self, file: ChangesFile) -> None:
+        """Begin with the changes of the release that has the latest ones."""
+        with suppress(OSError, ValueError):
+            existing = [one for one in map(ChangesFile, self._app.releases()) if one.path.exists()]
+            latest = max(existing, key=lambda one: one.path.lstat().st_mtime_ns)
+            if latest.files != file.files and latest.read() != file.read():
+                file.write(latest.read(), replace=True)
+        self._stored = file.read()
 
     def _write(self, file: ChangesFile, edits: Edits) -> Edits:
         """Return the edits that could not be stored."""

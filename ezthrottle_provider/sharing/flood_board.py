@@ -5,20 +5,18 @@ There is one report for each pool, and the latest wins. Whatever is expired, dam
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
-from hashlib import blake2b
 from pathlib import Path
 from typing import Final, Protocol
 
 import msgspec
 
-from ezthrottle_provider.app_identity import local_app_id
-from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.private_files import own_state_file, read_own, remove_abandoned, write_own
+from ezthrottle_provider.app_identity import digest
+from ezthrottle_provider.private_files import read_own, remove_abandoned, write_own
 from ezthrottle_provider.scheduling.protection.flood_reports import MAX_FLOODERS, MAX_ROUTES, FloodReport
 
 from .control_messages import FLOOD, ControlMessages
+from .local_app import LocalApp
 
 _TTL_S: Final = 30.0
 _MAX_LOGARITHM: Final = 20.0
@@ -56,11 +54,8 @@ class RedisBoard:
 class FileBoard:
     """Reports as private files in ``state_dir``. Blocks on the disk. ``write`` raises ``OSError``."""
 
-    def __init__(self, config: InboundConfig) -> None:
-        self._config = config
-        # Several apps on a machine may have the default folder and namespace. Code and command line tell them apart.
-        has_own_place = config.state_dir or config.namespace != "default"
-        self._app = [] if has_own_place else [local_app_id(), *getattr(sys, "argv", ())[1:]]
+    def __init__(self, app: LocalApp) -> None:
+        self._app = app
 
     def read(self, pool: str) -> bytes:
         with suppress(OSError):
@@ -74,8 +69,7 @@ class FileBoard:
         write_own(path, content, replace=True)
 
     def _path_of(self, pool: str) -> Path:
-        digest = blake2b(ascii([pool, *self._app]).encode(), digest_size=6).hexdigest()
-        return own_state_file(self._config.state_dir, f"{self._config.namespace}-{digest}", ".flood")
+        return self._app.measurements(f".{digest(pool)}.flood")
 
 
 def encode_posting(posting: Posting) -> bytes:

@@ -1,68 +1,136 @@
-"""Tells a command whether an app on this machine reads the file to which it writes its control messages.
+"""Tells a command which apps run on this machine, and which have run.
 
-Each process of the app holds a shared lock on an empty file beside that one. The kernel drops it however they end.
+Each process keeps a record of itself in ``state_dir``, and holds a lock on it. The kernel drops the lock however the
+process ends, and a later one reuses the file. Releases up to 0.7.0 know only shared locks on two empty files.
 """
 
 from __future__ import annotations
 
 import os
+import re
+import time
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
-from importlib import import_module
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ezthrottle_provider.private_files import current_user, open_own, read_own, remove_abandoned, try_lock
+
+_MAX_RECORDS: Final = 1_024  # of one app
+# So often the files are written again, or they would pass for abandoned.
+_RENEW_EVERY_S: Final = 3600.0
+_FILE_NAME: Final = re.compile(r"ezthrottle-(.+)\.(all|[0-9a-f]{12})\.(\d+)\.(readers|\d+\.worker|\d+\.process)")
 
 
-def _load_fcntl() -> Any:
-    try:
-        return import_module("fcntl")
-    except ImportError:
-        return None
+class AppFiles(NamedTuple):
+    """Names the files of one app, directory and OS user. The names are a stored format."""
+
+    folder: Path
+    scope: str  # the namespace, and a hash of the Redis if there is one
+    place: str  # a hash of the working directory, or "all"
+    user: int
+
+    def path(self, suffix: str) -> Path:
+        return self.folder / f"ezthrottle-{self.scope}.{self.place}.{self.user}{suffix}"
+
+    def of_namespace(self, suffix: str) -> Path:
+        """Return a file that the apps of all directories have in common."""
+        return self.folder / f"ezthrottle-{self.scope}-{self.user}{suffix}"
 
 
-_fcntl: Final = _load_fcntl()  # None on Windows
+class Record(msgspec.Struct, frozen=True):
+    """What a process says about itself. The field names are a stored format; the defaults stand for 0.7.0."""
+
+    pid: int = 0
+    parent: int = 0
+    workers: int = 0  # of its server; 0 if it is not known to be a worker
+    follows: bool = True  # it reads its pauses and limits from the file
+    enforcement: str = "full"
+    directory: str = ""
+    home: str = ""  # see ``home_of``
+    code: str = ""  # a file of the app
+    usage_db: str = ""
+
+
+class Process(NamedTuple):
+    files: AppFiles
+    record: Record
+    is_running: bool
 
 
 class Presence:
-    """The lock of one process on ``path``. It lasts until ``release``, or for as long as this object."""
+    """The record and the locks of one provider. They last until ``release``, or as long as it. Not thread-safe."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._close: Callable[[], object] | None = None
+    def __init__(self) -> None:
+        self._held = ExitStack()
+        self._state: object = None
+        self._inodes: dict[Path, int] = {}
+        weakref.finalize(self, self._held.close)
 
-    def hold(self) -> None:
-        """Take the lock, unless it is held. That may fail, for example while a command looks, so call this at times."""
-        if self._close is not None or _fcntl is None:
-            return
-        try:
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            descriptor = _open(self._path, os.O_CREAT)
-            self._close = weakref.finalize(self, os.close, descriptor)
-            _fcntl.flock(descriptor, _fcntl.LOCK_SH | _fcntl.LOCK_NB)
-        except OSError:
-            self.release()
+    def hold(self, files: AppFiles, record: Record) -> None:
+        """Show a process as running. Call this at times: it may fail, and a cleaner may delete the files."""
+        state = (files, record, time.time() // _RENEW_EVERY_S)
+        with suppress(OSError):
+            if state == self._state and all(path.lstat().st_ino == inode for path, inode in self._inodes.items()):
+                return
+
+        # The old locks end last, so that no command misses the process.
+        with suppress(OSError), self._held.pop_all():
+            self._state = None
+            self._inodes = {}
+            self._write(files, record)
+            for path in (files.of_namespace(".lock"), *([files.path(".readers")] if record.follows else ())):
+                self._lock(path, is_shared=True)
+            self._state = state
+            for kind in (".worker", ".process", ".readers", ".changes", ".switch") if record.workers else ():
+                remove_abandoned(like=files.path(kind))
 
     def release(self) -> None:
-        close, self._close = self._close, None
-        if close is not None:
-            # A server that detaches itself may have closed all descriptors.
-            with suppress(OSError):
-                close()
+        self._state = None
+        self._held.close()
+
+    def _write(self, files: AppFiles, record: Record) -> None:
+        # A script must not overwrite what is known of an app that is down.
+        suffix = ".worker" if record.workers else ".process"
+        for number in range(_MAX_RECORDS):
+            with suppress(BlockingIOError):
+                self._lock(files.path(f".{number}{suffix}"), is_shared=False, content=msgspec.json.encode(record))
+                break
+
+    def _lock(self, path: Path, *, is_shared: bool, content: bytes = b"") -> None:
+        with open_own(path, os.O_CREAT | os.O_RDWR) as file:
+            if not try_lock(file, is_shared=is_shared):
+                raise BlockingIOError
+            os.write(file, content)
+            os.ftruncate(file, len(content))
+            self._inodes[path] = os.fstat(file).st_ino
+            self._held.callback(_close, os.dup(file), self._inodes[path])
 
 
-def is_present(path: Path) -> bool:
-    """Return whether a process holds a file's lock. Windows has no such locks, so one is assumed to."""
-    if _fcntl is None:
-        return True
-    try:
-        with os.fdopen(_open(path, 0), "rb") as file:
-            _fcntl.flock(file, _fcntl.LOCK_EX | _fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
+def _close(descriptor: int, inode: int) -> None:
+    # A server that detaches itself may have closed all descriptors, and used their numbers again.
+    with suppress(OSError):
+        if os.fstat(descriptor).st_ino == inode:
+            os.close(descriptor)
 
 
-def _open(path: Path, flags: int) -> int:
-    # Another user may have put a link there, or a pipe that would block.
-    return os.open(path, flags | os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+def read_processes(folder: Path) -> list[Process]:
+    """Return the running processes and the last workers of all apps: this user's, or as root those of all users."""
+    found = []
+    for path in folder.glob("ezthrottle-*"):
+        match = _FILE_NAME.fullmatch(path.name)
+        if match is None or current_user() not in (0, int(match[3])):
+            continue
+        files = AppFiles(folder, match[1], match[2], int(match[3]))
+        with suppress(OSError, ValueError), open_own(path, os.O_RDONLY, user=files.user) as file:
+            content = b"{}" if path.suffix == ".readers" else read_own(path, user=files.user) or b""
+            # Windows has no locks, so there every process seems to run.
+            is_running = os.name == "nt" or not try_lock(file, is_shared=path.suffix != ".readers")
+            if is_running or path.suffix != ".process":
+                found.append(Process(files, msgspec.json.decode(content, type=Record), is_running))
+
+    # The lock on ``.readers`` says something new only where no process with a record holds it.
+    explained = {one.files for one in found if one.record.pid and one.record.follows and one.is_running}
+    return [one for one in found if one.record.pid or one.files not in explained]

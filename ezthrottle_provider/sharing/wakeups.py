@@ -8,11 +8,13 @@ inotify would do the same, but a user has only 128 instances of it by default, a
 
 from __future__ import annotations
 
+import glob
 import os
 import select
 import stat
 import sys
 from contextlib import suppress
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
@@ -35,6 +37,18 @@ def wake_workers(folder: Path) -> None:
         # Opening fails if no worker listens.
         with suppress(OSError):
             os.close(_open(pipe, os.O_WRONLY))
+
+
+def wake_after_cleaner(folder: Path) -> bool:
+    """Wake the workers whose pipe has been deleted, which only ``/proc`` still leads to. Return whether one waited."""
+    pattern = glob.escape(f"{folder.resolve()}/") + _PIPE_NAME.format(user="*") + " (deleted)"
+    is_woken = False
+    for link in glob.iglob("/proc/[0-9]*/fd/*"):  # noqa: PTH207 - pathlib raises if a process ends
+        with suppress(OSError):
+            if fnmatch(str(Path(link).readlink()), pattern) and Path(link).is_fifo():
+                os.close(os.open(link, os.O_WRONLY | os.O_NONBLOCK))
+                is_woken = True
+    return is_woken
 
 
 class Wakeup:

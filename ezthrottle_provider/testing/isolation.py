@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
+import os
+import shutil
+import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import cache
+from pathlib import Path
 from typing import Any
 
+from ezthrottle_provider.app_identity import absolute
 from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS, ON_NEW_PROVIDER, Provider
+from ezthrottle_provider.private_files import STAND_IN_FOLDERS
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
+from ezthrottle_provider.sharing.presence import read_processes
 
 _log = logging.getLogger("ezthrottle_provider")
 
@@ -19,21 +27,71 @@ def isolated_providers() -> Iterator[None]:
     """Reset all providers of this process, and their state in Redis, before and after a block.
 
     That clears quota counts, rates, plans, what is known about keys, pauses, limits and ``off``. It also undoes each
-    ``update`` made in the block. ``usage_db`` is not changed. If a Redis cannot be reached, that is logged.
+    ``update`` made in the block. If a Redis cannot be reached, that is logged.
+
+    In the block, a temporary folder stands in for ``state_dir``. No counts are taken from ``usage_db``, and one that a
+    running app uses is not written to.
     """
     providers = list(LIVE_PROVIDERS)
-    for provider in providers:
-        provider.controls.save_config()
-    _reset(providers)
 
-    # A provider that the block creates and drops must live until its state in Redis and in files is reset.
-    keep = providers.append
-    ON_NEW_PROVIDER.append(keep)
+    def adopt(provider: Provider) -> None:
+        # A provider that the block creates and drops must live until its state in Redis and in files is reset.
+        providers.append(provider)
+        _leave_usage_db(provider)
+
+    with _other_state_dir(providers):
+        for provider in providers:
+            provider.controls.save_config()
+            _leave_usage_db(provider)
+        _reset(providers)
+
+        ON_NEW_PROVIDER.append(adopt)
+        try:
+            yield
+        finally:
+            ON_NEW_PROVIDER.remove(adopt)
+            _reset(providers)
+
+
+@contextmanager
+def _other_state_dir(providers: list[Provider]) -> Iterator[None]:
+    STAND_IN_FOLDERS.append(_stand_in_folder(os.getpid()))
     try:
+        for provider in providers:
+            provider.controls.forget_files()
         yield
     finally:
-        ON_NEW_PROVIDER.remove(keep)
-        _reset(providers)
+        for provider in providers:
+            provider.controls.forget_files()
+            # The last metrics of the block would else be added to those of a running app.
+            for callback in provider.on_close:
+                callback()
+        STAND_IN_FOLDERS.pop()
+
+
+@cache
+def _stand_in_folder(process: int) -> Path:
+    folder = tempfile.mkdtemp(prefix="ezthrottle_tests_")
+
+    @atexit.register
+    def remove() -> None:
+        # A forked child must leave it to its parent.
+        if os.getpid() == process:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    return Path(folder)
+
+
+def _leave_usage_db(provider: Provider) -> None:
+    if provider.quotas is None or not provider.quotas.store.usage_db:
+        return
+    store = provider.quotas.store
+    provider.quotas.forget(lambda account: True)
+    store.ignore_saved_usage()
+
+    records = [one.record for one in read_processes(provider.controls.app.state_dir) if one.is_running]
+    if any(record.pid != os.getpid() and record.usage_db == absolute(store.usage_db) for record in records):
+        store.leave_file()
 
 
 @cache

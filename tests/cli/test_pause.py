@@ -116,8 +116,13 @@ def test_an_unknown_id_is_paused_with_a_warning(app: App, state_dir: Path) -> No
     assert [] == list(state_dir.rglob("*.lookup"))
 
 
+def test_a_customer_that_has_never_competed_for_a_slot_is_known(app: App) -> None:
+    app.provider.directory.remember_id(Customer("quiet"))
+    assert "Warning" not in app.run("pause quiet")
+
+
 def test_workers_that_do_not_answer_are_no_proof_of_an_unknown_id(app_with_files: App, monkeypatch) -> None:
-    monkeypatch.setattr(customer_lookup.LookupResponder, "answer", lambda self, changes: None)
+    monkeypatch.setattr(customer_lookup.LookupResponder, "answer", lambda self, files: None)
     assert "could not be asked whether it knows the id 'org-1'" in app_with_files.run("pause org-1")
 
 
@@ -131,7 +136,7 @@ def test_status_lists_the_pauses_and_limits(app: App) -> None:
     label = "acme (id:org-1)" if app.options else "id:org-1"
     assert f"{label} paused ezthrottle resume org-1" in lines
     assert "ip:192.0.2.7 rps = 5, weight = 2 ezthrottle limit ip:192.0.2.7 --undo" in lines
-    assert (0 if app.options else 2) == result.exit_code
+    assert 0 == result.exit_code
 
     app.run("resume org-1")
     app.run("limit ip:192.0.2.7 --undo")

@@ -133,8 +133,8 @@ def test_django_example_passes_its_checks() -> None:
     checked = manage("check", "--deploy", "--tag", "ezthrottle")
     assert (0, "System check identified no issues (0 silenced).\n") == (checked.returncode, checked.stdout)
     status = manage("ezthrottle", "status")
-    assert 2 == status.returncode
-    assert "redis_url is not set" in status.stderr
+    assert "" == status.stderr
+    assert "paused or limited" in status.stdout
 
 
 @pytest.mark.extended

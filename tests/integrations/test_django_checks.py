@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import closing
 
 import pytest
 from django.core.checks import run_checks
@@ -10,7 +11,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 from django.test import override_settings
 
-from ezthrottle_provider import Customer
+from ezthrottle_provider import Customer, Provider
 from testsupport.frameworks.django_project import FAIR_QUEUE
 
 pytestmark = pytest.mark.unit
@@ -116,12 +117,17 @@ def test_config_warnings_are_reported_only_with_deploy():
 # manage.py ezthrottle
 
 
-def test_status_command_fails_without_redis():
-    with override_settings(EZTHROTTLE={"max_concurrent": 8}), pytest.raises(CommandError) as caught:
-        call_command("ezthrottle", "status")
-    assert 2 == caught.value.returncode
-    assert "redis_url is not set" in str(caught.value)
-    assert 1 == str(caught.value).count(".")
+@pytest.mark.usefixtures("state_dir")
+def test_commands_without_redis_succeed_only_while_the_app_runs():
+    output = io.StringIO()
+    with override_settings(EZTHROTTLE={"namespace": "shop"}):
+        with pytest.raises(CommandError, match="there are no processes of the namespace shop"):
+            call_command("ezthrottle", "on")
+        with closing(Provider(namespace="shop")) as app:
+            app.start_blocking()
+            call_command("ezthrottle", "off", stdout=output)
+            call_command("ezthrottle", "status", stdout=output)
+    assert (True, 2) == (app.is_off, output.getvalue().count("1 process of the namespace shop"))
 
 
 def test_command_reports_config_errors_and_a_missing_subcommand():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
+from contextlib import closing
 
 import pytest
 from flask import Flask, current_app, g
@@ -225,12 +226,17 @@ def test_identifying_by_the_user_needs_flask_login():
 # The command
 
 
-def test_status_command_fails_without_redis():
+@pytest.mark.usefixtures("state_dir")
+def test_commands_without_redis_succeed_only_while_the_app_runs():
+    def codes():
+        return [app.test_cli_runner().invoke(args=["ezthrottle", word]).exit_code for word in ("status", "off", "on")]
+
     app = make()
-    FairQueue(app)
-    done = app.test_cli_runner().invoke(args=["ezthrottle", "status"])
-    assert 2 == done.exit_code
-    assert "Error: redis_url is not set, so only the app's dashboard can show its state.\n" == done.output
+    FairQueue(app).provider_of(app)
+    assert [1, 2, 2] == codes()
+    with closing(Provider()) as running:
+        running.start_blocking()
+        assert [0, 0, 0] == codes()
 
 
 def test_sighup_reloads_the_file_after_a_first_request_in_another_thread(tmp_path):

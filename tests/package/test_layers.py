@@ -45,7 +45,8 @@ LAYERS = """
     monitor config logs
     request_keys
     customers
-    instrumentation quota_notation private_files token_usage worker_totals app_identity
+    instrumentation quota_notation token_usage worker_totals app_identity
+    private_files
     scheduling.semaphore
     scheduling.protection
     loops scheduling headers import_hooks process_hooks

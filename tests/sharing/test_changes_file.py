@@ -17,7 +17,8 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.inbound import worker_secret
 from ezthrottle_provider.inbound.servers.detection import HostServer
 from ezthrottle_provider.sharing import control_changes
-from ezthrottle_provider.sharing.control_changes import AppFiles, Changes, ChangesFile, Edits
+from ezthrottle_provider.sharing.control_changes import Changes, ChangesFile, Edits
+from ezthrottle_provider.sharing.local_app import LocalApp
 from testsupport.dashboard.shop import SERVERS, ask, ask_all_workers, shop
 from testsupport.helpers import until
 from testsupport.marks import extended_except
@@ -91,18 +92,18 @@ def test_an_app_in_another_directory_shares_pauses_only_by_name(monkeypatch, sta
 
 def test_simultaneous_changes_are_all_kept() -> None:
     def pause(number: int) -> None:
-        AppFiles(config).own().change(Edits().with_pause(f"id:{number}", paused=True))
+        ChangesFile(LocalApp(config).own()).change(Edits().with_pause(f"id:{number}", paused=True))
 
     config = Provider().config
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(pause, range(24)))
-    assert 24 == len(AppFiles(config).own().read().paused)
+    assert 24 == len(ChangesFile(LocalApp(config).own()).read().paused)
 
 
 def test_the_file_is_private_and_expires_a_day_after_the_last_worker() -> None:
     app = worker()
     app.pause("anna@example.com")
-    path = AppFiles(app.config).own().path
+    path = ChangesFile(LocalApp(app.config).own()).path
     assert 0o600 == stat.S_IMODE(path.stat().st_mode)
     os.utime(path, (0, time.time() - 25 * 3600))
     assert set() == changes_of(worker())[0]
@@ -111,14 +112,14 @@ def test_the_file_is_private_and_expires_a_day_after_the_last_worker() -> None:
 @pytest.mark.parametrize("content", [b"", b"\xff", b'{"paused": 1}', b"[]"])
 def test_a_damaged_file_pauses_nobody_and_is_replaced(content: bytes) -> None:
     app = worker()
-    AppFiles(app.config).own().path.write_bytes(content)
+    ChangesFile(LocalApp(app.config).own()).path.write_bytes(content)
     assert (set(), {}) == changes_of(app)
     app.pause("acme")
     assert {"id:acme"} == changes_of(worker())[0]
 
 
-def test_the_file_of_another_user_is_neither_read_nor_changed(tmp_path: Path) -> None:
-    file = ChangesFile(tmp_path / "planted.changes", os.geteuid() + 1)
+def test_the_file_of_another_user_is_neither_read_nor_changed() -> None:
+    file = ChangesFile(LocalApp(Provider().config).own()._replace(user=os.geteuid() + 1))
     file.path.write_text('{"paused": ["id:acme"]}')
     assert Changes() == file.read()
     with pytest.raises(PermissionError):
@@ -127,12 +128,11 @@ def test_the_file_of_another_user_is_neither_read_nor_changed(tmp_path: Path) ->
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 def test_root_changes_the_file_of_the_user_that_runs_the_app() -> None:
-    app = worker()
-    readers = AppFiles(app.config).own().readers
-    readers = readers.rename(str(readers).replace(".0.readers", ".4321.readers"))
-    os.chown(readers, 4321, -1)
+    files = LocalApp(worker().config).own()
+    other = files._replace(user=4321)
+    os.chown(files.path(".readers").rename(other.path(".readers")), 4321, -1)
     assert 0 == run("pause", "acme")[0]
-    assert {"id:acme"} == ChangesFile(readers.with_suffix(".changes"), 4321).read().paused
+    assert {"id:acme"} == ChangesFile(other).read().paused
 
 
 def test_a_change_that_cannot_be_stored_applies_here_and_says_so(tmp_path: Path, caplog) -> None:
@@ -226,7 +226,7 @@ def test_forget_deletes_a_customer_from_the_file() -> None:
     app.pause("acme")
     app.limit("acme", rps=1)
     assert 0 == run("forget", "acme")[0]
-    assert Changes() == AppFiles(app.config).own().read()
+    assert Changes() == ChangesFile(LocalApp(app.config).own()).read()
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from ezthrottle_provider.inbound import worker_thread
 from ezthrottle_provider.inbound.worker_thread import NextStep, WorkerThread
 from ezthrottle_provider.page.workers_source import WorkersSource
 from ezthrottle_provider.sharing import customer_lookup
-from ezthrottle_provider.sharing.control_changes import AppFiles
+from ezthrottle_provider.sharing.local_app import LocalApp
 from ezthrottle_provider.sharing.wakeups import Wakeup, wake_workers
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="workers poll on other systems")
@@ -48,7 +48,7 @@ CHANGES = {
     "pause": lambda provider: provider.pause("acme"),
     "limit": lambda provider: provider.controls.limit("acme", {"rps": 1}),
     "off": lambda provider: provider.controls.switch(is_off=True),
-    "lookup": lambda provider: customer_lookup.ask_workers(AppFiles(provider.config).own(), "id:acme"),
+    "lookup": lambda provider: customer_lookup.ask_workers(LocalApp(provider.config).own(), "id:acme"),
     "dashboard": open_dashboard,
 }
 

@@ -136,6 +136,33 @@ def test_the_fixture_resets_every_provider(has_redis, store_server, tmp_path):
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
+LOGINS = """
+from contextlib import nullcontext
+from flask import Flask, request
+from ezthrottle_provider import take_quota
+from ezthrottle_provider.testing import isolated_providers
+from flask_ezthrottle import FairQueue
+
+def log_in():
+    app = Flask(__name__)
+    tiers = {"default": {"quota": "1/year"}}
+    provider = FairQueue(app, usage_db="usage.db", trust_keys=True, secret="s" * 32, tiers=tiers).provider_of(app)
+    app.post("/")(lambda: take_quota(request, {"logins": 1}, key="ada", quota="1/hour") and "" or "")
+    with app.test_client().post("/", headers={"x-api-key": "key"}) as response:
+        print(response.status_code)
+    provider.close()
+
+for isolation in (nullcontext, isolated_providers, isolated_providers, nullcontext):
+    with isolation():
+        log_in()
+"""
+
+
+def test_an_app_from_a_factory_takes_no_counts_from_usage_db(tmp_path):
+    done = python(tmp_path, "-c", LOGINS)
+    assert ["200", "200", "200", "429"] == done.stdout.split(), done.stderr
+
+
 def test_control_without_the_fixture_only_the_first_run_passes(tmp_path):
     (tmp_path / "test_app.py").write_text(TESTS.replace("import reset_ezthrottle", "import *"))
     assert "6 failed, 3 passed" in python(tmp_path, "-m", "pytest", "--tb=no").stdout

@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
+import time
+from collections import Counter
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.sharing.control_changes import AppFiles, Changes, ChangesFile
+from ezthrottle_provider.sharing.control_changes import Changes, ChangesFile
+from ezthrottle_provider.sharing.control_messages import LOOKUP
+from ezthrottle_provider.sharing.control_store import ControlStore
 from ezthrottle_provider.sharing.customer_lookup import Lookup, ask_workers, is_name_for
+from ezthrottle_provider.sharing.local_app import Found
 from ezthrottle_provider.sharing.recent_customers import is_recent
 
 from .config import SharedRedis
+from .local_app import find_local_app
 from .redis import ClusterReader, RedisReadError
 
-
-def followed_files(config: InboundConfig) -> list[ChangesFile] | None:
-    """Return the files of the running app that has no Redis; None if it may be one of several apps."""
-    files = AppFiles(config)
-    if followed := files.followed():
-        return followed
-    elsewhere = files.followed(in_any_directory=True)
-    return elsewhere if len(elsewhere) <= 1 else None
+# A process syncs once a second.
+_ANSWER_TIMEOUT_S: Final = 2.0
+_POLL_S: Final = 0.1
 
 
-def stored_in(files: list[ChangesFile]) -> Changes:
-    """Return the changes of these files together."""
-    stored = [file.read() for file in files]
+def stored_in(app: Found) -> Changes:
+    """Return the changes that an app's processes follow, or will when they start."""
+    stored = [ChangesFile(files).read() for files in {one.files for one in app.followers} or app.files]
     paused = frozenset(account for changes in stored for account in changes.paused)
     return Changes(paused, {customer: limits for changes in stored for customer, limits in changes.limits.items()})
 
@@ -46,7 +47,10 @@ def look_up(config: InboundConfig, shared: SharedRedis | None, account: str) -> 
     if not account.startswith("id:") or account.removeprefix("id:") in config.customers:
         return Lookup(account, is_known=True)
     if shared is None:
-        answers = [answer for file in followed_files(config) or () if (answer := ask_workers(file, account))]
+        followers = find_local_app(config).followers
+        workers = Counter(one.files for one in followers if one.record.workers)
+        followed = {one.files for one in followers}
+        answers = [answer for files in followed if (answer := ask_workers(files, account, workers[files]))]
         return max(answers, key=lambda answer: (answer.is_known, len(answer.namesakes)), default=None)
 
     try:
@@ -64,7 +68,25 @@ def _look_up_in_redis(shared: SharedRedis, account: str) -> Lookup | None:
         # The statuses list only the customers of the last seconds.
         is_listed = account in overview.rejections or any(row.customer == account for row in overview.customers)
         is_known = is_listed or redis.run(lambda client, names: is_recent(client, names, pools, account))
+        # Redis hears only of customers that have competed for a slot.
+        is_known = is_known or _ask_through_redis(redis, account)
 
     names = {other: name for status in overview.statuses.values() for other, name in status.names.items()}
     namesakes = frozenset(other for other, name in names.items() if other != account and is_name_for(name, account))
     return Lookup(account, is_known, namesakes)
+
+
+def _ask_through_redis(redis: ClusterReader, account: str) -> bool:
+    """Return whether a process answers that it knows an account."""
+    store = ControlStore(redis.names)
+    redis.run(lambda client, names: store.sync(client))
+    store.messages.publish(LOOKUP + account, "?")
+
+    deadline = time.monotonic() + _ANSWER_TIMEOUT_S
+    while time.monotonic() < deadline:
+        redis.run(lambda client, names: store.sync(client))
+        _, answer = store.messages.entries.get(LOOKUP + account, (0.0, ""))
+        if answer == "known":
+            return True
+        time.sleep(_POLL_S)
+    return False

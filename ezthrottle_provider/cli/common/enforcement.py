@@ -4,46 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.config.enforcement import NOTES, OFF_NOTE, Enforcement, enforcement_of
-from ezthrottle_provider.sharing.control_follower import enforcements_at
-from ezthrottle_provider.sharing.control_messages import ControlFile, ControlMessages
+from ezthrottle_provider.config.enforcement import NOTES, OFF_NOTE
+from ezthrottle_provider.sharing.control_messages import ControlMessages, read_messages
 from ezthrottle_provider.sharing.control_store import ControlStore
+from ezthrottle_provider.sharing.local_app import Found
 
-from .changes import followed_files
 from .config import SharedRedis
 from .redis import ClusterReader, RedisReadError
 
 
-def notes_about(enforcements: Collection[Enforcement], *, is_off: bool) -> list[str]:
+def notes_about(enforcements: Collection[str], *, is_off: bool) -> list[str]:
     """Return a sentence for each reason why limits do not apply to all requests."""
     notes = [note for enforcement, note in NOTES.items() if enforcement in enforcements]
     return [OFF_NOTE, *notes] if is_off else notes
 
 
-def local_notes(config: InboundConfig) -> list[str]:
-    """Return ``notes_about`` the app that runs on this machine without Redis; none if there is no such app."""
-    files = followed_files(config)
-    if not files:
-        return []
-
+def local_notes(app: Found) -> list[str]:
+    """Return ``notes_about`` an app that runs on this machine without Redis."""
     messages = ControlMessages()
-    messages.merge(ControlFile(config).read())
-    enforcements = {enforcement for file in files for enforcement in enforcements_at(file)}
-    return notes_about(enforcements, is_off=messages.is_off)
+    read_messages(app.files, messages)
+    return notes_about({one.record.enforcement for one in app.followers or app.running}, is_off=messages.is_off)
 
 
-def notes_for_project(config: InboundConfig) -> list[str]:
-    """Return ``notes_about`` an app, for a command that runs inside its project and so has its config."""
-    if not config.redis_url and followed_files(config):
-        return local_notes(config)
-    return notes_about({enforcement_of(config)}, is_off=False)
-
-
-def read_notes(config: InboundConfig, shared: SharedRedis | None) -> list[str]:
+def read_notes(app: Found, shared: SharedRedis | None) -> list[str]:
     """Return ``notes_about`` a running app, for a command that has just changed it."""
     if shared is None:
-        return local_notes(config)
+        return local_notes(app)
 
     try:
         with ClusterReader(shared) as redis:

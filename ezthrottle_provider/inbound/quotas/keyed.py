@@ -187,7 +187,7 @@ class KeyedQuotas:
         return result
 
     def _stored_secret(self) -> bytes | None:
-        if self._files is None:
+        if self._files is None or not self._store.is_file_current:
             return None
         try:
             return self._files.secret
