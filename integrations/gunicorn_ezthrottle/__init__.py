@@ -9,7 +9,7 @@ process, which accepts all connections and keeps them in their customers' queues
 middleware, and never loads the app.
 
 Start with ``worker``, the worker class: it serves what the dispatcher hands over, with gunicorn's code. The dispatcher
-is in ``dispatcher/``.
+is in ``dispatcher/``. ``builds`` has the rules by which a server survives an upgrade of this package.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ __all__ = ["Channel", "receive_bytes", "send_bytes"]
 _HEADER: Final = struct.Struct("=I?")  # the length of a message, and whether a descriptor comes with it
 _DESCRIPTOR: Final = struct.Struct("i")
 _READ_BYTES: Final = 65_536
+_READ_OF_ANY_BUILD: Final = ("Listener", "NewPlace", "Ready", "Stop", "Report", "Question")
 
 
 class _Pickler(pickle.Pickler):
@@ -34,6 +35,27 @@ class _Pickler(pickle.Pickler):
         if type(value) is MappingProxyType:
             return dict, (dict(value),)
         return NotImplemented
+
+
+class _Unread:
+    """Stands for an object of another build, whose class may have changed or may not exist here."""
+
+    def __init__(self, *arguments: object, **keywords: object) -> None:
+        pass
+
+    def _ignore(self, *arguments: object) -> None:
+        pass
+
+    # These are the methods with which pickle fills an object.
+    __setstate__ = __setitem__ = append = extend = _ignore
+
+
+class _BasicUnpickler(pickle.Unpickler):
+    """Loads only the basic messages, and the questions that a worker of 0.7.0 asks of any dispatcher."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        is_known = module == f"{__package__}.messages" and name in _READ_OF_ANY_BUILD
+        return super().find_class(module, name) if is_known else _Unread
 
 
 def send_bytes(sender: socket.socket, data: bytes, descriptor: int) -> int:
@@ -61,6 +83,7 @@ class Channel:
     def __init__(self, end: socket.socket) -> None:
         self.socket = end
         self.unsent = bytearray()  # what a socket that does not block had no room for
+        self.is_foreign = False  # the other end is a worker of another build
         self._received = bytearray()
         self._descriptors: deque[int] = deque()
 
@@ -101,6 +124,8 @@ class Channel:
         pickled = self._received[_HEADER.size : end]
         del self._received[:end]
         descriptor = self._descriptors.popleft() if has_descriptor and self._descriptors else None
+        if self.is_foreign:
+            return _BasicUnpickler(io.BytesIO(pickled)).load(), descriptor
         return pickle.loads(pickled), descriptor  # noqa: S301 - from a process of this server
 
     def close(self) -> None:

@@ -6,14 +6,14 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import fields, replace
+from dataclasses import fields
 from typing import Any
 from uuid import UUID
 
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.inbound.routes import RoutePolicy
-from ezthrottle_provider.inbound.scope import Scope, User, reported_customer
-from ezthrottle_provider.inbound.servers.dispatcher import MIN_DISPATCHER_WAIT_S, FairRate
+from ezthrottle_provider.inbound.scope import HANDOVER, REFUSAL, EnvironValue, Scope, User, reported_customer
+from ezthrottle_provider.inbound.servers.dispatcher import FairRate
 from ezthrottle_provider.instrumentation import Refused, WaitCause
 from ezthrottle_provider.scheduling import Caller, Ticket
 from ezthrottle_provider.scheduling.statement_time import StatementTime
@@ -39,21 +39,18 @@ __all__ = ["JobHandover", "plain_customer"]
 
 
 class JobHandover:
-    """The ``Handover`` of a job. ``join`` is ``Link.join``, and the other arguments are the link's."""
+    """The ``Handover`` of a job. ``join`` is ``ProviderLink.join``, and the other arguments are the link's."""
 
-    def __init__(
-        self, job: Job, channel: Channel, join: Callable[[Provider], bool], reminders: Reminders, *, is_introduced: bool
-    ) -> None:
+    def __init__(self, job: Job, channel: Channel, join: Callable[[Provider], bool], reminders: Reminders) -> None:
         self._reminders = reminders
         self._lock = threading.RLock()  # for sending, which the reminders do too
         self._statement_time: StatementTime | None = None  # set while it is reported
         self._reported = (0.0, 0)  # its ``ended_s`` and ``running`` at that time
-        self._is_introduced = is_introduced
         self._has_reached = False  # the middleware
         self.refusal = job.refusal
         self.arrived_at = job.arrived_at
         self.account = job.account
-        self.waited_s = _unexplained_wait(job) if job.waited_s is None else job.waited_s
+        self.waited_s: dict[WaitCause, float] = job.waited_s or {}
         self.rejection: Refused | None = None  # by the middleware
         self._job = job
         self._channel: Channel | None = channel  # None once the job has been reported
@@ -66,6 +63,11 @@ class JobHandover:
         self._customer: Any = None
         self._account = ""
         self._client = ""
+
+    def add_to(self, environ: dict[str, Any]) -> None:
+        environ[HANDOVER] = EnvironValue(self)
+        if self.refusal is not None:
+            environ[REFUSAL] = EnvironValue(self.refusal)
 
     def begin(self, provider: Provider, policy: RoutePolicy) -> None:
         self._has_reached = True
@@ -104,7 +106,7 @@ class JobHandover:
 
         self._status = status
         self._client = (scope.get("client") or ("",))[0]
-        if self._is_introduced and scope.get("root_path"):
+        if scope.get("root_path"):
             self._send(Mounted(scope["root_path"]))
         if provider.learns_customers:
             self._customer = plain_customer(reported_customer(scope))
@@ -125,20 +127,19 @@ class JobHandover:
             self._send((NAMED, account))
 
     def note_app_pool(self) -> None:
-        if self._is_introduced:
-            self._send((USES_POOL,))
+        self._send((USES_POOL,))
 
     def note_app_pool_wait(self, ticket: Ticket) -> None:
-        if self._is_introduced and ticket is self._ticket:
+        if ticket is self._ticket:
             self._send(AtPool())
 
     def note_app_pool_pass(self, ticket: Ticket) -> None:
-        if self._is_introduced and ticket is self._ticket:
+        if ticket is self._ticket:
             self._send(PastPool())
 
     def note_statement(self, ticket: Ticket, statement_time: StatementTime) -> None:
         """Report the request's time in statements at its end. Only a request that takes long reports it before."""
-        if self._is_introduced and ticket is self._ticket:
+        if ticket is self._ticket:
             self._statement_time = statement_time
             self._reminders.add(self._report_statements)
 
@@ -157,7 +158,7 @@ class JobHandover:
 
     def report(self, *, is_last: bool, wants_events: bool, next_job: int | None) -> Report:
         """End the handover."""
-        if self._is_introduced and self._job.account and not self._has_reached:
+        if self._job.account and not self._has_reached:
             self._send(Missed())
         self._end_statements()
         with self._lock:
@@ -170,8 +171,7 @@ class JobHandover:
             customer=self._customer,
             account=self._account,
             client=self._client,
-            # After an upgrade and a reload, the dispatcher may not know the class of a wait.
-            rejection=self.rejection and replace(self.rejection, waits=()),
+            rejection=self.rejection,
             next_job=next_job,
         )
 
@@ -180,11 +180,6 @@ class JobHandover:
         with self._lock, suppress(OSError):
             if self._channel is not None:
                 self._channel.send(message)
-
-
-def _unexplained_wait(job: Job) -> dict[WaitCause, float]:
-    waited_s = time.monotonic() - job.arrived_at
-    return {"turn": waited_s} if waited_s >= MIN_DISPATCHER_WAIT_S else {}
 
 
 def plain_customer(named: object) -> Customer | User | str | int | UUID | None:

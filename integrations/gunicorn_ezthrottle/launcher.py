@@ -20,6 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+from .builds import LockFile
 from .channel import send_bytes
 from .sockets import socket_pair
 
@@ -39,6 +40,7 @@ class Launcher:
         # A worker sends one end of its control channel through this pair.
         self._entrance, self._exit = socket_pair()
         self._locks = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - open for as long as the server runs
+        self.lock_file = LockFile(self._locks.fileno())
 
     def start_dispatcher(self) -> None:
         """Start a dispatcher unless one runs. This does not wait until it is ready. Raises ``OSError``."""

@@ -1,99 +1,138 @@
-"""A worker's control channel: connects the app's provider to the dispatcher.
+"""A worker's control channel, as far as all versions share it. ``builds.py`` has the rules.
 
-A thread reads the channel, so that the dispatcher is answered while every request thread is busy. It calls the app's
-``identify`` and ``resolve`` for requests that wait, and passes the dispatcher's lines and events to the log and hooks.
+A thread reads the channel, so that the dispatcher is answered while every request thread is busy. If the dispatcher has
+the worker's build, the two are *paired*, and ``provider_link.py`` connects the app's provider to it. If not, the worker
+only serves what it is handed, and the middleware enforces its limits in this process.
+
+A master of 0.7.0 imports this module in each new worker, and uses the public names of ``Link``.
 """
 
 from __future__ import annotations
 
-import itertools
 import logging
 import os
 import select
+import sys
 import threading
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from ezthrottle_provider import Provider
-from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.config.schema import options_of
-from ezthrottle_provider.inbound.route_table import RouteTable
-from ezthrottle_provider.inbound.scope import scope_of
-from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
-from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
-from ezthrottle_provider.monitor.app_pools import merge_app_pools
-from ezthrottle_provider.scheduling import Ticket
-from ezthrottle_provider.scheduling.statement_time import StatementTime
-
+from .builds import NO_QUEUES, LockFile, installed_build, is_master_current
 from .channel import Channel
-from .handover import JobHandover, plain_customer
-from .messages import Answer, Hello, Job, Listener, NewPlace, Notes, Question, Ready, Routes, Settings
-from .reminders import Reminders
+from .messages import BUILD, NEEDS_OTHER, Hello, Job, Listener, NewPlace, Ready, Report
 from .sockets import socket_pair
 
-__all__ = ["Link"]
+if TYPE_CHECKING:
+    from ezthrottle_provider import Provider
 
-_ANSWER_TIMEOUT_S: Final = 2.0
-_MAX_LOOKUPS: Final = 16  # as many as the dispatcher asks for at once
-_SECOND_PROVIDER: Final = (
-    "the server has several apps with a Provider each, and FairWorker follows the config of the first that it meets. "
-    "The others enforce their limits in each worker: let them share one Provider"
-)
-_OWN_REDIS: Final = (
-    "FairWorker cannot use a Redis client of the app, so it orders the requests of this server alone, and each worker "
-    "enforces the shared limits: set redis_url instead"
-)
+    from .handover import JobHandover
+    from .provider_link import ProviderLink
+
+__all__ = ["Link", "PlainHandover"]
+
+_NO_BUILD: Final = -1  # of a worker whose modules are of two builds
+_UNKNOWN_PROVIDER: Final = object()
+
+_log = logging.getLogger("gunicorn.error")
+
+
+class PlainHandover:
+    """A job from a dispatcher of another build, which is told nothing but its end.
+
+    Only an older master passes it to the middleware, so it is a ``Handover`` that does nothing.
+    """
+
+    account = ""
+
+    def __init__(self, job: Job) -> None:
+        self.refusal = job.refusal
+        self.arrived_at = job.arrived_at
+        self.waited_s: dict[str, float] = {}
+
+    def add_to(self, environ: dict[str, Any]) -> None:
+        """Add nothing, since the middleware may be of any build."""
+
+    def begin(self, provider: object, policy: object) -> None:
+        return None
+
+    def covers(self, caller: object) -> bool:
+        return False
+
+    def on_ticket(self, ticket: object) -> None:
+        return None
+
+    def on_response(self, scope: object, status: int) -> None:
+        return None
+
+    def report(self, *, is_last: bool, wants_events: bool, next_job: int | None) -> Report:
+        return Report(is_last=is_last, next_job=next_job)
 
 
 class _Current(threading.local):
-    handover: JobHandover | None = None
+    handover: JobHandover | PlainHandover | None = None
+
+    # A master of 0.6.0 uses this name.
+    turn = property(lambda self: self.handover, lambda self, value: setattr(self, "handover", value))
 
 
 class Link:
-    """The ``DispatcherLink`` of a worker's provider. It outlasts the dispatcher's process, which may be replaced."""
+    """Outlasts the dispatcher's process, which may be replaced.
 
-    def __init__(self) -> None:
-        self.name = f"gunicorn/{os.getppid()}"
-        self.provider: Provider | None = None
+    ``preloaded_build`` is the build that was installed when the master had loaded the core package, if it has.
+    """
+
+    def __init__(self, locks: LockFile | None = None, preloaded_build: int | None = None) -> None:
         self.current = _Current()
-        # After an upgrade and a reload, the master still has the former worker class, which does not call
-        # ``introduce_app``. Its dispatcher would not understand the messages that depend on that.
-        self._routes: Routes | None = None
+        self.lock = threading.RLock()  # for sending, and for ``join``
+        self._locks = locks or _locks_of_older_master()
+        self._preloaded_build = preloaded_build
+        self._build = _NO_BUILD
+        self._loaded: ProviderLink | None = None  # None if the worker has no build
+        self._paired: ProviderLink | None = None  # the same, if the latest dispatcher has that build too
         self._channel: Channel | None = None
-        self._lock = threading.RLock()  # for sending, and for ``join``
-        self._sent: tuple[InboundConfig, bool] | None = None  # the config, and whether the queue was switched off
-        self._numbers = itertools.count()
-        self._reminders = Reminders()
-        self._answers: dict[int, Future[Any]] = {}
-        self._lookups = ThreadPoolExecutor(_MAX_LOOKUPS, thread_name_prefix="ezthrottle-lookup")
-
-    # -- for the worker ------------------------------------------------------------------------------------------
 
     @property
     def is_open(self) -> bool:
         return self._channel is not None
 
     @property
+    def is_paired(self) -> bool:
+        return self._channel is not None and self._paired is not None
+
+    @property
+    def provider(self) -> object:
+        """None if the app is known to have shown no provider so far."""
+        return _UNKNOWN_PROVIDER if self._paired is None else self._paired.provider
+
+    @property
     def has_hooks(self) -> bool:
-        return self.provider is not None and self.provider.hooks.active
+        provider = None if self._paired is None else self._paired.provider
+        return provider is not None and provider.hooks.active
 
     def introduce_app(self) -> None:
-        """Find the app's middleware and routes, so that the very first requests are queued. Call before ``open``."""
-        table = RouteTable()
-        # The first request fails in the same way, where the app can report it.
-        with suppress(Exception):
-            if (found := THIS_SERVER.only_app()) is not None:
-                provider, table = found
-                self.join(provider)
-        self._routes = Routes(table, os.environ.get("SCRIPT_NAME", ""))
+        """Find the app's middleware and routes, unless this process has mixed builds. Call before ``open``."""
+        installed = installed_build()
+        build = installed if self._preloaded_build is None else self._preloaded_build
+        is_loadable = build == installed and is_master_current()
+        if not is_loadable and f"{__package__}.provider_link" not in sys.modules:
+            return
+
+        try:
+            from .provider_link import ProviderLink
+        except ImportError:
+            # An older master has preloaded its own core package.
+            return
+        self._loaded = ProviderLink(self)
+        self._build = build
 
     def open(
         self, channel: Channel, hello: Hello, listeners: Iterable[int], threads: Iterable[NewPlace]
     ) -> list[Channel]:
         """Introduce this worker on a new control channel, and return the channels of its threads."""
-        channel.send(hello)
+        self._paired = None
+        needs_other = self._needs_other_dispatcher()
+        channel.send(Hello(hello.pid, {**hello.gunicorn, BUILD: self._build, NEEDS_OTHER: needs_other}))
         for descriptor in listeners:
             channel.send(Listener(), descriptor)
 
@@ -104,17 +143,37 @@ class Link:
                 channel.send(thread, other.fileno())
             channels.append(Channel(own))
 
-        with self._lock:
+        with self.lock:
             self._channel = channel
-            self._sent = None
-            if self._routes is not None:
-                self.send(self._routes)
-            self._send_settings()
+            self._pair()
             self.send(Ready())
         return channels
 
+    def _pair(self) -> None:
+        if self._loaded is not None and self._paired is None and self._locks.has_dispatcher_of(self._build):
+            self._paired = self._loaded
+            self._paired.introduce_app()
+
+    def _needs_other_dispatcher(self) -> bool:
+        """Return whether a dispatcher that is started now would have this worker's build, unlike the running one."""
+        if self._loaded is None or self._locks.has_dispatcher_of(self._build):
+            return False
+        return self._build == installed_build()
+
+    def _warn_if_unpaired(self) -> None:
+        if self._paired is not None:
+            return
+        will_be_paired = self._locks.has_replaceable_dispatcher() and self._needs_other_dispatcher()
+        if not will_be_paired and self._locks.claim_notice():
+            _log.warning(NO_QUEUES)
+
     def listen(self, channel: Channel, wakeup: int, on_wakeup: Callable[[bytes], None]) -> None:
         """Serve the control channel until it closes. ``on_wakeup`` gets what is written to the pipe ``wakeup``."""
+        # The dispatcher that has answered may have been started after ``open``.
+        with self.lock:
+            self._pair()
+        self._warn_if_unpaired()
+
         poll = select.poll()
         poll.register(channel.socket, select.POLLIN)
         poll.register(wakeup, select.POLLIN)
@@ -129,155 +188,39 @@ class Link:
         if self._channel is channel:
             self.close()
 
+    def _on_message(self, message: object) -> None:
+        if self._paired is not None:
+            self._paired.on_message(message)
+
     def send(self, message: object) -> None:
         """Send a message. If the dispatcher has died, ``listen`` notices."""
         # A forked process has no channel, and may have inherited the lock while it was held.
         if self._channel is None:
             return
-        with self._lock, suppress(OSError):
+        with self.lock, suppress(OSError):
             if self._channel is not None:
                 self._channel.send(message)
 
-    def begin_handover(self, job: Job, thread_channel: Channel) -> JobHandover:
+    def begin_handover(self, job: Job, thread_channel: Channel) -> JobHandover | PlainHandover:
         """Make a job the current one of this thread."""
-        handover = JobHandover(job, thread_channel, self.join, self._reminders, is_introduced=self._routes is not None)
+        # The first job may come before ``listen`` has paired the two.
+        is_own_build = job.waited_s is not None
+        loaded = self._loaded if is_own_build else None
+        handover = PlainHandover(job) if loaded is None else loaded.handover_of(job, thread_channel)
         self.current.handover = handover
         return handover
+
+    # A master of 0.6.0 uses this name.
+    begin_turn = begin_handover
+
+    def join(self, provider: Provider) -> bool:
+        """Give the dispatcher the config of the first provider. Return whether this is that one."""
+        return self._paired is not None and self._paired.join(provider)
 
     def close(self) -> None:
         self._channel = None
 
-    # -- for the provider ----------------------------------------------------------------------------------------
 
-    def join(self, provider: Provider) -> bool:
-        """Give the dispatcher the config of the first provider. Return whether this is that one."""
-        if provider is self.provider:
-            return True
-
-        with self._lock:
-            is_first = self.provider is None
-            if is_first:
-                self.provider = provider
-        if provider is not self.provider:
-            provider.reporter.warn_once("W055", _SECOND_PROVIDER)
-            return False
-
-        if is_first:
-            provider.on_configure = self._send_settings
-            self._send_settings()
-            if provider.controls.own_redis:
-                provider.reporter.warn_once("W055", _OWN_REDIS)
-            else:
-                provider.delegate_to(self)
-        return True
-
-    def on_rejection(self, event: Refused) -> None:
-        if self.current.handover is not None:
-            self.current.handover.rejection = event
-
-    def on_finish(self, ticket: Ticket, cost: float | None) -> None:
-        if self.current.handover is not None:
-            self.current.handover.on_finish(ticket, cost)
-
-    def note_customer(self, ticket: Ticket, account: str) -> None:
-        if self.current.handover is not None:
-            self.current.handover.note_customer(ticket, account)
-
-    def note_app_pool(self, ticket: Ticket) -> None:
-        if self.current.handover is not None:
-            self.current.handover.note_app_pool()
-
-    def note_app_pool_wait(self, ticket: Ticket) -> None:
-        if self.current.handover is not None:
-            self.current.handover.note_app_pool_wait(ticket)
-
-    def note_app_pool_pass(self, ticket: Ticket) -> None:
-        if self.current.handover is not None:
-            self.current.handover.note_app_pool_pass(ticket)
-
-    def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
-        if self.current.handover is not None:
-            self.current.handover.note_statement(ticket, time)
-
-    def app_pools(self) -> tuple[AppPoolSnapshot, ...]:
-        if self._routes is not None:
-            with suppress(ConnectionError):
-                return merge_app_pools(self.ask("app_pools"))
-        return () if self.provider is None else self.provider.app_pools()
-
-    def ask(self, question: str, *arguments: object) -> Any:
-        if self._channel is None:
-            raise ConnectionError("the dispatcher is not running")
-
-        number = next(self._numbers)
-        answer = self._answers[number] = Future()
-        try:
-            self.send(Question(number, question, arguments))
-            value = answer.result(_ANSWER_TIMEOUT_S)
-        except TimeoutError:
-            raise ConnectionError("the dispatcher does not answer") from None
-        finally:
-            del self._answers[number]
-        if isinstance(value, ConnectionError):
-            raise value
-        return value
-
-    def _send_settings(self) -> None:
-        provider = self.provider
-        if provider is None or self._channel is None:
-            return
-        with self._lock:
-            config = provider.config
-            # The dispatcher reads the switch itself, unless that is in a Redis which it cannot reach.
-            is_off = provider.is_off and provider.controls.own_redis
-            if self._sent is None or self._sent[0] is not config or self._sent[1] != is_off:
-                self._sent = (config, is_off)
-                self.send(_settings_of(provider, config, is_off=is_off))
-
-    # -- for the dispatcher --------------------------------------------------------------------------------------
-
-    def _on_message(self, message: object) -> None:
-        match message:
-            case Answer(number, value):
-                if (answer := self._answers.get(number)) is not None:
-                    answer.set_result(value)
-            case Question():
-                # This fails only while the interpreter exits.
-                with suppress(RuntimeError):
-                    self._lookups.submit(self._look_up, message)
-            case Notes():
-                self._pass_on(message)
-
-    def _look_up(self, question: Question) -> None:
-        """The lookups report the failures of the app's function, and raise nothing."""
-        assert self.provider is not None, "the dispatcher asks only a worker that has sent its settings"
-        directory = self.provider.directory
-        value: object = None
-        if question.name == "app_pools":
-            value = self.provider.app_pools()
-        elif question.name == "key":
-            scope = scope_of(*question.arguments)
-            value = directory.keys.configured_key_of(scope["headers"], scope)
-        elif directory.resolver is not None:
-            (key,) = question.arguments
-            value = plain_customer(directory.resolver.resolve_blocking(key, "").customer)
-        self.send(Answer(question.number, value))
-
-    def _pass_on(self, notes: Notes) -> None:
-        for logger, level, text in notes.lines:
-            logging.getLogger(logger).log(level, "%s", text)
-        if self.provider is not None:
-            for event in notes.events:
-                self.provider.hooks.emit(event)
-
-
-def _settings_of(provider: Provider, config: InboundConfig, *, is_off: bool) -> Settings:
-    values = {name: getattr(config, name) for name in options_of(InboundConfig)}
-    # The workers compute costs and keep the usage.
-    values.update(resolve=None, usage_db="", cost="seconds" if config.cost == "seconds" else "requests")
-    if is_off:
-        values["enforce"] = False
-    # A default that is passed on would count as set.
-    if config.max_wait_in_outage != config.max_wait:
-        del values["max_wait"]
-    return Settings(values, provider.secret, config.resolve is not None, provider.hooks.active)
+def _locks_of_older_master() -> LockFile:
+    worker: Any = sys.modules[f"{__package__}.worker"]
+    return LockFile(worker.FairWorker._launcher._locks.fileno())

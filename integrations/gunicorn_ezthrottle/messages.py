@@ -8,20 +8,26 @@ A worker has one *control* channel, and one channel for each thread that serves 
     thread    dispatcher: Job or Leave
               worker: after a Job perhaps Routed, NAMED, USES_POOL, AtPool, PastPool, STATEMENTS, Mounted,
               Released or Missed, and then always Report
+
+Processes of different builds (``builds.py``) exchange only the *basic* messages: Hello, Listener, NewPlace, Ready,
+Stop, Job, Leave and Report. They are pickled, so their module, their names and their fields never change.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from ezthrottle_provider.errors import Refusal
-from ezthrottle_provider.inbound.route_table import RouteTable
-from ezthrottle_provider.inbound.routes import RoutePolicy
-from ezthrottle_provider.inbound.servers.dispatcher import FairRate
-from ezthrottle_provider.instrumentation import Event, Refused, WaitCause
+if TYPE_CHECKING:
+    from ezthrottle_provider.errors import Refusal
+    from ezthrottle_provider.inbound.route_table import RouteTable
+    from ezthrottle_provider.inbound.routes import RoutePolicy
+    from ezthrottle_provider.inbound.servers.dispatcher import FairRate
+    from ezthrottle_provider.instrumentation import Event, Refused, WaitCause
 
 __all__ = [
+    "BUILD",
     "NAMED",
+    "NEEDS_OTHER",
     "STATEMENTS",
     "USES_POOL",
     "Answer",
@@ -46,11 +52,14 @@ __all__ = [
     "route_of",
 ]
 
-NAMED: Final = "named"
-"""``(NAMED, account)``: the request has queued under its address, and is this customer's.
+BUILD: Final = "ezthrottle_build"
+"""A key of ``Hello.gunicorn``: the worker's build. Workers up to 0.7.0 state none."""
 
-It is a plain tuple, because after an upgrade and a reload the dispatcher is an older one, and cannot load a new class.
-"""
+NEEDS_OTHER: Final = "ezthrottle_needs_other_dispatcher"
+"""A key of ``Hello.gunicorn``: true if the worker's build is the installed one, and not that of the dispatcher."""
+
+NAMED: Final = "named"
+"""``(NAMED, account)``: the request has queued under its address, and is this customer's."""
 
 STATEMENTS: Final = "statements"
 """``(STATEMENTS, seconds, is_running)``: the request's time in statements so far, and whether it is in one now."""
@@ -69,7 +78,7 @@ class Listener(NamedTuple):
 
 
 class NewPlace(NamedTuple):
-    """Announces a thread, with the descriptor of its channel. Messages are pickled, so their names stay."""
+    """Announces a thread, with the descriptor of its channel."""
 
     is_spare: bool = False  # it serves only probes, the metrics and the dashboard, while all other threads are busy
 
@@ -132,7 +141,11 @@ class Job(NamedTuple):
     account: str  # whose limits the dispatcher has enforced; "" if it has no config yet
     route: tuple[Any, ...]  # ``route_of`` the policy with which it has queued
     rate: FairRate | None
-    waited_s: dict[WaitCause, float] | None = None  # by cause; None if an older dispatcher has sent the job
+    waited_s: dict[WaitCause, float] | None = None  # by cause; None unless the two processes have the same build
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A worker of 0.7.0 does not have the last field.
+        return Job, self[:-1] if self.waited_s is None else self[:]
 
 
 class Leave(NamedTuple):
@@ -157,8 +170,6 @@ class Missed(NamedTuple):
 
 class AtPool(NamedTuple):
     """The request waits at a pool of the app."""
-
-    routes: frozenset[str] = frozenset()  # unused; the dispatcher and the workers of 0.6.0 expect the field
 
 
 class PastPool(NamedTuple):

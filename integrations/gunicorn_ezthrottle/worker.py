@@ -1,7 +1,7 @@
 """The worker class. It accepts no connection itself, and serves those that the dispatcher hands over.
 
-gunicorn's master imports this module. The core package is imported only in a worker, and most of it only after the app:
-it tells apps apart by the module that imports it first.
+gunicorn's master imports this module, and keeps it through an upgrade (``builds.py``). The core package is imported
+in a worker, and most of it only after the app: it tells apps apart by the module that imports it first.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ import inspect
 import os
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from math import inf
 from types import FrameType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
@@ -22,15 +24,16 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 from gunicorn.errors import AppImportError
 from gunicorn.workers.sync import SyncWorker
 
+from .builds import installed_build, is_master_current
 from .channel import Channel
 from .handed_socket import HandedSocket
 from .launcher import Launcher
+from .link import Link, PlainHandover
+from .messages import Hello, Job, NewPlace, Stop
 from .sockets import socket_of
 
 if TYPE_CHECKING:
     from .handover import JobHandover
-    from .link import Link
-    from .messages import Job
 
 __all__ = ["FairWorker"]
 
@@ -82,6 +85,7 @@ class FairWorker(SyncWorker):
     has_spare_thread: ClassVar[bool] = True
 
     _launcher: ClassVar[Launcher | None] = None  # one for each master
+    _preloaded_build: ClassVar[int | None] = None  # set if the master has loaded the core package
     _link: Link
     _standby: socket.socket  # see ``dispatcher/standby.py``
 
@@ -103,12 +107,20 @@ class FairWorker(SyncWorker):
         super().__init__(*arguments, **options)
         if FairWorker._launcher is None:
             FairWorker._launcher = Launcher(self.cfg.worker_tmp_dir)
+        if FairWorker._preloaded_build is None and "ezthrottle_provider" in sys.modules:
+            self._note_preload()
         self._server = FairWorker._launcher
         self._channels: list[Channel] = []
         self._clients: set[HandedSocket] = set()  # of the running requests
         self._spare_thread: threading.Thread | None = None
         self._is_terminated = False
         self._is_interrupted = False  # by a signal after which it must not take another request
+
+    def _note_preload(self) -> None:
+        """Record the build of the master's core package. With ``--preload``, load all the rest of that build too."""
+        FairWorker._preloaded_build = installed_build()
+        if self.cfg.preload_app and is_master_current():
+            import_module(".provider_link", __package__)
 
     # -- signals -------------------------------------------------------------------------------------------------
 
@@ -129,8 +141,6 @@ class FairWorker(SyncWorker):
 
     def _on_wakeup(self, signals: bytes) -> None:
         """Tell the dispatcher of a signal. Its handler may have to wait until a request has ended."""
-        from .messages import Stop
-
         if signal.SIGTERM in signals:
             self._link.send(Stop(drains=True))
         elif self._must_leave:
@@ -144,9 +154,11 @@ class FairWorker(SyncWorker):
     # -- start and end -------------------------------------------------------------------------------------------
 
     def load_wsgi(self) -> None:
-        from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
+        # Another build of the core package may have neither name.
+        with suppress(ImportError):
+            from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
 
-        THIS_SERVER.secret = self._server.secret
+            THIS_SERVER.secret = self._server.secret
         # It starts while the app loads. ``run`` tries again, and reports a failure.
         with suppress(OSError):
             self._server.start_dispatcher()
@@ -155,12 +167,7 @@ class FairWorker(SyncWorker):
             raise AppImportError(_NO_ASGI)
 
     def run(self) -> None:
-        from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
-
-        from .link import Link
-
-        self._link = Link()
-        THIS_SERVER.join = self._link.join
+        self._link = Link(self._server.lock_file, self._preloaded_build)
         self._link.introduce_app()
         os.register_at_fork(after_in_child=self._forget_dispatcher)
 
@@ -199,8 +206,6 @@ class FairWorker(SyncWorker):
 
     def _connect(self) -> list[Channel]:
         """Return the channels of this worker's threads, once the dispatcher has them. Start the spare one."""
-        from .messages import Hello, NewPlace, Stop
-
         self._server.start_dispatcher()
         control = Channel(self._server.connect())
         self._channels = [control]
@@ -302,8 +307,6 @@ class FairWorker(SyncWorker):
             self._serve_thread(thread_channel, is_main=False)
 
     def _serve_thread(self, thread_channel: Channel, *, is_main: bool) -> None:
-        from .messages import Job
-
         standby = Channel(self._standby)
         taken: tuple[Job, int | None] | None = None
         while taken is not None or not is_main or self._is_wanted():
@@ -330,8 +333,6 @@ class FairWorker(SyncWorker):
 
     def _serve_spare(self, thread_channel: Channel) -> None:
         """Serve the spare thread. It takes no job from the standby, which has customers' requests."""
-        from .messages import Job
-
         with suppress(EOFError, ConnectionError):
             while True:
                 job, descriptor = thread_channel.receive()
@@ -347,7 +348,7 @@ class FairWorker(SyncWorker):
         self.notify()
         return self.is_parent_alive()
 
-    def _serve_job(self, job: Job, descriptor: int | None, thread_channel: Channel) -> JobHandover:
+    def _serve_job(self, job: Job, descriptor: int | None, thread_channel: Channel) -> JobHandover | PlainHandover:
         link = self._link
         handover = link.begin_handover(job, thread_channel)
         if descriptor is None:
@@ -370,8 +371,6 @@ class FairWorker(SyncWorker):
         return handover
 
     def _with_handover(self, app: Callable[..., Iterable[bytes]]) -> Callable[..., Iterable[bytes]]:
-        from ezthrottle_provider.inbound.scope import HANDOVER, REFUSAL, EnvironValue
-
         has_threads = self.cfg.threads > 1
         current = self._link.current
 
@@ -379,9 +378,7 @@ class FairWorker(SyncWorker):
             handover = current.handover
             assert handover is not None
             environ["wsgi.multithread"] = has_threads or threading.current_thread() is self._spare_thread
-            environ[HANDOVER] = EnvironValue(handover)
-            if handover.refusal is not None:
-                environ[REFUSAL] = EnvironValue(handover.refusal)
+            handover.add_to(environ)
             return app(environ, start_response)
 
         return call_app

@@ -43,7 +43,7 @@ USES = {
     "starlette": "import starlette_ezthrottle",
     "django": "import django_ezthrottle.middleware",
     "flask": "import flask_ezthrottle",
-    "gunicorn": "import gunicorn_ezthrottle.dispatcher.server, gunicorn_ezthrottle.link",
+    "gunicorn": "import gunicorn_ezthrottle.dispatcher.server, gunicorn_ezthrottle.provider_link",
 }
 
 

@@ -8,6 +8,7 @@ import socket
 import sys
 from typing import Final
 
+from gunicorn_ezthrottle.builds import LockFile, installed_build
 from gunicorn_ezthrottle.launcher import claim_dispatcher_lock
 
 __all__: list[str] = []
@@ -25,12 +26,15 @@ def main() -> None:
         os._exit(0)
     if not claim_dispatcher_lock(locks):
         return
+    build = installed_build()
+    lock_file = LockFile(locks)
+    lock_file.state_build(build)
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
     # The worker waits until here, so the slow imports come last.
     from .server import serve
 
-    serve(socket.socket(fileno=entrance))
+    serve(socket.socket(fileno=entrance), build, lock_file)
 
 
 if __name__ == "__main__":

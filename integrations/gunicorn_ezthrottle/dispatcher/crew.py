@@ -3,6 +3,8 @@
 A worker is *active* from its ``Ready``. After SIGTERM it is *draining*: it serves on while requests wait and no active
 worker remains. Then it is *leaving*, and each of its threads is dismissed when it is idle. Connections are accepted
 only for active workers; during a restart they wait in the kernel, as they do without a dispatcher.
+
+A worker of another build (``builds.py``) is *foreign*. It gets jobs, but nothing that it says about them is read.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import itertools
+import logging
 import os
 import socket
 import time
@@ -19,8 +22,11 @@ from math import inf
 from typing import Any, Final, Protocol
 
 from ezthrottle_provider.monitor.app_pools import merge_app_pools
+from gunicorn_ezthrottle.builds import NO_QUEUES, LockFile
 from gunicorn_ezthrottle.channel import Channel
 from gunicorn_ezthrottle.messages import (
+    BUILD,
+    NEEDS_OTHER,
     Answer,
     Hello,
     Job,
@@ -72,6 +78,10 @@ class _Worker:
         self.stopped_at = inf
         self.questions: dict[int, asyncio.Future[Any]] = {}
 
+    @property
+    def is_foreign(self) -> bool:
+        return self.control.is_foreign
+
     def all_idle(self) -> list[WorkerThread]:
         """Return the idle threads, with the spare one if that is idle."""
         if self.spare is None or self.spare.request is not None:
@@ -105,7 +115,9 @@ class Server(Protocol):
 class Crew:
     """Talks to the workers, and knows which threads are free."""
 
-    def __init__(self, server: Server, standby: Standby) -> None:
+    def __init__(self, server: Server, standby: Standby, build: int, lock_file: LockFile) -> None:
+        self._build = build
+        self._lock_file = lock_file
         self._standby = standby
         self._server = server
         self._loop = asyncio.get_running_loop()
@@ -129,6 +141,17 @@ class Crew:
         draining = [worker for worker in self._workers if worker.state is _State.DRAINING]
         configured = [one for one in active if one.settings] or [one for one in draining if one.settings]
         return max(configured, key=lambda worker: worker.configured_at).settings if configured else None
+
+    @property
+    def has_foreign(self) -> bool:
+        return any(worker.is_foreign for worker in self._workers)
+
+    @property
+    def needs_other_dispatcher(self) -> bool:
+        """Whether all active workers are foreign, and one could queue with a dispatcher that is started now."""
+        active = [worker for worker in self._workers if worker.state is _State.ACTIVE]
+        are_foreign = all(worker.is_foreign for worker in active)
+        return are_foreign and any(worker.hello.gunicorn.get(NEEDS_OTHER) for worker in active)
 
     def descriptors(self) -> int:
         return len(self._listeners) + sum(2 + len(worker.threads) for worker in self._workers)
@@ -159,6 +182,8 @@ class Crew:
     def hand_over(self, thread: WorkerThread, request: Request, job: Job) -> None:
         if thread is not thread.worker.spare:
             thread.worker.idle.remove(thread)
+        if thread.worker.is_foreign:
+            job = job._replace(account="", route=(), rate=None, waited_s=None)
         thread.request = request
         try:
             self._send(thread.channel, job, request.connection.descriptor)
@@ -218,16 +243,13 @@ class Crew:
         match message:
             case Hello():
                 worker.hello = message
+                worker.control.is_foreign = message.gunicorn.get(BUILD) != self._build
             case Listener() if descriptor is not None:
                 self._add_listener(worker, socket.socket(fileno=descriptor))
             case NewPlace(is_spare) if descriptor is not None:
                 self._add_thread(worker, socket.socket(fileno=descriptor), is_spare=is_spare)
             case Ready():
-                self._send(worker.control, Ready(), self._standby.exit.fileno())
-                worker.state = _State.ACTIVE
-                worker.idle = list(worker.threads)
-                self._server.on_hello(worker.hello)
-                self._server.on_crew_change()
+                self._activate(worker)
             case Settings():
                 worker.settings = message
                 worker.configured_at = time.monotonic()
@@ -240,6 +262,8 @@ class Crew:
                 worker.state = _State.DRAINING
                 worker.stopped_at = time.monotonic()
                 self._server.on_crew_change()
+            case Question(number) if worker.is_foreign:
+                self._send(worker.control, Answer(number, ConnectionError("the dispatcher has another version")))
             case Question(number, "app_pools"):
                 survey = self._loop.create_task(self._survey_pools(worker, number))
                 self._surveys.add(survey)
@@ -249,8 +273,20 @@ class Crew:
             case Answer(number, value) if number in worker.questions and not worker.questions[number].done():
                 worker.questions[number].set_result(value)
 
+    def _activate(self, worker: _Worker) -> None:
+        self._send(worker.control, Ready(), self._standby.exit.fileno())
+        # A worker that states its build gives this warning itself.
+        if BUILD not in worker.hello.gunicorn and self._lock_file.claim_notice():
+            self._send(worker.control, Notes([("gunicorn.error", logging.WARNING, NO_QUEUES)], []))
+
+        worker.state = _State.ACTIVE
+        worker.idle = list(worker.threads)
+        self._server.on_hello(worker.hello)
+        self._server.on_crew_change()
+
     def _add_thread(self, worker: _Worker, end: socket.socket, *, is_spare: bool) -> None:
         thread = WorkerThread(worker, self._channel_of(end))
+        thread.channel.is_foreign = worker.is_foreign
         if is_spare:
             worker.spare = thread
         else:
@@ -350,6 +386,8 @@ class Crew:
 
     def _on_report(self, thread: WorkerThread, report: Report) -> None:
         worker = thread.worker
+        if worker.is_foreign:
+            report = Report(is_last=report.is_last, next_job=report.next_job)
         request = thread.request
         thread.request = None if report.next_job is None else self._standby.claim(report.next_job)
         if report.next_job is None:

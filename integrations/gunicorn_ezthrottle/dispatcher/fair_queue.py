@@ -137,6 +137,11 @@ class FairQueue:
         self._on_configure()
         provider.start()
 
+        # An operator's changes hold from the first request. Those in Redis are waited for outside the event loop.
+        provider.controls.poll(provider.gate.clock())
+        thread = provider.sync_thread
+        self._first_poll = None if thread is None else self._loop.run_in_executor(None, thread.wait_for_first_poll)
+
     # -- the config ----------------------------------------------------------------------------------------------
 
     def configure(self, settings: Settings, capacity: Capacity) -> bool:
@@ -201,6 +206,8 @@ class FairQueue:
             request.is_monitoring = policy.exempt and _MONITORING_PATH.search(scope["path"]) is not None
             if policy.exempt or request.is_passed_over or (scope["method"] == "OPTIONS" and is_preflight(scope)):
                 self._on_decided(request)
+            elif self._first_poll is not None and not self._first_poll.done():
+                self._first_poll.add_done_callback(lambda _: self._enter_again(request))
             elif (caller := self._known_caller(scope)) is not None:
                 self._queue_up(request, caller, policy)
             else:
@@ -209,6 +216,10 @@ class FairQueue:
                 lookup.add_done_callback(self._lookups.discard)
         except Exception as error:  # a bug in the limiter must never take the API down
             self._fail_open(request, error)
+
+    def _enter_again(self, request: Request) -> None:
+        if request.queue is self:
+            self.enter(request)
 
     def adopt(self, request: Request) -> None:
         """Count a request that a worker has got before there was a config."""

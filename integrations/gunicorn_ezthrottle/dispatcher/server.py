@@ -7,6 +7,9 @@ that in time does the dispatcher send the default response itself.
 A wave of long requests can take all threads, which is when operators most need the metrics and the dashboard, and
 when a failed probe would have the server restarted. So such a request that gets no thread goes to a worker's *spare*
 thread.
+
+After an upgrade of this package, the dispatcher *retires* once its own workers are gone. It stops accepting,
+hands out the requests that it has, and ends. The new workers start their own, while connections wait in the kernel.
 """
 
 from __future__ import annotations
@@ -20,9 +23,11 @@ import socket
 import time
 from contextlib import suppress
 from dataclasses import replace
+from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.refusals import build_refusal
+from gunicorn_ezthrottle.builds import LockFile
 from gunicorn_ezthrottle.channel import receive_bytes
 from gunicorn_ezthrottle.messages import Hello, Job, Question, Report, Routed, Routes, Settings, route_of
 
@@ -53,13 +58,15 @@ _REJECTED_PART: Final = 0.1
 _MAX_REJECTED: Final = 256
 # All requests depend on this process. If its loop hangs, it prints why and ends, and the workers start another.
 _HANG_S: Final = 30.0
+# A dispatcher that retires waits this long for the rest of a head, since all new connections wait meanwhile.
+_MAX_HEAD_WAIT_S: Final = 2.0
 
 
-def serve(entrance: socket.socket) -> None:
+def serve(entrance: socket.socket, build: int, lock_file: LockFile) -> None:
     """Run until the master and all workers have ended. Workers send their control channels to ``entrance``."""
 
     async def main() -> None:
-        await _Server(entrance, _raise_descriptor_limit()).ended
+        await _Server(entrance, build, lock_file, _raise_descriptor_limit()).ended
 
     asyncio.run(main())
 
@@ -77,14 +84,14 @@ def _raise_descriptor_limit() -> int:
 
 
 class _Server:
-    def __init__(self, entrance: socket.socket, max_descriptors: int) -> None:
+    def __init__(self, entrance: socket.socket, build: int, lock_file: LockFile, max_descriptors: int) -> None:
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self._entrance = entrance
         self._max_descriptors = max_descriptors
         self._connections = Connections(on_request=self._on_request, on_open=self._schedule_sweep)
         self._standby = Standby()
-        self._crew = Crew(self, self._standby)
+        self._crew = Crew(self, self._standby, build, lock_file)
         self._job_numbers = itertools.count()
         self._lines: Lines[Request] = Lines()
         self._notes = NoteBatches(self._crew.pass_on)
@@ -94,6 +101,7 @@ class _Server:
         self._parked: dict[Connection, Request] = {}  # the requests that no worker has, oldest first
         self._is_sweep_scheduled = False
         self._is_fill_scheduled = False
+        self._retires_since = inf
 
         logger = logging.getLogger("ezthrottle_provider")
         logger.setLevel(logging.INFO)
@@ -111,17 +119,25 @@ class _Server:
         try:
             _, descriptor = receive_bytes(self._entrance, 1)
         except EOFError:
-            self._loop.remove_reader(self._entrance)
-            self._reject_all()
-            if self._queue is not None:
-                self._queue.provider.close()
-            self.ended.set_result(None)
+            self._end()
             return
         if descriptor is not None:
             self._crew.add(socket.socket(fileno=descriptor))
 
+    def _end(self) -> None:
+        if self.ended.done():
+            return
+        self._loop.remove_reader(self._entrance)
+        self._reject_all()
+        if self._queue is not None:
+            self._queue.provider.close()
+        self.ended.set_result(None)
+
     def on_hello(self, hello: Hello) -> None:
         self._connections.parser = HeadParser(hello.gunicorn)
+        # Any worker may take a job from the standby, and a foreign one could not read it.
+        if self._crew.has_foreign:
+            self._recall()
 
     def on_settings(self) -> None:
         self._configure()
@@ -138,9 +154,14 @@ class _Server:
     def on_crew_change(self) -> None:
         self._connections.limit = max(1, self._max_descriptors - _OWN_DESCRIPTORS - self._crew.descriptors())
         self._configure()
-        self._crew.update_listeners(self._connections.listen_on)
+        if self._crew.needs_other_dispatcher:
+            self._retires_since = min(self._retires_since, time.monotonic())
+        self._crew.update_listeners(self._listen_on)
         self._schedule_fill()
         self._schedule_sweep()
+
+    def _listen_on(self, listeners: list[socket.socket]) -> None:
+        self._connections.listen_on(listeners if self._retires_since == inf else [])
 
     def _configure(self) -> None:
         settings = self._settings = self._crew.settings(self._settings)
@@ -234,9 +255,13 @@ class _Server:
         if self._standby.offers and self._crew.free_thread() is not None:
             self._recall()
         while (thread := self._crew.free_thread()) is not None and (request := self._next_request(now)) is not None:
+            if request.refusal is not None and thread.worker.is_foreign:
+                self._lines.put_back(request)
+                self._answer(request)
+                continue
             self._crew.hand_over(thread, request, self._job_of(now, request))
             self._unpark(request)
-        if thread is None and self._parked and self._lines.mean_s < _SHORT_S:
+        if thread is None and self._parked and self._lines.mean_s < _SHORT_S and not self._crew.has_foreign:
             self._fill_standby(now)
 
     def _fill_standby(self, now: float) -> None:
@@ -389,8 +414,18 @@ class _Server:
             has_work = bool(self._parked or self._standby.offers) or self._connections.expects_heads
             if self._crew.dismiss_drained(now, has_work=has_work):
                 self._reject_all()
-        if has_connections or self._crew.is_draining:
+        if self._retires_since < inf:
+            self._end_if_idle(now)
+        elif has_connections or self._crew.is_draining:
             self._schedule_sweep()
+
+    def _end_if_idle(self, now: float) -> None:
+        """End a dispatcher that retires. Running requests go on, since their workers have their connections."""
+        awaits_heads = self._connections.expects_heads and now - self._retires_since < _MAX_HEAD_WAIT_S
+        if self._parked or self._standby.offers or awaits_heads:
+            self._schedule_sweep()
+        else:
+            self._end()
 
     def _recall_stale(self, now: float) -> None:
         """While all threads are busy for long, the clients of the jobs on standby may leave, or wait too long."""

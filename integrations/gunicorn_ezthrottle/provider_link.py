@@ -1,0 +1,220 @@
+"""Connects the app's provider to a dispatcher of the same build, over the worker's control channel (``link.py``).
+
+It calls the app's ``identify`` and ``resolve`` for requests that wait, and passes the dispatcher's lines and events to
+the log and hooks.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from ezthrottle_provider import Provider
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.config.schema import options_of
+from ezthrottle_provider.inbound.route_table import RouteTable
+from ezthrottle_provider.inbound.scope import scope_of
+from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
+from ezthrottle_provider.instrumentation import AppPoolSnapshot, Refused
+from ezthrottle_provider.monitor.app_pools import merge_app_pools
+from ezthrottle_provider.scheduling import Ticket
+from ezthrottle_provider.scheduling.statement_time import StatementTime
+
+from .channel import Channel
+from .handover import JobHandover, plain_customer
+from .messages import Answer, Job, Notes, Question, Routes, Settings
+from .reminders import Reminders
+
+if TYPE_CHECKING:
+    from .link import Link
+
+__all__ = ["ProviderLink"]
+
+_ANSWER_TIMEOUT_S: Final = 2.0
+_MAX_LOOKUPS: Final = 16  # as many as the dispatcher asks for at once
+_SECOND_PROVIDER: Final = (
+    "the server has several apps with a Provider each, and FairWorker follows the config of the first that it meets. "
+    "The others enforce their limits in each worker: let them share one Provider"
+)
+_OWN_REDIS: Final = (
+    "FairWorker cannot use a Redis client of the app, so it orders the requests of this server alone, and each worker "
+    "enforces the shared limits: set redis_url instead"
+)
+
+
+class ProviderLink:
+    """The ``DispatcherLink`` of a worker's provider. It outlasts the dispatcher's process, which may be replaced."""
+
+    def __init__(self, link: Link) -> None:
+        self.name = f"gunicorn/{os.getppid()}"
+        self.provider: Provider | None = None
+        self._link = link
+        self._lock = link.lock
+        self._sent: tuple[InboundConfig, bool] | None = None  # the config, and whether the queue was switched off
+        self._numbers = itertools.count()
+        self._reminders = Reminders()
+        self._answers: dict[int, Future[Any]] = {}
+        self._lookups = ThreadPoolExecutor(_MAX_LOOKUPS, thread_name_prefix="ezthrottle-lookup")
+        THIS_SERVER.join = link.join
+
+        self._app: tuple[Provider, RouteTable] | None = None
+        # The first request fails in the same way, where the app can report it.
+        with suppress(Exception):
+            self._app = THIS_SERVER.only_app()
+
+    # -- for the worker ------------------------------------------------------------------------------------------
+
+    def introduce_app(self) -> None:
+        """Give a new dispatcher the app's routes and config, so that the very first requests are queued."""
+        provider, table = self._app or (None, RouteTable())
+        self._sent = None
+        self._link.send(Routes(table, os.environ.get("SCRIPT_NAME", "")))
+        if provider is not None:
+            self.join(provider)
+        self._send_settings()
+
+    def handover_of(self, job: Job, thread_channel: Channel) -> JobHandover:
+        return JobHandover(job, thread_channel, self.join, self._reminders)
+
+    @property
+    def _handover(self) -> JobHandover | None:
+        handover = self._link.current.handover
+        return handover if isinstance(handover, JobHandover) else None
+
+    # -- for the provider ----------------------------------------------------------------------------------------
+
+    def join(self, provider: Provider) -> bool:
+        """Give the dispatcher the config of the first provider. Return whether this is that one."""
+        if provider is self.provider:
+            return True
+
+        with self._lock:
+            is_first = self.provider is None
+            if is_first:
+                self.provider = provider
+        if provider is not self.provider:
+            provider.reporter.warn_once("W055", _SECOND_PROVIDER)
+            return False
+
+        if is_first:
+            provider.on_configure = self._send_settings
+            self._send_settings()
+            if provider.controls.own_redis:
+                provider.reporter.warn_once("W055", _OWN_REDIS)
+            else:
+                provider.delegate_to(self)
+        return True
+
+    def on_rejection(self, event: Refused) -> None:
+        if (handover := self._handover) is not None:
+            handover.rejection = event
+
+    def on_finish(self, ticket: Ticket, cost: float | None) -> None:
+        if (handover := self._handover) is not None:
+            handover.on_finish(ticket, cost)
+
+    def note_customer(self, ticket: Ticket, account: str) -> None:
+        if (handover := self._handover) is not None:
+            handover.note_customer(ticket, account)
+
+    def note_app_pool(self, ticket: Ticket) -> None:
+        if (handover := self._handover) is not None:
+            handover.note_app_pool()
+
+    def note_app_pool_wait(self, ticket: Ticket) -> None:
+        if (handover := self._handover) is not None:
+            handover.note_app_pool_wait(ticket)
+
+    def note_app_pool_pass(self, ticket: Ticket) -> None:
+        if (handover := self._handover) is not None:
+            handover.note_app_pool_pass(ticket)
+
+    def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
+        if (handover := self._handover) is not None:
+            handover.note_statement(ticket, time)
+
+    def app_pools(self) -> tuple[AppPoolSnapshot, ...]:
+        with suppress(ConnectionError):
+            return merge_app_pools(self.ask("app_pools"))
+        return () if self.provider is None else self.provider.app_pools()
+
+    def ask(self, question: str, *arguments: object) -> Any:
+        if not self._link.is_paired:
+            raise ConnectionError("no dispatcher of this version is running")
+
+        number = next(self._numbers)
+        answer = self._answers[number] = Future()
+        try:
+            self._link.send(Question(number, question, arguments))
+            value = answer.result(_ANSWER_TIMEOUT_S)
+        except TimeoutError:
+            raise ConnectionError("the dispatcher does not answer") from None
+        finally:
+            del self._answers[number]
+        if isinstance(value, ConnectionError):
+            raise value
+        return value
+
+    def _send_settings(self) -> None:
+        provider = self.provider
+        if provider is None or not self._link.is_paired:
+            return
+        with self._lock:
+            config = provider.config
+            # The dispatcher reads the switch itself, unless that is in a Redis which it cannot reach.
+            is_off = provider.is_off and provider.controls.own_redis
+            if self._sent is None or self._sent[0] is not config or self._sent[1] != is_off:
+                self._sent = (config, is_off)
+                self._link.send(_settings_of(provider, config, is_off=is_off))
+
+    # -- for the dispatcher --------------------------------------------------------------------------------------
+
+    def on_message(self, message: object) -> None:
+        match message:
+            case Answer(number, value):
+                if (answer := self._answers.get(number)) is not None:
+                    answer.set_result(value)
+            case Question():
+                # This fails only while the interpreter exits.
+                with suppress(RuntimeError):
+                    self._lookups.submit(self._look_up, message)
+            case Notes():
+                self._pass_on(message)
+
+    def _look_up(self, question: Question) -> None:
+        """The lookups report the failures of the app's function, and raise nothing."""
+        assert self.provider is not None, "the dispatcher asks only a worker that has sent its settings"
+        directory = self.provider.directory
+        value: object = None
+        if question.name == "app_pools":
+            value = self.provider.app_pools()
+        elif question.name == "key":
+            scope = scope_of(*question.arguments)
+            value = directory.keys.configured_key_of(scope["headers"], scope)
+        elif directory.resolver is not None:
+            (key,) = question.arguments
+            value = plain_customer(directory.resolver.resolve_blocking(key, "").customer)
+        self._link.send(Answer(question.number, value))
+
+    def _pass_on(self, notes: Notes) -> None:
+        for logger, level, text in notes.lines:
+            logging.getLogger(logger).log(level, "%s", text)
+        if self.provider is not None:
+            for event in notes.events:
+                self.provider.hooks.emit(event)
+
+
+def _settings_of(provider: Provider, config: InboundConfig, *, is_off: bool) -> Settings:
+    values = {name: getattr(config, name) for name in options_of(InboundConfig)}
+    # The workers compute costs and keep the usage.
+    values.update(resolve=None, usage_db="", cost="seconds" if config.cost == "seconds" else "requests")
+    if is_off:
+        values["enforce"] = False
+    # A default that is passed on would count as set.
+    if config.max_wait_in_outage != config.max_wait:
+        del values["max_wait"]
+    return Settings(values, provider.secret, config.resolve is not None, provider.hooks.active)
