@@ -84,6 +84,12 @@ class BlockingAdmission(Admission):
                 return None
             if not provider.started:
                 provider.start_blocking()
+            # An operator's changes hold from a worker's first request.
+            if provider.awaits_first_poll:
+                provider.controls.poll(provider.gate.clock())
+            if provider.sync_thread is not None and provider.sync_thread.awaits_first_poll:
+                provider.sync_thread.wait_for_first_poll()
+
             monkey = sys.modules.get("gevent.monkey")
             if monkey is not None and monkey.is_module_patched("threading") and self._handover is None:
                 provider.gate.loops.note_greenlet_request()
