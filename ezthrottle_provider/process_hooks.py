@@ -3,15 +3,35 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import sys
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass
 
 # Windows has no fork.
 register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda **hooks: None)
 
 _exit_callbacks: dict[Callable[[], object], int] = {}  # with the process in which each was registered
+
+
+@dataclass(frozen=True, slots=True)
+class ExitHandler:
+    """A function for ``atexit`` that may log. Those of one function are equal, so ``atexit.unregister`` finds them.
+
+    By then a log handler's stream may be closed, as pytest's is. That handler is skipped without a traceback.
+    """
+
+    callback: Callable[..., object]
+
+    def __call__(self, *arguments: object, **options: object) -> None:
+        reports_errors = logging.raiseExceptions
+        logging.raiseExceptions = False
+        try:
+            self.callback(*arguments, **options)
+        finally:
+            logging.raiseExceptions = reports_errors
 
 
 def call_at_exit(callback: Callable[[], object]) -> None:
@@ -24,14 +44,15 @@ def call_at_exit(callback: Callable[[], object]) -> None:
     _exit_callbacks[callback] = os.getpid()
 
     # A forked process may have inherited the registration.
-    atexit.unregister(callback)
-    atexit.register(callback)
+    handler = ExitHandler(callback)
+    atexit.unregister(handler)
+    atexit.register(handler)
 
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is not None and multiprocessing.parent_process() is not None:
         from multiprocessing.util import Finalize
 
-        Finalize(None, callback, exitpriority=0)
+        Finalize(None, handler, exitpriority=0)
 
 
 def weak_callback(method: Callable[[], object]) -> Callable[[], object]:

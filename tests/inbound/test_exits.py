@@ -118,6 +118,30 @@ def test_pytest_exits_after_a_test_fails_with_an_open_response(tmp_path: Path) -
     assert "1 failed" in result.stdout
 
 
+REJECTIONS = """
+FairQueue(app, trust_keys=True, tiers={"default": {"quota": "1/day"}})
+for _ in range(4):
+    app.test_client().get("/", headers={"x-api-key": "key"}, buffered=True)
+"""
+LATER_JOB = """
+from datetime import UTC, datetime, timedelta
+from ezthrottle_provider import EZThrottle
+client = EZThrottle(store="sqlite:///jobs.db", allow_private=True)
+client.submit_job(url="http://127.0.0.1:9/", retry_at=datetime.now(UTC) + timedelta(hours=1))
+"""
+LOGS_AT_EXIT = {"rejected 2 requests": FLASK + REJECTIONS, "1 unfinished jobs": LATER_JOB}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", LOGS_AT_EXIT)
+def test_last_log_lines_skip_a_stream_that_is_closed_as_pytest_closes_its_own(line: str, tmp_path: Path) -> None:
+    handlers = "[logging.StreamHandler(captured), logging.StreamHandler(sys.stdout)]"
+    setup = f"import io, logging, sys\ncaptured = io.StringIO()\nlogging.basicConfig(handlers={handlers})\n"
+    result = run_python("-c", f"{setup}{LOGS_AT_EXIT[line]}\ncaptured.close()", folder=tmp_path)
+    assert (0, "") == (result.returncode, result.stderr)
+    assert line in result.stdout
+
+
 @pytest.mark.extended
 def test_gunicorn_stops_with_open_responses(tmp_path: Path) -> None:
     held = "FairQueue(app, trust_keys=True)\nanswer = app.test_client().get('/')\nprint('held', flush=True)"

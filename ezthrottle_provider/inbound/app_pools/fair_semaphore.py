@@ -11,6 +11,7 @@ from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 from .app_pool import AppPool
 from .checkout_waits import wait_for_place, wait_for_place_async
 from .checkouts import ask_for_place
+from .libraries import watch_threads
 
 
 class FairSemaphore:
@@ -30,6 +31,9 @@ class FairSemaphore:
         self._pool = AppPool(name, size, has_own_limit=False)
         self._timeout_s = timeout
         self._claims: dict[PlaceClaim, None] = {}  # of the blocks that are being run, the oldest first
+
+        # All threads may come to wait here while a holder needs one. It must get that also if the queue is disabled.
+        watch_threads()
 
     def __repr__(self) -> str:
         state = self._pool.state

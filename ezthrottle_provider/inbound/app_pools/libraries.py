@@ -15,9 +15,10 @@ from typing import Final
 from ezthrottle_provider.import_hooks import after_import
 from ezthrottle_provider.instrumentation import describe_error
 
+_THREADS: Final = "anyio.to_thread"
 # The adapters that are not connected yet, by the module that each needs.
 _pending: Final = {
-    "anyio.to_thread": "pools_ezthrottle.anyio_threads",
+    _THREADS: "pools_ezthrottle.anyio_threads",
     "asyncpg.connection": "pools_ezthrottle.statements",
     "asyncpg.pool": "pools_ezthrottle.asyncpg_pools",
     "psycopg": "pools_ezthrottle.statements",
@@ -44,6 +45,12 @@ def watch_libraries() -> None:
     """Connect the adapters of the libraries that are imported, now or later. Further calls do nothing."""
     for name in tuple(_pending):
         after_import(name, partial(_connect, name))
+
+
+def watch_threads() -> None:
+    """Like ``watch_libraries``, for AnyIO's threads alone."""
+    if _THREADS in _pending:
+        after_import(_THREADS, partial(_connect, _THREADS))
 
 
 def _connect(name: str, library: ModuleType) -> None:

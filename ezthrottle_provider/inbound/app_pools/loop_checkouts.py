@@ -8,6 +8,7 @@ request runs without one, and its checkout fails at once with the pool's own err
 from __future__ import annotations
 
 from collections import OrderedDict
+from math import inf
 from typing import Final
 from weakref import ref
 
@@ -157,7 +158,7 @@ async def _wait_while_moving(promise: Promise, claim: PlaceClaim) -> None:
 # -- the checkout ------------------------------------------------------------------------------------------------
 
 
-def ask_blocking(pool: AppPool, timeout_s: float) -> PlaceClaim:
+def ask_blocking(pool: AppPool, timeout_s: float | None) -> PlaceClaim:
     """Like ``ask_for_place``, for a call that blocks. If the claim ``is_waiting``, call ``wait_blocking``."""
     request = RUNNING_REQUEST.get()
     in_loop = request is not None and is_in_loop()
@@ -190,7 +191,7 @@ def _promise_at(request: Admission | None, pool: AppPool) -> Promise | None:
     return None if promises is None else promises.by_pool.get(pool)
 
 
-def _promise_in_loop(request: Admission, pool: AppPool, timeout_s: float) -> Promise | None:
+def _promise_in_loop(request: Admission, pool: AppPool, timeout_s: float | None) -> Promise | None:
     provider = request.provider
     # A view on a WSGI server may run a loop of its own, which no other request needs.
     if request.has_ended or not provider.gate.loops.tickers or not takes_turns(provider):
@@ -202,7 +203,7 @@ def _promise_in_loop(request: Admission, pool: AppPool, timeout_s: float) -> Pro
     route = request.policy.route
     if pool.promises is None:
         provider.reporter.warn_once("W061", _BLOCKS_LOOP.format(route=route, pool=pool.name, size=pool.state.size))
-    of_pool = usage.loop_pools.watch(pool, timeout_s, _account_of(request))
+    of_pool = usage.loop_pools.watch(pool, inf if timeout_s is None else timeout_s, _account_of(request))
     visit = None if request.borrower is None else request.borrower.visits.get(pool.state)
     return _promises_of(request, usage.loop_pools).open(of_pool, route, checkouts=0 if visit is None else visit.asked)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -30,6 +31,7 @@ from .app_routes import AppRoutes
 from .asgi_refusals import reject
 from .sync_or_async import run_async
 from .wait_reports import server_timing
+from .yield_dependencies import YieldDependencies
 
 _GRANTED: Final = State.GRANTED
 # ASGI extensions: a file in place of the body or of a chunk, and the trailers that may follow the body.
@@ -86,6 +88,8 @@ class AsgiRequest(Admission):
         if kind == "http.response.body":
             if self.download is not None or message.get("more_body") or len(message.get("body", b"")) >= SMALL_BODY:
                 return self._send_chunk(ticket, message)
+            if self.dependencies is not None and self._dependencies_keep_slot(ticket):
+                return self._send_before_dependencies_end(ticket, message)
             # A small, complete body: the server buffers it without waiting for the client, so release the slot now.
             provider = self.provider
             if provider.has_custom_costs:
@@ -171,10 +175,24 @@ class AsgiRequest(Admission):
         has_bytes = message.get("body") or kind != "http.response.body"
         if has_bytes and ticket.first_byte_s == inf:
             self.note_first_byte()
+        if is_last and self.dependencies is not None and self._dependencies_keep_slot(ticket):
+            return self._send_before_dependencies_end(ticket, message)
         if is_last or (has_bytes and self.hold == "first-byte"):
             self.provider.finish(ticket, self.scope)
             return self.server_send(message)
         return download.send(self.server_send, message)
+
+    def _dependencies_keep_slot(self, ticket: Ticket) -> bool:
+        """Return whether the slot stays in use after the last message (``yield_dependencies.py``)."""
+        policy: Any = ticket.request_class  # a RoutePolicy
+        hold: str = self.scope.get(HOLD) or policy.hold
+        dependencies: YieldDependencies = self.dependencies
+        return hold == "body" and dependencies.need_slot
+
+    def _send_before_dependencies_end(self, ticket: Ticket, message: Message) -> Awaitable[None]:
+        dependencies: YieldDependencies = self.dependencies
+        release = partial(self.provider.finish, ticket, self.scope)
+        return dependencies.send_last(self.server_send, message, release, is_small=self.download is None)
 
     def _start_streaming(self, ticket: Ticket) -> Transfer:
         """Start tracking a large or streaming response, and look up how long it holds its slot."""

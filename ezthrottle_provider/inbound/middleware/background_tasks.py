@@ -55,6 +55,9 @@ def _wrap_once(task_class: Any) -> None:
     @wraps(run)
     async def call(self: Any) -> None:
         request = RUNNING_REQUEST.get()
+        if request is not None and request.dependencies is not None:
+            request.dependencies.on_background_task()
+
         # A task may await other tasks, or call its app within the process. Those must not wait for it.
         if request is None or _is_in_task.get():
             await run(self)

@@ -71,6 +71,42 @@ def turned_off():
     print("untouched" if before == vars(QueuePool) else "changed")
 
 
+def semaphore_in_dependency(switch):
+    """Print how many of 100 requests are served, with AnyIO's number of threads and with the app's own."""
+    import asyncio
+    import os
+
+    import anyio.to_thread
+    from fastapi import Depends, FastAPI
+
+    from ezthrottle_provider import ASGIFairQueue, FairSemaphore, Provider
+    from testsupport.inbound.asgi_calls import Exchange
+
+    async def serve(threads):
+        provider = Provider(max_concurrent=1_000, **({} if switch == "off" else {switch: False}))
+        if switch == "off":
+            provider.is_off = True
+            provider.configure(provider.config)
+        gpu = FairSemaphore(2)
+
+        def permit():
+            with gpu:
+                yield
+
+        api = FastAPI()
+        api.get("/x", dependencies=[Depends(permit)])(lambda: None)
+        app = ASGIFairQueue(api, provider=provider)
+        anyio.to_thread.current_default_thread_limiter().total_tokens = threads
+        done, stuck = await asyncio.wait([Exchange().start(app) for _ in range(100)], timeout=25)
+        print(sum(task.result().status == 200 for task in done), flush=True)
+        if stuck:
+            # The blocked threads would keep the process from ending.
+            os._exit(1)
+
+    for threads in (40, 8):
+        asyncio.run(serve(threads))
+
+
 def replaced_methods(*options):
     """Print the functions of other libraries' classes and modules that the middleware of each framework replaces."""
     from importlib import import_module

@@ -60,6 +60,18 @@ async def test_a_quiet_customer_gets_a_connection_beside_one_that_asks_for_all(s
 
 
 @every_kind
+@pytest.mark.parametrize("timeout_s", [None, float("inf")])
+async def test_requests_wait_at_a_pool_without_a_timeout(serve, kind, timeout_s):
+    if timeout_s is None and "psycopg" in kind:
+        pytest.skip("psycopg_pool needs a number")
+    service = await serve(timeout_s)
+    flood = await service.flood(number=2 * SIZE)
+
+    await service.assert_no_place_is_lost()
+    assert ([200] * 2 * SIZE, []) == ([exchange.status for exchange in flood], service.errors)
+
+
+@every_kind
 @pytest.mark.parametrize("options", [{"fair_pools": False}, {"enforce": False}, {"reserve": False}], ids=str)
 async def test_control_with_a_setting_that_turns_it_off_the_heavy_customer_takes_all(serve, options):
     service = await serve(**options)
@@ -427,6 +439,12 @@ def test_the_manual_lists_each_method_that_is_replaced_with_its_switch(switched_
     cells = [methods for _, methods, _, switch, _ in rows if not any(name in switch for name in switched_off)]
     listed = re.findall(r"`(\w+\.\w+)`", " ".join(cells))
     assert sorted(listed) == run_program("replaced_methods", *switched_off).stdout.split()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("switch", ["enabled", "fair_pools", "enforce", "off"])
+def test_a_semaphore_in_a_sync_dependency_does_not_lock_up_an_app_whose_queue_is_switched_off(switch):
+    assert ["100", "100"] == run_program("semaphore_in_dependency", switch).stdout.split()
 
 
 @pytest.mark.slow

@@ -121,6 +121,18 @@ async def test_a_flood_waits_before_it_starts_and_the_log_says_why(open_site, ca
     assert 1 == caplog.text.count("W061")
 
 
+@pytest.mark.parametrize(
+    ("kind", "timeout_s"), [("SQLAlchemy", None), ("SQLAlchemy", 1e100), ("psycopg", float("inf"))]
+)
+async def test_a_flood_waits_at_a_pool_without_a_timeout(open_site, caplog, kind, timeout_s):
+    async with open_site(kind=kind, timeout_s=timeout_s) as site:
+        await site.get("/pause-take-pause")
+        await site.flood("/pause-take-pause")
+
+    assert [] == site.errors
+    assert "failed" not in caplog.text
+
+
 async def test_control_the_plain_pool_blocks_the_loop_until_its_timeout(open_site):
     async with open_site(enforce=False, timeout_s=0.01) as site:
         await site.get("/pause-take-pause")

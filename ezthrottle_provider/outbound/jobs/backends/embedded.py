@@ -41,6 +41,7 @@ from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption, parse_destination
 from ezthrottle_provider.outbound.rules.settings import Settings
+from ezthrottle_provider.process_hooks import ExitHandler
 
 from .interface import BackendBase, SubmitCallback
 from .open_store import open_store
@@ -99,7 +100,7 @@ class Embedded(BackendBase):
         self._resume_lock = threading.RLock()
         # The origins that an operator has paused. None: pausing is impossible, because other engines send the jobs.
         self.paused: frozenset[str] | None = None if idle or loaded.in_redis else frozenset()
-        atexit.register(self.close, 0.0, notify=False)
+        atexit.register(ExitHandler(self.close), 0.0, notify=False)
 
     @property
     def secrets(self) -> WebhookSecrets:
@@ -394,7 +395,7 @@ class Embedded(BackendBase):
     def _stop(self) -> None:
         with self._resume_lock, self._use_lock:
             self._closed = True
-        atexit.unregister(self.close)
+        atexit.unregister(ExitHandler(self.close))
 
         try:
             if not self._idle:

@@ -37,6 +37,7 @@ from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStat
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobOutcome, Status
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
+from ezthrottle_provider.process_hooks import ExitHandler
 from ezthrottle_provider.request_keys import strip_padding
 
 from .interface import BackendBase, SubmitCallback
@@ -98,7 +99,7 @@ class Remote(BackendBase):
         self._thread = threading.Thread(target=run_loop, args=arguments, name="ezthrottle-remote", daemon=True)
         self._thread.start()
         self._run(self._open, strip_padding(api_key), guard or AddressGuard(allow_private=True))
-        atexit.register(self.close, 0.0, notify=False)
+        atexit.register(ExitHandler(self.close), 0.0, notify=False)
 
     @property
     def waiting(self) -> int:
@@ -246,7 +247,7 @@ class Remote(BackendBase):
         with self._use_lock:
             if not self._closed:
                 self._closed = True
-                atexit.unregister(self.close)
+                atexit.unregister(ExitHandler(self.close))
                 self._loop.call_soon_threadsafe(self._stopped.set)
                 self._thread.join()
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from ezthrottle_provider.errors import EZThrottleError, StoreError, StoreInUseError
 from ezthrottle_provider.outbound.jobs.engine.outages import OutageLog
+from ezthrottle_provider.process_hooks import ExitHandler
 
 from .interface import Backend
 from .tracing import NO_TRACING, Tracing
@@ -31,7 +32,7 @@ class Standby:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(connect,), name="ezthrottle-standby", daemon=True)
         self._thread.start()
-        atexit.register(self.close, 0.0, notify=False)
+        atexit.register(ExitHandler(self.close), 0.0, notify=False)
 
     def wait(self, timeout_s: float) -> Backend:
         """Return the backend once it is open. Raises the last attempt's error, or ``RuntimeError`` after ``close``."""
@@ -53,7 +54,7 @@ class Standby:
         """Stop trying, and close the backend if it was opened."""
         self._closed.set()
         self._thread.join()
-        atexit.unregister(self.close)
+        atexit.unregister(ExitHandler(self.close))
         if self.backend is not None:
             self.backend.close(drain_s, grace_s, notify=notify)
 
@@ -72,7 +73,7 @@ class Standby:
 
         # The backend's exit handler would run before those that the application has added since.
         if self.backend is not None:
-            atexit.unregister(self.backend.close)
+            atexit.unregister(ExitHandler(self.backend.close))
 
     def _adopt(self, backend: Backend) -> None:
         # ``trace`` may have been called while the backend was being opened.
