@@ -3,7 +3,7 @@
 A quota on wrong keys covers many routes, and most of them cannot fail once the customer is known. But one may check a
 second factor, and nothing shows that beforehand. So each customer has to *prove* each route:
 
-1. Successes prove a route: one for a safe method, and three for any other, because codes are usually posted.
+1. A success proves a route, but only for safe methods. Codes are posted, and a right one says nothing about the next.
 2. A failure takes all proofs from its customer, who can never prove that route again.
 3. A safe request that cannot wait for attempts needs no proof, unless its customer has failed. It would be rejected.
 4. A quota for a single route knows no proofs, so it is exact.
@@ -24,9 +24,6 @@ from ezthrottle_provider.inbound.routes import RouteQuota
 
 from .counters import Quota
 
-_SUCCESSES_IF_SAFE: Final = 1
-_SUCCESSES_IF_UNSAFE: Final = 3
-_FAILED: Final = -1
 _MAX_CUSTOMERS: Final = 5_000
 _MAX_ROUTES: Final = 32  # of one customer
 
@@ -36,36 +33,37 @@ class ProvenRoutes:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._successes: OrderedDict[str, dict[str, int]] = OrderedDict()  # by account and route; or ``_FAILED``
+        # By account and route: True if it is proven, and False if it has failed.
+        self._proofs: OrderedDict[str, dict[str, bool]] = OrderedDict()
 
     def is_proven(self, account: str, route: str, *, is_safe: bool, may_wait: bool) -> bool:
+        if not is_safe:
+            return False
         with self._lock:
-            routes = self._successes.get(account, {})
-            if is_safe and not may_wait and _FAILED not in routes.values():
-                return True
-            return routes.get(route, 0) >= (_SUCCESSES_IF_SAFE if is_safe else _SUCCESSES_IF_UNSAFE)
+            routes = self._proofs.get(account, {})
+            needs_no_proof = not may_wait and all(routes.values())
+            return needs_no_proof or routes.get(route, False)
 
     def record_success(self, account: str, route: str) -> None:
         with self._lock:
-            routes = self._successes.get(account, {})
-            count = routes.get(route, 0)
-            if count != _FAILED and _make_room(routes, route):
-                routes[route] = count + 1
-            put_bounded(self._successes, account, routes, _MAX_CUSTOMERS)
+            routes = self._proofs.get(account, {})
+            if route not in routes and _make_room(routes, route):
+                routes[route] = True
+            put_bounded(self._proofs, account, routes, _MAX_CUSTOMERS)
 
     def record_failure(self, account: str, route: str) -> None:
         with self._lock:
-            routes = {name: count for name, count in self._successes.get(account, {}).items() if count == _FAILED}
+            routes = {name: False for name, is_proven in self._proofs.get(account, {}).items() if not is_proven}
             if _make_room(routes, route):
-                routes[route] = _FAILED
-            put_bounded(self._successes, account, routes, _MAX_CUSTOMERS)
+                routes[route] = False
+            put_bounded(self._proofs, account, routes, _MAX_CUSTOMERS)
 
 
-def _make_room(routes: dict[str, int], route: str) -> bool:
+def _make_room(routes: dict[str, bool], route: str) -> bool:
     """Forget the oldest proof if a route would not fit. Return False if there are only failures, which must stay."""
     if route in routes or len(routes) < _MAX_ROUTES:
         return True
-    oldest = next((name for name, count in routes.items() if count != _FAILED), None)
+    oldest = next((name for name, is_proven in routes.items() if is_proven), None)
     if oldest is not None:
         del routes[oldest]
     return oldest is not None

@@ -101,12 +101,11 @@ async def test_a_new_customer_waits_for_its_slow_requests_and_is_not_rejected(ma
 
 
 @pytest.mark.parametrize("options", [{}, {"trust_keys": True}, {"names_async": False}])
-@pytest.mark.parametrize("method", METHODS)
-async def test_all_requests_to_a_proven_route_run_at_once(make_api, method, options):
+async def test_all_reads_of_a_proven_route_run_at_once(make_api, options):
     api = make_api(**options)
-    await api.prove(method, "report")
-    reports = await api.start(method, "report", running=MANY)
-    assert 200 == await api.ask(method, "items")
+    await api.prove("GET", "report")
+    reports = await api.start("GET", "report", running=MANY)
+    assert 200 == await api.ask("GET", "items")
     assert [200] * MANY == await api.finish(reports)
 
 
@@ -117,8 +116,8 @@ async def test_reads_that_cannot_wait_need_no_proof(make_api):
 
 async def test_wrong_keys_are_limited_beside_a_proven_route(make_api):
     api = make_api()
-    await api.prove("POST", "report")
-    assert [401] * QUOTA + [429] == [await api.ask("POST", "report", key="wrong") for _ in range(QUOTA + 1)]
+    await api.prove("GET", "report")
+    assert [401] * QUOTA + [429] == [await api.ask("GET", "report", key="wrong") for _ in range(QUOTA + 1)]
 
 
 @pytest.mark.parametrize("method", METHODS)
@@ -130,21 +129,21 @@ async def test_a_second_factor_under_a_wide_quota_is_guarded_whatever_else_has_s
     assert QUOTA == api.running
 
 
-@pytest.mark.parametrize("method", METHODS)
-async def test_a_second_factor_with_its_own_quota_is_guarded_after_right_codes(make_api, method):
+@pytest.mark.parametrize(("method", "name"), [("GET", "code"), ("POST", "code"), ("POST", "verify")])
+async def test_a_second_factor_that_is_posted_or_has_its_own_quota_is_guarded_after_right_codes(make_api, method, name):
     api = make_api()
-    await api.prove(method, "code")
-    assert [401] * QUOTA + [429] * (MANY - QUOTA) == await api.finish(await api.start(method, "code", 401))
+    await api.prove(method, name)
+    assert [401] * QUOTA + [429] * (MANY - QUOTA) == await api.finish(await api.start(method, name, 401))
     assert QUOTA == api.running
 
 
 async def test_a_failure_on_a_proven_route_counts_and_ends_the_proof_for_good(make_api):
     api = make_api()
-    await api.prove("POST", "verify")
-    assert 401 == await api.ask("POST", "verify", 401)
-    await api.prove("POST", "verify")
+    await api.prove("GET", "verify")
+    assert 401 == await api.ask("GET", "verify", 401)
+    await api.prove("GET", "verify")
 
     left = QUOTA - 1
-    guesses = await api.start("POST", "verify", 401, running=left)
+    guesses = await api.start("GET", "verify", 401, running=left)
     assert [401] * left + [429] * (MANY - left) == await api.finish(guesses)
     assert left == api.running
