@@ -134,7 +134,8 @@ class KeyedQuotas:
             for text, limit, count in zip(cost.quotas, limits, counts, strict=True)
             if count.used + cost.amount > limit.amount
         )
-        return Shortage(wait_s, quota=Quota(text, self._store.clock, owner=f"each key that takes {cost.unit!r}"))
+        quota = Quota(text, self._store.clock, owner=f"each key that takes {cost.unit!r}")
+        return Shortage(wait_s, quota=quota, is_keyed=True)
 
     def _charge_in_redis(
         self, limits: Sequence[Limit], place: KeyCounters, amount: int, *, enforces: bool

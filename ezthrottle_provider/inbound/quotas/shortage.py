@@ -16,6 +16,14 @@ class Shortage(NamedTuple):
     gets_probation: bool = False  # the request may run, to let the app name its customer
     quota: Quota | None = None  # the one that asks for ``wait_s``
     awaits_attempts: bool = False  # only open attempts take the room
+    is_keyed: bool = False  # the quota is that of one ``key`` of ``take_quota``
+
+    @property
+    def scope(self) -> bytes:
+        """The value of ``headers.SCOPE``; empty if all of the caller's requests are short."""
+        if self.is_keyed:
+            return b"request"
+        return b"route" if self.quota is not None and self.quota.route else b""
 
     @property
     def description(self) -> str:

@@ -15,8 +15,10 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
+from dataclasses import replace
 from math import ceil
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
@@ -90,7 +92,8 @@ class ClientTurn(Turn):
     """A turn that also retries after network errors, and can leave its slot to a response.
 
     If the destination is configured as ``idempotent``, every attempt carries the same generated Idempotency-Key, unless
-    the application set one. The ``limits`` of its waiting come from ``AdapterCore.wait_limits``.
+    the application set one. The application's own retry would get another key, so such a request is also repeated after
+    a timeout. The ``limits`` of its waiting come from ``AdapterCore.wait_limits``.
     """
 
     def __init__(self, core: AdapterCore, job: Job, binding: ClientBinding, limits: WaitLimits) -> None:
@@ -99,6 +102,7 @@ class ClientTurn(Turn):
         rewind = _rewinder_of(binding)
         super().__init__(core, job, cost=binding.cost, limits=limits, rewind=rewind)
         self._binding = binding
+        self._timeout: Exception | None = None  # of an attempt that may have been served, and is being repeated
         # This much of a response's body is read even if it is no error.
         self._needed_bytes = body_bytes_needed(core.settings.apis.for_origin(self._origin), job)
 
@@ -114,8 +118,14 @@ class ClientTurn(Turn):
         try:
             yield
         except Exception as error:  # only the client knows which of its errors are those of the network
-            if not self.should_retry or self._binding.failure_of(error) is None:
+            # A ``TurnTimeoutError`` would say that the request was never sent.
+            if isinstance(error, TurnTimeoutError) and self._timeout is not None:
+                raise self._timeout from None
+            failure = self._binding.failure_of(error) if self.should_retry else None
+            if failure is None:
                 raise
+            if failure.final and failure.maybe_sent:
+                self._timeout = error
 
     def wants_body(self, status: int, headers: Mapping[str, str], *, streamed: bool = False) -> bool:
         """Return whether ``report`` needs the body, which may reveal an error that the status does not.
@@ -174,12 +184,20 @@ class ClientTurn(Turn):
             self._last_result = failure.reason
             if self._reservation is not None and not failure.maybe_sent:
                 self._pacer.record_usage(self._key, self._reservation, NOT_SERVED)
-            self._plan_retry(self._retries.next_delay_s(self._job, failure, RateLimitInfo()))
+            self._plan_retry_after(failure)
 
         # If the application sends this request object again after a response, that is a new operation.
         if self._has_added_key and error is None and not self.should_retry:
             self._binding.headers.pop("Idempotency-Key", None)
         return should_flush
+
+    def _plan_retry_after(self, failure: Failure) -> None:
+        # Of a client's failures, only timeouts are final.
+        is_owed = failure.final and self._has_added_key
+        if is_owed:
+            failure = replace(failure, final=False)
+            self._limits.allow_repeat(time.monotonic() - self._started_at, is_first=not self._retries.attempts)
+        self._plan_retry(self._retries.next_delay_s(self._job, failure, RateLimitInfo(), is_owed=is_owed))
 
 
 def is_stream_type(content_type: str) -> bool:

@@ -6,10 +6,11 @@ for a slot to outlast the block is ``ClientTurn.keep_slot``, which names its nex
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Mapping
 from functools import cache, partial
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.loops import Signal
@@ -23,7 +24,7 @@ from ezthrottle_provider.outbound.rules.retry.client_retries import Retries
 from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
 
 from .adapters import AdapterCore
-from .call_arguments import Body, Headers, body_bytes, check_amounts, checked_status, header_pairs
+from .call_arguments import Headers, ResponseBody, check_amounts, checked_status, header_pairs, response_body_bytes
 from .pacer.key_state import KeyState
 from .pacer.redirects import expect_redirect, take_redirect
 from .pacer.wait_causes import call_log
@@ -78,6 +79,7 @@ class Turn:
         self._reservation: BudgetReservation | None = None
         self._started_at = 0.0
         self._is_reported = False
+        self._earlier_error: BaseException | None = None  # what the caller was handling as the attempt began
 
     def _find_key(self) -> KeyState:
         """Return the limits of the request's API key at its destination."""
@@ -105,10 +107,11 @@ class Turn:
         """Whether the request takes units from a budget, which ``record_usage`` can correct."""
         return self._cost is not None
 
-    def report(self, status: int, headers: Headers = (), body: Body = b"") -> None:
+    def report(self, status: int, headers: Headers = (), body: ResponseBody = b"") -> None:
         """Tell the limits about the response, once in each block. A 429 then delays the other requests too.
 
-        ``body`` matters only for APIs that reject requests with another status, or state the wait there.
+        ``body`` matters only for APIs that reject requests with another status, or state the wait there. It may be
+        parsed JSON.
         """
         waiter = self._holder
         if waiter is None or self._is_reported:
@@ -120,7 +123,7 @@ class Turn:
             self._job,
             status,
             pairs,
-            body_bytes(body),
+            response_body_bytes(body),
             now=time.time(),
             apis=self._core.settings.apis,
             key_rule=self._destination.key_rule,
@@ -131,10 +134,18 @@ class Turn:
         )
         self._record_response(waiter, analysis)
 
-    def record_usage(self, used: Mapping[str, float]) -> None:
-        """Correct the budgets by what the request has really cost, by unit. It counts once for each attempt."""
-        check_amounts("used", used or {})
-        self._correct_budgets(used)
+    def record_usage(self, used: Mapping[str, float | None] | None) -> None:
+        """Correct the budgets by what the request has really cost, by unit. It counts once for each attempt.
+
+        A unit whose amount is None keeps its estimate.
+        """
+        if self._reservation is None or not used:
+            return
+        known: Any = used
+        if isinstance(used, Mapping):
+            known = {unit: units for unit, units in used.items() if units is not None}
+        check_amounts("used", known)
+        self._correct_budgets(known)
 
     def _correct_budgets(self, used: Mapping[str, float]) -> None:
         reservation = self._reservation
@@ -223,6 +234,7 @@ class Turn:
 
     def _start(self, waiter: PacerWaiter) -> None:
         self._holder = waiter
+        self._earlier_error = sys.exception()
         self._reservation = waiter.reservation
         self._started_at = time.monotonic()
         self._is_reported = False
@@ -245,7 +257,11 @@ class Turn:
 
         wait_s = self._retries.next_delay_s(self._job, analysis.classification, analysis.info, analysis.status)
         self._plan_retry(wait_s)
-        self._pacer.record_response(self._key, waiter, analysis, took_s=took_s, backoff_s=wait_s or 0.0)
+        # Many SDKs show headers only in their errors, so no later response may ever correct these limits.
+        if analysis.status >= 400 or analysis.classification.limited:
+            analysis = analysis._replace(info=analysis.info.as_temporary())
+        backoff_s = min(wait_s or 0.0, self._limits.max_shared_pause_s)
+        self._pacer.record_response(self._key, waiter, analysis, took_s=took_s, backoff_s=backoff_s)
         if analysis.classification.served == "no" and self._reservation is not None:
             # A budget of requests is not refunded, because the API may still count the request.
             self._pacer.record_usage(self._key, self._reservation.without_request_unit(), NOT_SERVED)
@@ -271,6 +287,12 @@ class Turn:
                 self._pacer.record_error(self._key, waiter, took_s=time.monotonic() - self._started_at)
         finally:
             self._holder = None
+            self._earlier_error = None
             self._pacer.release(self._key, waiter)
         # A cancellation or Ctrl-C must not be held up.
         return error is None or isinstance(error, Exception)
+
+
+def earlier_error_of(turn: Turn) -> BaseException | None:
+    """Return the exception that the caller was handling when the present attempt began, as in a fallback."""
+    return turn._earlier_error

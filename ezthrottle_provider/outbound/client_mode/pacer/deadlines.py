@@ -29,6 +29,9 @@ class DeadlineCheck:
         # The first response may raise the rate.
         rps = limiter.rps if limiter.responses else limiter.settings.max_rps
         next_at = max(now, limiter.next_start_at) if limiter.responses and not skips_rate else now
+        if limiter.temporary_until < waiter.deadline:
+            rps = max(rps, limiter.lasting_rps)
+            next_at = min(next_at, max(now, limiter.temporary_until))
 
         cooldown_until = key.cooldowns.earliest_start(waiter.scopes()) if key.cooldowns.deadlines else -inf
         # Other users, and requests with a shorter cooldown, may overtake.

@@ -24,6 +24,7 @@ class Granting:
     def grant_all_locked(self, key: KeyState, now: float) -> float:
         """Grant all of a key's requests that may start now. Return when to check again; infinity: after a change."""
         keeps_rate = not self._only_budgets
+        key.limiter.end_temporary(now)
         key.update_delays(now)
         while key.waiting:
             # 1. Cooldowns and stalls.

@@ -133,6 +133,7 @@ class RoundTrip:
 class _RatesReply(NamedTuple):
     reserved: ReserveReply
     stored_us: Sequence[int]  # the announced interval of each key; 0 if there is none
+    left_ms: Sequence[int]  # how long each of these still lasts; 0 if it is not temporary
 
 
 class _Rates:
@@ -161,14 +162,16 @@ class _Rates:
             *_, announced = slot_keys(NAMES, key.name)
             keys += [NAMES.key("pace:" + key.name), announced]
             numbers += [rate.interval_us, interval_us_of(key.limiter.settings.max_rps), rate.count]
-            numbers += [int(key in self._risen), *announcement]
+            numbers += [int(key in self._risen), *announcement.arguments(time.monotonic())]
         return SEND_TIMES, keys, [*map(str, numbers)]
 
     def parse(self, reply: object) -> _RatesReply:
         """Raises ``BadReplyError``."""
         match reply:
-            case [reserved, stored_us]:
-                return _RatesReply(ReserveReply.parse(reserved, self.request), integers(stored_us, len(self._keys)))
+            case [reserved, stored_us, left_ms]:
+                count = len(self._keys)
+                times = ReserveReply.parse(reserved, self.request)
+                return _RatesReply(times, integers(stored_us, count), integers(left_ms, count))
         raise BadReplyError("send_times: the reply does not match the request")
 
     def apply(self, now: float, reply: _RatesReply | None) -> None:
@@ -179,7 +182,7 @@ class _Rates:
                     key.send_times.record_failure()
                 continue
 
-            key.announced_rate.apply_reply(now, reply.stored_us[index])
+            key.announced_rate.apply_reply(now, reply.stored_us[index], reply.left_ms[index])
             key.slots.knows_rate |= bool(reply.stored_us[index])
             if rate.count:
                 self._take_times(now, key, reply.reserved, index)

@@ -89,6 +89,10 @@ class Slots:
 
     def record_response(self, now: float, info: RateLimitInfo, limit_before: int) -> float:
         """Note what a response has announced, once the limiter has learnt it. Return when Redis must know."""
+        # Redis would keep temporary limits for an hour here. ``announced_rate.py`` shares such a rate.
+        if info.lasts_s < inf:
+            return now if self.limit != limit_before else inf
+
         # If the limit that Redis had were sent again, it could replace a change that another process has just seen.
         has_changed = info.max_concurrent != self._stored_limit
         is_send_due = bool(self._announced_limit) or now >= self._announces_at

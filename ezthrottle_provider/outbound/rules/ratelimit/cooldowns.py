@@ -29,6 +29,7 @@ Scopes = tuple[str, ...]
 WHOLE_KEY: Final = "*"
 ACCOUNT: Final = "a"  # followed by a hash (``scopes.account_of``); the engine or pacer applies it to other keys
 BUDGET: Final = "$"  # followed by a hash (``pauses.budget_marker``); it only tells why the whole key waits
+ROUTE: Final = "e"  # followed by a hash. It is a scope that only an API can name, so it is never a suspect
 _UNSCOPED: Final = "?"  # followed by the scopes of the limited request
 _PROBE: Final = "!"  # followed by the suspects that must not be probed again; "!" by itself forbids any probe
 
@@ -38,6 +39,15 @@ _SCOPE_MEMORY_S: Final = 120.0
 _MAX_DEADLINES: Final = 1_000
 
 _Request = TypeVar("_Request")
+
+
+def route_in(scopes: Scopes) -> str:
+    """Return the scope of a request's route."""
+    return next(name for name in scopes if name[0] == ROUTE)
+
+
+def _without_route(scopes: Scopes) -> Scopes:
+    return tuple(name for name in scopes if name[0] != ROUTE)
 
 
 class Cooldowns:
@@ -61,7 +71,7 @@ class Cooldowns:
             self._limiter.record_success(now, took_s)
 
     def cool_down_key(self, now: float, wait_s: float, name: str = WHOLE_KEY) -> None:
-        """Start a cooldown for the whole key, or for the account with this name."""
+        """Start a cooldown for the whole key, or for the account or route with this name."""
         self._set_deadline(now, name, now + min(wait_s, MAX_COOLDOWN_S))
 
     def record_rate_limited(
@@ -69,7 +79,8 @@ class Cooldowns:
     ) -> None:
         """Start a cooldown after a rate-limited response. Without a Retry-After it lasts at most ``backoff_s``.
 
-        ``about`` is what the limit applies to: a ``RateLimitScope`` other than "size"; "job" starts no cooldown.
+        ``about`` is what the limit applies to: "route", or a ``RateLimitScope`` other than "size". "job" starts no
+        cooldown.
         """
         if about == "job":
             return
@@ -91,10 +102,12 @@ class Cooldowns:
             # The probe, which was outside a suspect, got a 429 too.
             self._set_deadline(now, WHOLE_KEY, max(until, self._limiter.not_before))
         elif until > now:
-            self._set_deadline(now, WHOLE_KEY if is_whole else _UNSCOPED + " ".join(scopes), until)
+            self._set_deadline(now, WHOLE_KEY if is_whole else _UNSCOPED + " ".join(_without_route(scopes)), until)
 
     def _limited_scope(self, scopes: Scopes, about: str) -> str | None:
         """Return the scope that a rate-limited response applies to, if a recent cooldown or the API reveals it."""
+        if about == "route":
+            return route_in(scopes)
         for name in scopes:
             if name in self.deadlines:
                 return name
@@ -316,7 +329,7 @@ class StallDetector:
         while self._next_stall_at <= now:
             request = next(iter(self._in_flight))
             _, compute_scopes = self._in_flight.pop(request)
-            self._stalled[request] = compute_scopes()
+            self._stalled[request] = _without_route(compute_scopes())
             if self._got_response:
                 self._limiter.extra_slots = 2 * len(self._stalled)
                 self._got_response = False

@@ -88,6 +88,7 @@ class _Allowance(NamedTuple):
     rps: float | None  # None if the limit implies no request rate
     wait_s: float | None  # set if the limit is exhausted
     burst_rps: float = 0.0  # the rate that would spend the remainder in a minute
+    reset_s: float = 0.0  # until the limit resets; 0 if that is unknown
 
 
 def parse_rate_limit_headers(
@@ -109,7 +110,7 @@ def parse_rate_limit_headers(
     served = status is not None and status < 400
     # The limits in a cached response are stale.
     cached = reader.headers.get("age", "0") != "0"
-    rps, wait_s, burst_rps = _Allowance(None, None) if cached else reader.allowance()
+    rps, wait_s, burst_rps, reset_s = _Allowance(None, None) if cached else reader.allowance()
 
     # Amazon's rate is exempt from the limiter's usual floor.
     exact = parse_number(reader.headers.get(_AMAZON_RATE, "")) or None
@@ -117,6 +118,7 @@ def parse_rate_limit_headers(
     if stated is not None:
         rps = stated
         burst_rps = 0.0
+        reset_s = 0.0
 
     return RateLimitInfo(
         rps=rps,
@@ -127,6 +129,9 @@ def parse_rate_limit_headers(
         account_queue=own.account_queue,
         budgets=tuple(reader.budgets),
         remaining=reader.remaining,
+        reset_s=reset_s,
+        route_wait_s=reader.route_wait_s,
+        scope=reader.headers.get(headers.SCOPE.decode(), ""),
     )
 
 
@@ -158,6 +163,7 @@ class _HeaderReader:
         self.max_concurrent: int | None = None
         self.budgets: list[Remaining] = []
         self.remaining = inf  # requests
+        self.route_wait_s = 0.0  # until the used-up quotas of the request's route reset
 
     def retry_after_s(self) -> float | None:
         """Return the longest explicit wait. Zero and times in the past do not count."""
@@ -167,12 +173,18 @@ class _HeaderReader:
 
     def allowance(self) -> _Allowance:
         """Return the rate of the tightest limit, and the longest wait of any exhausted limit."""
-        found = [*self._structured(), *self._windows(), *self._buckets(), *self._shopify_bucket()]
-        rates = [(rps, max(rps, burst_rps)) for rps, _, burst_rps in found if _is_plausible(rps)]
+        found = self._structured()
+        # X-RateLimit-* may repeat the quota of a route, without saying whose it is.
+        found += [window for window in self._windows() if window.wait_s != self.route_wait_s]
+        found += [*self._buckets(), *self._shopify_bucket()]
+        rates = [(rps, reset_s, max(rps, burst_rps)) for rps, _, burst_rps, reset_s in found if _is_plausible(rps)]
+        # The limit with the lowest burst rate is the one that slows requests down.
+        _, reset_s, burst_rps = min(rates, key=lambda rate: rate[2], default=(None, 0.0, 0.0))
         return _Allowance(
-            min((rps for rps, _ in rates), default=None),
+            min((rps for rps, _, _ in rates), default=None),
             max((limit.wait_s for limit in found if limit.wait_s), default=None),
-            min((burst_rps for _, burst_rps in rates), default=0.0),
+            burst_rps,
+            reset_s,
         )
 
     def _windows(self) -> list[_Allowance]:
@@ -193,9 +205,9 @@ class _HeaderReader:
             looks_like_ms = _MAX_RESET_S.get(reset, _MIN_EPOCH_S) < number <= _DAY_S * 1000
             if looks_like_ms:
                 # Only the burst rate relies on this guess. The steady rate is safe even if the number is in seconds.
-                burst_rps, wait_s, _ = _window_allowance(remaining, number / 1000)
+                burst_rps, wait_s, *_ = _window_allowance(remaining, number / 1000)
                 rps = None if burst_rps is None else remaining / number
-                found.append(_Allowance(rps, wait_s, burst_rps or 0.0))
+                found.append(_Allowance(rps, wait_s, burst_rps or 0.0, number / 1000))
             elif reset_s is not None:
                 found.append(_window_allowance(remaining, reset_s))
         return found
@@ -218,7 +230,8 @@ class _HeaderReader:
                 is_slow = False
                 if limit is not None and limit > remaining:
                     is_slow = min_reset_s * limit > _LONG_WINDOW_S * (limit - remaining)
-                found.append(_bucket_allowance(remaining, limit, reset_s, daily=self._daily or is_slow))
+                allowance = _bucket_allowance(remaining, limit, reset_s, daily=self._daily or is_slow)
+                found.append(allowance._replace(reset_s=reset_s))
                 continue
 
             self.budgets.append(Remaining(unit, remaining, _infer_quota(unit, remaining, limit, reset_s)))
@@ -270,7 +283,11 @@ class _HeaderReader:
                     self.budgets.append(Remaining(unit, float(remaining), BudgetAmount(unit, *quotas[name])))
             elif _is_count(remaining) and _is_count(reset_s) and reset_s <= MAX_WAIT_S:
                 self._note_remaining(remaining)
-                found.append(_window_allowance(float(remaining), float(reset_s)))
+                # This package's middleware names the quota of a route after its path.
+                if remaining == 0 and "/" in name:
+                    self.route_wait_s = max(self.route_wait_s, float(reset_s))
+                else:
+                    found.append(_window_allowance(float(remaining), float(reset_s)))
         return found
 
     def _members(self, field: str) -> list[tuple[str, Mapping[str, Any]]]:
@@ -330,7 +347,7 @@ def _window_allowance(remaining: float, reset_s: float) -> _Allowance:
     if remaining < 1:
         return _Allowance(None, reset_s)
     rps = remaining / reset_s if reset_s > 0 else None
-    return _Allowance(rps, None, remaining / _SPREAD_S)
+    return _Allowance(rps, None, remaining / _SPREAD_S, reset_s)
 
 
 def _bucket_allowance(remaining: float, limit: float | None, reset_s: float, *, daily: bool) -> _Allowance:

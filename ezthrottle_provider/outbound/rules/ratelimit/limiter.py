@@ -1,7 +1,8 @@
 """The rate and concurrency limits of one API key at one destination. No clock and no I/O.
 
 The configured limits apply until a response's headers state others. Those take effect at once, up or down, and stay
-until another response changes them. If no header states a limit, ``RateSearch`` finds the rate from the 429s.
+until another response changes them. Limits that are *temporary* also end by themselves, and the earlier ones return.
+If no header states a limit, ``RateSearch`` finds the rate from the 429s.
 
 A *burst* lets requests start before their scheduled times (GCRA's tolerance), so the rate holds over any longer period.
 The first response opens it, what the API says remains bounds it, and a 429 closes it for a while.
@@ -10,9 +11,9 @@ The first response opens it, what the API says remains bounds it, and a 429 clos
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from .budgets import Remaining
 from .rate_search import RateSearch
@@ -39,6 +40,10 @@ _FIRST_REQUEST_DELAY_S: Final = 0.05
 _NO_BURST_AFTER_429_S: Final = 60.0
 # This is the longest common quota period. A header that asks for more is wrong.
 MAX_COOLDOWN_S: Final = 86_400.0
+# How long temporary limits last if they state no reset, and the bounds if they do.
+_TEMPORARY_S: Final = 10.0
+_MIN_TEMPORARY_S: Final = 1.0
+_MAX_TEMPORARY_S: Final = 3_600.0
 # Moving-average weights. The latency estimate rises fast and falls slowly, so it tracks the slowest normal requests.
 _FAST_WEIGHT: Final = 0.4
 _SLOW_WEIGHT: Final = 0.02
@@ -68,6 +73,25 @@ class RateLimitInfo:
     burst_rps: float = field(default=0.0, compare=False)  # the rate that would spend what is left in a minute
     remaining: float = field(default=inf, compare=False)  # requests that the tightest limit has left
     is_exact: bool = field(default=False, compare=False)  # ``rps`` is from Amazon's rate header, and may be tiny
+    route_wait_s: float = field(default=0.0, compare=False)  # send nothing to this request's route for this long
+    scope: str = field(default="", compare=False)  # what a rejection by this package's middleware says it is about
+    reset_s: float = field(default=0.0, compare=False)  # until the limit behind ``rps`` resets; 0 if that is unknown
+    lasts_s: float = field(default=inf, compare=False)  # if finite, ``rps`` and ``max_concurrent`` are temporary
+
+    def as_temporary(self) -> RateLimitInfo:
+        """Return these limits so that they end at their reset, or else soon after the wait."""
+        lasts_s = self.reset_s or (self.wait_s or 0.0) + _TEMPORARY_S
+        return replace(self, lasts_s=min(max(lasts_s, _MIN_TEMPORARY_S), _MAX_TEMPORARY_S))
+
+
+class _LastingLimits(NamedTuple):
+    """The attributes of a ``RateLimiter`` that return when its temporary limits end."""
+
+    rps: float
+    announced_rps: float
+    is_rate_announced: bool
+    fixed_concurrency: int | None
+    learnt_at: float
 
 
 class RateLimiter:
@@ -94,6 +118,8 @@ class RateLimiter:
         self.learnt_at = -inf  # when headers last set a limit
         self.is_rate_announced = False  # to this process, or to another one that shares the limit
         self.announced_rps = 0.0  # the latest, which may be above ``max_rps``
+        self.temporary_until = inf  # when ``end_temporary`` is due; infinity if no limit is temporary
+        self._lasting: _LastingLimits | None = None  # set while limits are temporary
         self._search = RateSearch(self.rps)
         self._no_burst_until = -inf
         self._is_restored = False  # an earlier run has opened the burst
@@ -265,23 +291,63 @@ class RateLimiter:
 
     def learn(self, now: float, info: RateLimitInfo) -> None:
         """Apply the limits from a response's headers at once, whether higher or lower."""
+        if info.rps is None and info.max_concurrent is None:
+            return
+        self._update_lasting(now, info)
+
         if info.rps is not None:
             burst_rps = min(info.burst_rps, self.settings.rps or DEFAULT_RPS)
             min_rps = _MIN_EXACT_RPS if info.is_exact else _MIN_RPS
             self.announced_rps = max(info.rps, burst_rps, min_rps)
-            rps = min(self.announced_rps, self.settings.max_rps)
-            # Bookings at the old rate must not delay the new one.
-            if rps > self.rps:
-                booked_s = self.settings.burst / rps
-                self._due_at = min(self._due_at, now + booked_s + CATCH_UP_S)
-                self._remote_due_at = min(self._remote_due_at, now + booked_s)
-            self.rps = rps
+            self._set_rate(now, min(self.announced_rps, self.settings.max_rps))
             self.is_rate_announced = True
             self.learnt_at = now
 
         if info.max_concurrent is not None:
             self.fixed_concurrency = info.max_concurrent
             self.learnt_at = now
+
+    def _update_lasting(self, now: float, info: RateLimitInfo) -> None:
+        """Note what is to return after temporary limits, before ``info`` is applied. A lasting rate ends them."""
+        lasting = self._lasting
+        if info.lasts_s < inf:
+            self.temporary_until = now + info.lasts_s
+            self._lasting = lasting or _LastingLimits(
+                self.rps, self.announced_rps, self.is_rate_announced, self.fixed_concurrency, self.learnt_at
+            )
+        elif lasting is not None and info.rps is None:
+            self._lasting = lasting._replace(fixed_concurrency=info.max_concurrent, learnt_at=now)
+        elif lasting is not None:
+            self.fixed_concurrency = lasting.fixed_concurrency
+            self.temporary_until = inf
+            self._lasting = None
+
+    @property
+    def lasting_rps(self) -> float:
+        """The rate from ``temporary_until`` on."""
+        return self.rps if self._lasting is None else self._lasting.rps
+
+    def end_temporary(self, now: float) -> None:
+        """Return to the earlier limits, if the temporary ones are over."""
+        lasting = self._lasting
+        if lasting is None or now < self.temporary_until:
+            return
+
+        self._set_rate(now, lasting.rps)
+        self.announced_rps = lasting.announced_rps
+        self.is_rate_announced = lasting.is_rate_announced
+        self.fixed_concurrency = lasting.fixed_concurrency
+        self.learnt_at = lasting.learnt_at
+        self.temporary_until = inf
+        self._lasting = None
+
+    def _set_rate(self, now: float, rps: float) -> None:
+        # Bookings at the old rate must not delay the new one.
+        if rps > self.rps:
+            booked_s = self.settings.burst / rps
+            self._due_at = min(self._due_at, now + booked_s + CATCH_UP_S)
+            self._remote_due_at = min(self._remote_due_at, now + booked_s)
+        self.rps = rps
 
     def expires_at(self, retention_s: float) -> float:
         """Return when the limiter can be dropped: it is idle, and its learnt limits are older than the retention."""

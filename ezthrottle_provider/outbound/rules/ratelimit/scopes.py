@@ -21,7 +21,7 @@ import msgspec
 from ezthrottle_provider.outbound.http.urls import origin_of
 from ezthrottle_provider.outbound.rules.job import Job
 
-from .cooldowns import ACCOUNT, Scopes
+from .cooldowns import ACCOUNT, ROUTE, Scopes
 from .key_headers import guess_key
 from .known_apis import Apis, known_apis
 
@@ -187,6 +187,7 @@ def _stable_part(value: str) -> str:
 # "m", the model; "r", the recipient; and "u", the URL, if the request has none of the others. Header and field names
 # are guessed. A wrong guess costs little: scopes only decide which request (the *probe*) is sent to test how far a 429
 # applies, and which requests keep waiting after that test (``cooldowns.py``).
+# Before these stands the request's route: its method, and its path without ids.
 
 _OWNERS: Final = "tenant|account|org|organi[sz]ation|workspace|realm|shop|store|team|customer|project|company|merchant"
 _TENANT_NAME: Final = re.compile(rf"(?:^|[-_])(?:sub)?(?:{_OWNERS}|user|behalf[-_]?of)(?:[-_]?(?:id|name|key|slug))?$")
@@ -234,6 +235,9 @@ def scopes_of(job: Job, rule: KeyRule = DEFAULT_RULE) -> Scopes:
         # This matches up to the first segment with a digit, other than a version or a date.
         numbered = _NUMBERED_PATH.match(path)
         parts |= {"p": numbered[0] if numbered else "", "u": f"{path or '/'}?{url.query}"}
+
+    segments = ["*" if _ID.fullmatch(segment) else segment for segment in path.split("/")]
+    parts = {ROUTE: [job.method, *segments], **parts}
 
     secret = hashlib.blake2b(key.encode()).digest()
     return tuple(

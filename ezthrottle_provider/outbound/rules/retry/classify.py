@@ -24,11 +24,12 @@ from urllib.parse import urlsplit
 import msgspec
 
 from ezthrottle_provider.config.apis import ApiEntry, RateLimitResponse, RateLimitScope
+from ezthrottle_provider.headers import PROBLEM_TYPE
 from ezthrottle_provider.instrumentation import describe_error
 from ezthrottle_provider.outbound.http.urls import origin_of
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import Cost
-from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Cooldowns
+from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import Cooldowns, route_in
 from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers, seconds_until
 from ezthrottle_provider.outbound.rules.ratelimit.known_apis import Apis, is_in_part, known_apis
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimitInfo
@@ -38,6 +39,7 @@ from ezthrottle_provider.outbound.rules.ratelimit.scopes import DEFAULT_RULE, Ke
 _log = logging.getLogger("ezthrottle_provider.outbound.retry.classify")
 
 Served = Literal["yes", "no", "unknown"]
+Scope = RateLimitScope | Literal["route"]
 
 Judge = Callable[[int, Mapping[str, str], bytes], str | None]
 """(status, headers with lower-case names, body) -> a verdict, or None for the default classification.
@@ -56,8 +58,9 @@ class Classification:
     limited: bool = False  # rate-limited; uses up an attempt only if the job sets ``max_retries``
     wait_s: float | None = None  # the wait that the body states; used if the headers state none
     failed: bool = False  # the job has failed, whatever the status
-    # What the limit applies to: the "account", the API "key", one "recipient", this "job", or the request's "size".
-    scope: RateLimitScope = field(default="unknown", compare=False)
+    # What the limit applies to: the "account", the API "key", one "route" or "recipient", this "job", or the
+    # request's "size".
+    scope: Scope = field(default="unknown", compare=False)
     default_wait_s: float | None = field(default=None, compare=False)  # used if neither headers nor body state a wait
     overrides_headers: bool = field(default=False, compare=False)  # ``wait_s`` wins over the headers
 
@@ -95,6 +98,11 @@ _MAX_MESSAGE_CHARS: Final = 1_000
 # If a wait's unit is unclear, a number below this is read as seconds: waiting too long is safer.
 _MIN_WAIT_MS: Final = 100
 _SHOULD_RETRY_HEADERS: Final = ("x-should-retry", "stripe-should-retry")
+# Rejections by this package's middleware: the values of ``headers.SCOPE``, and the reasons that concern a whole key.
+_STATED_SCOPES: Final[Mapping[str, Scope]] = {"request": "job", "route": "route"}
+_WHOLE_KEY_PROBLEMS: Final = frozenset(
+    PROBLEM_TYPE + reason for reason in "max_queue max_queue_total max_wait predicted_wait fair_share paused".split()
+)
 _REMAINING_HEADERS: Final = ("x-ratelimit-remaining", "ratelimit-remaining", "x-rate-limit-remaining")
 
 
@@ -376,6 +384,8 @@ class ResponseAnalysis(NamedTuple):
         scope = self.classification.scope
         wait_s = self.info.wait_s
         cooldowns.record_response(now, took_s, self.info, is_success=self.status < 400 and not limited)
+        if self.info.route_wait_s:
+            cooldowns.cool_down_key(now, self.info.route_wait_s, route_in(scopes_of(self.job, self.key_rule)))
 
         if limited:
             scopes = scopes_of(self.job, self.key_rule)
@@ -403,6 +413,18 @@ def _with_limits_of_part(info: RateLimitInfo, api: ApiEntry, job: Job, body: byt
 def _is_shed_by_receiver(job: Job, status: int, classification: Classification) -> bool:
     """Return whether a webhook's receiver sheds load. Whether it has served the event remains unknown."""
     return bool(job.delivers) and status == HTTPStatus.SERVICE_UNAVAILABLE and classification == _UNKNOWN
+
+
+def _scope_of(job: Job, classification: Classification, info: RateLimitInfo, body: bytes) -> Scope:
+    """Return what a rate-limited response is about. An app behind this package's middleware has 429s of its own too."""
+    # The receiver of a webhook has one limit.
+    if job.delivers:
+        return "key"
+    if info.scope in _STATED_SCOPES:
+        return _STATED_SCOPES[info.scope]
+    if info.account_queue is not None and not _WHOLE_KEY_PROBLEMS.isdisjoint(parse_error(body).codes):
+        return "key"
+    return classification.scope
 
 
 def analyse_response(
@@ -440,9 +462,6 @@ def analyse_response(
         info = replace(info, wait_s=None)
     elif classification.limited:
         stated_s = classification.wait_s if classification.overrides_headers or info.wait_s is None else info.wait_s
-        info = replace(info, wait_s=stated_s or classification.default_wait_s)
-        # The whole key must wait if the API uses this package's middleware, which limits by key and is recognized by
-        # the header behind ``account_queue``. The same holds for a webhook (``delivers``): its receiver has one limit.
-        if info.account_queue is not None or job.delivers:
-            classification = replace(classification, scope="key")
+        info = replace(info, wait_s=stated_s or info.route_wait_s or classification.default_wait_s)
+        classification = replace(classification, scope=_scope_of(job, classification, info, body))
     return ResponseAnalysis(job, status, classification, info, key_rule)

@@ -87,9 +87,12 @@ class Retries:
         self._rate_limited_count = 0
 
     def next_delay_s(
-        self, job: Job, result: Classification | Failure, info: RateLimitInfo, status: int = 0
+        self, job: Job, result: Classification | Failure, info: RateLimitInfo, status: int = 0, *, is_owed: bool = False
     ) -> float | None:
-        """Count an attempt. Return the seconds to wait before the next one, or None if there is no retry."""
+        """Count an attempt. Return the seconds to wait before the next one, or None if there is no retry.
+
+        A retry ``is_owed`` if the application could not safely make it itself. It needs no retry budget.
+        """
         self.attempts += 1
         is_limited = isinstance(result, Classification) and result.limited
         if is_limited:
@@ -117,11 +120,14 @@ class Retries:
             return None
 
         wait_s = (decision.due - now_ms) / 1000
-        try_wait = self._limits.try_pause if is_limited else self._limits.try_backoff
-        if info.wait_s is None and not try_wait(now, wait_s):
-            return None
+        if info.wait_s is None:
+            cut_wait = self._limits.cut_pause_s if is_limited else self._limits.cut_backoff_s
+            try_wait = self._limits.try_pause if is_limited else self._limits.try_backoff
+            wait_s = cut_wait(now, wait_s)
+            if not try_wait(now, wait_s):
+                return None
         # While the destination is down, its retry budget applies as well, so that the waiting application fails fast.
-        if decision.outage and not self._budgets.try_retry(self._origin):
+        if decision.outage and not is_owed and not self._budgets.try_retry(self._origin):
             return None
 
         self._rewind()

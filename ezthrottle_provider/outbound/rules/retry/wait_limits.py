@@ -6,6 +6,7 @@
 3. A backoff must also fit into the client's timeout, which no other wait uses up. So a long ``max_wait`` does not make
    a request retry for longer at a server that is down.
 4. No wait outlasts the request's signature.
+5. A wait whose length is our own guess is cut to the time that is left, so no request gives up because of it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,14 @@ from typing import Final
 _SLACK_PART: Final = 0.25
 _MIN_SLACK_S: Final = 0.3
 _MAX_SLACK_S: Final = 1.0
+# Without a slack, a wait that was cut leaves this much for the turn after it. A shorter one is not worth an attempt.
+_TURN_S: Final = 0.3
+_MIN_CUT_WAIT_S: Final = 0.05
+# A guessed pause takes at most half of the time that is left, until that is no more than this.
+_LAST_PAUSE_S: Final = 1.0
+# Other requests may have less time left. So a guessed pause holds them back for at most this part of the whole time.
+_SHARED_PART: Final = 0.1
+_MIN_SHARED_PAUSE_S: Final = 1.0
 # Differences of times are inexact.
 _EPSILON_S: Final = 1e-6
 
@@ -37,6 +46,7 @@ class WaitLimits:
         self._timeout_at = inf if timeout_s is None else now + timeout_s
         self._max_wait_s = max_wait_s
         self._min_turn_s = min_turn_s
+        self._whole_s = self._timeout_at - now if max_wait_s is None else max_wait_s
         self._waited_s = 0.0
         self._paused_s = 0.0  # of the pauses that fit, whether they are over or not
         self._paused_until = -inf
@@ -56,6 +66,39 @@ class WaitLimits:
         """Record a wait that is over, of any kind."""
         if self._max_wait_s is not None:
             self._waited_s += seconds
+
+    def allow_repeat(self, took_s: float, *, is_first: bool) -> None:
+        """Make room to repeat an attempt that has used up the client's timeout. Only the repeats count as waiting."""
+        if self._max_wait_s is not None:
+            self._timeout_at = inf
+        if is_first:
+            self._timeout_at += took_s
+        else:
+            self.count_wait(took_s)
+
+    @property
+    def max_shared_pause_s(self) -> float:
+        """How long a pause that this request has guessed may hold back the others."""
+        return max(_MIN_SHARED_PAUSE_S, _SHARED_PART * self._whole_s)
+
+    def cut_pause_s(self, now: float, pause_s: float) -> float:
+        """Return a guessed pause, cut so that the last attempt starts as the time ends. Unchanged if none is left."""
+        left_s = self.expires_at - _TURN_S - now
+        if self._max_wait_s is None:
+            left_s = min(left_s, self._timeout_at - _TURN_S - now)
+        else:
+            left_s = min(left_s, self._max_wait_s - max(self._waited_s, self._paused_s))
+
+        if left_s < _MIN_CUT_WAIT_S:
+            return pause_s
+        return min(pause_s, left_s if left_s <= _LAST_PAUSE_S else left_s / 2)
+
+    def cut_backoff_s(self, now: float, backoff_s: float) -> float:
+        """Return a backoff, cut so that time remains for the next turn. Unchanged if none is left."""
+        left_s = min(self._timeout_at + self._waited_s, self.expires_at) - now
+        if self._max_wait_s is not None:
+            left_s = min(left_s, self._max_wait_s - self._waited_s)
+        return backoff_s if left_s < 2 * _TURN_S else min(backoff_s, left_s / 2)
 
     def try_pause(self, now: float, pause_s: float) -> bool:
         """Return whether a pause from now on fits, and if so, allow the time for it. Overlapping pauses count once."""
