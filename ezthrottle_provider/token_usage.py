@@ -15,12 +15,13 @@ _FORMATS: Final = (
     (("prompt_tokens",), ("completion_tokens",)),  # OpenAI's chat and embeddings, SGLang
     (("input_tokens", "cache_creation_input_tokens", _CACHE_READ), ("output_tokens",)),  # Anthropic, OpenAI's Responses
     (("promptTokenCount", "toolUsePromptTokenCount"), ("candidatesTokenCount", "thoughtsTokenCount")),  # Gemini
+    (("inputTokens", "cacheWriteInputTokens"), ("outputTokens",)),  # Bedrock, whose limits leave out cache reads
     (("prompt_eval_count",), ("eval_count",)),  # Ollama
     (("prompt_n", "cache_n"), ("predicted_n",)),  # llama.cpp
 )
-_FIELDS: Final = frozenset(name for inputs, outputs in _FORMATS for name in inputs + outputs)
+COUNT_FIELDS: Final = frozenset(name for inputs, outputs in _FORMATS for name in inputs + outputs)
 # An event that has none of these is not decoded.
-_MARKERS: Final = (b'_tokens"', b'TokenCount"', b'eval_count"', b'prompt_n"')
+_MARKERS: Final = (b'okens"', b'TokenCount"', b'eval_count"', b'prompt_n"')
 # An event ends at a blank line, or at the start of the next JSON line.
 _EVENT_END: Final = re.compile(rb"\n(?:\r?\n|(?={))")
 _SSE_FRAMING: Final = re.compile(r"^(?:data:|\w*:.*)", re.MULTILINE)
@@ -108,7 +109,7 @@ def _counts_in(text: str) -> Iterator[tuple[str, int]]:
         ollama_report = {name: event.get(name) for name in ("prompt_eval_count", "eval_count")}
         for report in _objects([*reports, ollama_report]):
             for name, count in report.items():
-                if name in _FIELDS and _is_count(count):
+                if name in COUNT_FIELDS and _is_count(count):
                     yield name, count
 
 

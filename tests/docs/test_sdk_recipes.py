@@ -45,6 +45,13 @@ def two_pages(kind):
 assert [True, True] == two_pages(Slack)
 with pytest.raises(SlackApiError):
     two_pages(WebClient)
+
+from io import BytesIO
+
+bodies = []
+url, _ = limited_api({"ok": True}, bodies=bodies)
+Slack("xoxb-token", base_url=f"{url}/api/").users_setPhoto(image=BytesIO(b"~" * 5000))
+assert [5000, 5000] == [body.count(b"~") for body in bodies]
 """
 GITHUB = """
 from github import Auth, Github, GithubException

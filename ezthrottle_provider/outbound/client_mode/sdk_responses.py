@@ -5,7 +5,8 @@ These are the usual shapes:
 * an object with a status and headers: httpx, requests, aiohttp, urllib, urllib3, Slack, and Stripe's errors;
 * an object that holds one as its ``response``, ``resp`` or ``last_response``: OpenAI, Anthropic, Google, Stripe;
 * a dictionary with ``status`` and ``headers``, or with botocore's ``ResponseMetadata``;
-* an exception that was raised ``from`` one of these.
+* an exception that has one of these among its arguments, as Twilio's for a list, or was raised ``from`` one;
+* only the body of a 200 that reports an error, as text or decoded: Shopify's GraphQL.
 
 A result needs both a status and headers, since an order or a build has a ``status`` too. For an exception, a status is
 enough. The body of a success is never read: it may be a stream.
@@ -19,7 +20,9 @@ from contextlib import suppress
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, Final, NamedTuple
 
-from .call_arguments import Body, Headers
+from ezthrottle_provider.outbound.rules.retry.classify import parse_error_in_success
+
+from .call_arguments import Body, Headers, body_bytes
 
 _HOLDERS: Final = ("response", "resp", "last_response")
 _STATUSES: Final = ("status_code", "http_status", "status", "code")
@@ -40,10 +43,13 @@ class SdkResponse(NamedTuple):
     body: Body = None
 
 
-def find_response(outcome: object) -> SdkResponse | None:
-    """Return the response in a result or an exception; None if it shows none."""
+def find_response(outcome: object, earlier: BaseException | None = None) -> SdkResponse | None:
+    """Return the response in a result or an exception; None if it shows none.
+
+    ``earlier`` is the exception that was being handled when the call began. It belongs to another call.
+    """
     if isinstance(outcome, BaseException):
-        return _response_of_error(outcome)
+        return _response_of_error(outcome, earlier)
 
     if (of_botocore := _response_of_botocore(outcome)) is not None:
         return of_botocore
@@ -52,7 +58,7 @@ def find_response(outcome: object) -> SdkResponse | None:
         headers = _headers_of(part)
         if headers is not None and (status := _status_of(part)) is not None:
             return SdkResponse(status, headers, _body_of(part, status))
-    return None
+    return _response_of_body(outcome)
 
 
 async def read_error_body(outcome: object) -> None:
@@ -67,16 +73,6 @@ async def read_error_body(outcome: object) -> None:
             await read()
 
 
-def usage_text(result: object) -> bytes:
-    """Return the ``usage`` of a language model's result as JSON; empty if it has none."""
-    usage = _field(result, "usage")
-    if usage is None:
-        return b""
-    with suppress(Exception):
-        usage = usage.model_dump()
-    return json.dumps({"usage": usage}, default=repr).encode()
-
-
 def discard(outcome: object) -> None:
     """Free the connection of a response that nobody will get."""
     with suppress(Exception):
@@ -85,13 +81,15 @@ def discard(outcome: object) -> None:
             _attribute(closed, "close")()
 
 
-def _response_of_error(error: BaseException) -> SdkResponse | None:
+def _response_of_error(error: BaseException, earlier: BaseException | None) -> SdkResponse | None:
     found: SdkResponse | None = None
     for each in _with_causes(error):
+        if each is earlier and each is not error:
+            break
         # Some SDKs give a timeout the status 408, which would say that the request was not served.
         if "Timeout" in type(each).__name__:
             break
-        response = _response_of_botocore(_field(each, "response")) or _response_in(each)
+        response = _response_of_botocore(field_of(each, "response")) or _response_in(each)
         if found is None:
             found = response
         elif response is not None and response.status == found.status:
@@ -113,7 +111,8 @@ def _with_causes(error: BaseException) -> Iterator[BaseException]:
 
 
 def _response_in(error: BaseException) -> SdkResponse | None:
-    parts = list(_parts_of(error))
+    responses = (argument for argument in error.args if isinstance(_attribute(argument, "status_code"), int))
+    parts = [*_parts_of(error), *responses]
     status = next(filter(None, map(_status_of, parts)), None)
     if status is None:
         return None
@@ -121,6 +120,16 @@ def _response_in(error: BaseException) -> SdkResponse | None:
     # The response has the whole body, and the exception may have only a part.
     bodies = (_body_of(part, status) for part in reversed(parts))
     return SdkResponse(status, headers, next(filter(None, bodies), None))
+
+
+def _response_of_body(result: object) -> SdkResponse | None:
+    if isinstance(result, dict) and result.get("errors"):
+        with suppress(ValueError, RecursionError):
+            result = json.dumps(result, default=repr, skipkeys=True)
+    if not isinstance(result, str | bytes) or len(result) > _MAX_PEEKED_BYTES:
+        return None
+    body = body_bytes(result)
+    return None if parse_error_in_success(body) is None else SdkResponse(200, None, body)
 
 
 def _response_of_botocore(parsed: object) -> SdkResponse | None:
@@ -141,13 +150,13 @@ def _parts_of(outcome: object) -> Iterator[object]:
 
 
 def _status_of(part: object) -> int | None:
-    values = (_field(part, name) for name in _STATUSES)
+    values = (field_of(part, name) for name in _STATUSES)
     return next((value for value in values if isinstance(value, int) and 100 <= value <= 599), None)
 
 
 def _headers_of(part: object) -> Any:
     for name in _HEADERS:
-        if hasattr(headers := _field(part, name), "items"):
+        if hasattr(headers := field_of(part, name), "items"):
             return headers
     # A response of httplib2 is itself the dictionary of its headers.
     return part if isinstance(part, dict) and isinstance(_attribute(part, "status"), int) else None
@@ -157,7 +166,7 @@ def _body_of(part: object, status: int) -> Body:
     is_loaded = isinstance(part, dict)
     names = (*_READ_BODIES, *_ERROR_BODIES) if status >= 400 or is_loaded else _READ_BODIES
     for name in names:
-        body = _field(part, name)
+        body = field_of(part, name)
         if body and isinstance(body, bytes | str):
             return body
         if body and isinstance(body, dict | list):
@@ -169,7 +178,7 @@ def _body_of(part: object, status: int) -> Body:
     return None
 
 
-def _field(part: object, name: str) -> Any:
+def field_of(part: object, name: str) -> Any:
     """Return an attribute, or else a dictionary's item; None if there is neither."""
     found = _attribute(part, name)
     return part.get(name) if found is None and isinstance(part, Mapping) else found

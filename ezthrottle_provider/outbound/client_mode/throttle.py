@@ -3,28 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial, wraps
-from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
-from typing import Any, TypedDict, TypeVar, Unpack, cast
+from functools import lru_cache, partial, wraps
+from inspect import isasyncgen, isawaitable
+from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
 
-from ezthrottle_provider.outbound.http.urls import check_url
+from ezthrottle_provider.outbound.http.urls import check_url, origin_of
 from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import TOKEN_UNITS
 
 from .adapters import DEFAULT_MAX_WAIT_S, AdapterCore
-from .call_arguments import Body, Headers, UserId, body_bytes, checked_text, header_pairs, user_id_of
-from .throttled_calls import ResponseReader, run, run_async
+from .call_arguments import Body, Headers, Secret, UserId, body_bytes, checked_text, header_pairs, key_text, user_id_of
+from .lazy_streams import opened_later
+from .sdk_responses import discard
+from .sdk_usage import UsageWatch
+from .throttled_calls import ResponseReader, ThrottledCall
 from .turn import Turn
+from .wrappers import wrapper_of
 
 __all__ = ["Throttle"]
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
+_MAX_USAGE_WATCHES: Final = 1_000  # those of the most recently used destinations
+
 
 class CallOptions(TypedDict, total=False):
     """The arguments of ``Throttle.turn``."""
 
-    key: str | None
+    key: str | Secret | None
     user: UserId
     cost: Mapping[str, float] | None
     method: str
@@ -49,6 +56,7 @@ class Throttle:
     ) -> None:
         self._core = AdapterCore(redis_url=redis_url, config=config, max_wait=max_wait, **options)
         self._core.guard.require_names_only("a Throttle")
+        self._usage_watch_of = lru_cache(_MAX_USAGE_WATCHES)(partial(_new_usage_watch, self._core))
 
     def call(
         self, url: str, function: Callable[[], T], *, read: ResponseReader | None = None, **request: Unpack[CallOptions]
@@ -57,8 +65,16 @@ class Throttle:
 
         The last result is returned, or the last exception raised. ``read`` returns the status, headers and body in a
         result or exception of an unusual shape. The other arguments, and the errors, are those of ``turn``.
+        Files that the function reaches are rewound for a retry, and a generator's first item is fetched in the turn.
         """
-        return run(self.turn(url, **request), _checked_function(function), read)
+        call = self._new_call(url, function, read, request)
+        result = call.run()
+        if isawaitable(result):
+            discard(result)
+            raise TypeError("this function is async, so run it with `await throttle.call_async(...)`")
+        if isasyncgen(result):
+            result = opened_later(partial(call.run_async, result))
+        return cast("T", result)
 
     async def call_async(
         self,
@@ -69,29 +85,17 @@ class Throttle:
         **request: Unpack[CallOptions],
     ) -> T:
         """Like ``call``, for a function that returns an awaitable."""
-        return await run_async(self.turn(url, **request), _checked_function(function), read)
+        return cast("T", await self._new_call(url, function, read, request).run_async())
 
     def wrap(self, url: str, *, read: ResponseReader | None = None, **request: Unpack[CallOptions]) -> Callable[[F], F]:
-        """Return a decorator that runs a function with ``call``, or an ``async def`` with ``call_async``."""
+        """Return a decorator that runs a function with ``call``, or an async one with ``call_async``."""
         checked_text("url", url)
 
         def decorate(function: F) -> F:
-            if isgeneratorfunction(function) or isasyncgenfunction(function):
-                raise TypeError(
-                    "a generator sends its requests after it has returned: wrap the function that sends one"
-                )
+            def new_call(*arguments: Any, **options: Any) -> ThrottledCall:
+                return self._new_call(url, partial(function, *arguments, **options), read, request)
 
-            @wraps(function)
-            def call(*arguments: Any, **options: Any) -> Any:
-                return self.call(url, partial(function, *arguments, **options), read=read, **request)
-
-            @wraps(function)
-            async def call_async(*arguments: Any, **options: Any) -> Any:
-                return await self.call_async(url, partial(function, *arguments, **options), read=read, **request)
-
-            # An SDK may have wrapped its ``async def`` in a plain function.
-            is_async = iscoroutinefunction(function) or iscoroutinefunction(unwrap(function))
-            return cast("F", call_async if is_async else call)
+            return cast("F", wraps(function)(wrapper_of(function, new_call)))
 
         return decorate
 
@@ -99,7 +103,7 @@ class Throttle:
         self,
         url: str,
         *,
-        key: str | None = None,
+        key: str | Secret | None = None,
         user: UserId = None,
         cost: Mapping[str, float] | None = None,
         method: str = "POST",
@@ -113,18 +117,35 @@ class Throttle:
         ``method``, ``headers`` and ``body`` describe the request, for limits that depend on them.
         Raises ``TypeError``, ``ValueError`` and ``HostRefusedError``.
         """
-        if "://" not in checked_text("url", url):
-            url = f"https://{url}"
+        url = _full_url(url)
         origin = check_url("url", url)
         self._core.guard.check_name(url)
 
         pairs = header_pairs(headers)
         if key:
             key_header = self._core.settings.for_origin(origin).key_rule.header
-            pairs.insert(0, (key_header, str(key)) if key_header else ("Authorization", f"Bearer {key}"))
+            pairs.insert(0, (key_header, key_text(key)) if key_header else ("Authorization", f"Bearer {key_text(key)}"))
         method = checked_text("method", method).upper()
         job = Job(url=url, method=method, headers=tuple(pairs), body=body_bytes(body), user_id=user_id_of(user))
         return Turn(self._core, job, cost=cost)
+
+    def _new_call(
+        self, url: str, function: Callable[[], Any], read: ResponseReader | None, request: CallOptions
+    ) -> ThrottledCall:
+        turn = self.turn(url, **request)
+        watch = self._usage_watch_of(origin_of(_full_url(url)))
+        units = [*TOKEN_UNITS, *(request.get("cost") or ())]
+        return ThrottledCall(turn, _checked_function(function), read, watch, units)
+
+
+def _new_usage_watch(core: AdapterCore, origin: str) -> UsageWatch:
+    destination = core.settings.for_origin(origin)
+    units = {budget.unit for budget in (*destination.budgets, *destination.budgets_total)}
+    return UsageWatch(origin, has_token_budget=not units.isdisjoint(TOKEN_UNITS))
+
+
+def _full_url(url: str) -> str:
+    return url if "://" in checked_text("url", url) else f"https://{url}"
 
 
 def _checked_function(function: F) -> F:

@@ -13,8 +13,13 @@ from pathlib import Path
 PAUSE_S = 1
 
 
-def limited_api(answer: object, headers: dict[str, str] | None = None, rejected: int = 1) -> tuple[str, list[float]]:
-    """Start the API with TLS. Return its URL, and the list of the times at which requests arrive."""
+def limited_api(
+    answer: object, headers: dict[str, str] | None = None, rejected: int = 1, bodies: list[bytes] | None = None
+) -> tuple[str, list[float]]:
+    """Start the API with TLS. Return its URL, and the list of the times at which requests arrive.
+
+    The body of each request is added to ``bodies``.
+    """
     arrivals: list[float] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -22,7 +27,9 @@ def limited_api(answer: object, headers: dict[str, str] | None = None, rejected:
 
         def respond(self) -> None:
             arrivals.append(time.monotonic())
-            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            sent = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            if bodies is not None:
+                bodies.append(sent)
             is_rejected = len(arrivals) == rejected
             body = json.dumps({"ok": False, "error": {"message": "slow down"}} if is_rejected else answer).encode()
             self.send_response(429 if is_rejected else 200)

@@ -292,15 +292,10 @@ def test_the_wrong_kind_of_function_is_refused(throttle):
     async def fetch():
         """It must not run outside its turn."""
 
-    def pages():
-        yield
-
     with pytest.raises(TypeError, match="call_async"):
         throttle.call(HOST, fetch)
     with pytest.raises(TypeError, match="pass the function"):
         throttle.call(HOST, "its result")
-    with pytest.raises(TypeError, match="generator"):
-        throttle.wrap(HOST)(pages)
 
 
 @pytest.mark.parametrize(

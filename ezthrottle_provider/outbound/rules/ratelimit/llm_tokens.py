@@ -25,6 +25,7 @@ _log = logging.getLogger("ezthrottle_provider.outbound.ratelimit.llm_tokens")
 TOKENS: Final = "tokens"
 INPUT: Final = "input-tokens"
 OUTPUT: Final = "output-tokens"
+TOKEN_UNITS: Final = frozenset({TOKENS, "project-tokens", INPUT, OUTPUT})
 
 _PATHS: Final = re.compile(
     r".*(?:/completions?|/responses|/embeddings|/messages|:(?:stream)?[gG]enerateContent|/api/(?:chat|generate|embed))"
