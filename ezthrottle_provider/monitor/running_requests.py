@@ -36,7 +36,9 @@ def find_owners(running: Iterable[Ticket], current_caller: Callable[[Caller, str
 
 
 def _named_account(ticket: Ticket) -> str:
-    account: str = ticket.context.named_account
+    # The gate gives a ticket its context a moment after the grant, outside its lock.
+    context = getattr(ticket, "context", None)
+    account: str = "" if context is None else context.named_account
     return account
 
 

@@ -23,9 +23,10 @@ _MAX_OBJECTS: Final = 1_000
 _MAX_ITEMS: Final = 1_000  # of one container
 _MAX_CACHED: Final = 512
 _SCALARS: Final = frozenset({str, bytes, int, float, bool, type(None)})
-# The streams in the objects of these packages are logs, connections or scripted answers.
-_SKIPPED_PACKAGES: Final = frozenset(
-    "asyncio concurrent ezthrottle_provider logging socket ssl threading unittest".split()
+# The streams in the objects of these packages and modules are logs, connections or scripted answers.
+_SKIPPED_MODULES: Final = frozenset(
+    "asyncio concurrent ezthrottle_provider logging socket ssl threading unittest "
+    "aiohttp.connector httpcore httpcore2 urllib3.connectionpool urllib3.poolmanager".split()
 )
 
 Names = frozenset[str]
@@ -170,6 +171,7 @@ def _slots_of(kind: type) -> tuple[MemberDescriptorType, ...]:
 
 @lru_cache(_MAX_CACHED)
 def _has_own_attributes(kind: type) -> bool:
-    package = str(kind.__module__).partition(".")[0]
-    is_skipped = package in _SKIPPED_PACKAGES or package == "builtins"
+    module = str(kind.__module__)
+    package = module.partition(".")[0]
+    is_skipped = package in _SKIPPED_MODULES or module in _SKIPPED_MODULES or package == "builtins"
     return not is_skipped and not issubclass(kind, type | ModuleType | partial)

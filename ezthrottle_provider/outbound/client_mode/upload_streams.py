@@ -28,6 +28,9 @@ def is_stream(kind: type) -> bool:
         return True
     if issubclass(kind, _ENDLESS) or any(hasattr(kind, name) for name in _NO_STREAM_METHODS):
         return False
+    # What also sends is a connection, such as a socket of AnyIO or a WebSocket.
+    if hasattr(kind, "send") and (hasattr(kind, "receive") or hasattr(kind, "recv")):
+        return False
     return hasattr(kind, "__next__") or hasattr(kind, "__anext__")
 
 

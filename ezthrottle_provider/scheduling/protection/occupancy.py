@@ -20,6 +20,7 @@ from ezthrottle_provider.scheduling.pools import Pool
 from ezthrottle_provider.scheduling.seam import Answer
 
 from .adaptive.harm import Harm
+from .floods.flooders import FREE_REQUESTS
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.hidden_places import HiddenPlaces, PoolTick
 from .long_requests.occupants import LONG_FACTOR, MIN_LONG_S, Occupant, Span, account_of_owner, owners_of
@@ -142,7 +143,8 @@ class Occupancy:
                 continue
             # An exempt occupant has no request in its bulkhead.
             for ticket in bulkhead.running:
-                may_be_burst = bulkhead.is_inferred and self._rules.is_doubtful(ticket)
+                has_backlog = ticket.flow.customer.waiting >= FREE_REQUESTS
+                may_be_burst = bulkhead.is_inferred and not has_backlog and self._rules.is_doubtful(ticket)
                 occupant = running[ticket].occupant_in(bulkhead.occupants) if ticket in running else None
                 if occupant is not None and not may_be_burst:
                     blamed.add(occupant)
