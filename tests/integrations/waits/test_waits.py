@@ -139,7 +139,7 @@ PLACES = {
 
 
 def longest_wait(server, place, cause):
-    """Return the answer that a cause has delayed most. A busy machine adds a delay of its own, so the waits may grow."""
+    """Return the answer that a cause has delayed most. On a busy machine, longer waits are tried."""
     # The window needs to know what is usual for other customers.
     for number in range(60 if place == "the window" else 0):
         server.get(f"quiet{number % 4}", "/quick", after_s=0.01)
