@@ -102,7 +102,14 @@ def _items_of(value: Any) -> Iterable[object]:
         return (value.__self__, value.__func__)
     if type(value) is BuiltinFunctionType:
         return (value.__self__,)
-    return _variables_of(value) if type(value) is FunctionType else ()
+    is_searched = type(value) is FunctionType and not _only_takes_next(value.__code__)
+    return _variables_of(value) if is_searched else ()
+
+
+def _only_takes_next(code: CodeType) -> bool:
+    """Return whether code is like ``lambda: next(responses)``. It knows nothing to which it could send the item."""
+    names = _names_of_code(code)
+    return "next" in names and len(names) + len(code.co_freevars) + len(code.co_varnames) == 2
 
 
 def _variables_of(function: FunctionType) -> Iterator[object]:
