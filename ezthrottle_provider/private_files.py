@@ -173,7 +173,8 @@ def write_own(
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
-            if os.name != "nt":
+            # Windows has this function only from Python 3.13 on.
+            if hasattr(os, "fchmod"):
                 os.fchmod(file.fileno(), mode)
             if user is not None:
                 give(file.fileno(), (user, -1))
