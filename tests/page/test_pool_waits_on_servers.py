@@ -32,6 +32,12 @@ def totals_of(client: httpx.Client) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"<dt>(?:waiting|running)</dt><dd>(\d+)", body)))
 
 
+def listed_customers(client: httpx.Client) -> set[str]:
+    body = client.get("/-/queue/", headers=LOGGED_IN).text
+    table = body.partition("<h2>Customers</h2>")[2].partition("</table>")[0]
+    return set(re.findall(r">([\w-]+)</a>", table))
+
+
 def alert_metric_s(client: httpx.Client) -> float:
     [value] = re.findall(r"^ezthrottle_inbound_within_share_wait_seconds (\S+)", client.get("/metrics").text, re.M)
     return float(value)
@@ -81,8 +87,8 @@ def test_customers_at_a_full_pool_are_shown_as_waiting_and_raise_the_metric_of_t
 
         body = client.get("/-/queue/", headers=LOGGED_IN).text
         assert "nothing is free in SQLAlchemy pool" in body
-        table = body.partition("<h2>Customers</h2>")[2].partition("</table>")[0]
-        assert set(customers) <= set(re.findall(r">([\w-]+)</a>", table))
+        # The app may name a customer after its worker's latest sample.
+        server.wait_until(lambda: set(customers) <= listed_customers(client))
         if has_redis:
             check_commands(env["EZTHROTTLE_REDIS_URL"], *totals_of(client))
         assert "Traceback" not in server.output
