@@ -14,10 +14,12 @@ from fastapi import FastAPI, HTTPException, Request
 
 from ezthrottle_provider import Customer, Throttle, take_quota_async
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
+from ezthrottle_provider.inbound.quotas.labels import policy_name
 from ezthrottle_provider.outbound.client_mode import adapters
 from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
 from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
+from ezthrottle_provider.quota_notation import parse_quota
 from ezthrottle_provider.requests import EZThrottleAdapter
 from starlette_ezthrottle import FairQueueMiddleware
 
@@ -155,6 +157,20 @@ async def test_the_quota_of_a_route_stops_only_that_route(families):
     async with client_of_api(routes=[{"path": "/export", "quota": "1/hour"}], headers=families) as client:
         statuses = [await status_of(client, path) for path in ("/export", "/export", "/export", "/a", "/b")]
     assert ["not sent", 200, 200] == statuses[2:]
+
+
+@pytest.mark.parametrize("name", ["100/minute", "api/v2", "https://example.com/limits/daily", "10 req/s per-user"])
+def test_a_used_up_policy_of_another_server_stops_the_whole_key_whatever_its_name(name):
+    info = parse_rate_limit_headers([("RateLimit", f'"{name}";r=0;t=30')], now=0, status=200)
+    assert (30, 0) == (info.wait_s, info.route_wait_s)
+
+
+@pytest.mark.parametrize("path", ["/export", "/api/*", "*/export", "/users/{id}/a b"])
+@pytest.mark.parametrize(("quota", "statuses"), [("1/hour", ()), ("5/15 minutes", (401, 403))])
+def test_a_used_up_policy_that_the_middleware_has_named_for_a_route_stops_only_that_route(path, quota, statuses):
+    name = policy_name(parse_quota(quota), path, statuses)
+    info = parse_rate_limit_headers([("RateLimit", f'"{name}";r=0;t=30')], now=0, status=200)
+    assert (None, 30) == (info.wait_s, info.route_wait_s)
 
 
 async def test_the_quota_of_a_customer_stops_all_its_requests():

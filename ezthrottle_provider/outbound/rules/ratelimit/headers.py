@@ -77,6 +77,8 @@ _SHOPIFY_BUCKET: Final = "x-shopify-shop-api-call-limit"  # "used/size"
 _SHOPIFY_REFILL_S: Final = 20.0  # a bucket of 40 allows two requests a second, and one of 400 twenty
 _META_USAGE: Final = "x-business-use-case-usage"  # of Meta's (Facebook's) Graph API
 _REGAINED_IN: Final = re.compile(r'"estimated_time_to_regain_access"\s*:\s*(\d{1,4})')  # minutes
+# This package's middleware names the quota of a route after its path, as in "/export requests-per-hour".
+_ROUTE_QUOTA: Final = re.compile(r"[/*].* [\w+-]+-per-[\w-]+")
 # A header is read if its name contains one of these. The last three are the prefixes of our own headers.
 _NAME_PARTS: Final = ("ratelimit", "rate-limit", "retry-after", "x-aqueduct-", "x-ezthrottle-", "x-aquifer-")
 _NO_INFO: Final = RateLimitInfo()
@@ -283,8 +285,7 @@ class _HeaderReader:
                     self.budgets.append(Remaining(unit, float(remaining), BudgetAmount(unit, *quotas[name])))
             elif _is_count(remaining) and _is_count(reset_s) and reset_s <= MAX_WAIT_S:
                 self._note_remaining(remaining)
-                # This package's middleware names the quota of a route after its path.
-                if remaining == 0 and "/" in name:
+                if remaining == 0 and _ROUTE_QUOTA.fullmatch(name):
                     self.route_wait_s = max(self.route_wait_s, float(reset_s))
                 else:
                     found.append(_window_allowance(float(remaining), float(reset_s)))
