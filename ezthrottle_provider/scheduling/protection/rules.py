@@ -13,325 +13,36 @@ alone the requests that one of the rules above is in charge of.
 Rule 2 and the adaptive limit may only suspect a customer. A suspicion delays requests, but rejects none.
 
 The rules that infer hold back only customers that flood, by the count of rule 2 (``promise.py``).
+
+``start_rules.py`` decides whether a request may start, and ``wait_rules.py`` what becomes of one that may not. This
+module keeps the rules informed: of running requests, of settings, and of time.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from itertools import islice
 from math import ceil, inf
 from typing import Final
 
 from ezthrottle_provider.scheduling.backlog import waiting_tickets_of
-from ezthrottle_provider.scheduling.callers import Caller
-from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.flows import Flow, PoolState, State, Ticket
-from ezthrottle_provider.scheduling.parking import Parking
-from ezthrottle_provider.scheduling.pools import Pool
-from ezthrottle_provider.scheduling.seam import MIN_TICK_S, Answer, EndedRequest, Parked, Patience, Protection
+from ezthrottle_provider.scheduling.seam import MIN_TICK_S, EndedRequest
 
 from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
-from .app_pool_waits import AppPoolWaits
 from .applied_limit import MAX_INSPECTED, NO_LIMIT, AppliedLimit
 from .floods.crowding import Crowding, Suspicions
-from .found_limit import FoundLimit, find_limit
 from .long_requests.bulkheads import Bulkhead
-from .long_requests.containment import Containment
 from .long_requests.occupants import Occupant, Span, is_among
 from .promise import Promise
 from .shared_reserve import SharedReserve
-from .slot_reserve import SlotReserve
+from .wait_rules import WaitRules
 
-# When there may be room again, so many of the customers that have waited longest for it compete in the round robin.
-_MAX_UNPARKED: Final = 16
-_MAX_JUST_ENDED: Final = 64
 _IDLE_TICK_S: Final = 1.0  # while waits at the app's pools are remembered
 
 
-class PoolProtection(Protection[Ticket, Flow]):
+class PoolProtection(WaitRules):
     """Pass this class to a ``Scheduler`` as ``protect``. Each rule is off until its ``set_`` or ``keep_`` method."""
-
-    def __init__(self, pool: Pool, parking: Parking) -> None:
-        self._pool = pool
-        self._parking = parking
-
-        self.containment = Containment(self._is_exempt_from)
-        self.floods: Crowding | None = None  # None: they are not counted
-        self.promise: Promise | None = None  # None: a limit is set
-        self.app_pool_waits = AppPoolWaits()
-        self.reserve = SlotReserve()
-        self.limit: AppliedLimit | None = None  # None: the pool has a fixed limit
-
-        # (caller, route, start, end, answer) of the latest measured requests, until ``Occupancy`` takes them
-        self.just_ended: deque[tuple[Caller, str, float, float, Answer]] = deque(maxlen=_MAX_JUST_ENDED)
-        self.is_reserving = False  # one of the rules 2 to 4 is on
-        self._may_spare = False  # the adaptive limit may have to leave a request to another rule
-
-    @property
-    def adaptive(self) -> AdaptiveLimit | None:
-        """The adaptive limit; None under a fixed one. May be read without the gate's lock."""
-        limit = self.limit
-        return None if limit is None else limit.adaptive
-
-    @property
-    def is_capacity_known(self) -> bool:
-        """Whether the pool has a fixed limit, or an adaptive one that has found an overload."""
-        limit = self.limit
-        return limit is None or limit.adaptive.is_limited or limit.window_capacity is not None
-
-    @property
-    def found_limit(self) -> FoundLimit | None:
-        """None under a fixed limit, and until a flood or an overload has lasted."""
-        adaptive = self.adaptive
-        return None if adaptive is None else find_limit(adaptive, self.floods)
-
-    def _update_flags(self) -> None:
-        reserve = self.reserve
-        self.is_reserving = bool(reserve.size or reserve.shared or self.app_pool_waits.is_active or self.floods)
-        self.may_block = self.is_reserving or bool(self.containment.bulkheads)
-        self.may_throttle = self.limit is not None
-        self.manages_lease = reserve.shared is not None
-        self.quick_routes = None if self.floods is None else self.floods.ledger.routes.quick
-        self._may_spare = bool(self.containment.occupants or self.floods)
-
-    # -- blocking ------------------------------------------------------------------------------------------------
-
-    def blocks(self, now: float, ticket: Ticket) -> int:
-        if self.containment.bulkheads and self.containment.full_bulkheads_of(ticket):
-            if self.floods is not None:
-                self.floods.note_held(now, ticket)
-            return Parked.BULKHEAD
-        if self.is_reserving and not self._has_room(now, ticket):
-            return Parked.RESERVED
-        return Parked.NONE
-
-    def _has_room(self, now: float, ticket: Ticket, *, has_window: bool = True) -> bool:
-        """Apply the rules 2 to 4. Unless the request ``has_window``, leave rule 2 out."""
-        caller = ticket.caller
-        route = ticket.request_class.route
-        if self.floods is not None and has_window and not self.floods.admits(now, ticket):
-            return False
-        if self.app_pool_waits.is_active and self.app_pool_waits.is_stalled(caller, route):
-            return False
-        return self.reserve.admits(now, caller, route)
-
-    def blocks_until(self, ticket: Ticket) -> float:
-        return -inf if self.floods is None else self.floods.ledger.customer_of(ticket).looked_at_until
-
-    def passing_candidates(self) -> Iterable[Ticket]:
-        return () if self.floods is None else self.floods.passing_candidates()
-
-    def starts_instead_of_waiting(self, ticket: Ticket) -> bool:
-        return self._lacks_thread(ticket) and self._is_on_trial(ticket)
-
-    def note_queued(self, ticket: Ticket) -> None:
-        if self.floods is not None:
-            self.floods.ledger.add_waiting(ticket)
-        if self.reserve.shared is not None:
-            self.reserve.shared.note_queued(ticket.submitted_at, ticket, ticket.caller)
-
-    def note_unqueued(self, ticket: Ticket) -> None:
-        if self.floods is not None:
-            self.floods.ledger.remove_waiting(ticket)
-        if self.reserve.shared is not None:
-            self.reserve.shared.note_unqueued(ticket)
-
-    def note_reassigned(self, now: float, ticket: Ticket) -> None:
-        if self.floods is not None:
-            self.floods.ledger.note_reassigned(now, ticket)
-
-    def note_slot_freed(self) -> None:
-        bulkheads = self.containment.bulkheads
-        if bulkheads and not all(bulkhead.is_full for bulkhead in bulkheads):
-            self.unpark_occupants()
-        if self.is_reserving:
-            self.unpark_reserved()
-
-    def unpark_occupants(self) -> None:
-        """Unpark the customers that have waited longest for a bulkhead; all of them if the pool has none left."""
-        self._parking.unpark_oldest(self._pool, Parked.BULKHEAD, _MAX_UNPARKED if self.containment.bulkheads else inf)
-
-    def unpark_reserved(self) -> None:
-        """Unpark the flows that the rules 2 to 4 have blocked longest; all of them if these rules are off."""
-        self._parking.unpark_oldest(self._pool, Parked.RESERVED, _MAX_UNPARKED if self.is_reserving else inf)
-
-    def needs_sync(self) -> bool:
-        return self.reserve.shared is not None and self.reserve.shared.needs_sync
-
-    # -- throttling ----------------------------------------------------------------------------------------------
-
-    def admits(self, now: float, ticket: Ticket, *, in_turn: bool) -> bool:
-        limit = self.limit
-        if limit is None or (self._may_spare and self._is_left_to_other_rule(now, ticket)):
-            return True
-        customer = ticket.flow.customer
-        limit.adaptive.note_arrival(now, customer.contender.id, customer.contender.in_flight)
-        if self._is_promised(ticket.caller):
-            return True
-
-        # Where customers take turns at one of the app's pools, they need no slow start.
-        waits = self.app_pool_waits
-        is_slow_start = waits.is_active and not limit.adaptive.is_limited
-        if is_slow_start and waits.is_bottleneck(ticket.caller, ticket.request_class.route):
-            return True
-        # The limit cannot take back a flood that waits at the app's pool, so it would only delay the others.
-        if waits.waiting and customer.verified and not customer.contender.in_flight:
-            return True
-        if limit.admits(now, ticket, in_turn=in_turn):
-            return True
-        if self.floods is not None:
-            self.floods.note_held(now, ticket)
-        return False
-
-    def _is_left_to_other_rule(self, now: float, ticket: Ticket) -> bool:
-        if self.containment.occupants and self.containment.is_occupant(ticket):
-            return True
-        if self.floods is not None and self.floods.is_cleared(ticket):
-            return True
-        return self.is_in_window(ticket.caller, ticket.request_class.route)
-
-    def is_in_window(self, caller: Caller, route: str) -> bool:
-        """Return whether a request is a flooder's at the database. The other rules learn nothing from it."""
-        floods = self.floods
-        return floods is not None and floods.floods(caller) and caller.verified and floods.is_at_database(route)
-
-    def _is_promised(self, caller: Caller) -> bool:
-        return self.promise is not None and self.promise.covers(caller)
-
-    def _is_exempt_from(self, bulkhead: Bulkhead, caller: Caller, route: str) -> bool:
-        if self.floods is None:
-            return False
-        # A shared queue may flood as a whole, with one long request of each member.
-        is_counted_alone = caller.account_queue or self.floods.is_at_database(route)
-        is_promised = bulkhead.is_inferred and is_counted_alone and self._is_promised(caller)
-        return is_promised or self.is_in_window(caller, route)
-
-    def _has_grown(self, ticket: Ticket) -> bool:
-        if self.limit is not None and (run := self.limit.runs.get(ticket)) and self.limit.adaptive.suspects(run):
-            return True
-        return self.containment.suspects(ticket)
-
-    def is_doubtful(self, ticket: Ticket) -> bool:
-        return self.promise is not None and self.promise.forbids_rejection(ticket.caller)
-
-    def _may_limit_reject(self, limit: AppliedLimit, ticket: Ticket) -> bool:
-        return limit.adaptive.may_reject and not self.is_doubtful(ticket)
-
-    def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
-        if self.limit is None:
-            return False
-        route = ticket.request_class.route
-        is_other_route = route not in (ticket.flow.customer.waiting_by_route or ())
-        is_exempt = is_other_route and (self._is_promised(ticket.caller) or self.is_in_window(ticket.caller, route))
-        return is_exempt or self.limit.may_overtake_own(now, ticket)
-
-    def is_saturated(self) -> bool:
-        adaptive = self.adaptive
-        return adaptive is not None and not adaptive.fast_path_budget
-
-    # -- waiting and rejecting -----------------------------------------------------------------------------------
-
-    def patience_with(self, now: float, ticket: Ticket) -> Patience:
-        # A window that has found no harm yet may open soon.
-        if self._has_unproven_window(now, ticket):
-            return Patience.UNLIMITED
-        if self.containment.bulkheads and self.containment.full_bulkheads_of(ticket):
-            return self._patience_with_occupant(now, ticket)
-
-        # While no lasting overload has been found, more requests may be allowed to run soon.
-        pool = self._pool
-        limit = self.limit
-        may_run_soon = limit is not None and not self._may_limit_reject(limit, ticket) and pool.in_flight < pool.limit
-        if may_run_soon and (not self.is_reserving or self._has_room(now, ticket)):
-            return Patience.UNLIMITED
-        is_victim = ticket.submitted_at < self.outage_until and self.is_victim(ticket)
-        return Patience.NO_PREDICTION if is_victim else Patience.USUAL
-
-    def _patience_with_occupant(self, now: float, ticket: Ticket) -> Patience:
-        if self._is_on_trial(ticket):
-            return Patience.UNLIMITED
-        if self._lacks_thread(ticket):
-            self.containment.note_shed(now)
-            return Patience.NONE
-        return Patience.NO_PREDICTION
-
-    def cause_of(self, ticket: Ticket, parked: int) -> WaitCause:
-        # An occupant is unparked at each tick, and stays so while no slot is free.
-        if self.containment.bulkheads and parked != Parked.RESERVED and self.containment.full_bulkheads_of(ticket):
-            return "long requests"
-        waits = self.app_pool_waits
-        if waits.is_active and waits.is_stalled(ticket.caller, ticket.request_class.route):
-            return "app pool"
-        if self.floods is not None and (cause := self.floods.cause_of(ticket)):
-            return cause
-        if parked == Parked.BULKHEAD:
-            return "long requests"
-        return "reserve" if parked else "turn"
-
-    def is_victim(self, ticket: Ticket) -> bool:
-        return ticket.submitted_at < self.outage_until and not self.is_culprit(ticket)
-
-    def is_culprit(self, ticket: Ticket) -> bool:
-        return bool(self.containment.bulkheads and self.containment.bulkheads_of(ticket))
-
-    def may_reject(self, now: float, ticket: Ticket) -> bool:
-        return not self.is_victim(ticket) and not self._has_unproven_window(now, ticket)
-
-    def extends_wait(self, now: float, ticket: Ticket) -> bool:
-        # A bulkhead on trial would show nothing if requests started in spite of it.
-        if ticket.flow.customer.parked == Parked.BULKHEAD and self._is_on_trial(ticket):
-            return True
-        if self.promise is not None and self.promise.awaits_proof(ticket.caller, self.adaptive):
-            return not ticket.flow.customer.parked or not self.may_reject(now, ticket)
-        return self._is_behind_unproven_window(now, ticket) or not self.may_reject(now, ticket)
-
-    def delays_without_evidence(self, now: float, ticket: Ticket) -> bool:
-        customer = ticket.flow.customer
-        pool = self._pool
-        if self.is_reserving and not self._has_room(now, ticket):
-            if not self._has_unproven_window(now, ticket):
-                return False
-            has_no_other_limit = self._parking.blocking_limit(now, customer, pool, ticket) == Parked.RESERVED
-            return self._has_room(now, ticket, has_window=False) and has_no_other_limit
-
-        if self._is_behind_unproven_window(now, ticket):
-            return not self._parking.blocking_limit(now, customer, pool, ticket)
-        if customer.parked == Parked.BULKHEAD:
-            blocked_by = self._parking.blocking_limit(now, customer, pool, ticket)
-            return blocked_by in (Parked.NONE, Parked.BULKHEAD) and self._is_on_trial(ticket)
-
-        if self.limit is None or (self._may_limit_reject(self.limit, ticket) and not self.is_victim(ticket)):
-            return False
-        return not customer.parked and not self._parking.is_blocked(now, customer, pool)
-
-    def predict_wait_s(self, ticket: Ticket) -> float:
-        if not self.containment.bulkheads:
-            return 0.0
-        ahead = ticket.flow.customer.waiting
-        return max((bulkhead.wait_s(ahead) for bulkhead in self.containment.full_bulkheads_of(ticket)), default=0.0)
-
-    def _lacks_thread(self, ticket: Ticket) -> bool:
-        """Return whether an occupant's request would wait on a thread that other customers need."""
-        full = self.containment.full_bulkheads_of(ticket)
-        return any(len(bulkhead.running) + self._pool.waiting >= bulkhead.max_present for bulkhead in full)
-
-    def _is_on_trial(self, ticket: Ticket) -> bool:
-        """Return whether no bulkhead that blocks a request has evidence enough to reject it."""
-        proven = (one for one in self.containment.full_bulkheads_of(ticket) if one.may_reject)
-        return all(one.is_inferred and self.is_doubtful(ticket) for one in proven)
-
-    def _has_unproven_window(self, now: float, ticket: Ticket) -> bool:
-        """Return whether a request's customer is blocked by rule 2, although it may not be rejected for that."""
-        floods = self.floods
-        return floods is not None and not floods.admits(now, ticket) and not floods.may_reject(now, ticket)
-
-    def _is_behind_unproven_window(self, now: float, ticket: Ticket) -> bool:
-        """Return whether a request that the window admits may be waiting behind one of its customer that it blocks."""
-        floods = self.floods
-        if floods is None or not floods.waits_for_window(now, ticket):
-            return False
-        return not floods.may_reject(now, ticket) and floods.admits(now, ticket)
 
     # -- running -------------------------------------------------------------------------------------------------
 
