@@ -108,6 +108,24 @@ def test_a_scraper_with_many_addresses_leaves_customers_their_share(scraper, lim
     assert 0.1 < simulation.scraper_share < 0.25
 
 
+GETS_TOO_MUCH = pytest.mark.xfail(strict=True, reason="the scraper gets 28 to 29 % under the automatic limit")
+
+
+@pytest.mark.parametrize(
+    "scraper",
+    [
+        "no key",
+        "a new address each time",
+        pytest.param("invented keys", marks=GETS_TOO_MUCH),
+        pytest.param("invented keys and wrong paths", marks=GETS_TOO_MUCH),
+        pytest.param("a new address and key each time", marks=GETS_TOO_MUCH),
+    ],
+)
+def test_a_scraper_leaves_their_share_also_to_customers_with_fewer_connections(scraper):
+    simulation = Simulation(**SCRAPERS[scraper], customer_connections=16).run(max_concurrent="auto")
+    assert 0.1 < simulation.scraper_share < 0.25
+
+
 @pytest.mark.parametrize("limit", [CAPACITY, "auto"])
 def test_the_share_is_the_same_with_resolve(limit):
     assert (
