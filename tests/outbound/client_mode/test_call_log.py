@@ -53,10 +53,24 @@ def try_turn(throttle: Throttle) -> None:
 def test_a_call_that_gives_up_names_its_limit(limits: dict[str, Any], cause: str, caplog) -> None:
     throttle = limited(**limits)
     try_turn(throttle)
-    assert [] == lines(caplog)
+    caplog.clear()  # under a total, even the first call waits for another thread
 
     try_turn(throttle)
     assert [f"attempt 1 of {CALL} gave up after waiting N s for {cause}"] == lines(caplog)
+
+
+def test_a_call_that_starts_at_once_logs_nothing(caplog) -> None:
+    try_turn(limited(rps=0.001))
+
+    assert [] == lines(caplog)
+
+
+def test_a_short_wait_under_a_total_is_not_blamed_on_the_keys_rate(caplog) -> None:
+    throttle = limited(max_wait=60, rps=100_000, rps_total=50)
+    for _ in range(10):
+        try_turn(throttle)
+
+    assert f"attempt 1 of {CALL} waited N s for rps_total or budget_total" in lines(caplog)
 
 
 def test_a_call_behind_an_open_one_waits_for_a_slot(caplog) -> None:

@@ -238,7 +238,8 @@ class KeyState:
             return "a free slot"
         if self._awaited_units(now):
             return "a budget"
-        if self.total_permit.expected_at > now:
+        # A permit is granted ahead of its send time.
+        if self.total_permit.expected_at > now or self.total_permit.is_granted:
             return "rps_total or budget_total"
 
         has_send_time = self.send_times.reserved or self.send_times.next_request_at > now
