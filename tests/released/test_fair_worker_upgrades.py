@@ -14,7 +14,7 @@ from tests.integrations.fair_worker.servers import Gunicorn, statuses
 from testsupport.helpers import ROOT, until
 from testsupport.releases import source_of
 
-V070 = "71340a41"
+V070 = "71340a4"
 V060 = "125812f"
 WORKERS = 2
 NOTICE = "restart gunicorn to get fair queues again"

@@ -76,7 +76,7 @@ def test_the_temporary_rate_of_an_error_leaves_the_rate_that_version_0_7_0_has_s
         return program.output
 
     store_server.flush()
-    released = source_of("71340a41")
+    released = source_of("71340a4")
     assert "rate=40." in output_after(released, "200", "40")
     assert "rate=40." in output_after(TODAY, "200")
     assert "rate=20." in output_after(TODAY, "404", "20")
