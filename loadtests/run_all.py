@@ -119,7 +119,7 @@ def main(argv: Sequence[str] | None = None, *, folder: Path = HERE) -> int:
         _save_report(script, report)
         write_results(path, results.values())
     selected = [results[script.stem] for script in scripts]
-    print("", *(f"{one.status:8} {one.seconds:4} s  {one.name}" for one in selected), sep="\n")
+    print("", *(f"{one.verdict:20} {one.seconds:4} s  {one.name}" for one in selected), sep="\n")
     print(f"Missed goals: {sum(len(one.missed) for one in selected)}")
     print(f"{sum(one.seconds for one in selected) / 60:.1f} minutes; see {folder.name}/{FILE_NAME} and build/results/")
     return 0 if all(one.status in ("passed", "skipped") for one in selected) else 1

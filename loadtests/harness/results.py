@@ -43,12 +43,14 @@ _TEMPLATE: Final = """\
 
 ## Scripts
 
-A script passes if its figures keep their regression bounds, even where they miss a goal.
+A script that is *no worse than before* keeps its regression bounds, but misses a goal above.
 
-| Script | Status | Seconds | Commit | Hardware |
+| Script | Verdict | Seconds | Commit | Hardware |
 |---|---|---|---|---|
 {scripts}
 """
+_MEETS_GOALS: Final = "meets its goals"
+_KEEPS_BOUNDS: Final = "no worse than before"
 _ROW: Final = re.compile(r"^\| \[(\w+)\]\(\S+\) \| (.*) \|$", re.MULTILINE)
 
 
@@ -63,6 +65,13 @@ class Result:
     machine: str
     missed: tuple[str, ...]
 
+    @property
+    def verdict(self) -> str:
+        """The status, in words that tell a goal that is met from a bound that is kept."""
+        if self.status != "passed":
+            return self.status
+        return _KEEPS_BOUNDS if self.missed else _MEETS_GOALS
+
 
 def missed_rows(report: str) -> tuple[str, ...]:
     """Return ``Result.missed`` for a script's report."""
@@ -75,7 +84,8 @@ def read_results(path: Path) -> dict[str, Result]:
     goals, _, scripts = text.partition("## Scripts")
     results = {}
     for name, cells in _ROW.findall(scripts):
-        status, seconds, commit, machine = cells.split(" | ")
+        verdict, seconds, commit, machine = cells.split(" | ")
+        status = "passed" if verdict in (_MEETS_GOALS, _KEEPS_BOUNDS) else verdict
         missed = tuple(row for script, row in _ROW.findall(goals) if script == name)
         results[name] = Result(
             name=name, status=status, seconds=int(seconds), commit=commit, machine=machine, missed=missed
@@ -90,7 +100,7 @@ def write_results(path: Path, results: Iterable[Result]) -> None:
     for one in sorted(results, key=lambda result: result.name):
         link = f"[{one.name}]({one.name}.py)"
         missed += [f"| {link} | {row} |" for row in one.missed]
-        scripts.append(f"| {link} | {one.status} | {one.seconds} | {one.commit} | {one.machine} |")
+        scripts.append(f"| {link} | {one.verdict} | {one.seconds} | {one.commit} | {one.machine} |")
 
     draft = path.with_suffix(".tmp")
     draft.write_text(_TEMPLATE.format(missed="\n".join(missed), scripts="\n".join(scripts)), encoding="utf-8")

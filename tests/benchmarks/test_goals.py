@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.harness.reports import FAILED, Report, missed_goals
-from loadtests.harness.results import FILE_NAME, Result, missed_rows, read_results, write_results
+from loadtests.harness.results import FILE_NAME, Result, Status, missed_rows, read_results, write_results
 
 
 @pytest.mark.parametrize(
@@ -76,4 +76,23 @@ def test_the_results_begin_with_the_missed_goals(tmp_path: Path, capsys: pytest.
     top = path.read_text(encoding="utf-8").partition("## Scripts")[0]
     assert "| [bench_one](bench_one.py) | a \\| b | 1.13 | ≤ 0.9 | ≤ 1.3 |" in top
     assert "reached" not in top
+    assert {"bench_one": result} == read_results(path)
+
+
+@pytest.mark.parametrize(
+    ("status", "missed", "verdict"),
+    [
+        ("passed", (), "meets its goals"),
+        ("passed", ("ratio | 1.1 | ≤ 0.9 | ≤ 1.3",), "no worse than before"),
+        ("failed", ("ratio | 1.4 | ≤ 0.9 | ≤ 1.3",), "failed"),
+    ],
+)
+def test_the_results_tell_a_goal_that_is_met_from_a_bound_that_is_kept(
+    status: Status, missed: tuple[str, ...], verdict: str, tmp_path: Path
+) -> None:
+    result = Result(name="bench_one", status=status, seconds=1, commit="abc", machine="two cores", missed=missed)
+    path = tmp_path / FILE_NAME
+    write_results(path, [result])
+
+    assert f"| [bench_one](bench_one.py) | {verdict} | 1 | abc |" in path.read_text(encoding="utf-8")
     assert {"bench_one": result} == read_results(path)
