@@ -41,11 +41,15 @@ Free customers have weight 1, pro customers weight 4; only fair queues use the w
 """
 
 _WHAT_NEXT: Final = f"""
-Acts 3 and 5 differ from acts 1 and 4 by this line, and by some seconds of
-normal traffic for it to learn from (customer_of finds the customer of a key):
+Acts 3 and 5 differ from acts 1 and 4 by some seconds of normal traffic to
+learn from, and by two statements. The first adds the middleware:
 
-  app.add_middleware(FairQueueMiddleware, identify="header:x-api-key",
-    resolve=customer_of, tiers={json.dumps(TIERS)})
+  app.add_middleware(FairQueueMiddleware,
+    tiers={json.dumps(TIERS)})
+
+The second says who the customer is, where the app has checked the API key:
+
+  set_customer(request, Customer("carla", tier="pro"))
 
 To try this API yourself: ezthrottle demo --serve
 """

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from ezthrottle_provider.customers import Customer
+from ezthrottle_provider import Customer, set_customer
 
 from .scenario import EXPORT_S, ROLES, SLOTS, TIERS, Act, report_s
 
@@ -24,6 +24,8 @@ def run_api(act: Act, limits: Mapping[str, Any], listener: socket.socket) -> Non
     """
     import uvicorn
     from starlette.applications import Starlette
+    from starlette.exceptions import HTTPException
+    from starlette.requests import Request
     from starlette.responses import JSONResponse
     from starlette.routing import Route
 
@@ -34,6 +36,13 @@ def run_api(act: Act, limits: Mapping[str, Any], listener: socket.socket) -> Non
     running = 0
     slots = asyncio.Semaphore(SLOTS if act.has_semaphore else sys.maxsize)
     customers = {f"demo-{role.name}": Customer(role.name, tier=role.tier) for role in ROLES}
+
+    def authenticate(request: Request) -> None:
+        customer = customers.get(request.headers.get("x-api-key", ""))
+        if customer is None:
+            raise HTTPException(401)
+        if act.has_middleware:
+            set_customer(request, customer)
 
     async def query(work_s: float) -> float:
         """Run a query, and return the milliseconds that it took in the database."""
@@ -51,23 +60,22 @@ def run_api(act: Act, limits: Mapping[str, Any], listener: socket.socket) -> Non
             running -= 1
         return round((time.perf_counter() - started_at) * 1e3, 1)
 
-    async def report(request: object) -> JSONResponse:
+    async def report(request: Request) -> JSONResponse:
+        authenticate(request)
         return JSONResponse({"report": "42 rows", "database_ms": await query(report_s())})
 
-    async def export(request: object) -> JSONResponse:
+    async def export(request: Request) -> JSONResponse:
+        authenticate(request)
         return JSONResponse({"export": "42,000 rows", "database_ms": await query(EXPORT_S)})
-
-    async def customer_of(key: str) -> Customer | None:
-        return customers.get(key)
 
     routes = [Route("/report", report), Route("/export", export)]
     if act.has_pool:
         from .pooled import pooled_routes
 
-        routes = pooled_routes()
+        routes = pooled_routes(authenticate)
     app = Starlette(routes=[*routes, Route("/health", JSONResponse("ok"))])
     if act.has_middleware:
-        app.add_middleware(FairQueueMiddleware, identify="header:x-api-key", resolve=customer_of, tiers=TIERS, **limits)
+        app.add_middleware(FairQueueMiddleware, tiers=TIERS, **limits)
 
     # Keep-alive outlasts every Retry-After of the demo, so that no client finds its connection closed.
     uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_keep_alive=75)).run([listener])

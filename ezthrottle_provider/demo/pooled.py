@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from sqlite3 import Connection
 
 from sqlalchemy import QueuePool, create_engine, event, func, select
+from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from .scenario import EXPORT_S, SLOTS, report_s
 
 
-def pooled_routes() -> list[Route]:
+def pooled_routes(authenticate: Callable[[Request], None]) -> list[Route]:
     """Return routes whose requests each hold one of ``SLOTS`` connections for their query."""
     engine = create_engine(
         "sqlite://", poolclass=QueuePool, pool_size=SLOTS, max_overflow=0, connect_args={"check_same_thread": False}
@@ -26,11 +28,13 @@ def pooled_routes() -> list[Route]:
         with engine.connect() as connection:
             connection.execute(select(func.sleep(seconds)))
 
-    def report(request: object) -> JSONResponse:
+    def report(request: Request) -> JSONResponse:
+        authenticate(request)
         query(report_s())
         return JSONResponse({"report": "42 rows"})
 
-    def export(request: object) -> JSONResponse:
+    def export(request: Request) -> JSONResponse:
+        authenticate(request)
         query(EXPORT_S)
         return JSONResponse({"export": "42,000 rows"})
 

@@ -333,6 +333,9 @@ def test_serve_keeps_a_fair_api_up_until_ctrl_c(state_dir: Path) -> None:
             assert 200 == response.status
             assert b"database_ms" in response.read()
             assert float(response.headers["x-ezthrottle-rps"]) > 0
+
+            connection.request("GET", "/report", headers={"x-api-key": "made-up"})
+            assert 401 == connection.getresponse().status
         demo.send_signal(signal.SIGINT)
         read_until(demo, "Stopped")
         assert 0 == demo.wait(TIMEOUT_S)
