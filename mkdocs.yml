@@ -10,6 +10,8 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
+not_in_nav: /loadtests/RESULTS.md
+
 plugins: [search]
 markdown_extensions: [pymdownx.superfences, toc: { permalink: true }]
 theme:
@@ -26,6 +28,7 @@ nav:
   - docs/glossary.md
   - "Inbound: protect your API":
       - docs/provider-guide.md
+      - docs/how-it-works.md
       - docs/checklist.md
       - Set it up:
           - docs/frameworks.md
@@ -48,7 +51,6 @@ nav:
           - docs/testing.md
           - Load testing: docs/load-testing.md
           - For your customers: docs/client-guide.md
-      - docs/how-it-works.md
       - Edge cases: docs/edge-cases.md
   - "Outbound: call other APIs":
       - docs/outbound/client-mode.md
@@ -74,7 +76,6 @@ nav:
   - Project:
       - docs/benchmarks.md
       - Running benchmarks: loadtests/README.md
-      - Results: loadtests/RESULTS.md
       - examples/README.md
       - CHANGELOG.md
       - CONTRIBUTING.md

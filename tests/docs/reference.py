@@ -86,7 +86,9 @@ def exceptions() -> Iterator[str]:
 def events() -> Iterator[str]:
     for name, cls in vars(instrumentation).items():
         if isinstance(cls, type) and issubclass(cls, instrumentation.Event) and not cls.__subclasses__():
-            yield f"- `{name}`: {re.split(r'(?<=[.]) ', summary(cls))[0]}"
+            own = ", ".join(field for field in inspect.get_annotations(cls) if field != "at")
+            mark = r"\*" if issubclass(cls, instrumentation.RequestEvent) else ""
+            yield f"- `{name}({own})`{mark}: {re.split(r'(?<=[.]) ', summary(cls))[0]}"
 
 
 def config_types() -> Iterator[str]:
