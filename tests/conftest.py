@@ -172,6 +172,14 @@ def store_server(_shared_server: RedisServer) -> RedisServer:
     return _shared_server
 
 
+@pytest.fixture
+def patient_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep providers, dashboards and commands from taking a stall of a busy machine for an outage of Redis."""
+    for name in ("_MIN_TIMEOUT_S", "_MAX_TIMEOUT_S"):
+        monkeypatch.setattr(f"ezthrottle_provider.sharing.connection.server_connection.{name}", 20.0)
+    monkeypatch.setattr("ezthrottle_provider.cli.common.redis._TIMEOUT_S", 20.0)
+
+
 @pytest.fixture(scope="session")
 def store_cluster() -> Iterator[RedisServer]:
     """A node of a Redis Cluster, which has three. Take ``fresh_namespace()`` for the keys."""

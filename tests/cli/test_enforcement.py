@@ -17,6 +17,8 @@ from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.sharing.status import SECRET, Process, overview_of, run
 
+pytestmark = pytest.mark.slow
+
 ALL_NOTES = (*NOTES.values(), OFF_NOTE)
 CHANGES = ("pause ip:192.0.2.7", "limit ip:192.0.2.7 --rps 5")
 CONFIGS = [(True, []), (False, [NOTES["dry-run"]]), ("5%", [NOTES["rollout"]])]
@@ -51,7 +53,7 @@ def app_with_files(enforce: Any) -> Iterator[App]:
 
 
 @pytest.fixture
-def app_with_redis(enforce: Any, store_server: RedisServer) -> Iterator[App]:
+def app_with_redis(enforce: Any, store_server: RedisServer, patient_sync: None) -> Iterator[App]:
     namespace = store_server.fresh_namespace()
     with Process(store_server, namespace, enforce=enforce) as process:
         until(lambda: overview_of(store_server, namespace).processes)

@@ -19,6 +19,8 @@ from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.sharing.status import SECRET, Process, overview_of, run
 
+pytestmark = pytest.mark.slow
+
 CUSTOMERS = {"a": Customer("org-1", name="acme"), "b": Customer("org-2", name="org-1")}
 
 
@@ -62,7 +64,7 @@ def app_with_files() -> Iterator[App]:
 
 
 @pytest.fixture
-def app_with_redis(store_server: RedisServer) -> Iterator[App]:
+def app_with_redis(store_server: RedisServer, patient_sync: None) -> Iterator[App]:
     namespace = store_server.fresh_namespace()
     with Process(store_server, namespace, resolve=CUSTOMERS.get) as process:
         for key in CUSTOMERS:
@@ -116,7 +118,10 @@ def test_an_unknown_id_is_paused_with_a_warning(app: App, state_dir: Path) -> No
     assert [] == list(state_dir.rglob("*.lookup"))
 
 
-def test_a_customer_that_has_never_competed_for_a_slot_is_known(app: App) -> None:
+def test_a_customer_that_has_never_competed_for_a_slot_is_known(app: App, monkeypatch) -> None:
+    # The command ends as soon as a worker says that it knows the id.
+    monkeypatch.setattr(customer_lookup, "_ANSWERS_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("ezthrottle_provider.cli.common.changes._ANSWER_TIMEOUT_S", 60.0)
     app.provider.directory.remember_id(Customer("quiet"))
     assert "Warning" not in app.run("pause quiet")
 

@@ -72,7 +72,7 @@ class Machine:
 
     def start(self, folder: Path, options: str = "") -> Listening:
         server = self.servers.enter_context(serving(folder, f"{GUNICORN} {options} main:app"))
-        httpx.get(server.url, timeout=60)
+        request(server)
         return server
 
     def link(self, release: Path) -> Path:
@@ -104,8 +104,12 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
         yield Machine(root, servers)
 
 
+def request(server: Listening, path: str = "") -> httpx.Response:
+    return httpx.get(server.url + path, timeout=60)
+
+
 def report_of(server: Listening) -> tuple[str, str]:
-    directory, _, state = httpx.get(server.url + "/state", timeout=60).text.partition(" ")
+    directory, _, state = request(server, "/state").text.partition(" ")
     return directory, state
 
 
@@ -153,7 +157,7 @@ def after_a_deploy(machine: Machine) -> Situation:
     run(current, "pause 4")
     machine.link(machine.project("green"))
     server.process.send_signal(signal.SIGHUP)
-    until(lambda: (str(machine.root / "green"), "paused") == report_of(server), lambda: httpx.get(server.url))
+    until(lambda: (str(machine.root / "green"), "paused") == report_of(server), lambda: request(server))
     return Situation(current, f" of the app in {current}", server)
 
 
@@ -207,7 +211,7 @@ def test_effect_message_and_exit_code_agree(machine: Machine, arrange: Callable[
             for other in situation.others:
                 assert 0 == run(Path(report_of(other)[0]), "pause 5 " + namespace_of(other))[0]
                 until(lambda other=other: "paused" == state_of(other))
-                assert 200 == httpx.get(other.url).status_code
+                assert 200 == request(other).status_code
 
 
 def namespace_of(server: Listening) -> str:

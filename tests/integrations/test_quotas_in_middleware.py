@@ -12,8 +12,8 @@ from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
 
 CALLS = {
-    "with a key": ({}, {"key": "ada", "quota": "2/hour"}),
-    "without a key": ({"tiers": {"unverified": {"quota": "2 logins/hour"}}}, {}),
+    "with a key": ({}, {"key": "ada", "quota": "2/year"}),
+    "without a key": ({"tiers": {"unverified": {"quota": "2 logins/year"}}}, {}),
 }
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 from fastapi import FastAPI, Request
@@ -16,14 +15,14 @@ from ezthrottle_provider.metrics import MetricsApp
 from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
 from testsupport.dashboard.serving import TOKEN
+from testsupport.helpers import until
 
 engine = create_engine("sqlite:///shop.db", pool_size=2, max_overflow=0, pool_timeout=120)
 
 
 def hold() -> str:
     with engine.connect():
-        while not Path("released").exists():
-            time.sleep(0.1)
+        until(Path("released").exists, within_s=300.0)
     return "done"
 
 

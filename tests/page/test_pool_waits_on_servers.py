@@ -20,20 +20,26 @@ from testsupport.dashboard.serving import LOGGED_IN
 from testsupport.helpers import ROOT, unused_port
 from testsupport.launcher import Launched
 
+pytestmark = pytest.mark.slow
+
 SITE = "tests.page.pooled_site"
 GUNICORN = f"gunicorn {SITE}:flask() --bind 127.0.0.1:{{port}} --threads 16 --no-control-socket"
 FAIR_WORKER = f"{GUNICORN} -k gunicorn_ezthrottle.FairWorker"
 UVICORN = f"uvicorn {SITE}:fastapi --factory --port {{port}} --no-access-log"
 
 
+def dashboard_of(client: httpx.Client) -> str:
+    return client.get("/-/queue/", headers=LOGGED_IN).text
+
+
 def totals_of(client: httpx.Client) -> tuple[int, ...]:
     """Return the dashboard's waiting and running requests."""
-    body = client.get("/-/queue/", headers=LOGGED_IN).text
+    body = dashboard_of(client)
     return tuple(map(int, re.findall(r"<dt>(?:waiting|running)</dt><dd>(\d+)", body)))
 
 
 def listed_customers(client: httpx.Client) -> set[str]:
-    body = client.get("/-/queue/", headers=LOGGED_IN).text
+    body = dashboard_of(client)
     table = body.partition("<h2>Customers</h2>")[2].partition("</table>")[0]
     return set(re.findall(r">([\w-]+)</a>", table))
 
@@ -43,15 +49,17 @@ def alert_metric_s(client: httpx.Client) -> float:
     return float(value)
 
 
-def check_commands(redis_url: str, waiting: int, running: int) -> None:
+def do_commands_show(redis_url: str, waiting: int, running: int) -> bool:
     options = ["--redis-url", redis_url, "--namespace", "shop"]
     top = CliRunner().invoke(main, ["top", "--once", *options]).output
-    assert re.search(rf"^{running} (running|of \d+ slots in use), {waiting} waiting", top, re.M), top
+    if not re.search(rf"^{running} (running|of \d+ slots in use), {waiting} waiting", top, re.M):
+        return False
 
     # The released keys keep their meaning.
-    processes = json.loads(CliRunner().invoke(main, ["status", "--json", *options]).stdout)["processes"]
+    status = CliRunner().invoke(main, ["status", "--json", *options])
+    processes = json.loads(status.stdout)["processes"] if status.exit_code == 0 else []
     totals = [sum(row[key] for row in processes) for key in ("in_flight", "waiting", "waiting_at_pools")]
-    assert [running + waiting, 0, waiting] == totals
+    return [running + waiting, 0, waiting] == totals
 
 
 @pytest.mark.parametrize(
@@ -85,10 +93,10 @@ def test_customers_at_a_full_pool_are_shown_as_waiting_and_raise_the_metric_of_t
         server.wait_until(lambda: totals_of(client) in expected)
         server.wait_until(lambda: alert_metric_s(client) > 1.0)
 
-        body = client.get("/-/queue/", headers=LOGGED_IN).text
-        assert "nothing is free in SQLAlchemy pool" in body
+        server.wait_until(lambda: "nothing is free in SQLAlchemy pool" in dashboard_of(client))
         # The app may name a customer after its worker's latest sample.
         server.wait_until(lambda: set(customers) <= listed_customers(client))
         if has_redis:
-            check_commands(env["EZTHROTTLE_REDIS_URL"], *totals_of(client))
+            [totals] = expected
+            server.wait_until(lambda: do_commands_show(env["EZTHROTTLE_REDIS_URL"], *totals))
         assert "Traceback" not in server.output

@@ -13,7 +13,9 @@ import sys
 import threading
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from math import inf
 from typing import Any
 
 import pytest
@@ -28,6 +30,7 @@ from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUn
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
 from ezthrottle_provider.sharing.connection.server_connection import (
+    MAX_USER_TIMEOUT_S,
     AdaptiveTimeout,
     ConnectionSettings,
     ServerConnection,
@@ -43,7 +46,11 @@ from ezthrottle_provider.testing import (
 )
 from testsupport.helpers import until
 
-TIMEOUT_S = 0.5  # a reply is in time also on a busy machine
+pytestmark = pytest.mark.slow
+
+PATIENT_S = 30.0  # a reply is in time also on a busy machine
+TIMEOUT_S = 0.5  # where a call is to time out
+NEVER_S = 600.0  # as a proxy's latency, it holds replies back
 ECHO = Script("echo", "return {KEYS[1], ARGV[1]}")
 ADD = Script("add", "return redis.call('INCRBY', KEYS[1], ARGV[1])")
 REFUSE = Script("refuse", "return redis.error_reply('EZ ' .. ARGV[1])")
@@ -67,7 +74,27 @@ def names() -> KeyNames:
     return KeyNames(f"test-{secrets.token_hex(8)}")
 
 
-def client_of(url: str, names: KeyNames | None = None, *, timeout_s: float = TIMEOUT_S) -> closing[RedisClient]:
+@pytest.fixture
+def connects(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """The addresses that sockets connect to. A failure closes its connection, so each further attempt adds one."""
+    addresses = []
+    connect = socket.socket.connect
+
+    def note_and_connect(self: socket.socket, address: Any) -> None:
+        addresses.append(address)
+        connect(self, address)
+
+    monkeypatch.setattr(socket.socket, "connect", note_and_connect)
+    return addresses
+
+
+def also_timed(max_s: float) -> pytest.MarkDecorator:
+    """Run a test without a bound on its time, and once more with it where time is measured."""
+    timed = pytest.param(max_s, id="timed", marks=pytest.mark.timed)
+    return pytest.mark.parametrize("max_s", [pytest.param(inf, id="counted"), timed])
+
+
+def client_of(url: str, names: KeyNames | None = None, *, timeout_s: float = PATIENT_S) -> closing[RedisClient]:
     return closing(
         RedisClient(url, None, names=names or KeyNames("n"), timeout_s=timeout_s, connect_timeout_s=timeout_s)
     )
@@ -86,6 +113,22 @@ def reason_for(client: RedisClient, *requests: ScriptCall) -> str:
     with pytest.raises(RedisUnavailableError) as caught:
         client.call(requests or [echo("x")])
     return caught.value.reason
+
+
+def patient_echo(client: RedisClient, text: str) -> bytes:
+    """Return the echo of a text. A client with a short timeout may need several calls on a busy machine."""
+    replies = []
+
+    def call() -> None:
+        try:
+            replies.extend(client.call([echo(text)]))
+        except RedisUnavailableError as error:
+            if error.reason != "timeout":
+                raise
+
+    until(lambda: replies, call)
+    [[_, echoed]] = replies
+    return echoed
 
 
 def clients(server: RedisServer) -> list[str]:
@@ -110,19 +153,23 @@ def test_replies_keep_the_order_of_the_calls(every_server: OwnServer, names: Key
 
 
 def test_batch_takes_one_round_trip(server: OwnServer) -> None:
-    with Proxy(*server.address) as proxy, client_of(behind(proxy), timeout_s=1.0) as client:
+    with Proxy(*server.address) as proxy, client_of(behind(proxy)) as client, ThreadPoolExecutor(1) as thread:
         requests = [echo(str(i)) for i in range(50)]
-        client.call(requests)
-        proxy.latency_s = 0.1
+        replies = client.call(requests)
+        proxy.latency_s = NEVER_S
         before = server.calls()
-        started = time.monotonic()
-        client.call(requests)
-        assert 0.1 <= time.monotonic() - started < 1.0  # one by one they take five seconds
+        call = thread.submit(client.call, requests)
+        # The server gets all of them before the client gets any reply.
+        until(lambda: server.calls() - before >= 50)
+        assert not call.done()
+
+        proxy.latency_s = 0.0
+        assert replies == call.result()
         assert 50 == server.calls() - before
 
 
 def test_a_large_message_arrives_whole(server: OwnServer) -> None:
-    with client_of(server.url, timeout_s=1.0) as client:
+    with client_of(server.url) as client:
         text = "x" * 1_000_000
         assert [[b"ez:{n}:a", text.encode()]] * 2 == client.call([echo(text), echo(text)])
 
@@ -185,20 +232,23 @@ def test_script_error_keeps_the_connection_open(server: OwnServer, names: KeyNam
         with pytest.raises(BadReplyError, match=r"^refuse: EZ hello$"):
             # Control characters in a server's error are removed.
             client.call([(REFUSE, [key], ["he\x1bllo"])])
-        assert 1 == len(clients(server))  # nor was the connection lost over it
+        until(lambda: 1 == len(clients(server)))  # nor was the connection lost over it
 
 
 # -- no reply ---------------------------------------------------------------------------------------------------------
 
 
-def test_dead_server_is_reported_as_refused_at_once(own_server: OwnServer) -> None:
+@also_timed(TIMEOUT_S)
+def test_dead_server_is_reported_as_refused_at_once(own_server: OwnServer, connects: list[Any], max_s: float) -> None:
     with client_of(own_server.url) as client:
         client.call([echo("a")])
         own_server.kill()
+        connects.clear()
         started = time.monotonic()
         assert "refused" == reason_for(client)
         assert "refused" == reason_for(client)
-        assert time.monotonic() - started < TIMEOUT_S
+        assert time.monotonic() - started < max_s
+        assert [own_server.address] * 2 == connects
         own_server.restart()
         assert [[b"ez:{n}:a", b"a"]] == client.call([echo("a")])
 
@@ -208,10 +258,10 @@ def test_broken_connection_is_reported_as_closed(server: OwnServer) -> None:
         until(lambda: proxy.bytes_in > sent_before)
         proxy.cut()
 
-    with Proxy(*server.address) as proxy, client_of(behind(proxy), timeout_s=10.0) as client:
+    with Proxy(*server.address) as proxy, client_of(behind(proxy)) as client:
         client.call([echo("a")])
         sent_before = proxy.bytes_in
-        proxy.latency_s = 60.0
+        proxy.latency_s = NEVER_S
         cut = threading.Thread(target=cut_after_the_request)
         cut.start()
         assert "closed" == reason_for(client)
@@ -221,30 +271,38 @@ def test_broken_connection_is_reported_as_closed(server: OwnServer) -> None:
         assert [[b"ez:{n}:a", b"b"]] == client.call([echo("b")])
 
 
-def test_a_black_hole_costs_one_timeout(server: OwnServer) -> None:
-    with Proxy(*server.address) as proxy, client_of(behind(proxy)) as client:
-        client.call([echo("a")])
+@also_timed(3 * TIMEOUT_S)
+def test_a_black_hole_costs_one_timeout(server: OwnServer, connects: list[Any], max_s: float) -> None:
+    with Proxy(*server.address) as proxy, client_of(behind(proxy), timeout_s=TIMEOUT_S) as client:
+        patient_echo(client, "a")
         proxy.black_hole()
-        for _ in range(3):  # on the open connection, then on new ones, which are accepted and not answered
+        connects.clear()
+        # First on the open connection, then on new ones, which are accepted and not answered.
+        for new_connections in range(3):
             started = time.monotonic()
             assert "timeout" == reason_for(client, *[echo(str(i)) for i in range(10)])
-            assert TIMEOUT_S * 0.9 < time.monotonic() - started < 3 * TIMEOUT_S
+            assert TIMEOUT_S * 0.9 < time.monotonic() - started < max_s
+            assert new_connections == connects.count(proxy.address)
         proxy.pass_through()
-        assert [[b"ez:{n}:a", b"b"]] == client.call([echo("b")])
+        assert b"b" == patient_echo(client, "b")
 
 
-def test_a_paused_server_costs_one_timeout(own_server: OwnServer) -> None:
-    with client_of(own_server.url) as client:
-        client.call([echo("a")])
+@also_timed(3 * TIMEOUT_S)
+def test_a_paused_server_costs_one_timeout(own_server: OwnServer, connects: list[Any], max_s: float) -> None:
+    with client_of(own_server.url, timeout_s=TIMEOUT_S) as client:
+        patient_echo(client, "a")
         own_server.pause()
+        connects.clear()
         started = time.monotonic()
         assert "timeout" == reason_for(client)
-        assert time.monotonic() - started < 3 * TIMEOUT_S
+        assert time.monotonic() - started < max_s
+        assert own_server.address not in connects
         own_server.resume()
-        assert [[b"ez:{n}:a", b"b"]] == client.call([echo("b")])
+        assert b"b" == patient_echo(client, "b")
 
 
-def test_full_accept_backlog_costs_one_timeout() -> None:
+@also_timed(3 * TIMEOUT_S)
+def test_full_accept_backlog_costs_one_timeout(connects: list[Any], max_s: float) -> None:
     with socket.socket() as blocked:
         blocked.bind(("127.0.0.1", 0))
         blocked.listen(0)
@@ -253,10 +311,11 @@ def test_full_accept_backlog_costs_one_timeout() -> None:
         for one in waiting:
             one.setblocking(False)
             one.connect_ex((host, port))
-        with client_of(f"redis://{host}:{port}/0") as client:
+        with client_of(f"redis://{host}:{port}/0", timeout_s=TIMEOUT_S) as client:
             started = time.monotonic()
             assert "timeout" == reason_for(client)
-            assert TIMEOUT_S * 0.9 < time.monotonic() - started < 3 * TIMEOUT_S
+            assert TIMEOUT_S * 0.9 < time.monotonic() - started < max_s
+            assert 1 == connects.count((host, port))
         for one in waiting:
             one.close()
 
@@ -289,13 +348,13 @@ def test_control_redis_py_pipeline_has_a_timeout_per_reply(own_server: OwnServer
 
 
 def test_late_reply_is_not_mistaken_for_the_next(server: OwnServer) -> None:
-    with Proxy(*server.address) as proxy, client_of(behind(proxy)) as client:
-        client.call([echo("first")])
+    with Proxy(*server.address) as proxy, client_of(behind(proxy), timeout_s=TIMEOUT_S) as client:
+        patient_echo(client, "first")
         for turn in range(3):
-            proxy.latency_s = 2 * TIMEOUT_S
+            proxy.latency_s = NEVER_S
             assert "timeout" == reason_for(client, echo(f"late {turn}"))
             proxy.latency_s = 0.0  # what was held back goes out now
-            assert [[b"ez:{n}:a", b"mine %d" % turn]] == client.call([echo(f"mine {turn}")])
+            assert b"mine %d" % turn == patient_echo(client, f"mine {turn}")
 
 
 class NeverClosedConnection(ServerConnection):
@@ -316,13 +375,13 @@ def test_control_reused_connection_mixes_up_replies(
         host, port = proxy.address
         pool = redis.ConnectionPool(host=host, port=port)
         connection = kind(
-            ConnectionSettings(pool, timeout_s=TIMEOUT_S, connect_timeout_s=TIMEOUT_S, adaptive=AdaptiveTimeout())
+            ConnectionSettings(pool, timeout_s=PATIENT_S, connect_timeout_s=PATIENT_S, adaptive=AdaptiveTimeout())
         )
         connection.receive(1, connection.send([("ECHO", "first")]))
-        proxy.latency_s = 2 * TIMEOUT_S
-        deadline = connection.send([("ECHO", "late")])
+        proxy.latency_s = NEVER_S
+        sent_at = connection.send([("ECHO", "late")])
         with pytest.raises(RedisUnavailableError):
-            connection.receive(1, deadline)
+            connection.receive(1, sent_at - PATIENT_S)  # its time is over
         proxy.latency_s = 0.0
         assert [expected] == connection.receive(1, connection.send([("ECHO", "mine")]))
         ServerConnection.close(connection)
@@ -348,20 +407,17 @@ def test_interrupted_call_leaves_no_pending_reply(server: OwnServer, monkeypatch
 
 def test_failures_leave_no_connection_behind(own_server: OwnServer) -> None:
     with Proxy(*own_server.address) as proxy:
-        with client_of(behind(proxy)) as client:
+        with client_of(behind(proxy), timeout_s=TIMEOUT_S) as client:
             for _ in range(10):
-                client.call([echo("a")])
-                proxy.latency_s = 1.0
+                patient_echo(client, "a")
+                proxy.latency_s = NEVER_S
                 assert "timeout" == reason_for(client)
                 proxy.latency_s = 0.0
-            client.call([echo("a")])
-            assert 1 == len(clients(own_server))
+            patient_echo(client, "a")
+            until(lambda: 1 == len(clients(own_server)))
             [one] = clients(own_server)
             assert " name=ezthrottle " in one
-        deadline = time.monotonic() + 60.0
-        while clients(own_server) and time.monotonic() < deadline:
-            time.sleep(0.005)
-        assert [] == clients(own_server)
+        until(lambda: [] == clients(own_server))
 
 
 # -- errors of the server ---------------------------------------------------------------------------------------------
@@ -403,7 +459,7 @@ def test_full_memory_is_reported_as_oom(own_server: OwnServer) -> None:
 def test_blocking_script_is_reported_as_busy(own_server: OwnServer) -> None:
     own_server.ask("CONFIG", "SET", "busy-reply-threshold", "20")
     host, port = own_server.address
-    with redis.Redis(host, port, socket_timeout=10.0) as client, client_of(own_server.url, timeout_s=0.5) as ours:
+    with redis.Redis(host, port, socket_timeout=PATIENT_S) as client, client_of(own_server.url) as ours:
         ours.call([echo("a")])
 
         def spin() -> None:
@@ -412,21 +468,19 @@ def test_blocking_script_is_reported_as_busy(own_server: OwnServer) -> None:
 
         thread = threading.Thread(target=spin)
         thread.start()
-        reasons = {reason_for(ours)} if _becomes_busy(own_server) else set()
+        until(lambda: _is_busy(own_server))
+        reason = reason_for(ours)
         own_server.ask("SCRIPT", "KILL")
         thread.join()
-        assert {"busy"} == reasons
+        assert "busy" == reason
         assert [[b"ez:{n}:a", b"b"]] == ours.call([echo("b")])
 
 
-def _becomes_busy(server: OwnServer) -> bool:
-    for _ in range(200):
-        try:
-            server.ask("PING")
-        except ServerError as error:
-            if "BUSY" in str(error):
-                return True
-        time.sleep(0.01)
+def _is_busy(server: OwnServer) -> bool:
+    try:
+        server.ask("PING")
+    except ServerError as error:
+        return "BUSY" in str(error)
     return False
 
 
@@ -459,13 +513,13 @@ def test_server_errors_map_to_reasons(reply: str, reason: str | None) -> None:
 
 
 def test_tls_works_only_with_a_trusted_certificate() -> None:
-    with OwnServer(find_server(), tls=True) as server, client_of(server.url, timeout_s=0.5) as client:
+    with OwnServer(find_server(), tls=True) as server, client_of(server.url) as client:
         for turn in range(3):
             assert [[b"ez:{n}:a", b"%d" % turn]] == client.call([echo(str(turn))])
         assert 1 == len(clients(server))
         with closing(client.subscribe("ez:{n}:wake:p")) as listener:
             server.ask("PUBLISH", "ez:{n}:wake:p", "lease")
-            assert _is_readable(listener, 1.0)
+            assert _is_readable(listener)
             assert listener.messages()
         with client_of(server.url.partition("?")[0]) as stranger:  # without the CA file
             assert "other:SSLCertVerificationError" == reason_for(stranger)
@@ -499,33 +553,37 @@ def test_settings_of_a_user_client_are_used_without_its_pool(
     server: OwnServer, names: KeyNames, options: dict[str, Any]
 ) -> None:
     host, port = server.address
-    before = len(clients(server))
     client = redis.Redis(host, port, client_name="theirs", **options)
-    with client, closing(RedisClient(None, client, names=names)) as ours:
+    with client, closing(RedisClient(None, client, names=names, timeout_s=PATIENT_S)) as ours:
         assert [[b"ez:{n}:a", b"a"]] == ours.call([echo("a")])
         ours.publish_status("p1", b"{}", 10.0)
         assert {"p1": b"{}"} == ours.read_statuses().rows
         with closing(ours.subscribe(names.key("wake:p"))) as listener:
             server.ask("PUBLISH", names.key("wake:p"), "lease")
-            assert _is_readable(listener, 1.0)
+            assert _is_readable(listener)
             assert listener.messages()
         # One connection, named as the client names its own, and none of the client's pool.
-        assert before + 1 == len(clients(server))
+        until(lambda: 1 == len(clients(server)))
         assert any(" name=theirs " in line for line in clients(server))
 
 
-def test_timeouts_of_a_user_client_apply_up_to_a_second(server: OwnServer) -> None:
+@also_timed(2 * TIMEOUT_S)
+def test_timeouts_of_a_user_client_apply_up_to_a_second(server: OwnServer, connects: list[Any], max_s: float) -> None:
     host, port = server.address
     options: dict[str, Any] = {"socket_connect_timeout": 0.3, "retry": Retry(NoBackoff(), 10)}
     with Proxy(host, port) as proxy:
         for given, used in ((0.3, 0.3), (30.0, TIMEOUT_S), (None, TIMEOUT_S)):
             client = redis.Redis(*proxy.address, socket_timeout=given, **options)
             with client, closing(RedisClient(None, client, names=KeyNames("n"), timeout_s=TIMEOUT_S)) as ours:
-                ours.call([echo("a")])
+                patient_echo(ours, "a")
                 proxy.black_hole()
+                connects.clear()
                 started = time.monotonic()
-                assert "timeout" == reason_for(ours)  # and not ten times
-                assert used * 0.9 < time.monotonic() - started < used + 2 * TIMEOUT_S
+                with pytest.raises(RedisUnavailableError, match=r"^timeout$") as caught:
+                    ours.call([echo("x")])
+                assert f"within {used * 1000:.0f} ms" in caught.value.advice
+                assert used * 0.9 < time.monotonic() - started < used + max_s
+                assert proxy.address not in connects  # and not ten more attempts
                 proxy.pass_through()
                 reported = {30.0: "30.0 s", None: "not set"}.get(given)
                 expected = (
@@ -555,14 +613,17 @@ def test_a_url_or_a_client_is_needed() -> None:
 # -- several servers --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+# A user's client with longer ones gets a warning.
+LONGEST_TIMEOUTS: dict[str, Any] = {"socket_timeout": MAX_USER_TIMEOUT_S, "socket_connect_timeout": MAX_USER_TIMEOUT_S}
+
+
 def test_cluster_calls_reach_their_nodes_and_follow_moved_slots() -> None:
     with redis_cluster() as cluster:
         host, port = cluster.addresses[0]
-        client = redis.RedisCluster(host, port, socket_timeout=0.5, socket_connect_timeout=0.5)
+        client = redis.RedisCluster(host, port, **LONGEST_TIMEOUTS)
         names = KeyNames("n")
         keys = [names.pool(f"pool {i}", "tags") for i in range(12)]
-        with closing(client), closing(RedisClient(None, client, names=names, timeout_s=0.5)) as ours:
+        with closing(client), closing(RedisClient(None, client, names=names)) as ours:
             assert () == ours.warnings
             assert 3 == len({client.get_node_from_key(key).name for key in keys})
             for turn in (1, 2):
@@ -578,7 +639,7 @@ def test_cluster_calls_reach_their_nodes_and_follow_moved_slots() -> None:
             with closing(ours.subscribe(channel)) as listener:
                 for key in keys:
                     ours.call([(publish, [key], [channel])])
-                    assert _is_readable(listener, 1.0)
+                    assert _is_readable(listener)
                     assert listener.messages()
 
             # The client has a stale map of hash slots, and reloads it after one failure.
@@ -597,26 +658,28 @@ def test_cluster_calls_reach_their_nodes_and_follow_moved_slots() -> None:
             assert time.monotonic() - started < 20.0
 
 
-@pytest.mark.slow
 def test_client_follows_a_sentinel_failover() -> None:
     with redis_sentinel() as servers:
-        timeouts: dict[str, Any] = {"socket_timeout": 0.2, "socket_connect_timeout": 0.2}
-        sentinel = redis.Sentinel(servers.addresses, sentinel_kwargs={**timeouts, "retry": Retry(NoBackoff(), 0)})
-        client = sentinel.master_for(servers.service, **timeouts)
+        sentinel = redis.Sentinel(
+            servers.addresses, sentinel_kwargs={**LONGEST_TIMEOUTS, "retry": Retry(NoBackoff(), 0)}
+        )
+        client = sentinel.master_for(servers.service, **LONGEST_TIMEOUTS)
         with client, closing(RedisClient(None, client, names=KeyNames("n"))) as ours:
             assert () == ours.warnings
             assert [1] == ours.call([(ADD, ["ez:{n}:a"], ["1"])])
             old = servers.primary_address()
             servers.fail_over()
             reasons = set()
-            deadline = time.monotonic() + 60.0
-            while time.monotonic() < deadline:
+            counts = []
+
+            def add() -> None:
                 try:
-                    [count] = ours.call([(ADD, ["ez:{n}:a"], ["1"])])
-                    break
+                    counts.extend(ours.call([(ADD, ["ez:{n}:a"], ["1"])]))
                 except RedisUnavailableError as error:
                     reasons.add(error.reason)
-                    time.sleep(0.05)
+
+            until(lambda: counts, add)
+            [count] = counts
             assert 1 <= count <= 2  # 1: the primary died before its replica had the first write
             assert old != servers.primary_address()
             assert reasons <= {"refused", "readonly", "closed", "timeout", "other:MasterNotFoundError"}
@@ -641,15 +704,16 @@ def test_statuses_are_read_until_they_expire(every_server: OwnServer, names: Key
         client.publish_status("p2", b"old", 10.0)
         client.publish_status("p2", b"new", 10.0)
         client.publish_status("gone", b"{}", 0.001)
-        time.sleep(0.002)
-        assert {"p1": status, "p2": b"new"} == client.read_statuses().rows
+        until(lambda: {"p1": status, "p2": b"new"} == client.read_statuses().rows)
         assert 3 == every_server.ask("HLEN", names.key("status"))
+        started = time.monotonic()
         client.publish_status("p1", status, 10.0)  # whoever publishes clears up
         assert (
             2 == every_server.ask("HLEN", names.key("status")) == every_server.ask("ZCARD", names.key("status:expiry"))
         )
         for key in ("status", "status:expiry"):
-            assert 59_000 < int(str(every_server.ask("PTTL", names.key(key)))) <= 60_000
+            left_s = int(str(every_server.ask("PTTL", names.key(key)))) / 1000
+            assert 59 - (time.monotonic() - started) < left_s <= 60
 
 
 def test_statuses_are_bounded(every_server: OwnServer, names: KeyNames) -> None:
@@ -681,7 +745,7 @@ def test_server_info_describes_the_server(every_server: OwnServer) -> None:
 # -- listening --------------------------------------------------------------------------------------------------------
 
 
-def _is_readable(listener: Any, timeout_s: float) -> bool:
+def _is_readable(listener: Any, timeout_s: float = PATIENT_S) -> bool:
     return bool(select.select([listener], [], [], timeout_s)[0])
 
 
@@ -709,7 +773,7 @@ def test_listener_reads_all_messages_of_only_its_channel(server: OwnServer, name
         assert not _is_readable(listener, 0.05)
         for _ in range(100):
             server.ask("PUBLISH", names.key("wake:p"), "lease")
-        assert _is_readable(listener, 1.0)
+        assert _is_readable(listener)
         drains = 0
         while _is_readable(listener, 0.05):  # the last one may arrive after whoever published it was answered
             assert listener.messages()
@@ -721,7 +785,7 @@ def test_a_listener_notices_that_the_server_was_killed(own_server: OwnServer) ->
     with client_of(own_server.url) as client, closing(client.subscribe("wake")) as listener:
         assert listener.fileno() >= 0
         own_server.kill()
-        assert _is_readable(listener, 1.0)
+        assert _is_readable(listener)
         with pytest.raises(RedisUnavailableError, match=r"^closed$"):
             listener.messages()
         with pytest.raises(RedisUnavailableError, match=r"^closed$"):
@@ -749,7 +813,7 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
 ECHO = Script("echo", "return ARGV[1]")
-ours = RedisClient(sys.argv[1], None, names=KeyNames("n"), timeout_s=1.0, connect_timeout_s=1.0)
+ours = RedisClient(sys.argv[1], None, names=KeyNames("n"), timeout_s=30.0, connect_timeout_s=30.0)
 listener = ours.subscribe("wake")
 def ask(text):
     assert [text.encode()] == ours.call([(ECHO, ["a"], [text])]), text
@@ -781,7 +845,6 @@ print("unharmed")
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork here")
 def test_forked_child_does_not_disturb_the_parents_connections(own_server: OwnServer) -> None:
     before = int(own_server.info("stats")["total_connections_received"])

@@ -11,6 +11,8 @@ from fastapi import FastAPI, Request, Response
 from ezthrottle_provider import ASGIFairQueue, Provider, set_customer, set_customer_async
 from ezthrottle_provider.testing import FakeClock
 
+pytestmark = pytest.mark.slow
+
 QUOTA = 3
 MANY = 8
 METHODS = ["GET", "POST"]
@@ -76,7 +78,7 @@ class Api:
 
 
 @pytest.fixture(params=["fixed-window", "moving-window", "fixed-window in Redis", "moving-window in Redis"])
-async def make_api(request, store_server):
+async def make_api(request, store_server, patient_sync):
     strategy, _, store = request.param.partition(" in ")
     shared = {"redis_url": store_server.url, "namespace": store_server.fresh_namespace(), "secret": "s3cret-" * 8}
     apis = []

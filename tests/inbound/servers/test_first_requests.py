@@ -11,6 +11,8 @@ from tests.inbound.servers.server_harness import Server
 from testsupport.inbound.asgi_calls import Exchange, hello
 
 SECRET = "only for this test, and long enough"
+# The longest that a URL can set. With the default, a Redis that stalls on a busy machine would count as down.
+TIMEOUTS = "socket_timeout=1&socket_connect_timeout=1"
 GUNICORN = "gunicorn first_request_site:app --bind unix:web"
 FAIR_WORKER = f"{GUNICORN} -k gunicorn_ezthrottle.FairWorker"
 SERVERS = {
@@ -27,7 +29,8 @@ pytestmark = pytest.mark.slow
 def shared(store_server, tmp_path):
     """The options of an app with Redis."""
     namespace = store_server.fresh_namespace()
-    return {"redis_url": store_server.url, "namespace": namespace, "secret": SECRET, "state_dir": str(tmp_path)}
+    url = f"{store_server.url}?{TIMEOUTS}"
+    return {"redis_url": url, "namespace": namespace, "secret": SECRET, "state_dir": str(tmp_path)}
 
 
 @pytest.fixture
@@ -107,7 +110,7 @@ def test_a_pause_holds_from_the_first_request_in_an_unknown_server(shared, opera
 
 async def test_a_redis_that_does_not_answer_blocks_no_event_loop_and_is_waited_for_once(shared):
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        url = f"redis://127.0.0.1:{silent.getsockname()[1]}"
+        url = f"redis://127.0.0.1:{silent.getsockname()[1]}?{TIMEOUTS}"
         with closing(Provider(**{**shared, "redis_url": url})) as provider:
             app = ASGIFairQueue(hello, provider=provider)
             first = asyncio.create_task(Exchange(key=b"acme").through(app))

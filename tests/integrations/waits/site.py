@@ -1,7 +1,8 @@
 """One app for ASGI and for WSGI, with every place of waiting and every optional part.
 
-A handler takes what its path names, works for ``s`` seconds, and answers with its delay since it arrived. Spans and
-events are appended to the files of these names. The variable OPTIONS adds config keys.
+A handler takes what its path names, works for ``s`` seconds, and answers with its delay since it arrived. With
+``s=inf`` it creates the file ``held``, and works until ``released`` exists. Spans and events are appended to the files
+of these names. The variable OPTIONS adds config keys.
 """
 
 import json
@@ -10,6 +11,7 @@ import os
 import time
 from contextlib import nullcontext
 from dataclasses import asdict
+from math import inf
 from pathlib import Path
 
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
@@ -20,6 +22,7 @@ from ezthrottle_provider.inbound.scope import HANDOVER
 from ezthrottle_provider.instrumentation import Finished, Refused
 from ezthrottle_provider.metrics import MetricsApp
 from ezthrottle_provider.otel import instrument
+from testsupport.helpers import until
 
 TOKEN = "the-token-of-a-test"
 CONFIG = {
@@ -29,7 +32,7 @@ CONFIG = {
     "routes": [
         {"path": "/narrow", "pool": "narrow"},
         {"path": "/login", "quota": "1/minute", "quota_statuses": [401], "strategy": "moving-window"},
-        {"path": "/once", "quota": "1/hour"},
+        {"path": "/once", "quota": "1/year"},
     ],
 }
 PATHS = ("/plain", "/export", "/quick", "/narrow", "/login", "/once", "/small-pool", "/large-pool", "/gpu")
@@ -68,6 +71,14 @@ def create_provider():
     return provider
 
 
+def hold(seconds):
+    if seconds < inf:
+        time.sleep(seconds)
+    else:
+        Path("held").touch()
+        until(Path("released").exists)
+
+
 def create_work():
     gpu = FairSemaphore(1, name="gpu")
     large_pool = create_engine("sqlite:///large.db", pool_size=8, max_overflow=0)
@@ -81,7 +92,7 @@ def create_work():
     def work(path, seconds, arrived_at):
         with places.get(path, nullcontext)():
             delay_s = time.monotonic() - arrived_at
-            time.sleep(float(seconds))
+            hold(float(seconds))
         return str(delay_s)
 
     return work

@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from math import inf
 from typing import NamedTuple
 
 import httpx
@@ -63,6 +64,17 @@ class Server:
             self.get(key, "/quick")
         with ThreadPoolExecutor(len(requests)) as threads:
             return list(threads.map(lambda request: self.get(*request), requests))
+
+    @contextmanager
+    def holding(self, key, path):
+        """Keep a request in its handler while the block runs."""
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(self.get_all, [(key, path, inf)])
+            try:
+                until((self.folder / "held").exists)
+                yield
+            finally:
+                (self.folder / "released").touch()
 
     def rows(self, file):
         return [json.loads(line) for line in (self.folder / file).read_text().splitlines(keepends=True) if "\n" in line]
@@ -138,12 +150,18 @@ PLACES = {
 }
 
 
+def total_wait_s(event):
+    return sum(wait["wait_s"] for wait in event["waits"])
+
+
 def longest_wait(server, place, cause):
     """Return the answer that a cause has delayed most. On a busy machine, longer waits are tried."""
     # The window needs to know what is usual for other customers.
     for number in range(60 if place == "the window" else 0):
         server.get(f"quiet{number % 4}", "/quick", after_s=0.01)
-    for hold_s in (1.5, 3.0, 6.0, 6.0):
+    # A login waits only for attempts that are less than two seconds old.
+    holds_s = (1.5,) * 4 if place == "parallel logins" else (1.5, 3.0, 6.0, 6.0)
+    for hold_s in holds_s:
         answers = server.get_all(traffic(place, next(NUMBERS), hold_s))
         answer = max((one for one in answers if one.response.is_success), key=lambda one: one.timings_s[cause])
         is_explained = answer.timings_s.total() == pytest.approx(answer.delay_s, rel=0.09)
@@ -171,12 +189,11 @@ def test_the_record_names_the_cause_and_its_waits_add_up_to_the_delay(server, pl
     assert f"at {where!r} ({cause})" in line
     assert delay_s == float(re.search(r"waited ([\d.]+) s", line)[1])
 
+    until(lambda: delay_s == sum(span["seconds"] for span in server.spans_of(answer)))
     spans = server.spans_of(answer)
-    assert delay_s == sum(span["seconds"] for span in spans)
     assert (where, cause) in {(span["ezthrottle.wait.place"], span["ezthrottle.wait.cause"]) for span in spans}
 
-    finished = server.events_of(answer, "Finished")
-    assert any(delay_s == sum(wait["wait_s"] for wait in event["waits"]) for event in finished)
+    until(lambda: any(delay_s == total_wait_s(event) for event in server.events_of(answer, "Finished")))
 
 
 def test_control_a_request_that_does_not_wait_has_no_record(server):
@@ -191,7 +208,7 @@ def test_a_rejection_without_a_wait_is_in_its_trace_and_in_the_log(server):
     _, answer = (server.get("greedy", "/once") for _ in range(2))
     assert 429 == answer.response.status_code
     assert "was rejected (quota)" in server.line_of(answer)
-    assert ["quota"] == [span["error.type"] for span in server.spans_of(answer) if "error.type" in span]
+    until(lambda: ["quota"] == [span["error.type"] for span in server.spans_of(answer) if "error.type" in span])
 
 
 @pytest.mark.parametrize("kind", COMMANDS)
@@ -199,16 +216,17 @@ def test_a_rejection_names_its_true_cause(kind, tmp_path):
     with serving(kind, tmp_path, max_wait=0.5) as server:
         paced = next(one for one in server.get_all([("paced-ben", "/plain")] * 4) if one.response.is_error)
         # The victim's tier has a rate too, which it keeps to.
-        _, victim = server.get_all([("acme", "/narrow", 4.0), ("paced-anna", "/narrow", 0.0, 2.5)])
+        with server.holding("acme", "/narrow"):
+            [victim] = server.get_all([("paced-anna", "/narrow", 0.0, 2.5)])
 
         assert "faster than your rate limit" in paced.response.json()["detail"]
         assert "You have not reached a limit" in victim.response.json()["detail"]
         assert "(turn)" in server.line_of(victim) and "turn" in victim.timings_s
-        assert "max_wait" in {span.get("error.type") for span in server.spans_of(victim)}
+        until(lambda: "max_wait" in {span.get("error.type") for span in server.spans_of(victim)})
         until(lambda: server.events_of(victim, "Refused"))
         [event] = server.events_of(victim, "Refused")
         assert ("turn", True) == (event["cause"], event["within_share"])
-        assert pytest.approx(victim.timings_s.total(), rel=0.1) == sum(wait["wait_s"] for wait in event["waits"])
+        assert pytest.approx(victim.timings_s.total(), rel=0.1) == total_wait_s(event)
 
         until(lambda: "of customer 'id:paced-anna': max_wait" in server.process.output)
         warnings = [line for line in server.process.output.splitlines() if " rejected 1 request " in line]
@@ -222,4 +240,4 @@ def test_the_optional_parts_log_no_error(kind, options, tmp_path):
         server.get_all([*traffic("a rate", 1, 0.3), *traffic("a pool", 1, 0.3), *[("greedy", "/once")] * 2])
         token = {"authorization": f"Bearer {TOKEN}"}
         assert [200, 200] == [server.client.get(path, headers=token).status_code for path in ("/metrics", "/-/queue/")]
-        assert {"Finished", "Refused"} == {event["type"] for event in server.rows("events")}
+        until(lambda: {"Finished", "Refused"} == {event["type"] for event in server.rows("events")})

@@ -17,6 +17,8 @@ from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode import adapters
 from ezthrottle_provider.outbound.client_mode.pacer.wait_causes import CauseClock, call_log
+from testsupport.helpers import until
+from testsupport.inbound.asgi_calls import turns
 
 HOST = "api.example.com"
 CALL = f"a call to https://{HOST}:443"
@@ -34,7 +36,8 @@ def lines(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 def limited(*, max_wait: float = 0.3, **limits: Any) -> Throttle:
-    return Throttle(max_wait=max_wait, destinations={HOST: {"rps": 1_000, **limits}})
+    """At this rate, no call waits for it beside the other limits."""
+    return Throttle(max_wait=max_wait, destinations={HOST: {"rps": 100_000, **limits}})
 
 
 def try_turn(throttle: Throttle) -> None:
@@ -51,11 +54,10 @@ def try_turn(throttle: Throttle) -> None:
     ],
 )
 def test_a_call_that_gives_up_names_its_limit(limits: dict[str, Any], cause: str, caplog) -> None:
-    throttle = limited(**limits)
-    try_turn(throttle)
+    try_turn(limited(max_wait=60, **limits))
     caplog.clear()  # under a total, even the first call waits for another thread
 
-    try_turn(throttle)
+    try_turn(limited(**limits))
     assert [f"attempt 1 of {CALL} gave up after waiting N s for {cause}"] == lines(caplog)
 
 
@@ -66,9 +68,9 @@ def test_a_call_that_starts_at_once_logs_nothing(caplog) -> None:
 
 
 def test_a_short_wait_under_a_total_is_not_blamed_on_the_keys_rate(caplog) -> None:
-    throttle = limited(max_wait=60, rps=100_000, rps_total=50)
-    for _ in range(10):
-        try_turn(throttle)
+    throttle = limited(max_wait=60, rps_total=50)
+    # A call that comes late has no wait to log.
+    until(lambda: len(lines(caplog)) >= 9, lambda: try_turn(throttle))
 
     assert f"attempt 1 of {CALL} waited N s for rps_total or budget_total" in lines(caplog)
 
@@ -90,15 +92,19 @@ def test_a_call_after_a_429_waits_for_the_cooldown(caplog) -> None:
     assert [f"attempt 1 of {CALL} gave up after waiting N s for a cooldown"] == lines(caplog)
 
 
-def test_an_async_call_that_gets_its_turn_logs_its_wait(caplog) -> None:
+def test_an_async_call_that_gets_its_turn_logs_its_wait(caplog, monkeypatch) -> None:
+    monkeypatch.setattr("ezthrottle_provider.outbound.client_mode.turn._MIN_LOGGED_WAIT_S", 0.0)
     throttle = limited(max_wait=60, max_concurrent=1)
 
     async def call() -> None:
         async with throttle.turn(HOST):
-            await asyncio.sleep(0.1)
+            pass
 
     async def two_calls() -> None:
-        await asyncio.gather(call(), call())
+        async with throttle.turn(HOST):
+            second = asyncio.create_task(call())
+            await turns()
+        await second
 
     asyncio.run(two_calls())
     assert [f"attempt 1 of {CALL} waited N s for a free slot"] == lines(caplog)

@@ -17,6 +17,7 @@ from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.outbound.client_mode import adapters
 
 HOST = "api.example.com"
+DESTINATIONS = {HOST: {"rps": 1_000, "budget": ["100 tokens/day"]}}
 THROTTLED = {"errors": [{"message": "Throttled", "extensions": {"code": "THROTTLED"}}]}
 
 
@@ -28,7 +29,7 @@ class BusyError(Exception):
 @pytest.fixture
 def throttle() -> Throttle:
     adapters._pacers.clear()
-    return Throttle(max_wait=10, destinations={HOST: {"rps": 1_000, "budget": ["100 tokens/day"]}})
+    return Throttle(max_wait=10, destinations=DESTINATIONS)
 
 
 class Api:
@@ -126,14 +127,15 @@ async def test_an_async_generator_starts_in_its_turn(way, throttle):
     ],
     ids=repr,
 )
-def test_usage_corrects_the_budget_without_a_warning(result, caplog):
-    adapters._pacers.clear()
-    throttle = Throttle(max_wait=0.3, destinations={HOST: {"rps": 1_000, "budget": ["100 tokens/day"]}})
+def test_usage_corrects_the_budget_without_a_warning(result, throttle, caplog):
     for _ in range(5):
         throttle.call(HOST, lambda: result, cost={"tokens": 60})
     assert "no usage" not in caplog.text
+
+    # A call waits for refunds until its time is over.
+    impatient = Throttle(max_wait=0.3, destinations=DESTINATIONS)
     with pytest.raises(TurnTimeoutError):
-        throttle.call(HOST, lambda: result, cost={"tokens": 60})
+        impatient.call(HOST, lambda: result, cost={"tokens": 60})
 
 
 @pytest.mark.parametrize(("host", "warnings"), [(HOST, 1), ("no-budget.example.com", 0)])

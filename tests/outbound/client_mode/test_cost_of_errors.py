@@ -9,7 +9,6 @@ from math import inf
 import httpx
 import pytest
 import requests
-from aiohttp import web
 from fastapi import FastAPI, HTTPException, Request
 
 from ezthrottle_provider import Customer, Throttle, take_quota_async
@@ -22,10 +21,13 @@ from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
 from ezthrottle_provider.quota_notation import parse_quota
 from ezthrottle_provider.requests import EZThrottleAdapter
 from starlette_ezthrottle import FairQueueMiddleware
+from testsupport.helpers import until
 
 pytestmark = pytest.mark.usefixtures("patient_redis")
 
 HOST = "api.example.com"
+# A fixed window would end within max_wait if a test ran shortly before the hour.
+HOURLY = {"quota": "1/hour", "strategy": "moving-window"}
 NEARLY_USED_UP = {"X-RateLimit-Remaining": "1", "X-RateLimit-Reset": "2"}
 
 
@@ -60,9 +62,11 @@ def test_the_rate_of_an_error_ends_in_every_process_and_that_of_a_success_stays(
         return key.limiter.rps
 
     assert 0.5 == rate_after_call(throttles[0], status, NEARLY_USED_UP)
+    reset_at = time.monotonic() + 2.1
     rate_after_call(throttles[-1], 200)
-    time.sleep(2.1)
-    assert [rps] * len(throttles) == [rate_after_call(throttle, 200) for throttle in throttles]
+    until(lambda: time.monotonic() > reset_at)
+    # Without a reset, the rate of an error would last for ten seconds.
+    until(lambda: all(rps == rate_after_call(throttle, 200) for throttle in throttles), within_s=5.0)
     for throttle in throttles:
         throttle._core.pacer.close()
 
@@ -121,7 +125,7 @@ def client_of_api(**options):
 
     @app.post("/login")
     async def log_in(request: Request):
-        await take_quota_async(request, {"logins": 1}, key=(await request.json())["name"], quota="1/hour")
+        await take_quota_async(request, {"logins": 1}, key=(await request.json())["name"], quota="1/year")
 
     @app.post("/closed")
     async def closed():
@@ -154,7 +158,7 @@ async def test_an_apps_own_429_stops_no_other_route():
 
 @pytest.mark.parametrize("families", [["ezthrottle", "ratelimit"], ["ratelimit", "x-ratelimit"], ["ezthrottle"]])
 async def test_the_quota_of_a_route_stops_only_that_route(families):
-    async with client_of_api(routes=[{"path": "/export", "quota": "1/hour"}], headers=families) as client:
+    async with client_of_api(routes=[{"path": "/export", **HOURLY}], headers=families) as client:
         statuses = [await status_of(client, path) for path in ("/export", "/export", "/export", "/a", "/b")]
     assert ["not sent", 200, 200] == statuses[2:]
 
@@ -174,9 +178,7 @@ def test_a_used_up_policy_that_the_middleware_has_named_for_a_route_stops_only_t
 
 
 async def test_the_quota_of_a_customer_stops_all_its_requests():
-    async with client_of_api(
-        resolve=lambda key: Customer("acme", tier="small"), tiers={"small": {"quota": "1/hour"}}
-    ) as client:
+    async with client_of_api(resolve=lambda key: Customer("acme", tier="small"), tiers={"small": HOURLY}) as client:
         client.headers["X-API-Key"] = "key-of-acme"
         assert [200, "not sent"] == [await status_of(client, path) for path in ("/a", "/b")]
 
@@ -207,20 +209,19 @@ def post_with_requests(url, headers, options):
         return session.post(url, headers=headers, timeout=1).status_code
 
 
-async def respond_too_late(_):
-    await asyncio.sleep(5)
-    return web.Response()
+async def never_respond(_):
+    await asyncio.Event().wait()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("post", [post_with_httpx, post_with_requests])
 def test_a_timeout_is_repeated_with_the_same_key_only_if_the_transport_has_generated_it(destination, post):
     options = {"rps": 100, "max_wait": 30, "destinations": {"127.0.0.1": {"idempotent": True}}}
-    destination.responses.extend([respond_too_late] * 2)
+    destination.responses.extend([never_respond] * 2)
     assert 200 == post(destination.url, {}, options)
     assert 1 == len({call.headers["Idempotency-Key"] for call in destination.calls})
 
-    destination.responses.append(respond_too_late)
+    destination.responses.append(never_respond)
     with pytest.raises((httpx.ReadTimeout, requests.ReadTimeout)):
         post(destination.url, {"Idempotency-Key": "own"}, options)
 
@@ -228,6 +229,6 @@ def test_a_timeout_is_repeated_with_the_same_key_only_if_the_transport_has_gener
 @pytest.mark.slow
 def test_a_repeat_that_gets_no_turn_raises_the_timeout_and_does_not_claim_that_nothing_was_sent(destination):
     options = {"rps": 0.01, "max_wait": 2, "answer_429": True, "destinations": {"127.0.0.1": {"idempotent": True}}}
-    destination.responses.append(respond_too_late)
+    destination.responses.append(never_respond)
     with pytest.raises(httpx.ReadTimeout):
         post_with_httpx(destination.url, {}, options)
