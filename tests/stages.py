@@ -1,9 +1,9 @@
 """The two stages of the tests that run for each change: ``--stage quick`` and ``--stage system``.
 
 A test belongs to the second stage if it is marked ``slow``: it starts a Python, simulates a service, or needs more than
-about a quarter of a second of CPU time, or a package that the extra ``test`` lacks. All tests below ``SYSTEM`` are
-slow, and the first stage does not import them. But it does run the ``SAMPLES``, so that it sees the main job on real
-servers and finds each fault of ``faults.py``.
+about a quarter of a second of CPU time, or a package that the extra ``test`` lacks. All tests in ``SLOW_FOLDERS`` are
+slow. The first stage imports neither these nor a file whose ``pytestmark`` has ``slow``. But it does run the
+``SAMPLES``, so that it sees the main job on real servers and finds each fault of ``faults.py``.
 """
 
 from __future__ import annotations
@@ -20,104 +20,25 @@ from typing import Any
 import pytest
 from hypothesis import strategies as st
 
+from testsupport.helpers import has_file_mark
+
 HERE = Path(__file__).parent
 
-# Each entry is the beginning of a path below ``tests/``. Some have many short tests that each start a server or an app.
-SYSTEM = (
+# Folders below ``tests/``. A file elsewhere has its own mark.
+SLOW_FOLDERS = (
     "benchmarks/",
-    "cli/test_doctor.py",
-    "cli/test_enforcement.py",
-    "cli/test_monitoring.py",
-    "cli/test_pause.py",
     "docs/",
     "gateway/",
     "inbound/attack/",
-    "inbound/concurrency/test_hidden_disconnects.py",
-    "inbound/concurrency/test_loop_turns.py",
-    "inbound/identity/test_accounts.py",
-    "inbound/identity/test_anonymous_share.py",
-    "inbound/identity/test_changing_credentials.py",
     "inbound/parity/",
-    "inbound/quotas/test_login_attempts.py",
-    "inbound/quotas/test_moving_window.py",
-    "inbound/quotas/test_wrong_keys.py",
-    "inbound/wiring/test_unmatched_routes.py",
-    "integrations/app_pools/test_django_pool.py",
-    "integrations/app_pools/test_random_apps.py",
     "integrations/combinations/",
     "integrations/fair_worker/",
-    "integrations/test_customer_quotas.py",
-    "integrations/test_fastapi_quotas.py",
-    "integrations/test_lockouts.py",
-    "integrations/test_named_accounts.py",
-    "integrations/test_served_sites.py",
-    "integrations/test_shedding.py",
-    "integrations/test_wide_quotas.py",
     "integrations/waits/",
-    "monitor/test_calm_sampling.py",
-    "monitor/test_diagnosis.py",
-    "monitor/test_situations.py",
-    "monitor/test_slow_routes.py",
-    "monitor/test_truth.py",
-    "outbound/client_mode/test_client_options.py",
-    "outbound/http/test_hostile_peers.py",
-    "outbound/jobs/backends/test_exits.py",
-    "outbound/jobs/backends/test_shared_sqlite.py",
-    "outbound/jobs/backends/test_unset_settings.py",
-    "outbound/jobs/engine/test_cooldowns.py",
-    "outbound/jobs/engine/test_credentials.py",
-    "outbound/jobs/engine/test_outages.py",
-    "outbound/jobs/engine/test_pipelining.py",
-    "outbound/jobs/engine/test_redirects.py",
-    "outbound/jobs/engine/test_redis_workers.py",
-    "outbound/jobs/engine/test_resting.py",
-    "outbound/jobs/engine/test_waits.py",
-    "outbound/jobs/stores/test_backups.py",
-    "outbound/jobs/stores/test_lists.py",
-    "outbound/jobs/stores/test_missing_keys.py",
-    "outbound/jobs/stores/test_order_keys.py",
-    "outbound/jobs/stores/test_restricted_stores.py",
-    "outbound/jobs/stores/test_shards.py",
-    "outbound/jobs/test_idempotency.py",
-    "outbound/jobs/test_workflows.py",
-    "outbound/jobs/webhooks/test_failed_deliveries.py",
-    "outbound/jobs/webhooks/test_own_events.py",
-    "outbound/rules/ratelimit/test_totals.py",
-    "outbound/rules/retry/test_failover.py",
-    "outbound/test_bursts.py",
-    "outbound/test_redirect_rates.py",
-    "outbound/test_slow_apis.py",
-    "package/test_import_rules.py",
     "packaging/",
-    "page/test_background.py",
-    "page/test_behind_a_proxy.py",
-    "page/test_cluster.py",
-    "page/test_outbound.py",
-    "page/test_pool_waits_on_servers.py",
     "released/",
-    "replay/test_blind_spots.py",
-    "replay/test_command.py",
     "scheduling/auto_limit/",
-    "scheduling/floods/test_days.py",
-    "scheduling/floods/test_fleets.py",
     "scheduling/shedding/",
-    "scheduling/test_adaptive_limit.py",
-    "scheduling/test_decision_cost.py",
-    "scheduling/test_hidden_places.py",
-    "scheduling/test_lasting_floods.py",
-    "scheduling/test_long_requests.py",
     "server/",
-    "sharing/cluster/test_deploys.py",
-    "sharing/cluster/test_shared_reserve.py",
-    "sharing/test_changes_file.py",
-    "sharing/test_process_crashes.py",
-    "sharing/test_redis_client.py",
-    "sharing/test_rolling_windows.py",
-    "sharing/test_shared_queue.py",
-    "sharing/test_shared_quotas.py",
-    "sharing/test_two_workers.py",
-    "testing/test_isolation.py",
-    "testing/test_servers.py",
 )
 
 # ``make lint`` runs this file.
@@ -165,16 +86,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.getoption("stage") != "quick" or not collection_path.is_file():
+    if config.getoption("stage") != "quick" or not collection_path.match("test_*.py"):
         return None
     name = _name_of(collection_path)
-    return True if name.startswith(SYSTEM) and name not in SAMPLES else None
+    is_slow = name.startswith(SLOW_FOLDERS) or has_file_mark(collection_path, "slow")
+    return True if is_slow and name not in SAMPLES else None
 
 
 @pytest.hookimpl(tryfirst=True)  # so that ``-m`` sees the marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
-        if _name_of(item.path).startswith(SYSTEM):
+        if _name_of(item.path).startswith(SLOW_FOLDERS):
             item.add_marker("slow")
 
     if stage := config.getoption("stage"):

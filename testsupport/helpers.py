@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import multiprocessing
+import re
 import socket
 import sys
 import time
@@ -79,12 +80,15 @@ def unused_port() -> int:
         return probe.getsockname()[1]
 
 
+def has_file_mark(path: Path, mark: str) -> bool:
+    """Return whether the line that sets a file's ``pytestmark`` has a mark. The file is not imported."""
+    return re.search(rf"^pytestmark = .*\bpytest\.mark\.{mark}\b", path.read_text("utf-8"), re.MULTILINE) is not None
+
+
 def unit_tests() -> list[str]:
     """Return the files that are marked ``unit``. They can be named where the others could not be imported."""
     paths = sorted(ROOT.glob("tests/**/test_*.py"))
-    return [
-        str(path.relative_to(ROOT)) for path in paths if "\npytestmark = pytest.mark.unit\n" in path.read_text("utf-8")
-    ]
+    return [str(path.relative_to(ROOT)) for path in paths if has_file_mark(path, "unit")]
 
 
 def raise_open_files() -> None:

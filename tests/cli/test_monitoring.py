@@ -26,6 +26,8 @@ from ezthrottle_provider.outbound.metrics import OutboundCollector
 from testsupport.dashboard.pooled_app import PooledApp
 from testsupport.dashboard.simulation import MonitorSimulation
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def exposed() -> dict[str, set[str]]:

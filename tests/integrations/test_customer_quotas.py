@@ -10,6 +10,8 @@ import pytest
 from testsupport.frameworks.deployments import ADDRESS, CREDENTIALS, STABLE, Deployment, in_process
 from testsupport.helpers import until
 
+pytestmark = pytest.mark.slow
+
 APPS = [
     "fastapi/named/asgi",
     "fastapi/named-in-loop/asgi",

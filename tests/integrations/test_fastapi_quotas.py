@@ -12,7 +12,7 @@ from fastapi.testclient import TestClient
 from ezthrottle_provider import Customer, set_customer, take_quota
 from starlette_ezthrottle import FairQueueMiddleware, policy
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
 
 def limit(quota, **options):

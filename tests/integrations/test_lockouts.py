@@ -18,6 +18,8 @@ from ezthrottle_provider.testing import FakeClock
 from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
 
+pytestmark = pytest.mark.slow
+
 QUOTA = "3/24 hours"
 PLACES = {
     "tier": {"tiers": {"unverified": {"quota": QUOTA}}},

@@ -28,6 +28,8 @@ from ezthrottle_provider.testing import FakeClock
 from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
 
+pytestmark = pytest.mark.slow
+
 ADA = {"authorization": "Bearer ada"}
 THREE = {"default": {"quota": "3/hour"}, "unverified": {"quota": "2/hour"}}
 

@@ -22,6 +22,8 @@ from testsupport.frameworks.site_servers import IDLE, TIMEOUT_S, Server, served
 from testsupport.helpers import ROOT
 from testsupport.marks import extended_except
 
+pytestmark = pytest.mark.slow
+
 FLASK = "tests.integrations.flask_site"
 DJANGO = "tests.integrations.django_site"
 GUNICORN = ["gunicorn", "--bind", "127.0.0.1:{port}"]

@@ -17,6 +17,8 @@ from ezthrottle_provider import Provider, nested_headers, set_customer
 from ezthrottle_provider.testing import FakeClock
 from flask_ezthrottle import FairQueue
 
+pytestmark = pytest.mark.slow
+
 BEHIND_PROXY = {"threads": 1, "trusted_proxies": ["127.0.0.1"]}
 WORK_S = 0.05
 

@@ -22,7 +22,7 @@ from ezthrottle_provider import Customer
 from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware, policy
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
 LOGIN = "/auth/login"
 TWO = {"quota": "2/hour"}

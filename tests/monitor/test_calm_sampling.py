@@ -7,6 +7,8 @@ import pytest
 from testsupport.dashboard.simulation import TICK_S, MonitorSimulation
 from testsupport.marks import slow_except
 
+pytestmark = pytest.mark.slow
+
 
 def slow_route(simulation):
     simulation.service = lambda route, running: 0.8 if route == "/reports" else 0.05

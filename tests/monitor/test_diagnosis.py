@@ -12,6 +12,8 @@ from ezthrottle_provider.outbound.jobs.results import DestinationStatus
 from ezthrottle_provider.scheduling import Caller, Limits
 from testsupport.dashboard.simulation import MonitorSimulation
 
+pytestmark = pytest.mark.slow
+
 REPORTED_WITHIN_S = 5.0
 
 

@@ -10,6 +10,8 @@ from ezthrottle_provider.monitor import diagnosis, history, pool_diagnosis
 from tests.monitor.truth import check
 from testsupport.marks import extended_except
 
+pytestmark = pytest.mark.slow
+
 FLOODED = 7  # the seed of a scenario with few requests
 
 

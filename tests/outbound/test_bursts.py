@@ -21,6 +21,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores
 
+pytestmark = pytest.mark.slow
+
 BOTH_STORES = stores("sqlite", "redis")
 
 

@@ -22,7 +22,7 @@ from ezthrottle_provider.testing import RedisServer
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import stores
 
-pytestmark = pytest.mark.usefixtures("patient_redis")
+pytestmark = [pytest.mark.usefixtures("patient_redis"), pytest.mark.slow]
 
 Download = Callable[..., None]
 

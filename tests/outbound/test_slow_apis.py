@@ -14,6 +14,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, respond_when
 from testsupport.outbound.fixtures import Clients, stores
 
+pytestmark = pytest.mark.slow
+
 
 @stores("sqlite", "redis")
 def test_another_users_job_starts_before_any_slow_job_has_ended(clients: Clients, destination: API) -> None:
@@ -50,7 +52,6 @@ def test_an_api_that_answers_nothing_gets_twice_as_many_requests_twice_a_second_
     assert [1, 3, 5, 9, 17, 33, 65, *[101] * 33] == by_half_second
 
 
-@pytest.mark.slow
 async def test_the_transports_own_pool_limits_no_connections(destination: API) -> None:
     destination.always = respond_when(lambda: len(destination.calls) == 120)
     limits = {"127.0.0.1": {"rps": 1_000, "max_concurrent": 300}}

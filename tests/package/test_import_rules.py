@@ -9,6 +9,8 @@ import pytest
 from tests.package.sources import imports_of
 from testsupport.helpers import ROOT
 
+pytestmark = pytest.mark.slow
+
 FOLDERS = ("testsupport", "loadtests", "tests")
 
 

@@ -3,12 +3,12 @@
 import pytest
 
 from tests.faults import FAULTS, applies
-from tests.stages import HERE, SAMPLES, SYSTEM
+from tests.stages import HERE, SAMPLES, SLOW_FOLDERS
 from testsupport.helpers import ROOT
 
 
 def test_each_path_of_the_second_stage_exists():
-    assert [] == [name for name in SYSTEM if not (HERE / name).exists()]
+    assert [] == [name for name in SLOW_FOLDERS if not (HERE / name).is_dir()]
 
 
 @pytest.mark.parametrize("file", SAMPLES)

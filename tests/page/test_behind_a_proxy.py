@@ -17,6 +17,8 @@ from testsupport.helpers import nginx_user, until, unused_port
 from testsupport.outbound.fake_api import api
 from testsupport.servers import EZTHROTTLE, create_key, listening
 
+pytestmark = pytest.mark.slow
+
 NAME = "acme-corp"
 
 # HTTP/1.1 is the default since nginx 1.29.7.

@@ -13,6 +13,8 @@ from ezthrottle_provider.replay.log_reader import ReadOptions, read_logs
 from ezthrottle_provider.replay.report import Deployment, build_report
 from testsupport.replay.scenarios import EPOCH_S
 
+pytestmark = pytest.mark.slow
+
 SCRAPER = "192.0.2.9"
 
 

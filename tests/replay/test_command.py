@@ -19,6 +19,8 @@ from ezthrottle_provider.replay import prediction
 from ezthrottle_provider.replay.log_reader import ReadOptions, read_logs
 from testsupport.replay.scenarios import EPOCH_S, SCENARIOS, Scenario, log_of, replayed
 
+pytestmark = pytest.mark.slow
+
 SMALL = Scenario(capacity=2)
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "access.log.gz"
 

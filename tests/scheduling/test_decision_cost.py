@@ -13,7 +13,7 @@ from ezthrottle_provider.scheduling import Scheduler, State
 from testsupport.helpers import in_own_process, lines_run_by
 from testsupport.inbound.clients import ClosedLoop, callers, count_objects, in_batches, one_after_another
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
 FEW = 10
 MANY = 5_000

@@ -9,6 +9,8 @@ from ezthrottle_provider import Customer
 from testsupport.marks import extended_except
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, lognormal, uniform
 
+pytestmark = pytest.mark.slow
+
 BEGINS_S, ENDS_S = 30.0, 70.0
 QUIET = [f"quiet {number}" for number in range(5)]
 

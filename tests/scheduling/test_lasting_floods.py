@@ -18,6 +18,8 @@ from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.sharing.flood_board import Posting, RedisBoard, encode_posting, parse_posting
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, Service, Simulation, Summary, lognormal
 
+pytestmark = pytest.mark.slow
+
 WORK_S = 0.3
 WORK = lognormal(WORK_S, 0.3)
 DATABASE = Service(capacity=6, is_fifo=True)

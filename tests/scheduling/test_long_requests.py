@@ -13,6 +13,8 @@ from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.marks import each_value_once, extended_except
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, SentRequest, Service, Simulation, Summary, uniform
 
+pytestmark = pytest.mark.slow
+
 SERVERS = {
     "hidden pool": ({}, {}),
     "hidden pool behind threads": ({"threads": 32}, {}),

@@ -23,6 +23,8 @@ from testsupport.dashboard.shop import SERVERS, ask, ask_all_workers, shop
 from testsupport.helpers import until
 from testsupport.marks import extended_except
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _own_folders(state_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,7 +231,6 @@ def test_forget_deletes_a_customer_from_the_file() -> None:
     assert Changes() == ChangesFile(LocalApp(app.config).own()).read()
 
 
-@pytest.mark.slow
 @pytest.mark.timed
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_command_stops_the_very_next_request_in_workers_that_were_idle(server: str, tmp_path: Path) -> None:
@@ -240,7 +241,6 @@ def test_a_command_stops_the_very_next_request_in_workers_that_were_idle(server:
         assert {429} == ask_all_workers(port, "acme")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server", extended_except(SERVERS, "FairWorker"))
 def test_workers_that_start_later_serve_no_request_of_a_paused_customer(server: str, tmp_path: Path) -> None:
     worker().pause("acme")
@@ -250,7 +250,6 @@ def test_workers_that_start_later_serve_no_request_of_a_paused_customer(server: 
         until(lambda: {200} == ask_all_workers(port, "acme"))
 
 
-@pytest.mark.slow
 @pytest.mark.timed
 def test_fair_worker_applies_a_limit_to_the_whole_server(tmp_path: Path) -> None:
     def seconds_for_twenty() -> float:

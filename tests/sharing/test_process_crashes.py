@@ -21,6 +21,8 @@ from testsupport.helpers import ROOT, until
 from testsupport.sharing.apps import options_of, request_once
 from testsupport.sharing.workers import Sampler, Worker, Workers, leases_by_process, with_long_timeouts
 
+pytestmark = pytest.mark.slow
+
 CAP = 5
 LEASE_S = 1.5
 NAMESPACE = "crashes"

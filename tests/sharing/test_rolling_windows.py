@@ -19,6 +19,8 @@ from ezthrottle_provider.sharing.quota_admin import forget_counts, reset_counts
 from ezthrottle_provider.testing import OwnServer, Proxy, RedisServer
 from testsupport.helpers import until
 
+pytestmark = pytest.mark.slow
+
 STRATEGIES = ("moving-window", "sliding-window-counter")
 ACL = "~ez:{shop}* +@read +@write +@scripting +@pubsub +@connection -@dangerous +info +time"
 

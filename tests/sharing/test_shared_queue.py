@@ -11,6 +11,8 @@ from testsupport.helpers import until
 from testsupport.sharing.status import overview_of
 from testsupport.sharing.workers import Workers, with_long_timeouts
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = {
     "tiers": {"free": {"shared_queue": True, "max_concurrent": 4}},
     "customers": {"free-1": {"tier": "free", "max_concurrent": 2}, "free-3": {"tier": "free", "rps": 20}},

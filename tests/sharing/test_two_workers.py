@@ -13,6 +13,8 @@ from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import until
 from testsupport.sharing.workers import Workers, with_long_timeouts
 
+pytestmark = pytest.mark.slow
+
 CAP = 5
 SERVICE_US = 50_000  # long enough for all slots to be in use at once, whatever else the machine does
 

@@ -34,6 +34,8 @@ from ezthrottle_provider.testing import (
 )
 from ezthrottle_provider.testing.endpoint import wait_until
 
+pytestmark = pytest.mark.slow
+
 PING = b"*1\r\n$4\r\nPING\r\n"
 PONG = b"+PONG\r\n"
 LATENCY_S = 0.2
@@ -464,7 +466,6 @@ def test_control_a_server_without_a_supervisor_outlives_its_parent(tmp_path: Pat
 # -- several servers -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_a_cluster_of_three_nodes_serves_all_slots() -> None:
     with redis_cluster(3) as cluster:
         with redis.RedisCluster.from_url(cluster.url, decode_responses=True) as client:
@@ -478,7 +479,6 @@ def test_a_cluster_of_three_nodes_serves_all_slots() -> None:
     assert not any(map(is_running, pids))
 
 
-@pytest.mark.slow
 def test_sentinel_promotes_the_replica_of_a_killed_primary() -> None:
     with redis_sentinel() as sentinel:
         assert sentinel.primary.address == sentinel.primary_address()

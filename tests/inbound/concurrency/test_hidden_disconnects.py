@@ -29,7 +29,7 @@ from testsupport.simulation.traffic import (
     lognormal,
 )
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
 USEFUL = 0.8
 SETTLED_S = 20.0
@@ -168,13 +168,11 @@ OVERLOADS = {
 DRAWN = {f"seed {seed}": Api.drawn(seed) for seed in (0, 2, 4)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", extended_except(OVERLOADS | DRAWN, "one customer"))
 def test_most_of_the_work_in_an_overload_is_useful(name):
     assert (OVERLOADS | DRAWN)[name].useful() >= USEFUL
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", extended_except(OVERLOADS, "one customer"))
 def test_control_relying_on_hidden_disconnects_wastes_work(name):
     assert OVERLOADS[name].useful(knows_hidden=False) < USEFUL
@@ -197,7 +195,6 @@ def test_control_a_batch_that_keeps_coming_is_served_newest_first():
     assert harmed(api.run(api.batch(api.names, at_s=5.0, within_s=12.0, takes_s=18.0)).requests)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("again_s", extended_except([0.0002, 0.5], 0.5))
 @pytest.mark.parametrize("customers", extended_except([1, 10, 100], 10))
 def test_closed_loops_stay_in_order_and_lose_nothing(customers, again_s):

@@ -9,6 +9,8 @@ import pytest
 from ezthrottle_provider import ASGIFairQueue
 from testsupport.virtual_time import VirtualLoop
 
+pytestmark = pytest.mark.slow
+
 MEASURED_FROM_S = 8.0
 END_S = 14.0
 

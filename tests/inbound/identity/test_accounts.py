@@ -21,6 +21,8 @@ from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
 from testsupport.helpers import until
 
+pytestmark = pytest.mark.slow
+
 USERS = {"Bearer anna-1": 41, "Bearer anna-2": 41, "Bearer ben": 42}
 SECRET = "5f2b8c1d9e7a4b6c8d0e2f4a6b8c0d1e3f5a7b9c"
 

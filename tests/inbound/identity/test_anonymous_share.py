@@ -11,6 +11,8 @@ from ezthrottle_provider import ASGIFairQueue, Customer, set_customer
 from testsupport.marks import each_value_once, extended_except
 from testsupport.virtual_time import VirtualLoop
 
+pytestmark = pytest.mark.slow
+
 WORK_S = 0.1
 CAPACITY = 8
 SCRAPES_FROM_S = 15.0

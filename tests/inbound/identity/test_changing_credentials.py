@@ -11,7 +11,7 @@ from ezthrottle_provider import ASGIFairQueue, Customer, set_customer
 from ezthrottle_provider.testing import FakeClock
 from testsupport.inbound.asgi_calls import Exchange, hello, turns
 
-pytestmark = pytest.mark.unit
+pytestmark = [pytest.mark.unit, pytest.mark.slow]
 
 RATES = [{"rps": 2, "burst": 2}, {"rps_total": 2, "shared_queue": True}]
 

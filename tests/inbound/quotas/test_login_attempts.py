@@ -11,6 +11,8 @@ from fastapi import FastAPI, Request, Response
 from ezthrottle_provider import ASGIFairQueue, Provider, set_customer_async
 from ezthrottle_provider.testing import FakeClock
 
+pytestmark = pytest.mark.slow
+
 ROLLING = ["moving-window", "sliding-window-counter"]
 STRATEGIES = ["fixed-window", *ROLLING]
 IDENTITIES = {"app": {}, "resolve": {"resolve": lambda key: None}, "trust_keys": {"trust_keys": True}}

@@ -14,6 +14,8 @@ from testsupport.frameworks.deployments import ADDRESS, Deployment, in_process, 
 from testsupport.helpers import until
 from testsupport.marks import extended_except
 
+pytestmark = pytest.mark.slow
+
 MOVING = {"quota": "10/minute", "strategy": "moving-window"}
 QUOTA_LEVELS = {
     "tier": ("/work", {"tiers": {"default": MOVING}}),
@@ -125,7 +127,6 @@ def test_no_request_fails_when_redis_is_killed_and_each_worker_keeps_the_quota(l
         assert [200] == send(deployment, 1, user=2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("app", extended_except([*FASTAPI, *IN_LOOP], IN_LOOP[0]))
 def test_safe_method_never_blocks_the_event_loop_when_redis_hangs(local, own_server, monkeypatch, app):
     waits = []  # for each call to Redis: whether it is made in the event loop

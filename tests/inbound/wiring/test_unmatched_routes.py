@@ -36,6 +36,8 @@ from ezthrottle_provider.testing import FakeClock
 from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def warnings_after(monkeypatch, caplog):

@@ -5,6 +5,8 @@ import pytest
 from tests.integrations.fair_worker.servers import FAIR, Gunicorn, response_of, statuses
 from testsupport.helpers import until
 
+pytestmark = pytest.mark.slow
+
 SITE = "tests.integrations.app_pools.django_site"
 SERVERS = {
     "ASGI": ("asgi", "uvicorn_worker.UvicornWorker"),

@@ -11,6 +11,8 @@ from testsupport.random_apps.outages import Outage, run_outage
 from testsupport.random_apps.shapes import Route, draw_app
 from testsupport.random_apps.verdicts import judge
 
+pytestmark = pytest.mark.slow
+
 # These are cheap to run, and 0.6.0 harmed each of them.
 QUICK_SEEDS = (3, 74, 188)
 

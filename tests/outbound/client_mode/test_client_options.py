@@ -27,6 +27,8 @@ from ezthrottle_provider.outbound.client_mode import adapters
 from ezthrottle_provider.requests import EZThrottleAdapter, _split_timeout
 from testsupport.outbound.fake_api import API, api, respond_when
 
+pytestmark = pytest.mark.slow
+
 PUBLIC = "93.184.215.14"
 Fetch = Callable[..., int]
 """Sends a POST to a URL with a client whose transport has these options; returns the status."""

@@ -33,6 +33,8 @@ from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores
 from testsupport.outbound.malformed_servers import MalformedServer, Responder, malformed_server, raw_response, sends
 
+pytestmark = pytest.mark.slow
+
 SECRET = "K9q~zW"
 KEY = "k3Y~" * 8
 CHUNK = b"10000\r\n" + b"x" * 65_536 + b"\r\n"
@@ -169,7 +171,6 @@ def test_a_response_truncated_at_any_byte_gives_connection_lost(clients: Clients
     assert client._backend.engine._jobs._running == {}
 
 
-@pytest.mark.slow
 @stores("sqlite")
 @pytest.mark.parametrize("encoding", [pytest.param("gzip", marks=pytest.mark.extended), "br"])
 def test_a_decompression_bomb_takes_little_memory(run_job: RunJob, encoding: str) -> None:

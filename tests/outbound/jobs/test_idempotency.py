@@ -18,6 +18,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 
 def charge(destination: API, amount: int = 5) -> dict[str, Any]:
     return {"url": f"{destination.url}/charge", "method": "POST", "body": {"amount": amount}, "idempotent_key": "one"}

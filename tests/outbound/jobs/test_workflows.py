@@ -19,6 +19,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, respond_by_path, respond_when
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def client(clients: Clients) -> EZThrottle:

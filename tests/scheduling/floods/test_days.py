@@ -5,6 +5,8 @@ import pytest
 from testsupport.days import KINDS, judge_day
 from testsupport.judge import Judgement, lost_and_won
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(3, 7))])

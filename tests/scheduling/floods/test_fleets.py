@@ -6,6 +6,8 @@ import pytest
 
 from testsupport.fleets import Action, Fleet, Flood, Query, random_fleet, run_fleet
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = {"clients": 120, "query_s": 0.25}
 EXPORTS = {"clients": 40, "query_s": 3.0, "path": "/export"}
 LOCKED = {"is_locked": True, "usual_per_s": 6.0}

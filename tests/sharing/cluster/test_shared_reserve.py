@@ -9,6 +9,8 @@ from ezthrottle_provider.scheduling import Caller, Limits
 
 from .fleet import LIMITS, Fleet, unnamed
 
+pytestmark = pytest.mark.slow
+
 LOCKED_S = 1_000.0
 SOON_S = 0.3
 TOTAL = 12

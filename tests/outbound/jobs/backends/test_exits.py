@@ -21,6 +21,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores
 
+pytestmark = pytest.mark.slow
+
 ARGUMENTS = """
 import json, sys
 options, url = json.loads(sys.argv[1]), sys.argv[2]
@@ -82,7 +84,6 @@ def run(program: str, options: dict[str, Any], url: str) -> list[str]:
     return ended.stdout.split()
 
 
-@pytest.mark.slow
 @pytest.mark.extended
 @stores("sqlite", "redis")
 @pytest.mark.parametrize("prelude", ["sys.modules['uvloop'] = None", ""], ids=["asyncio", "uvloop"])
@@ -93,7 +94,6 @@ def test_jobs_run_after_main_thread_exits_and_in_atexit_handlers(
 
 
 @pytest.mark.extended
-@pytest.mark.slow
 def test_under_gevent_client_suggests_idle_mode_and_transports_work(
     store_config: dict[str, Any], destination: API
 ) -> None:

@@ -21,6 +21,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, respond_when
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 WORKER = """
 import sys, time
 from ezthrottle_provider import EZThrottle
@@ -111,7 +113,6 @@ def test_store_opens_when_temp_folder_is_too_long_for_a_socket(tmp_path: Path, m
         StorePeer(folder / "jobs.db", config=None, idle=True).close(0.0)
 
 
-@pytest.mark.slow
 @pytest.mark.timed
 def test_no_job_is_lost_when_the_owner_is_killed(tmp_path: Path, destination: API) -> None:
     def start(name: str) -> subprocess.Popen[str]:
@@ -148,7 +149,6 @@ def test_no_job_is_lost_when_the_owner_is_killed(tmp_path: Path, destination: AP
 
 
 @pytest.mark.extended
-@pytest.mark.slow
 def test_the_workers_of_a_web_server_share_one_file(tmp_path: Path, destination: API) -> None:
     import httpx
 

@@ -18,6 +18,8 @@ from ezthrottle_provider.outbound.jobs.parsing import parse
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def bare_clients(store_config: dict[str, Any], destination: API) -> Iterator[Clients]:

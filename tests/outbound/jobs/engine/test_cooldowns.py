@@ -23,6 +23,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores
 
+pytestmark = pytest.mark.slow
+
 # A request that must not be sent would arrive within this time.
 QUIET_S = 0.25
 SCOPES = {
@@ -237,7 +239,6 @@ def test_all_workers_respect_the_cooldown_of_a_scope(clients: Clients, fake_api:
     fake_api.settles_at(served=20, rejected=1)
 
 
-@pytest.mark.slow
 def test_stalled_jobs_leave_slots_for_other_jobs(clients: Clients, fake_api: FakeApi) -> None:
     fake_api.hangs = True
     # On a busy machine, detecting a stall takes half a second.

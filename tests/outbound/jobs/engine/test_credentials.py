@@ -19,6 +19,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, respond_by_path
 from testsupport.outbound.fixtures import Clients, stores
 
+pytestmark = pytest.mark.slow
+
 
 def with_function(clients: Clients, function: Callable, **entry: object) -> EZThrottle:
     return clients(destinations={"127.0.0.1": {"headers": function, **entry}})

@@ -27,6 +27,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, respond_when
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 
 def store_of(client: EZThrottle) -> Any:
     return client._backend.store  # type: ignore[union-attr]

@@ -17,7 +17,7 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
 
-pytestmark = pytest.mark.parametrize("store_config", ["redis"], indirect=True)
+pytestmark = [pytest.mark.parametrize("store_config", ["redis"], indirect=True), pytest.mark.slow]
 
 MAX_CONCURRENT = 2
 LIMITED = {"destinations": {"127.0.0.1": {"max_concurrent": MAX_CONCURRENT}}}
@@ -73,7 +73,6 @@ def jobs(destination: API, number: int) -> list[dict[str, Any]]:
     return [{"url": f"{destination.url}/{n}", "headers": AUTH_HEADERS, "user_id": str(n % 3)} for n in range(number)]
 
 
-@pytest.mark.slow
 def test_short_requests_are_pipelined_within_the_concurrency_limit(
     clients: Clients, destination: API, meter: ConcurrencyMeter
 ) -> None:

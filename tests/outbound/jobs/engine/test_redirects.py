@@ -13,7 +13,7 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, closed_port
 from testsupport.outbound.fixtures import Clients, stores
 
-pytestmark = pytest.mark.usefixtures("patient_redis")
+pytestmark = [pytest.mark.usefixtures("patient_redis"), pytest.mark.slow]
 
 on_all_stores = stores("sqlite", "redis", extended=("cluster",))
 

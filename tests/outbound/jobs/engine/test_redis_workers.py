@@ -35,6 +35,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, Gcra, respond_by_path, respond_when
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store_config(store_server: RedisServer) -> dict[str, Any]:
@@ -592,7 +594,6 @@ def test_job_can_be_retried_after_its_destination_was_evicted(clients: Clients, 
     assert client.wait(job_id, timeout=5).status_code == 200
 
 
-@pytest.mark.slow
 def test_empty_schedulers_do_not_pile_up_in_the_ready_set_of_a_busy_worker(clients: Clients, destination: API) -> None:
     """The script checks only ten schedulers at a time, so empty ones would delay those behind them."""
     client = clients()

@@ -23,6 +23,8 @@ from testsupport.outbound.fake_api import API, respond_when
 from testsupport.outbound.fixtures import Clients
 from testsupport.outbound.workers import Workers
 
+pytestmark = pytest.mark.slow
+
 EditScript = Callable[[str, str], None]
 EACH_SERVER = pytest.mark.parametrize("kind", ["own_server", pytest.param("store_cluster", marks=pytest.mark.extended)])
 WITH_CONTROL = pytest.mark.parametrize("works", [True, pytest.param(False, id="control", marks=pytest.mark.extended)])

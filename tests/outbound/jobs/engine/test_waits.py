@@ -39,7 +39,7 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import Clients, stores
 
-pytestmark = pytest.mark.usefixtures("patient_redis")
+pytestmark = [pytest.mark.usefixtures("patient_redis"), pytest.mark.slow]
 
 
 @all_stores

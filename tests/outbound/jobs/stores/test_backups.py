@@ -20,6 +20,8 @@ from ezthrottle_provider.server.app import make_app
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.job_server import serving
 
+pytestmark = pytest.mark.slow
+
 
 def ezthrottle(*arguments: str) -> str:
     done = CliRunner().invoke(main, arguments)

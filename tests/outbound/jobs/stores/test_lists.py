@@ -5,11 +5,14 @@ from __future__ import annotations
 import tracemalloc
 from typing import Any
 
+import pytest
 from aiohttp import web
 
 from ezthrottle_provider.outbound.rules.job import Job
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
+
+pytestmark = pytest.mark.slow
 
 SIZE = 2_000_000
 KEY = "a key of 32 bytes for this test."

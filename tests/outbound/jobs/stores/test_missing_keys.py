@@ -18,6 +18,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 KEY = "7c1e0b52f4a94d3e8b6f2a90d5c3e871"
 FORMS = [KEY, f"{KEY}\n", f"{KEY}\r\n", f'"{KEY}"', f"'{KEY}'\n"]
 API_KEY = {"Authorization": "Bearer one-key"}

@@ -19,6 +19,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, respond_by_path
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 LATER_MS = 3_600_000
 
 

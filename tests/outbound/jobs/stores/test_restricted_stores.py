@@ -23,6 +23,8 @@ from ezthrottle_provider.sharing.connection.scripts import Script
 from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import until
 
+pytestmark = pytest.mark.slow
+
 # These are the ``ttl_ms`` of their batches.
 WORKER = 5_000
 SUBMITTER = 1_500
@@ -74,7 +76,6 @@ class Processes:
         return None if score is None else int(score)
 
 
-@pytest.mark.slow
 def test_without_info_a_dead_worker_is_removed_and_jobs_continue(server, store_config, clients, destination):
     client = clients()
     processes = Processes(server, store_config)

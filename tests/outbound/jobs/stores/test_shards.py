@@ -29,6 +29,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, respond_when
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store_config(store_cluster: RedisServer) -> dict[str, Any]:

@@ -26,6 +26,8 @@ from testsupport.outbound.fake_api import API, closed_port, respond_by_path, res
 from testsupport.outbound.fixtures import Clients, stores
 from testsupport.outbound.job_server import serving
 
+pytestmark = pytest.mark.slow
+
 SECRET = "at-least-16-characters"
 NEW_SECRET = "another-16-characters"
 ALL_STORES = stores("sqlite", "redis", extended=("cluster",))

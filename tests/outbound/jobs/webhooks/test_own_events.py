@@ -24,6 +24,8 @@ from testsupport.outbound.fake_api import API, api, respond_by_path
 from testsupport.outbound.fixtures import FAST_WEBHOOK_SCHEDULE, Clients, stores
 from testsupport.outbound.job_server import serving
 
+pytestmark = pytest.mark.slow
+
 DEFAULT_SECRET, NEW, OLD = ("whsec_" + base64.b64encode(letter * 32).decode() for letter in (b"a", b"b", b"c"))
 
 

@@ -22,7 +22,11 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import Clients, stores
 
-pytestmark = [stores("sqlite", "redis", extended=("cluster",)), pytest.mark.usefixtures("patient_redis")]
+pytestmark = [
+    stores("sqlite", "redis", extended=("cluster",)),
+    pytest.mark.usefixtures("patient_redis"),
+    pytest.mark.slow,
+]
 
 
 def limits(destination: API, **entry: Any) -> dict[str, Any]:

@@ -24,6 +24,8 @@ from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, respond_by_path, respond_when
 from testsupport.outbound.fixtures import Clients
 
+pytestmark = pytest.mark.slow
+
 # --- In virtual time
 
 
