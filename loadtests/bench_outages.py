@@ -23,7 +23,8 @@ exports 0.4. All but two of these twelve must be contained too.
 
 Each also runs behind the framework's usual limiter, with its default strategy and counters in Redis. It allows each
 customer three quarters of the rate at which the stack can serve the script. Ours has no Redis, and on gunicorn it has
-``FairWorker``.
+``FairWorker``. The exports behind PgBouncer run once more with Redis and ``max_concurrent_total``, as the manual
+advises, and must then be contained.
 
     python -m loadtests.bench_outages [--outages exports locked] [--stacks fastapi-def]
 """
@@ -97,7 +98,7 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
         return [outcomes[setup].is_contained for setup in chosen if outage in ("", setup.outage)]
 
     for name, is_fleet in (("outages contained", False), ("outages of fleets contained", True)):
-        none, peer, ours = (contained(limiter, is_fleet=is_fleet) for limiter in LIMITERS)
+        none, peer, ours = (contained(limiter, is_fleet=is_fleet) for limiter in ("none", "peer", "ours"))
         if ours:
             report.at_least(name, sum(ours), max(1, len(ours) - _MAX_MISSES), goal=len(ours), control=sum(none))
         if peer:
@@ -105,6 +106,8 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
     for outage in _ALWAYS_CONTAINED:
         if trials := contained("ours", outage):
             report.at_least(f"{outage}: stacks", sum(trials), len(trials), control=sum(contained("none", outage)))
+    if trials := contained("ours-set", is_fleet=True):
+        report.at_least("exports behind PgBouncer, with the setting", sum(trials), len(trials))
 
     lag_s = max(outcome.lag_s for outcome in outcomes.values())
     report.figure("lag of the load generator, highest p95 in ms", round(1000 * lag_s))

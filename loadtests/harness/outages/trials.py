@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from http import HTTPStatus
+from secrets import token_hex
 from statistics import quantiles
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
@@ -75,7 +76,8 @@ FLEETS: Final = {
     "flask-cores": AppStack(f"{_GUNICORN} --workers 3 --threads 12 {_APPS}:flask()", 4, "Flask-Limiter", "cores"),
     "single-cores": AppStack(f"{_ASGI} 1", 3, "slowapi", "cores"),
 }
-LIMITERS: Final = ("none", "peer", "ours")
+# The last one has the setting that the manual advises for exports behind PgBouncer.
+LIMITERS: Final = ("none", "peer", "ours", "ours-set")
 
 
 class Setup(NamedTuple):
@@ -100,13 +102,16 @@ class Setup(NamedTuple):
     @property
     def applies(self) -> bool:
         """Whether the outage can happen on the stack. Statements that wait for a lock take no core."""
+        if self.limiter == "ours-set":
+            return (self.outage, self.app_stack.scarce) == ("exports", "PgBouncer")
         if not self.is_fleet:
             return True
         return self.outage in FLEET_OUTAGES and (self.outage, self.app_stack.scarce) != ("locked", "cores")
 
     @property
     def limiter_name(self) -> str:
-        return {"none": "no limiter", "peer": self.app_stack.peer, "ours": "ezthrottle"}[self.limiter]
+        ours = {"ours": "ezthrottle", "ours-set": "ezthrottle, max_concurrent_total"}
+        return {"none": "no limiter", "peer": self.app_stack.peer, **ours}[self.limiter]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,15 +153,23 @@ def run_trial(setup: Setup) -> Outcome:
 def _start_servers(resources: ExitStack, setup: Setup, port: int, database_url: str) -> list[Launched]:
     stack = setup.app_stack
     command = [sys.executable, "-m", *stack.command.format(port=port).split()]
-    if setup.limiter == "ours" and stack.command.startswith("gunicorn") and "--worker-class" not in command:
+    limiter = setup.limiter.removesuffix("-set")
+    if limiter == "ours" and stack.command.startswith("gunicorn") and "--worker-class" not in command:
         command += ["--worker-class", "gunicorn_ezthrottle.FairWorker"]
     if stack.scarce == "PgBouncer":
         database_url = resources.enter_context(pgbouncer(database_url, stack.places))
 
     # This is three quarters of what the stack can serve of the script's requests.
     rate = f"{int(0.75 * stack.places / setup._replace(outage='script').incident.work_s)}/second"
-    redis_url = resources.enter_context(redis_server(own=True)).url if setup.limiter == "peer" else ""
-    variables = {"APP_LIMITER": setup.limiter, "APP_RATE": rate, "APP_REDIS_URL": redis_url}
+    needs_redis = setup.limiter in ("peer", "ours-set")
+    redis_url = resources.enter_context(redis_server(own=True)).url if needs_redis else ""
+    variables = {"APP_LIMITER": limiter, "APP_RATE": rate, "APP_REDIS_URL": redis_url}
+    if setup.limiter == "ours-set":
+        variables["EZTHROTTLE_MAX_CONCURRENT_TOTAL"] = str(stack.places)
+        variables["EZTHROTTLE_REDIS_URL"] = redis_url
+        variables["EZTHROTTLE_SECRET"] = token_hex()
+        variables["EZTHROTTLE_NAMESPACE"] = "shop"
+
     folders = [resources.enter_context(TemporaryDirectory()) for _ in range(stack.servers)]
     return [
         resources.enter_context(running(command, one, APP_DATABASE_URL=database_url, **variables)) for one in folders
