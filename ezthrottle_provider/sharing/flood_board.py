@@ -13,7 +13,7 @@ import msgspec
 
 from ezthrottle_provider.app_identity import digest
 from ezthrottle_provider.private_files import read_own, remove_abandoned, write_own
-from ezthrottle_provider.scheduling.protection.flood_reports import MAX_FLOODERS, MAX_ROUTES, FloodReport
+from ezthrottle_provider.scheduling.protection.adaptive.flood_reports import MAX_FLOODERS, MAX_ROUTES, FloodReport
 
 from .control_messages import FLOOD, ControlMessages
 from .local_app import LocalApp

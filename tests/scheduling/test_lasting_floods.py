@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.scheduling.protection.adaptive.experiments import Experiment, ExperimentResult, Measurement
+from ezthrottle_provider.scheduling.protection.adaptive.flood_reports import FloodReport, RouteBaseline
 from ezthrottle_provider.scheduling.protection.adaptive.latency_baseline import LogMean, RouteLatency
 from ezthrottle_provider.scheduling.protection.adaptive.window import Slowdown
-from ezthrottle_provider.scheduling.protection.flood_reports import FloodReport, RouteBaseline
 from ezthrottle_provider.scheduling.protection.floods.customers import LOOK_S
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.sharing.flood_board import Posting, RedisBoard, encode_posting, parse_posting

@@ -7,9 +7,9 @@ import pytest
 from ezthrottle_provider import Customer
 from ezthrottle_provider.config import load
 from ezthrottle_provider.monitor.sampler import wait_cause
-from ezthrottle_provider.scheduling.protection.long_requests.occupants import Span
-from ezthrottle_provider.scheduling.protection.long_requests.thread_cap import is_in_burst
+from ezthrottle_provider.scheduling.protection.long_requests.spans import Span
 from ezthrottle_provider.scheduling.protection.rules import protection_of
+from ezthrottle_provider.scheduling.protection.thread_cap.rejections import is_in_burst
 from testsupport.marks import each_value_once, extended_except
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, SentRequest, Service, Simulation, Summary, uniform
 

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits
-from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
+from ezthrottle_provider.scheduling.protection.reserves.reserve import ALONE_S
 from ezthrottle_provider.scheduling.semaphore.claims import Borrower, ClaimState, PlaceClaim
 from ezthrottle_provider.scheduling.semaphore.order import Order
 from ezthrottle_provider.scheduling.semaphore.reserve import SemaphoreReserve

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.scheduling.protection.long_requests.occupants import Span
-from ezthrottle_provider.scheduling.protection.long_requests.witnesses import Loss, Past, slower
+from ezthrottle_provider.scheduling.protection.hidden_places.witnesses import Loss, Past, slower
+from ezthrottle_provider.scheduling.protection.long_requests.spans import Span
 
 pytestmark = pytest.mark.unit
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from ezthrottle_provider.process_hooks import register_at_fork
-from ezthrottle_provider.scheduling.protection.holders import Holding
+from ezthrottle_provider.scheduling.protection.reserves.holders import Holding
 from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
 from ezthrottle_provider.scheduling.semaphore.state import SemaphoreState
 

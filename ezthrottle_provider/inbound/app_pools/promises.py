@@ -19,7 +19,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.loops import running_loop
-from ezthrottle_provider.scheduling.protection.reserve import MIN_PLACES
+from ezthrottle_provider.scheduling.protection.reserves.reserve import MIN_PLACES
 from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
 
 from .app_pool import AppPool

@@ -16,7 +16,7 @@ from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
 from ezthrottle_provider.monitor.app_pools import largest_holders
 from ezthrottle_provider.scheduling import Caller
 from ezthrottle_provider.scheduling.callers import EQUAL_WEIGHT, NO_KEY
-from ezthrottle_provider.scheduling.protection.holders import Holding
+from ezthrottle_provider.scheduling.protection.reserves.holders import Holding
 from ezthrottle_provider.scheduling.semaphore.claims import PlaceClaim
 
 from .app_pool import AppPool

@@ -15,7 +15,7 @@ from typing import Final
 
 from ezthrottle_provider.monitor.background import BackgroundWorker
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Pool
-from ezthrottle_provider.scheduling.protection.flood_reports import (
+from ezthrottle_provider.scheduling.protection.adaptive.flood_reports import (
     FloodReport,
     apply_report,
     describe_flood,

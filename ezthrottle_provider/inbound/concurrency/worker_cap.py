@@ -1,4 +1,4 @@
-"""Applies the thread cap (``thread_cap.py``) to the sync workers of one server, through their shared table.
+"""Applies the thread cap (``protection/thread_cap/``) to the sync workers of one server, through their shared table.
 
 A request cannot wait in such a worker. So an occupant's is rejected if it would take a worker that others need.
 """
@@ -12,16 +12,10 @@ from typing import Final
 
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, pack_names, unpack_names
 from ezthrottle_provider.scheduling import Caller
-from ezthrottle_provider.scheduling.protection.long_requests.occupants import Span, owners_of
-from ezthrottle_provider.scheduling.protection.long_requests.thread_cap import (
-    LONG_WAIT_S,
-    PRESENCE_S,
-    RECENT_S,
-    ThreadCap,
-    find_thread_cap,
-    would_block,
-)
-from ezthrottle_provider.scheduling.protection.occupancy import Occupation, occupations_of
+from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupation, occupations_of
+from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESENCE_S, RECENT_S, Span, owners_of
+from ezthrottle_provider.scheduling.protection.thread_cap.cap import ThreadCap, find_thread_cap
+from ezthrottle_provider.scheduling.protection.thread_cap.rejections import LONG_WAIT_S, would_block
 
 _UPDATE_EVERY_S: Final = 0.25
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from ezthrottle_provider.scheduling.protection.long_requests.occupants import Span
+from ezthrottle_provider.scheduling.protection.long_requests.spans import Span
 
 from .shared_rows import SharedRows, rows_path
 

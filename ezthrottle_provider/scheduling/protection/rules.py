@@ -2,12 +2,12 @@
 
 A request for which a slot is free is *blocked* if
 
-1. its customer's long requests fill their bulkhead (``long_requests/``; ``occupancy.py`` sets the bulkheads),
+1. its customer's long requests fill their bulkhead (``thread_cap/``, ``hidden_places/``),
 2. its customer floods and the flooders' window is full, its burst is being counted, or it is locked (``floods/``),
 3. its customer's requests on that route are stalled at one of the app's pools (``app_pool_waits.py``), or
-4. it would take a slot of the reserve (``slot_reserve.py``).
+4. it would take a slot of the reserve (``reserves/``).
 
-It is *throttled* if the adaptive limit does not admit it (``applied_limit.py``). That limit is the fallback: it leaves
+It is *throttled* if the adaptive limit does not admit it (``adaptive/``). That limit is the fallback: it leaves
 alone the requests that one of the rules above is in charge of.
 
 Rule 2 and the adaptive limit may only suspect a customer. A suspicion delays requests, but rejects none.
@@ -30,12 +30,12 @@ from ezthrottle_provider.scheduling.flows import Flow, PoolState, State, Ticket
 from ezthrottle_provider.scheduling.seam import MIN_TICK_S, EndedRequest
 
 from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
-from .applied_limit import MAX_INSPECTED, NO_LIMIT, AppliedLimit
+from .adaptive.applied_limit import MAX_INSPECTED, NO_LIMIT, AppliedLimit
 from .floods.crowding import Crowding, Suspicions
 from .long_requests.bulkheads import Bulkhead
-from .long_requests.occupants import Occupant, Span, is_among
+from .long_requests.spans import Occupant, Span, is_among
 from .promise import Promise
-from .shared_reserve import SharedReserve
+from .reserves.shared_reserve import SharedReserve
 from .wait_rules import WaitRules
 
 _IDLE_TICK_S: Final = 1.0  # while waits at the app's pools are remembered

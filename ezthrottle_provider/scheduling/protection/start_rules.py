@@ -14,14 +14,14 @@ from ezthrottle_provider.scheduling.pools import Pool
 from ezthrottle_provider.scheduling.seam import Answer, Parked, Protection
 
 from .adaptive.adaptive_limit import AdaptiveLimit
+from .adaptive.applied_limit import AppliedLimit
+from .adaptive.found_limit import FoundLimit, find_limit
 from .app_pool_waits import AppPoolWaits
-from .applied_limit import AppliedLimit
 from .floods.crowding import Crowding
-from .found_limit import FoundLimit, find_limit
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.containment import Containment
 from .promise import Promise
-from .slot_reserve import SlotReserve
+from .reserves.slot_reserve import SlotReserve
 
 # When there may be room again, so many of the customers that have waited longest for it compete in the round robin.
 _MAX_UNPARKED: Final = 16

@@ -9,7 +9,7 @@ from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.seam import Parked, Patience
 
-from .applied_limit import AppliedLimit
+from .adaptive.applied_limit import AppliedLimit
 from .start_rules import StartRules
 
 

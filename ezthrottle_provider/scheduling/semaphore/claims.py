@@ -9,7 +9,7 @@ from math import inf
 from typing import Final, Protocol
 
 from ezthrottle_provider.scheduling.callers import Caller
-from ezthrottle_provider.scheduling.protection.holders import Holding
+from ezthrottle_provider.scheduling.protection.reserves.holders import Holding
 
 
 class ClaimState(enum.Enum):

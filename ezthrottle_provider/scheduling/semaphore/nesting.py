@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from ezthrottle_provider.scheduling.protection.holders import Holders
+from ezthrottle_provider.scheduling.protection.reserves.holders import Holders
 
 from .claims import PlaceClaim, Visit
 

@@ -19,7 +19,7 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from ezthrottle_provider.scheduling.protection.holders import Holder
+from ezthrottle_provider.scheduling.protection.reserves.holders import Holder
 
 from .claims import PlaceClaim
 from .reserve import is_heavy

@@ -24,8 +24,14 @@ from itertools import islice
 from math import ceil, sqrt
 from typing import Final
 
-from ezthrottle_provider.scheduling.protection.holders import Holder, Holders, RecentLoad, StepUse
-from ezthrottle_provider.scheduling.protection.reserve import ALONE_S, MIN_PLACES, QUICK_S, competing, least_reserve
+from ezthrottle_provider.scheduling.protection.reserves.holders import Holder, Holders, RecentLoad, StepUse
+from ezthrottle_provider.scheduling.protection.reserves.reserve import (
+    ALONE_S,
+    MIN_PLACES,
+    QUICK_S,
+    competing,
+    least_reserve,
+)
 
 from .claims import PlaceClaim
 

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Final
 
-from ezthrottle_provider.scheduling.protection.holders import Holders
+from ezthrottle_provider.scheduling.protection.reserves.holders import Holders
 
 from .claims import ClaimState, PlaceClaim, Visit
 from .nesting import Nesting

@@ -22,10 +22,16 @@ from typing import Final, TypeVar
 from ezthrottle_provider.scheduling import Pool, Scheduler, Ticket
 from ezthrottle_provider.scheduling.allowances import Lease
 from ezthrottle_provider.scheduling.callers import NO_KEY
-from ezthrottle_provider.scheduling.protection.holders import Holder
-from ezthrottle_provider.scheduling.protection.reserve import ALONE_S, QUICK_S, has_stopped, is_quick, reserve_for
+from ezthrottle_provider.scheduling.protection.reserves.holders import Holder
+from ezthrottle_provider.scheduling.protection.reserves.reserve import (
+    ALONE_S,
+    QUICK_S,
+    has_stopped,
+    is_quick,
+    reserve_for,
+)
+from ezthrottle_provider.scheduling.protection.reserves.shared_reserve import Applicant, Division, SharedReserve
 from ezthrottle_provider.scheduling.protection.rules import protection_of
-from ezthrottle_provider.scheduling.protection.shared_reserve import Applicant, Division, SharedReserve
 from ezthrottle_provider.scheduling.seam import Parked
 
 from .pass_messages import Application, LastCaller, PassReply, PassRequest

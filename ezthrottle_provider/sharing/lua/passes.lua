@@ -1,6 +1,6 @@
 --[[ passes: counts who holds the slots of a limit in all processes, and grants passes to its reserve.
 
-A pass lets one request start (scheduling/protection/shared_reserve.py). A "rival" is what counts as one customer. Rivals, keys,
+A pass lets one request start (scheduling/protection/reserves/shared_reserve.py). A "rival" is what counts as one customer. Rivals, keys,
 groups and callers are named by numbers above 0; 0 is none. Helpers: arguments.lua.
 
 KEYS    all with one hash tag:

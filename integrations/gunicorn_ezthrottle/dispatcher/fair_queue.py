@@ -27,7 +27,7 @@ from ezthrottle_provider.inbound.servers.dispatcher import MIN_DISPATCHER_WAIT_S
 from ezthrottle_provider.inbound.wait_record import DISPATCHER
 from ezthrottle_provider.instrumentation import Wait, WaitCause
 from ezthrottle_provider.scheduling import MIN_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
-from ezthrottle_provider.scheduling.protection.reserve import QUICK_S
+from ezthrottle_provider.scheduling.protection.reserves.reserve import QUICK_S
 from gunicorn_ezthrottle import messages
 from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Released, Report, Routed, Routes, Settings
 

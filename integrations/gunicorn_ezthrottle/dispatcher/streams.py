@@ -19,7 +19,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, Ticket
-from ezthrottle_provider.scheduling.protection.reserve import MIN_PLACES
+from ezthrottle_provider.scheduling.protection.reserves.reserve import MIN_PLACES
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 
 __all__ = ["Streams", "Verdict"]

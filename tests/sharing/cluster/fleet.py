@@ -9,8 +9,8 @@ from math import inf
 from random import Random
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
+from ezthrottle_provider.scheduling.protection.reserves.shared_reserve import SharedReserve
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
-from ezthrottle_provider.scheduling.protection.shared_reserve import SharedReserve
 from ezthrottle_provider.sharing.connection.scripts import CHARGE, LEASE, PASSES
 from ezthrottle_provider.sharing.exchange.messages import ChargeReply, LeaseReply, SyncReply
 from ezthrottle_provider.sharing.exchange.pass_messages import PassReply

@@ -5,4 +5,7 @@
 ``latency_baseline`` and ``route_loads`` find the slow routes. ``window``
 is the limit on them, and ``probes`` times its adjustments. ``experiments`` finds a flood that has become usual.
 ``announced_window`` is the concurrency in our response headers while there is no limit.
+
+``applied_limit`` applies the limit to a pool. ``found_limit`` is the capacity that it or the flooders' window has
+found, and ``flood_reports`` passes that on to other workers.
 """

@@ -8,7 +8,7 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
-from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
+from ezthrottle_provider.scheduling.protection.reserves.reserve import ALONE_S
 
 from .bystanders import Bystanders
 from .census import Census

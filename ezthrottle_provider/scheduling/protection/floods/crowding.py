@@ -12,7 +12,7 @@ from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.flows import Flow, Ticket
 from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
-from ezthrottle_provider.scheduling.protection.reserve import ALONE_S
+from ezthrottle_provider.scheduling.protection.reserves.reserve import ALONE_S
 from ezthrottle_provider.scheduling.seam import EndedRequest
 
 from .applied_window import AppliedWindow

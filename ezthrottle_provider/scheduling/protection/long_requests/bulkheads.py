@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from .occupants import Occupant, Span
+from .spans import Occupant, Span
 
 
 class Bulkhead(Struct, eq=False, kw_only=True):

@@ -11,7 +11,7 @@ from msgspec import Struct
 from ezthrottle_provider.scheduling.callers import Caller, RequestClass
 
 from .bulkheads import Bulkhead
-from .occupants import Occupant, is_among
+from .spans import Occupant, is_among
 
 
 class _Queued(Protocol):

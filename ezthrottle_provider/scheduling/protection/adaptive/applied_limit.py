@@ -1,4 +1,4 @@
-"""Applies the adaptive limit (``adaptive/``) to a pool: which requests start, and how many slots it has."""
+"""Applies the adaptive limit to a pool: which requests start, and how many slots it has."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.pools import Pool
 
-from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
-from .adaptive.announced_window import INITIAL_WINDOW, AnnouncedWindow
-from .adaptive.slow_start import MIN_SURGE
+from .adaptive_limit import AdaptiveLimit, RunningRequest
+from .announced_window import INITIAL_WINDOW, AnnouncedWindow
+from .slow_start import MIN_SURGE
 
 NO_LIMIT: Final = 2**30
 MAX_INSPECTED: Final = 1_000

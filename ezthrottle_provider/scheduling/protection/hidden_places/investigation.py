@@ -18,8 +18,8 @@ from math import inf
 from typing import Final
 
 from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
+from ezthrottle_provider.scheduling.protection.long_requests.spans import MIN_LONG_S, Occupant, Span
 
-from .occupants import MIN_LONG_S, Occupant, Span
 from .usual_levels import chance_peak
 from .witnesses import Loss, Past, slower
 

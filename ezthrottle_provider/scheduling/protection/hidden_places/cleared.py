@@ -12,8 +12,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S
+from ezthrottle_provider.scheduling.protection.long_requests.spans import Occupant, Span
 
-from .occupants import Occupant, Span
 from .usual_levels import chance_peak
 
 # By then the adaptive limit has learnt the rate of a harmless surge.

@@ -1,8 +1,8 @@
 """Keeps long requests from taking all of a pool: samples its requests, applies both rules, and sets its bulkheads.
 
-The rules are ``thread_cap`` for places that can be counted, and ``hidden_places`` for those inside the app. The latter
-also tells the adaptive limit whether a surge does harm. A request that does not wait only leaves a record as it ends.
-The rest happens in ticks, on samples of a bounded size.
+The rules are ``thread_cap/`` for places that can be counted, and ``hidden_places/`` for those inside the app. The
+latter also tells the adaptive limit whether a surge does harm. A request that does not wait only leaves a record as it
+ends. The rest happens in ticks, on samples of a bounded size.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from typing import Final, NamedTuple
 from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.pools import Pool
+from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
+from ezthrottle_provider.scheduling.protection.floods.flooders import FREE_REQUESTS
+from ezthrottle_provider.scheduling.protection.hidden_places.hidden_places import HiddenPlaces, PoolTick
+from ezthrottle_provider.scheduling.protection.rules import protection_of
+from ezthrottle_provider.scheduling.protection.thread_cap.cap import find_thread_cap
+from ezthrottle_provider.scheduling.protection.thread_cap.rejections import LONG_WAIT_S, would_block
 from ezthrottle_provider.scheduling.seam import Answer
 
-from .adaptive.harm import Harm
-from .floods.flooders import FREE_REQUESTS
-from .long_requests.bulkheads import Bulkhead
-from .long_requests.hidden_places import HiddenPlaces, PoolTick
-from .long_requests.occupants import LONG_FACTOR, MIN_LONG_S, Occupant, Span, account_of_owner, owners_of
-from .long_requests.thread_cap import LONG_WAIT_S, PRESENCE_S, RECENT_S, find_thread_cap, would_block
-from .rules import protection_of
+from .bulkheads import Bulkhead
+from .spans import LONG_FACTOR, MIN_LONG_S, PRESENCE_S, RECENT_S, Occupant, Span, account_of_owner, owners_of
 
 _MIN_INTERVAL_S: Final = 0.19
 _URGENT_INTERVAL_S: Final = 0.09  # while slow start waits for evidence

@@ -8,27 +8,19 @@ from math import inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.scheduling.protection.reserve import QUICK_S, places_for
+from ezthrottle_provider.scheduling.protection.long_requests.occupants import find_occupants, find_stuck
+from ezthrottle_provider.scheduling.protection.long_requests.spans import (
+    LONG_FACTOR,
+    PRESENCE_S,
+    Occupant,
+    Span,
+    typical_s,
+)
+from ezthrottle_provider.scheduling.protection.reserves.reserve import QUICK_S, places_for
 from ezthrottle_provider.scheduling.protection.shedding.flood_evidence import UNVERIFIED
-
-from .occupants import LONG_FACTOR, Occupant, Span, find_occupants, find_stuck, typical_s
-
-LONG_WAIT_S: Final = 1.0
-"""Where occupants cannot wait, they are rejected only once requests have waited this long for a place."""
-
-PRESENCE_S: Final = 30.0
-"""A customer counts as present for so long after a request, and a long wait as evidence after the last rejection."""
-
-RECENT_S: Final = 10.0
-"""A long request counts for so long after its end."""
 
 # Occupants with only this part of the places are not why the others lack them.
 _MIN_PLACES: Final = 1 / 3
-# A page sends its requests within this time. Those that wait longer than the next are too many for one.
-_BURST_S: Final = 1.0
-_MAX_BURST_WAIT_S: Final = 15.0
-# Occupants that run nothing for this long have ended a burst.
-_PAUSE_S: Final = 0.5
 # Up to this many anonymous requests are an uptime monitor's, and no reason to hold a customer back.
 _MAX_MONITOR_REQUESTS: Final = 3
 
@@ -101,26 +93,3 @@ def _heavy_owners(long: Sequence[Span], occupants: set[Occupant]) -> set[str]:
         occupied_s[owner] += span.seconds
     most_s = max(occupied_s.values())
     return {owner for owner, seconds in occupied_s.items() if LONG_FACTOR * seconds >= most_s}
-
-
-def would_block(long: Sequence[Span], places: int) -> bool:
-    """Return whether others have waited ``LONG_WAIT_S`` for these requests, or often would if they held all places."""
-    long = [span for span in long if span.seconds > LONG_WAIT_S]
-    if any(span.seconds / places >= LONG_WAIT_S / 2 for span in long):
-        return True
-
-    # Requests that begin together also end together.
-    moment = max((span.ended_at for span in long if not span.is_running), default=-inf)
-    return sum(span.began_at <= moment - LONG_WAIT_S and span.ended_at >= moment for span in long) >= places
-
-
-def is_in_burst(now: float, wait_s: float, spans: Sequence[Span]) -> bool:
-    """Return whether a request that has waited so long came with the first of the occupants' ``spans`` since a pause.
-
-    That is how a browser loads a page, and it repeats nothing. A script goes on sending as its responses arrive.
-    """
-    began_at = now
-    for span in sorted(spans, key=lambda span: -span.ended_at):
-        if span.ended_at >= began_at - _PAUSE_S:
-            began_at = min(began_at, span.began_at)
-    return wait_s <= _MAX_BURST_WAIT_S and now - wait_s <= began_at + _BURST_S

@@ -15,7 +15,8 @@ from math import inf
 from statistics import median
 from typing import Final
 
-from .occupants import Span
+from ezthrottle_provider.scheduling.protection.long_requests.spans import Span
+
 from .witnesses import Witnesses
 
 _SLOW: Final = 1.5

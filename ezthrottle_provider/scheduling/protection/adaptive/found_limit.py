@@ -5,10 +5,11 @@ from __future__ import annotations
 from math import log
 from typing import Final, NamedTuple
 
-from .adaptive.adaptive_limit import AdaptiveLimit
-from .adaptive.latency_baseline import LogMean
-from .adaptive.window import Slowdown
-from .floods.crowding import Crowding
+from ezthrottle_provider.scheduling.protection.floods.crowding import Crowding
+
+from .adaptive_limit import AdaptiveLimit
+from .latency_baseline import LogMean
+from .window import Slowdown
 
 _MIN_LATENCY_S: Final = 1e-6
 

@@ -13,7 +13,8 @@ from math import inf, sqrt
 from statistics import fmean, median, median_low
 from typing import Final, NamedTuple
 
-from .occupants import LONG_FACTOR, Span, surprise
+from ezthrottle_provider.scheduling.protection.long_requests.occupants import surprise
+from ezthrottle_provider.scheduling.protection.long_requests.spans import LONG_FACTOR, Span
 
 # Each route is compared by so many of its latest requests.
 _MIN_SAMPLES: Final = 5

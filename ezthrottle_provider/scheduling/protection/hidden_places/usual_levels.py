@@ -14,8 +14,9 @@ from statistics import median
 from typing import Final
 
 from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S, WARM_UP_S
+from ezthrottle_provider.scheduling.protection.long_requests.occupants import find_oversized, find_stuck
+from ezthrottle_provider.scheduling.protection.long_requests.spans import MIN_LONG_S, Occupant, Span
 
-from .occupants import MIN_LONG_S, Occupant, Span, find_oversized, find_stuck
 from .witnesses import Past
 
 # Random arrivals hardly ever exceed their mean by this many standard deviations, plus this many requests.

@@ -22,10 +22,10 @@ import msgspec
 from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.pools import Pool
+from ezthrottle_provider.scheduling.protection.rules import protection_of
 
-from .adaptive.latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
-from .adaptive.window import GAIN, Slowdown
-from .rules import protection_of
+from .latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
+from .window import GAIN, Slowdown
 
 MAX_FLOODERS: Final = 8
 MAX_ROUTES: Final = 16

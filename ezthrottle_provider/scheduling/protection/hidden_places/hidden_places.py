@@ -19,12 +19,11 @@ from math import ceil, inf
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
+from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESENCE_S, RECENT_S, Occupant, Span
 
 from .cleared import Cleared
 from .investigation import Investigation
 from .occupant_cap import OccupantCap
-from .occupants import Occupant, Span
-from .thread_cap import PRESENCE_S, RECENT_S
 from .usual_levels import UsualLevels, usual_peak
 from .witnesses import Past
 
