@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
-from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupation
+from ezthrottle_provider.scheduling.protection.status import Occupation
 
 from .formatting import display_name, seconds
 

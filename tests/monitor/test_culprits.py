@@ -16,7 +16,7 @@ from ezthrottle_provider.monitor.commands import customer_argument
 from ezthrottle_provider.monitor.diagnosis import merge_findings
 from ezthrottle_provider.monitor.formatting import describe_occupations
 from ezthrottle_provider.monitor.samples import CustomerState, Finding
-from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupation
+from ezthrottle_provider.scheduling.protection.status import Occupation
 from tests.page.visits import visit_with_token
 from testsupport.dashboard.serving import TOKEN
 from testsupport.dashboard.simulation import MonitorSimulation

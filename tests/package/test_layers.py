@@ -168,3 +168,20 @@ def test_control_a_planted_cycle_within_a_layer_is_found() -> None:
 
 def test_the_gate_knows_the_rules_against_overload_only_through_the_seam(graph: Graph) -> None:
     assert [] == [target for target in graph["inbound.concurrency.gate"] if layer_of(target) == "scheduling.protection"]
+
+
+def imports_of_rules(source: str) -> list[str]:
+    """Return the names that a module imports from the rules against overload, other than those of their status."""
+    rules = f"{PACKAGE}.scheduling.protection."
+    names = {name.removeprefix(rules) for name in imports_of(source, PACKAGE) if name.startswith(rules)}
+    return sorted(name for name in names - {"rules", "rules.status_of"} if name.partition(".")[0] != "status")
+
+
+def test_the_monitor_knows_the_rules_against_overload_only_by_their_status(sources: dict[str, str]) -> None:
+    reporting = [source for path, source in sources.items() if path.startswith(("monitor/", "page/"))]
+    assert [] == [name for source in reporting for name in imports_of_rules(source)]
+
+
+def test_control_an_import_of_the_rules_themselves_is_found() -> None:
+    source = f"from {PACKAGE}.scheduling.protection.rules import protection_of, status_of"
+    assert ["rules.protection_of"] == imports_of_rules(source)

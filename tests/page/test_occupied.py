@@ -7,8 +7,7 @@ from msgspec.structs import replace
 
 from ezthrottle_provider.monitor.diagnosis import diagnose, merge_findings
 from ezthrottle_provider.monitor.samples import Finding
-from ezthrottle_provider.scheduling.protection.floods.applied_window import Crowder
-from ezthrottle_provider.scheduling.protection.shedding.shedder import ServerBacklog
+from ezthrottle_provider.scheduling.protection.status import Crowder, ServerBacklog
 from tests.page.visits import visit_with_token
 from testsupport.dashboard.simulation import MonitorSimulation
 

@@ -18,9 +18,9 @@ from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
 from ezthrottle_provider.monitor.formatting import describe_crowder, describe_flooder
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Ticket
-from ezthrottle_provider.scheduling.protection.floods.applied_window import Crowder
 from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours
 from ezthrottle_provider.scheduling.protection.rules import protection_of
+from ezthrottle_provider.scheduling.protection.status import Crowder
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 
 from .gate import Gate

@@ -18,9 +18,10 @@ from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_
 from ezthrottle_provider.monitor.commands import Commands
 from ezthrottle_provider.monitor.formatting import describe_occupations, display_name
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
-from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupancy, Occupation
+from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupancy
 from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESENCE_S, account_of_owner
 from ezthrottle_provider.scheduling.protection.rules import protection_of
+from ezthrottle_provider.scheduling.protection.status import Occupation
 from ezthrottle_provider.scheduling.protection.thread_cap.rejections import is_in_burst
 
 from .gate import Gate

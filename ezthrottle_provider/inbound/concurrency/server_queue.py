@@ -13,7 +13,8 @@ from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.server_wait import ServerWait
 from ezthrottle_provider.scheduling import Caller
 from ezthrottle_provider.scheduling.protection.shedding.flood_evidence import Capacity
-from ezthrottle_provider.scheduling.protection.shedding.shedder import ServerBacklog, Shedder
+from ezthrottle_provider.scheduling.protection.shedding.shedder import Shedder
+from ezthrottle_provider.scheduling.protection.status import ServerBacklog
 
 _MAX_RENDERED: Final = 256
 _NOT_MEASURED: Final = (

@@ -12,8 +12,9 @@ from typing import Final
 
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, pack_names, unpack_names
 from ezthrottle_provider.scheduling import Caller
-from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupation, occupations_of
+from ezthrottle_provider.scheduling.protection.long_requests.occupancy import occupations_of
 from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESENCE_S, RECENT_S, Span, owners_of
+from ezthrottle_provider.scheduling.protection.status import Occupation
 from ezthrottle_provider.scheduling.protection.thread_cap.cap import ThreadCap, find_thread_cap
 from ezthrottle_provider.scheduling.protection.thread_cap.rejections import LONG_WAIT_S, would_block
 

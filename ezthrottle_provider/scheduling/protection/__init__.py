@@ -17,4 +17,5 @@ app's pools. The reserve of those pools is in ``scheduling/semaphore/``.
 
 The queue imports none of this. Start with ``rules``, which lists the rules in their order and answers the queue's
 questions (``scheduling/seam.py``). Each folder has its own introduction. Only ``shedding/`` works before the queue.
+Code that only reports on the rules reads their ``status``.
 """

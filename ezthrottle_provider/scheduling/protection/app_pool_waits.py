@@ -70,10 +70,11 @@ class AppPoolWaits:
         waits = self._requests.get(request)
         return waits is not None and waits.tasks > 0
 
-    def waiting_since(self, request: Hashable) -> float | None:
-        """Return when the present wait of a request began; None if it does not wait. This needs no lock."""
-        waits = self._requests.get(request)
-        return waits.since if waits is not None and waits.tasks else None
+    def waiting_since(self) -> dict[Hashable, float]:
+        """Return the requests that wait, and when the present wait of each began. This needs no lock."""
+        if not self.waiting:
+            return {}
+        return {request: waits.since for request, waits in self._requests.copy().items() if waits.tasks}
 
     def waited_s(self, now: float, request: Hashable) -> float:
         """Return for how long a running request has waited."""

@@ -36,6 +36,7 @@ from .long_requests.bulkheads import Bulkhead
 from .long_requests.spans import Occupant, Span, is_among
 from .promise import Promise
 from .reserves.shared_reserve import SharedReserve
+from .status import ProtectionStatus
 from .wait_rules import WaitRules
 
 _IDLE_TICK_S: Final = 1.0  # while waits at the app's pools are remembered
@@ -312,7 +313,20 @@ class PoolProtection(WaitRules):
 
 
 def protection_of(pool: PoolState) -> PoolProtection:
-    """Return the rules of a pool, for the code that sets them or reports on them."""
+    """Return the rules of a pool, for the code that sets or applies them."""
     protection = pool.protection
     assert isinstance(protection, PoolProtection), "the scheduler was created without protect=PoolProtection"
     return protection
+
+
+def status_of(pool: PoolState) -> ProtectionStatus:
+    """Return what the rules of a pool have found, for the code that reports on them. This needs no lock."""
+    rules = protection_of(pool)
+    adaptive = rules.adaptive
+    return ProtectionStatus(
+        is_automatic=adaptive is not None,
+        is_capacity_known=rules.is_capacity_known,
+        found_limit=rules.found_limit,
+        epoch_s=0.0 if adaptive is None else adaptive.epoch_s,
+        waiting_at_app_pools=rules.app_pool_waits.waiting_since(),
+    )

@@ -15,13 +15,14 @@ from ezthrottle_provider.scheduling.seam import Answer, Parked, Protection
 
 from .adaptive.adaptive_limit import AdaptiveLimit
 from .adaptive.applied_limit import AppliedLimit
-from .adaptive.found_limit import FoundLimit, find_limit
+from .adaptive.found_limit import find_limit
 from .app_pool_waits import AppPoolWaits
 from .floods.crowding import Crowding
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.containment import Containment
 from .promise import Promise
 from .reserves.slot_reserve import SlotReserve
+from .status import FoundLimit
 
 # When there may be room again, so many of the customers that have waited longest for it compete in the round robin.
 _MAX_UNPARKED: Final = 16

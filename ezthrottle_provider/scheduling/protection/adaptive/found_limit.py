@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 from math import log
-from typing import Final, NamedTuple
+from typing import Final
 
 from ezthrottle_provider.scheduling.protection.floods.crowding import Crowding
+from ezthrottle_provider.scheduling.protection.status import FoundLimit
 
 from .adaptive_limit import AdaptiveLimit
 from .latency_baseline import LogMean
 from .window import Slowdown
 
 _MIN_LATENCY_S: Final = 1e-6
-
-
-class FoundLimit(NamedTuple):
-    since: float
-    capacity: float  # this worker's part, in running requests
-    evidence: Slowdown
 
 
 def find_limit(adaptive: AdaptiveLimit, floods: Crowding | None) -> FoundLimit | None:

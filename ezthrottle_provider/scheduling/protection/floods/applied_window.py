@@ -9,6 +9,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from ezthrottle_provider.scheduling.protection.reserves.reserve import ALONE_S
+from ezthrottle_provider.scheduling.protection.status import Crowder
 
 from .bystanders import Bystanders
 from .census import Census
@@ -18,15 +19,6 @@ from .ledger import Ledger
 from .routes import LASTING_S, QUICK_S, RouteNeeds
 from .slowdown import PRESENT_S
 from .window import SLOWLY_S, Load, Window
-
-
-class Crowder(NamedTuple):
-    """The flooder of a slow database, for the log and the dashboard."""
-
-    customer: str  # an account
-    route: str
-    is_slow_now: bool  # otherwise it was, until the customer was held back
-    name: str = ""  # the ``Customer.name``, if it has one
 
 
 class Harm(NamedTuple):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from math import ceil, exp, inf
 from statistics import fmean
-from typing import Final, NamedTuple
+from typing import Final
 
 from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.flows import Ticket
@@ -21,6 +21,7 @@ from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
 from ezthrottle_provider.scheduling.protection.floods.flooders import FREE_REQUESTS
 from ezthrottle_provider.scheduling.protection.hidden_places.hidden_places import HiddenPlaces, PoolTick
 from ezthrottle_provider.scheduling.protection.rules import protection_of
+from ezthrottle_provider.scheduling.protection.status import Occupation
 from ezthrottle_provider.scheduling.protection.thread_cap.cap import find_thread_cap
 from ezthrottle_provider.scheduling.protection.thread_cap.rejections import LONG_WAIT_S, would_block
 from ezthrottle_provider.scheduling.seam import Answer
@@ -38,16 +39,6 @@ _MAX_RUNNING: Final = 250  # of the oldest running requests, and as many of the 
 _OCCUPANTS_THREADS: Final = 0.5
 # After occupants are back within their cap, the others' backlog is still their doing for this long.
 _AFTERMATH_S: Final = 10.0
-
-
-class Occupation(NamedTuple):
-    """Who holds others up with long requests, for the log and the dashboard."""
-
-    customer: str  # an account, a shared queue, or all unverified callers
-    route: str
-    running: int
-    longest_s: float
-    name: str = ""  # the ``Customer.name``, if it has one
 
 
 def occupations_of(spans: Sequence[Span], occupants: frozenset[Occupant]) -> list[Occupation]:

@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.callers import Caller
-from ezthrottle_provider.scheduling.protection.shedding.flood_evidence import UNVERIFIED
+from ezthrottle_provider.scheduling.protection.status import UNVERIFIED
 
 LONG_FACTOR: Final = 4.0
 """A long request takes this many times as long as a typical one."""

@@ -24,7 +24,8 @@ from typing import Final
 
 from msgspec import Struct
 
-UNVERIFIED: Final = "unverified callers"
+from ezthrottle_provider.scheduling.protection.status import UNVERIFIED
+
 CONFIRMING_INTERVALS: Final = 4
 
 _INTERVAL_S: Final = 1.0

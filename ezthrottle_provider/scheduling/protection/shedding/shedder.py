@@ -25,8 +25,9 @@ from typing import Final
 from msgspec import Struct
 
 from ezthrottle_provider.scheduling.callers import Caller, Limits
+from ezthrottle_provider.scheduling.protection.status import UNVERIFIED, ServerBacklog
 
-from .flood_evidence import CONFIRMING_INTERVALS, UNVERIFIED, Capacity, FloodEvidence, Interval, RequestSums
+from .flood_evidence import CONFIRMING_INTERVALS, Capacity, FloodEvidence, Interval, RequestSums
 from .shared_addresses import SharedAddresses
 
 NOTICEABLE_WAIT_S: Final = 0.04
@@ -63,15 +64,6 @@ _PRESENCE_GAPS: Final = 3.0
 _FORGET_AFTER_S: Final = 10.0  # without a noticeable wait
 _DIP_S: Final = 3.0
 _REPORT_FOR_S: Final = 3.0
-
-
-class ServerBacklog(Struct, frozen=True):
-    """The state of the server's own queue, for the dashboard and the metrics."""
-
-    wait_s: float = 0.0  # the mean of the latest requests
-    within_share_wait_s: float = 0.0  # the same for verified customers whose requests do not pile up
-    service_s: float = 0.0  # how long a request occupies a thread
-    flooders: tuple[str, ...] = ()
 
 
 class _Flooder(Struct, eq=False):

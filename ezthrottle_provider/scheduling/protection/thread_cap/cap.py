@@ -17,7 +17,7 @@ from ezthrottle_provider.scheduling.protection.long_requests.spans import (
     typical_s,
 )
 from ezthrottle_provider.scheduling.protection.reserves.reserve import QUICK_S, places_for
-from ezthrottle_provider.scheduling.protection.shedding.flood_evidence import UNVERIFIED
+from ezthrottle_provider.scheduling.protection.status import UNVERIFIED
 
 # Occupants with only this part of the places are not why the others lack them.
 _MIN_PLACES: Final = 1 / 3
