@@ -117,8 +117,7 @@ def _reset(providers: list[Provider]) -> None:
     for provider in providers:
         provider.controls.reset()
         provider.forget_callers()
-        with provider.gate.lock:
-            provider.gate.scheduler.parking.reset_rates()
+        provider.gate.call_locked(provider.gate.scheduler.parking.reset_rates)
 
         try:
             provider.reset_quotas()

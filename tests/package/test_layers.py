@@ -5,6 +5,7 @@ Imports for types and inside of functions count too.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -60,6 +61,8 @@ SUBDIVIDED = ("outbound",)
 
 # Imports that close a cycle. This set may only become smaller.
 KNOWN_CYCLES: frozenset[tuple[str, str]] = frozenset()
+
+TAKES_THE_LOCK = re.compile(r"gate\.lock[:.]")
 
 Graph = Mapping[str, set[str]]
 
@@ -185,3 +188,9 @@ def test_the_monitor_knows_the_rules_against_overload_only_by_their_status(sourc
 def test_control_an_import_of_the_rules_themselves_is_found() -> None:
     source = f"from {PACKAGE}.scheduling.protection.rules import protection_of, status_of"
     assert ["rules.protection_of"] == imports_of_rules(source)
+
+
+def test_only_the_gate_takes_its_lock_except_where_that_would_add_a_call_to_a_request() -> None:
+    paths = [path for package in (PACKAGE, "gunicorn_ezthrottle") for path in modules_of(package)]
+    takers = {path.name for path in paths if TAKES_THE_LOCK.search(path.read_text(encoding="utf-8"))}
+    assert {"app_pool_notes.py", "event_loops.py", "fair_queue.py"} == takers

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from contextvars import Context
 from math import inf
 from threading import RLock, get_ident
 from typing import TYPE_CHECKING, Final, Protocol
 
 from ezthrottle_provider.loops import running_loop
-from ezthrottle_provider.scheduling import UNENFORCED_POOL, Scheduler
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, Scheduler, Ticket
 
 from .greenlet_batches import GreenletBatches, current_hub
 from .loop_batches import LoopBatches
@@ -62,6 +63,16 @@ class LoopWaker:
             self.future.set_result(None)
 
 
+def disconnected_among(waiting: Iterable[Ticket]) -> list[Ticket]:
+    """Return the tickets of the waiting tasks whose clients have disconnected."""
+    found = []
+    for ticket in waiting:
+        waker = ticket.waker
+        if type(waker) is LoopWaker and waker.is_disconnected is not None and waker.is_disconnected():
+            found.append(ticket)
+    return found
+
+
 class EventLoops:
     """The event loops that use a gate: the ticker of each, and the batches of a busy one (``loop_batches.py``)."""
 
@@ -102,6 +113,13 @@ class EventLoops:
     def take_max_lag_s(self) -> float:
         max_lag_s, self.max_lag_s = self.max_lag_s, 0.0
         return max_lag_s
+
+    def stalled_s(self) -> float:
+        clock = self._gate.clock
+        # A simulated clock says nothing about a real event loop.
+        if clock is not time.monotonic:
+            return 0.0
+        return max((ticker.overdue_s(clock()) for ticker in tuple(self.tickers.values())), default=0.0)
 
     def _add(self, loop: Loop) -> Ticker:
         """Return a ticker for a new loop, and forget the loops that are closed."""

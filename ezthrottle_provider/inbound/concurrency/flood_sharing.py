@@ -89,21 +89,25 @@ class FloodSharing:
 
         since_joining_s = now - self._joined_at.get(pool.name, -inf)
         if since_joining_s < _FOLLOW_FOR_S:
-            with gate.lock:
-                apply_report(now, pool, self._followed[pool.name])
+            gate.call_locked(apply_report, now, pool, self._followed[pool.name])
             return
 
         posting = parse_posting(self._board.read(pool.name), unix_time)
         if posting is not None and posting.worker != worker and since_joining_s >= _JOIN_EVERY_S:
-            with gate.lock:
-                if should_join(pool, posting.report):
-                    self._joined_at[pool.name] = now
-                    self._followed[pool.name] = posting.report
-                    apply_report(now, pool, posting.report)
-                    return
+            has_joined = gate.call_locked(self._join_locked, now, pool, posting.report)
+            if has_joined:
+                return
 
         if posting is None or unix_time - posting.at >= _POST_EVERY_S:
-            with gate.lock:
-                report = describe_flood(pool)
+            report = gate.call_locked(describe_flood, pool)
             if report is not None:
                 self._board.write(pool.name, encode_posting(Posting(unix_time, worker, report)))
+
+    def _join_locked(self, now: float, pool: Pool, report: FloodReport) -> bool:
+        """Follow another worker's report if its flood is here too; return whether it is."""
+        if not should_join(pool, report):
+            return False
+        self._joined_at[pool.name] = now
+        self._followed[pool.name] = report
+        apply_report(now, pool, report)
+        return True

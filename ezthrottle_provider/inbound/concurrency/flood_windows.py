@@ -19,7 +19,7 @@ from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_pat
 from ezthrottle_provider.monitor.formatting import describe_crowder, describe_flooder
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Ticket
 from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours
-from ezthrottle_provider.scheduling.protection.rules import protection_of
+from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 from ezthrottle_provider.scheduling.protection.status import Crowder
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 
@@ -64,16 +64,18 @@ class FloodWindows:
         self._are_kept = can_wait and config.reserve and config.fair_pools
         self._is_dry_run = not config.enforce
         may_hold = self._are_kept and not self._is_dry_run
-        with self._gate.lock:
-            for pool in self._gate.scheduler.pools.values():
-                rules = protection_of(pool)
-                may_count = threads > 1 and pool.name != UNENFORCED_POOL
-                if may_count and (rules.adaptive is not None or (self.counts_threads and self._are_kept)):
-                    rules.keep_promise(self._gate.clock(), threads=threads, may_hold=may_hold)
-                elif not self._are_kept or rules.promise is not None:
-                    rules.stop_counting_floods()
-                elif rules.floods is not None:
-                    rules.floods.may_hold = may_hold
+        self._gate.call_locked(self._configure_locked, threads, may_hold=may_hold)
+
+    def _configure_locked(self, threads: float, *, may_hold: bool) -> None:
+        for pool in self._gate.scheduler.pools.values():
+            rules = protection_of(pool)
+            may_count = threads > 1 and pool.name != UNENFORCED_POOL
+            if may_count and (rules.adaptive is not None or (self.counts_threads and self._are_kept)):
+                rules.keep_promise(self._gate.clock(), threads=threads, may_hold=may_hold)
+            elif not self._are_kept or rules.promise is not None:
+                rules.stop_counting_floods()
+            elif rules.floods is not None:
+                rules.floods.may_hold = may_hold
 
     def note_statement(self, ticket: Ticket, time: StatementTime) -> None:
         """Record that a running request begins its first statement. Under a fixed limit, only that starts the count."""
@@ -85,11 +87,13 @@ class FloodWindows:
             floods.ledger.sees_statements = True
         # The garbage collector may run a statement in the middle of a decision.
         elif self._are_kept and name != UNENFORCED_POOL and not gate.holds_lock():
-            with gate.lock:
-                if self._are_kept:
-                    floods = rules.count_floods(gate.clock())
-                    floods.may_hold = not self._is_dry_run
-                    floods.ledger.sees_statements = True
+            gate.call_locked(self._count_floods_locked, rules)
+
+    def _count_floods_locked(self, rules: PoolProtection) -> None:
+        if self._are_kept:
+            floods = rules.count_floods(self._gate.clock())
+            floods.may_hold = not self._is_dry_run
+            floods.ledger.sees_statements = True
 
     def note_reported(self, ticket: Ticket, total_s: float, *, is_running: bool) -> None:
         """In a dispatcher, record what a worker says about a request's time in statements."""
@@ -136,20 +140,19 @@ class FloodWindows:
         else:
             self.neighbours = Neighbours(memoryview(rows.memory), row=rows.own_row, workers=workers)
 
-    def _find_flooders(self) -> list[Crowder]:
+    def _find_flooders_locked(self) -> list[Crowder]:
         """Return the largest of the customers that count as flooders and have requests in this process."""
-        with self._gate.lock:
-            counted = [protection_of(pool).floods for pool in self._gate.scheduler.pools.values()]
-            found = [(one, floods) for floods in counted if floods is not None for one in floods.window.flooding]
-            running = [(one, floods) for one, floods in found if one.runs]
-            largest = nlargest(_MAX_NAMED_FLOODERS, running, key=lambda pair: pair[0].use)
-            return [
-                Crowder(one.account, one.main_route.name, floods.bystanders.are_slow, self._name_of(one.account))
-                for one, floods in largest
-            ]
+        counted = [protection_of(pool).floods for pool in self._gate.scheduler.pools.values()]
+        found = [(one, floods) for floods in counted if floods is not None for one in floods.window.flooding]
+        running = [(one, floods) for one, floods in found if one.runs]
+        largest = nlargest(_MAX_NAMED_FLOODERS, running, key=lambda pair: pair[0].use)
+        return [
+            Crowder(one.account, one.main_route.name, floods.bystanders.are_slow, self._name_of(one.account))
+            for one, floods in largest
+        ]
 
     def _report_flooders(self, now: float) -> None:
-        flooders = self._find_flooders()
+        flooders = self._gate.call_locked(self._find_flooders_locked)
         if not flooders:
             return
 

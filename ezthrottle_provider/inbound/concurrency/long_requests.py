@@ -19,7 +19,7 @@ from ezthrottle_provider.monitor.commands import Commands
 from ezthrottle_provider.monitor.formatting import describe_occupations, display_name
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
 from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupancy
-from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESENCE_S, account_of_owner
+from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESENCE_S, Span, account_of_owner
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.scheduling.protection.status import Occupation
 from ezthrottle_provider.scheduling.protection.thread_cap.rejections import is_in_burst
@@ -98,14 +98,16 @@ class LongRequests:
         ``wait_s`` is its wait inside the server. Once a request is rejected, the occupant's retries are no burst.
         """
         if now - self._rejected_at >= PRESENCE_S:
-            with self._gate.lock:
-                spans = [span for one in self._by_pool.values() for span in one.spans_of_occupants(now)]
+            spans = self._gate.call_locked(self._spans_of_occupants_locked, now)
             if self._workers is not None:
                 spans += self._workers.spans_of_occupants(now)
             if is_in_burst(now, wait_s, spans):
                 return True
         self._rejected_at = now
         return False
+
+    def _spans_of_occupants_locked(self, now: float) -> list[Span]:
+        return [span for one in self._by_pool.values() for span in one.spans_of_occupants(now)]
 
     def occupations(self, now: float) -> list[Occupation]:
         """Return who occupies the service now, those with the most requests first."""
@@ -120,8 +122,7 @@ class LongRequests:
         return [one._replace(name=self._name_of(one.customer)) for one in found]
 
     def on_tick(self, now: float, config: InboundConfig) -> None:
-        with self._gate.lock:
-            may_start = self._update_pools_locked(now, config)
+        may_start = self._gate.call_locked(self._update_pools_locked, now, config)
         if may_start:
             self._gate.poll()
         self._report_occupations(now)

@@ -33,29 +33,31 @@ class Slots:
 
     def note_config(self) -> None:
         """Record the limits of the pools. Call this when a config has just set them."""
+        if self._provider.config is not self._config:
+            self._provider.gate.call_locked(self._note_config_locked)
+
+    def _note_config_locked(self) -> None:
         provider = self._provider
-        if provider.config is self._config:
-            return
-        with provider.gate.lock:
-            pools = [pool for pool in provider.gate.scheduler.pools.values() if pool.name != UNENFORCED_POOL]
-            self._configured = {pool: _configured_of(pool) for pool in pools}
-            self._config = provider.config
+        pools = [pool for pool in provider.gate.scheduler.pools.values() if pool.name != UNENFORCED_POOL]
+        self._configured = {pool: _configured_of(pool) for pool in pools}
+        self._config = provider.config
 
     def fit(self, *, threads: int, elsewhere: int) -> None:
         """Share the ``threads`` that no stream has. Long requests outside the default pool have ``elsewhere`` of them.
 
         Those requests take whatever threads the default pool leaves, so it yields only half to them.
         """
-        gate = self._provider.gate
-        with gate.lock:
-            # Another thread is applying a config, whose limits must be recorded first.
-            if self._provider.config is not self._config:
-                return
-            for pool, configured in self._configured.items():
-                left = max(threads - elsewhere, ceil(threads / 2)) if pool.name == "default" else threads
-                limit = max(1, min(configured.limit, left))
-                if limit != pool.limit:
-                    _set_limit_locked(gate.clock(), pool, limit, configured)
+        self._provider.gate.call_locked(self._fit_locked, threads, elsewhere)
+
+    def _fit_locked(self, threads: int, elsewhere: int) -> None:
+        # Another thread is applying a config, whose limits must be recorded first.
+        if self._provider.config is not self._config:
+            return
+        for pool, configured in self._configured.items():
+            left = max(threads - elsewhere, ceil(threads / 2)) if pool.name == "default" else threads
+            limit = max(1, min(configured.limit, left))
+            if limit != pool.limit:
+                _set_limit_locked(self._provider.gate.clock(), pool, limit, configured)
 
 
 def _configured_of(pool: Pool) -> _Configured:
