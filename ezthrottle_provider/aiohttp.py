@@ -23,8 +23,8 @@ from .outbound.client_mode.call_arguments import UserId, user_id_of
 from .outbound.client_mode.client_turn import ClientBinding, ClientTurn, is_stream_type
 from .outbound.http.aiohttp_compat import call_when_done_with, put_back
 from .outbound.http.models import Failure
+from .outbound.http.token_usage import UsageReader
 from .outbound.rules.job import Job
-from .token_usage import UsageReader
 
 __all__ = ["EZThrottleMiddleware"]
 

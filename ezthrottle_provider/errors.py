@@ -35,7 +35,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from .records import positional_record
+from .internal.records import positional_record
 
 __all__ = [
     "AccessDeniedError",

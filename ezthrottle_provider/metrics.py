@@ -25,7 +25,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Protocol
 
-from .extras import install_hint
+from .internal.extras import install_hint
 
 try:
     from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Histogram, generate_latest
@@ -37,11 +37,11 @@ except ImportError as error:
 from . import instrumentation as events
 from .inbound.provider import Provider
 from .instrumentation import Event, Snapshot
+from .internal.private_files import remove_abandoned
 from .loops import run_in_thread
 from .page.auth import Access
 from .page.token_file import TokenFile
-from .private_files import remove_abandoned
-from .worker_totals import Values, WorkerTotals
+from .sharing.worker_totals import Values, WorkerTotals
 
 __all__ = ["MetricsApp", "PrometheusHook", "SharingState"]
 

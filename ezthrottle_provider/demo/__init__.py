@@ -14,7 +14,7 @@ from typing import Final
 
 from rich.console import Console
 
-from ezthrottle_provider.extras import install_hint
+from ezthrottle_provider.internal.extras import install_hint
 
 from .display import flood_summary, play_all, results_table, slow_summary
 from .load import HOST

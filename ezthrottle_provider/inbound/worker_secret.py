@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.private_files import read_own, write_own
+from ezthrottle_provider.internal.private_files import read_own, write_own
 from ezthrottle_provider.sharing.local_app import LocalApp
 
 from .servers.dispatcher import THIS_SERVER

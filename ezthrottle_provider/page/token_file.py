@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.private_files import own_state_file, read_own, write_own
+from ezthrottle_provider.internal.private_files import own_state_file, read_own, write_own
 
 MIN_TOKEN_LENGTH: Final = 16
 TOKEN_VARIABLE: Final = "EZTHROTTLE_PAGE_TOKEN"

@@ -23,13 +23,13 @@ from typing import Any, Final
 import msgspec
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot
+from ezthrottle_provider.internal.private_files import own_state_file, read_own, remove_abandoned, write_own
 from ezthrottle_provider.monitor.app_pools import merge_app_pools
 from ezthrottle_provider.monitor.diagnosis import merge_findings
 from ezthrottle_provider.monitor.history import ChartPoint
 from ezthrottle_provider.monitor.route_latency import merge_routes
 from ezthrottle_provider.monitor.samples import CustomerState, Finding, RouteTiming, TimelineEntry
 from ezthrottle_provider.monitor.shares import merge_customers, with_fair_shares
-from ezthrottle_provider.private_files import own_state_file, read_own, remove_abandoned, write_own
 from ezthrottle_provider.sharing.wakeups import wake_workers
 
 from .local_source import AdaptiveLimitRow, CustomerDetails, Source, View, merge_timelines, with_rejections

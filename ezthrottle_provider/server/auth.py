@@ -7,9 +7,9 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from ezthrottle_provider.internal.request_keys import Headers, key_extractor, public_hash, strip_padding
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.outbound.jobs.backends.tenant_jobs import Tenant
-from ezthrottle_provider.request_keys import Headers, key_extractor, public_hash, strip_padding
 
 _log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ezthrottle_provider.private_files import open_own, read_own, try_lock, write_own
+from ezthrottle_provider.internal.private_files import open_own, read_own, try_lock, write_own
 
 from .control_limits import LimitChange, Override
 from .presence import AppFiles

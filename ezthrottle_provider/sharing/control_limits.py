@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from ezthrottle_provider.process_hooks import register_at_fork, weak_callback
+from ezthrottle_provider.internal.process_hooks import register_at_fork, weak_callback
 
 # These fields of the hash in Redis are followed by a customer, and hold JSON.
 LATEST: Final = "limits/"

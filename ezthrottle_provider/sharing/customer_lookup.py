@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from ezthrottle_provider.private_files import open_own, read_own, write_own
+from ezthrottle_provider.internal.private_files import open_own, read_own, write_own
 
 from .presence import AppFiles
 from .wakeups import wake_workers

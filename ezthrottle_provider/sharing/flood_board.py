@@ -11,10 +11,10 @@ from typing import Final, Protocol
 
 import msgspec
 
-from ezthrottle_provider.app_identity import digest
-from ezthrottle_provider.private_files import read_own, remove_abandoned, write_own
+from ezthrottle_provider.internal.private_files import read_own, remove_abandoned, write_own
 from ezthrottle_provider.scheduling.protection.adaptive.flood_reports import MAX_FLOODERS, MAX_ROUTES, FloodReport
 
+from .app_identity import digest
 from .control_messages import FLOOD, ControlMessages
 from .local_app import LocalApp
 

@@ -13,10 +13,10 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.app_identity import absolute, digest, home_of, is_project, local_app_id, releases_of
 from ezthrottle_provider.config import InboundConfig, redacted_url
-from ezthrottle_provider.private_files import configured_folder, current_user, state_folder
+from ezthrottle_provider.internal.private_files import configured_folder, current_user, state_folder
 
+from .app_identity import absolute, digest, home_of, is_project, local_app_id, releases_of
 from .presence import AppFiles, Process, read_processes
 
 ANY_DIRECTORY: Final = "all"

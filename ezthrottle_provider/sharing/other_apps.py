@@ -15,8 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from typing import Final
 
-from ezthrottle_provider.app_identity import are_different_apps, code_sketch
-
+from .app_identity import are_different_apps, code_sketch
 from .connection.client import RedisClient
 from .process_status import ProcessStatus, parse_statuses
 

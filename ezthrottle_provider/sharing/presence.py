@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ezthrottle_provider.private_files import current_user, open_own, read_own, remove_abandoned, try_lock
+from ezthrottle_provider.internal.private_files import current_user, open_own, read_own, remove_abandoned, try_lock
 
 _MAX_RECORDS: Final = 1_024  # of one app
 # So often the files are written again, or they would pass for abandoned.

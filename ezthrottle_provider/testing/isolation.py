@@ -13,9 +13,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from ezthrottle_provider.app_identity import absolute
 from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS, ON_NEW_PROVIDER, Provider
-from ezthrottle_provider.private_files import STAND_IN_FOLDERS
+from ezthrottle_provider.internal.private_files import STAND_IN_FOLDERS
+from ezthrottle_provider.sharing.app_identity import absolute
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
 from ezthrottle_provider.sharing.presence import read_processes
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from ezthrottle_provider import Customer
 from ezthrottle_provider.config import CustomerEntry, Route, Tier, examine, load
-from ezthrottle_provider.quota_notation import parse_quota, split_quotas
+from ezthrottle_provider.internal.quota_notation import parse_quota, split_quotas
 
 pytestmark = pytest.mark.unit
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ezthrottle_provider.gateway.inference.stream_usage import UsageRemover
-from ezthrottle_provider.token_usage import UsageReader
+from ezthrottle_provider.outbound.http.token_usage import UsageReader
 
 pytestmark = pytest.mark.unit
 

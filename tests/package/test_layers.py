@@ -31,7 +31,7 @@ LAYERS = """
     inbound.servers inbound.refusals inbound.cost inbound.rollout
     inbound.route_table
     inbound.routes inbound.scope inbound.request_context inbound.wait_record
-    inbound.route_names inbound.probes inbound.app_layers inbound.optional_parts
+    inbound.route_names inbound.probes inbound.app_layers inbound.optional_parts inbound.import_hooks
     page
     outbound.steps outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures
     outbound.client outbound.metrics
@@ -44,20 +44,21 @@ LAYERS = """
     sharing.exchange
     sharing.connection
     monitor config logs
-    request_keys
+    internal.request_keys
     customers
-    instrumentation quota_notation token_usage worker_totals app_identity
-    private_files
+    instrumentation internal.quota_notation
+    internal.private_files
     scheduling.semaphore
     scheduling.protection
-    loops scheduling headers import_hooks process_hooks
-    errors extras
-    records
+    loops scheduling headers internal.process_hooks
+    errors internal.extras
+    internal.records
+    internal
 """
 LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}
 
-# This layer is only the ``__init__.py``: each module or folder in it needs a line of its own.
-SUBDIVIDED = ("outbound",)
+# These layers are only their ``__init__.py``: each module or folder in them needs a line of its own.
+SUBDIVIDED = ("outbound", "internal")
 
 # Imports that close a cycle. This set may only become smaller.
 KNOWN_CYCLES: frozenset[tuple[str, str]] = frozenset()

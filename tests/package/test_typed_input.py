@@ -17,6 +17,7 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.config import examine
 from ezthrottle_provider.config.outbound import examine_outbound
 from ezthrottle_provider.errors import JobError
+from ezthrottle_provider.internal.request_keys import public_hash, strip_padding
 from ezthrottle_provider.outbound.jobs.parsing import parse
 from ezthrottle_provider.outbound.webhooks.signatures import (
     SIGNATURE_HEADER,
@@ -25,7 +26,6 @@ from ezthrottle_provider.outbound.webhooks.signatures import (
     try_verify_with_secrets,
     verify_webhook_signature,
 )
-from ezthrottle_provider.request_keys import public_hash, strip_padding
 
 pytestmark = pytest.mark.unit
 

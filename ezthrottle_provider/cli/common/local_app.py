@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.private_files import state_folder
+from ezthrottle_provider.internal.private_files import state_folder
 from ezthrottle_provider.sharing.local_app import Found, LocalApp
 from ezthrottle_provider.sharing.presence import Process
 from ezthrottle_provider.sharing.wakeups import wake_after_cleaner

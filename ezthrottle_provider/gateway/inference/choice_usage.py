@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ezthrottle_provider.token_usage import TokenUsage
+from ezthrottle_provider.outbound.http.token_usage import TokenUsage
 
 from .model_call import BYTES_PER_TOKEN, INVALID_JSON, ModelCall
 from .stream_usage import EventSplitter

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ezthrottle_provider.inbound.scope import Message
-from ezthrottle_provider.token_usage import UsageReader
+from ezthrottle_provider.outbound.http.token_usage import UsageReader
 
 from .choice_usage import ChoiceUsage
 from .model_call import BYTES_PER_TOKEN, ModelCall

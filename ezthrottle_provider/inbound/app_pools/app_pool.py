@@ -17,7 +17,7 @@ from math import inf
 from typing import Any, Final
 from weakref import WeakSet
 
-from ezthrottle_provider.process_hooks import register_at_fork
+from ezthrottle_provider.internal.process_hooks import register_at_fork
 from ezthrottle_provider.scheduling.protection.reserves.holders import Holding
 from ezthrottle_provider.scheduling.semaphore.claims import ClaimState, PlaceClaim
 from ezthrottle_provider.scheduling.semaphore.state import SemaphoreState

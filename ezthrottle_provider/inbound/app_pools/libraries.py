@@ -12,7 +12,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Final
 
-from ezthrottle_provider.import_hooks import after_import
+from ezthrottle_provider.inbound.import_hooks import after_import
 from ezthrottle_provider.instrumentation import describe_error
 
 _THREADS: Final = "anyio.to_thread"

@@ -12,7 +12,6 @@ from heapq import nlargest
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.app_identity import local_app_id
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
@@ -22,6 +21,7 @@ from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbou
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 from ezthrottle_provider.scheduling.protection.status import Crowder
 from ezthrottle_provider.scheduling.statement_time import StatementTime
+from ezthrottle_provider.sharing.app_identity import local_app_id
 
 from .gate import Gate
 

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from ezthrottle_provider.app_identity import local_app_id
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.worker_table import WorkerTable, table_path
@@ -23,6 +22,7 @@ from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESEN
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.scheduling.protection.status import Occupation
 from ezthrottle_provider.scheduling.protection.thread_cap.rejections import is_in_burst
+from ezthrottle_provider.sharing.app_identity import local_app_id
 
 from .gate import Gate
 from .worker_cap import WorkerCap

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 from ezthrottle_provider.config import CustomerEntry, Tier
 from ezthrottle_provider.config.overrides import ReweightedEntry
 from ezthrottle_provider.customers import Customer
-from ezthrottle_provider.request_keys import Key, key_bytes, public_hash
+from ezthrottle_provider.internal.request_keys import Key, key_bytes, public_hash
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from ezthrottle_provider.config import InboundConfig, load
 from ezthrottle_provider.config.path_patterns import PathSet
 from ezthrottle_provider.errors import ConfigError
 from ezthrottle_provider.headers import PROBLEM_JSON
-from ezthrottle_provider.import_hooks import after_import
+from ezthrottle_provider.inbound.import_hooks import after_import
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.routes import PolicyTable
 

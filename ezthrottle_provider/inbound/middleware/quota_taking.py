@@ -17,8 +17,8 @@ from ezthrottle_provider.inbound.scope import (
     scope_or_environ,
     ticket_of,
 )
+from ezthrottle_provider.internal.quota_notation import Quotas
 from ezthrottle_provider.loops import is_in_loop
-from ezthrottle_provider.quota_notation import Quotas
 from ezthrottle_provider.scheduling import Ticket
 
 from .admission import RUNNING_REQUEST

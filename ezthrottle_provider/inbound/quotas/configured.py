@@ -9,7 +9,7 @@ from typing import Final
 from ezthrottle_provider.config import CustomerEntry, Tier
 from ezthrottle_provider.inbound.cost import account_of
 from ezthrottle_provider.inbound.routes import RouteQuota
-from ezthrottle_provider.quota_notation import parse_quota
+from ezthrottle_provider.internal.quota_notation import parse_quota
 from ezthrottle_provider.scheduling import Caller, RequestClass
 
 from .counters import Counter, Quota

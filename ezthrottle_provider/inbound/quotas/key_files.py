@@ -14,7 +14,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-from ezthrottle_provider.private_files import make_folder, open_private
+from ezthrottle_provider.internal.private_files import make_folder, open_private
 
 from .key_buckets import BUCKET_BYTES
 

@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
-from ezthrottle_provider.quota_notation import UNIT, Quotas, parse_quota, split_quotas
-from ezthrottle_provider.request_keys import hash_key
+from ezthrottle_provider.internal.quota_notation import UNIT, Quotas, parse_quota, split_quotas
+from ezthrottle_provider.internal.request_keys import hash_key
 
 from .configured import ConfiguredQuotas
 from .counters import Quota

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from urllib.parse import quote
 
-from ezthrottle_provider.quota_notation import ParsedQuota
+from ezthrottle_provider.internal.quota_notation import ParsedQuota
 
 
 def quota_label(spec: ParsedQuota, route: str, statuses: Iterable[int]) -> str:

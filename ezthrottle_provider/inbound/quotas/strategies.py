@@ -16,7 +16,7 @@ from limits import RateLimitItemPerSecond
 from limits.storage import Storage
 from limits.strategies import STRATEGIES
 
-from ezthrottle_provider.process_hooks import register_at_fork, weak_callback
+from ezthrottle_provider.internal.process_hooks import register_at_fork, weak_callback
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.rolling_windows import SharedWindows

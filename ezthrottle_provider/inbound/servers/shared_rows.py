@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
-from ezthrottle_provider.private_files import own_state_file
+from ezthrottle_provider.internal.private_files import own_state_file
 
 _MEMORY_FOLDER: Final = "/dev/shm"  # noqa: S108 - the owner of the file is checked
 

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from ezthrottle_provider.internal.process_hooks import call_at_exit
 from ezthrottle_provider.loops import run_in_thread
-from ezthrottle_provider.process_hooks import call_at_exit
 
 
 class StopHook:

@@ -27,6 +27,7 @@ from msgspec import structs
 
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.outbound.http.models import Failure
+from ezthrottle_provider.outbound.http.token_usage import TokenUsage
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import NOT_SERVED, Cost
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimitInfo
@@ -34,7 +35,6 @@ from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import cost_of_usag
 from ezthrottle_provider.outbound.rules.retry.classify import body_bytes_needed, parse_error_in_success
 from ezthrottle_provider.outbound.rules.retry.client_retries import rewinder
 from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
-from ezthrottle_provider.token_usage import TokenUsage
 
 from .adapters import AdapterCore
 from .pacer.key_state import KeyState

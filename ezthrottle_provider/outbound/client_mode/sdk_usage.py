@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from ezthrottle_provider.outbound.http.token_usage import COUNT_FIELDS, UsageReader
 from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import cost_of_usage
-from ezthrottle_provider.token_usage import COUNT_FIELDS, UsageReader
 
 from .call_arguments import body_bytes, header_pairs
 from .sdk_responses import SdkResponse, field_of

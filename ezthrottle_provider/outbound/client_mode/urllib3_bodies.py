@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from ezthrottle_provider.token_usage import UsageReader
+from ezthrottle_provider.outbound.http.token_usage import UsageReader
 
 from .client_turn import ClientTurn
 

@@ -18,9 +18,9 @@ from ezthrottle_provider.config import resolve_reference
 from ezthrottle_provider.config.hosts import HostPattern
 from ezthrottle_provider.config.outbound import DestinationEntry, OutboundConfig, RouteEntry
 from ezthrottle_provider.config.secrets import Secret
+from ezthrottle_provider.internal.quota_notation import parse_quota
 from ezthrottle_provider.outbound.http.ssrf import AddressGuard
 from ezthrottle_provider.outbound.http.urls import origin_of
-from ezthrottle_provider.quota_notation import parse_quota
 from ezthrottle_provider.scheduling.callers import Limits as Weight
 
 from .job import TENANT_SEPARATOR, Job

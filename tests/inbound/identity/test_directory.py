@@ -15,7 +15,7 @@ from ezthrottle_provider.config import CustomerEntry, InboundConfig, Tier
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.inbound.identity.caller_cache import MAX_UNVERIFIED
 from ezthrottle_provider.inbound.identity.directory import Directory
-from ezthrottle_provider.request_keys import hash_key, public_hash
+from ezthrottle_provider.internal.request_keys import hash_key, public_hash
 from ezthrottle_provider.scheduling.callers import Limits
 from ezthrottle_provider.testing import FakeClock
 

@@ -8,7 +8,7 @@ from starlette.routing import Route
 from starlette.testclient import TestClient
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider, get_customer, set_customer
-from ezthrottle_provider.request_keys import public_hash
+from ezthrottle_provider.internal.request_keys import public_hash
 from flask_ezthrottle import FairQueue
 
 

@@ -18,7 +18,7 @@ from ezthrottle_provider.inbound.quotas.key_buckets import (
     Limit,
     charge,
 )
-from ezthrottle_provider.request_keys import hash_key
+from ezthrottle_provider.internal.request_keys import hash_key
 from ezthrottle_provider.sharing.connection.scripts import read_lua
 
 LIMITS = (Limit("short", 4, 10.0), Limit("long", 9, 60.0))

@@ -14,11 +14,11 @@ from fastapi import FastAPI, HTTPException, Request
 from ezthrottle_provider import Customer, Throttle, take_quota_async
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.inbound.quotas.labels import policy_name
+from ezthrottle_provider.internal.quota_notation import parse_quota
 from ezthrottle_provider.outbound.client_mode import adapters
 from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
 from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
-from ezthrottle_provider.quota_notation import parse_quota
 from ezthrottle_provider.requests import EZThrottleAdapter
 from starlette_ezthrottle import FairQueueMiddleware
 from testsupport.helpers import until

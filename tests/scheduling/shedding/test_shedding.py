@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from ezthrottle_provider import Customer
-from ezthrottle_provider.request_keys import public_hash
+from ezthrottle_provider.internal.request_keys import public_hash
 from testsupport.simulation.traffic import Outcome, Process, SentRequest, Service, Summary, constant
 
 from .scenarios import FIRST_UNSEEN, NOTHING_SET, Scenario, check_nothing_is_rejected, check_protection, failures

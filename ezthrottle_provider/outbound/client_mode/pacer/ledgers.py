@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
+from ezthrottle_provider.internal.process_hooks import register_at_fork
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetWindow, Cost
 from ezthrottle_provider.outbound.rules.ratelimit.totals import Answer, Ask, Ledger, Total
 from ezthrottle_provider.outbound.rules.settings import Settings
-from ezthrottle_provider.process_hooks import register_at_fork
 
 MAX_TOTALS: Final = 10_000  # in memory; the least recently used one goes
 

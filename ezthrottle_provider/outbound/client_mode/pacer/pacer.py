@@ -22,6 +22,7 @@ from weakref import WeakSet, WeakValueDictionary, finalize
 
 from ezthrottle_provider.errors import OverBudgetError, TurnTimeoutError
 from ezthrottle_provider.instrumentation import describe_error
+from ezthrottle_provider.internal.process_hooks import call_at_exit, register_at_fork
 from ezthrottle_provider.loops import Signal, task_id
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import (
     NOT_SERVED,
@@ -35,7 +36,6 @@ from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, Ra
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import NOTICEABLE_PAUSE_S
 from ezthrottle_provider.outbound.rules.retry.classify import ResponseAnalysis
 from ezthrottle_provider.outbound.rules.settings import Settings
-from ezthrottle_provider.process_hooks import call_at_exit, register_at_fork
 from ezthrottle_provider.sharing.connection.client import RedisClient
 
 from .deadlines import DeadlineCheck

@@ -18,6 +18,7 @@ from msgspec import structs
 from ezthrottle_provider.config import Config
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.errors import JobError, JobNotFoundError, StoreError
+from ezthrottle_provider.internal.process_hooks import ExitHandler
 from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.client_mode.pacer.resuming import resume_transports
 from ezthrottle_provider.outbound.http.client import HTTPTransport
@@ -41,7 +42,6 @@ from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption, parse_destination
 from ezthrottle_provider.outbound.rules.settings import Settings
-from ezthrottle_provider.process_hooks import ExitHandler
 
 from .interface import BackendBase, SubmitCallback
 from .open_store import open_store

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from ezthrottle_provider.private_files import give, owner_of
+from ezthrottle_provider.internal.private_files import give, owner_of
 
 _MAX_SOCKET_PATH_BYTES: Final = 100  # the limit is 104 bytes on macOS and 108 on Linux
 _CONNECT_TIMEOUT_S: Final = 1.0

@@ -19,6 +19,8 @@ import aiohttp
 import msgspec
 
 from ezthrottle_provider import errors
+from ezthrottle_provider.internal.process_hooks import ExitHandler
+from ezthrottle_provider.internal.request_keys import strip_padding
 from ezthrottle_provider.outbound.http.client import HTTPTransport
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
 from ezthrottle_provider.outbound.http.ssrf import AddressGuard
@@ -37,8 +39,6 @@ from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStat
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobOutcome, Status
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
-from ezthrottle_provider.process_hooks import ExitHandler
-from ezthrottle_provider.request_keys import strip_padding
 
 from .interface import BackendBase, SubmitCallback
 from .tracing import NO_TRACING, Tracing

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Final
 
 from ezthrottle_provider.errors import EZThrottleError, StoreError, StoreInUseError
+from ezthrottle_provider.internal.process_hooks import ExitHandler
 from ezthrottle_provider.outbound.jobs.engine.outages import OutageLog
-from ezthrottle_provider.process_hooks import ExitHandler
 
 from .interface import Backend
 from .tracing import NO_TRACING, Tracing

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from ezthrottle_provider.instrumentation import describe_error
-from ezthrottle_provider.token_usage import TokenUsage
+from ezthrottle_provider.outbound.http.token_usage import TokenUsage
 
 CostFunction = Callable[[str, str, bytes], Mapping[str, float] | None]
 """The application's ``cost`` function: takes a request's method, URL and body, and returns its cost by unit."""

@@ -25,6 +25,7 @@ from ezthrottle_provider.outbound.client_mode.pacer.messages import (
     budget_call,
     parse_verdicts,
 )
+from ezthrottle_provider.outbound.http.token_usage import UsageReader
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetAmount, BudgetReservation, Budgets, Remaining
 from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import Estimator, cost_of_usage
@@ -32,7 +33,6 @@ from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.testing import RedisServer
-from ezthrottle_provider.token_usage import UsageReader
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import stores

@@ -19,6 +19,7 @@ from ezthrottle_provider.outbound.client_mode.pacer.pacer import Pacer
 from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.client_mode.pacer.waiting_line import PacerWaiter
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse
+from ezthrottle_provider.outbound.http.token_usage import UsageReader
 from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher, JobHandle
 from ezthrottle_provider.outbound.jobs.engine.key_scheduler import KeyScheduler
 from ezthrottle_provider.outbound.rules.job import Job
@@ -32,7 +33,6 @@ from ezthrottle_provider.outbound.rules.ratelimit.budgets import (
 )
 from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import TOKENS, cost_of_usage
 from ezthrottle_provider.outbound.rules.settings import Settings
-from ezthrottle_provider.token_usage import UsageReader
 
 from .saved_limits import Renamed, SavedLimits
 

@@ -9,7 +9,7 @@ Start with ``store`` (the API for engines and clients), and then ``encoding`` (t
 ``engine/redis_dispatcher``.
 """
 
-from ezthrottle_provider.extras import install_hint
+from ezthrottle_provider.internal.extras import install_hint
 
 try:
     import redis  # noqa: F401 - only to report once, for all modules here, that it is missing

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from ezthrottle_provider.errors import StoreError
+from ezthrottle_provider.internal.private_files import give, make_folder, owner_of
 from ezthrottle_provider.outbound.jobs.states import DUE_BLOCKED, DUE_ON_HOLD
-from ezthrottle_provider.private_files import give, make_folder, owner_of
 
 from .schema import ADDITIONS, SCHEMA_VERSION, acquire_lock, connect, describe_error
 

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from ezthrottle_provider.instrumentation import SharingLost, SharingResumed
 from ezthrottle_provider.metrics import MetricsApp
-from ezthrottle_provider.worker_totals import WorkerTotals
+from ezthrottle_provider.sharing.worker_totals import WorkerTotals
 from testsupport.dashboard.simulation import MonitorSimulation
 from testsupport.helpers import until
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ezthrottle_provider.token_usage import TokenUsage, UsageReader
+from ezthrottle_provider.outbound.http.token_usage import TokenUsage, UsageReader
 
 pytestmark = pytest.mark.unit
 

@@ -13,7 +13,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from .errors import StoreError
+from ezthrottle_provider.errors import StoreError
 
 # A container with a read-only file system can still write to the last of these.
 _DEFAULT_FOLDERS: Final = ("/var/tmp", "/tmp", "/dev/shm")  # noqa: S108 - readers check the owner

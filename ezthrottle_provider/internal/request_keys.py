@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import pairwise
 from typing import Any, AnyStr, Final
 
-from .customers import is_async, name_of_user
-from .headers import NESTED_CALL
-from .instrumentation import describe_error
+from ezthrottle_provider.customers import is_async, name_of_user
+from ezthrottle_provider.headers import NESTED_CALL
+from ezthrottle_provider.instrumentation import describe_error
 
 Headers = Iterable[tuple[bytes, bytes]]
 Key = bytes | str

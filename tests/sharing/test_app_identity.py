@@ -12,8 +12,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from ezthrottle_provider.app_identity import are_different_apps, sketch_of
-from ezthrottle_provider.private_files import remove_abandoned, state_folder
+from ezthrottle_provider.internal.private_files import remove_abandoned, state_folder
+from ezthrottle_provider.sharing.app_identity import are_different_apps, sketch_of
 from testsupport.helpers import until
 from testsupport.servers import Listening
 from testsupport.small_apps import GUNICORN, WAITRESS, serving, write_app
@@ -97,7 +97,7 @@ def test_only_abandoned_files_of_the_same_kind_are_removed(state_dir: Path) -> N
 
 
 def test_the_sketch_is_the_same_however_the_app_is_loaded(tmp_path: Path) -> None:
-    source = "from ezthrottle_provider.app_identity import code_sketch\ndef view(): ...\nprint(code_sketch())"
+    source = "from ezthrottle_provider.sharing.app_identity import code_sketch\ndef view(): ...\nprint(code_sketch())"
     (tmp_path / "main.py").write_text(source)
     like_uwsgi = (
         "import sys, importlib.util as util; spec = util.spec_from_file_location('uwsgi_file__srv_1_main', 'main.py');"

@@ -13,7 +13,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final
 
-from .private_files import open_own
+from ezthrottle_provider.internal.private_files import open_own
 
 try:
     import fcntl
