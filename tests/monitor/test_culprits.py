@@ -84,7 +84,7 @@ def test_the_flooder_of_one_worker_is_dropped_if_it_is_small_in_all(waiting: int
     assert expected == [one.customer for one in merge_findings(findings, customers=customers)]
 
 
-def test_a_small_occupant_is_not_named_beside_a_large_one() -> None:
+def test_a_small_hog_is_not_named_beside_a_large_one() -> None:
     sizes = {"acme": (12, 9.0), "ben": (8, 9.0), "anna": (1, 2.0)}
     text = describe_occupations([Occupation(f"id:{name}", "GET /a", *size) for name, size in sizes.items()])
     assert text.endswith("together with ben")

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from ezthrottle_provider.monitor.diagnosis import diagnose, merge_findings
 from ezthrottle_provider.monitor.samples import Finding
-from ezthrottle_provider.scheduling.protection.status import Crowder, ServerBacklog
+from ezthrottle_provider.scheduling.protection.status import Flooder, ServerBacklog
 from tests.page.visits import visit_with_token
 from testsupport.dashboard.simulation import MonitorSimulation
 
@@ -33,7 +33,7 @@ def blamed_on_one_thread(simulation: MonitorSimulation, wait_s: float = 1.0) -> 
 
 
 @pytest.mark.slow
-def test_an_occupant_has_one_message_and_a_reason_to_wait_until_it_stops() -> None:
+def test_a_hog_has_one_message_and_a_reason_to_wait_until_it_stops() -> None:
     simulation = service(slots=8, export_s=3.0, connections=40)
     assert [("occupied", "id:acme")] == [(one.kind, one.customer) for one in simulation.findings]
     body = visit_with_token(simulation.provider.page(), "/").body.decode()
@@ -66,8 +66,8 @@ def test_the_main_user_of_a_slow_database_is_named(is_slow_now: bool, level: str
     simulation = MonitorSimulation(slots=8)
     simulation.client("quiet", pause_s=0.3)
     simulation.run(3.0)
-    crowders = [Crowder("id:7", "GET /export", is_slow_now, "acme")]
-    [finding] = diagnose([replace(one, crowders=crowders) for one in simulation.provider.monitor.samples()])
+    flooders = [Flooder("id:7", "GET /export", is_slow_now, "acme")]
+    [finding] = diagnose([replace(one, flooders=flooders) for one in simulation.provider.monitor.samples()])
     assert ("occupied", level, "id:7") == (finding.kind, finding.level, finding.customer)
     assert finding.text.startswith(f"the database {verb} slow")
     assert "acme" in finding.text

@@ -15,11 +15,11 @@ from typing import Final
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.host import Hosting
 from ezthrottle_provider.inbound.servers.shared_rows import SharedRows, rows_path
-from ezthrottle_provider.monitor.formatting import describe_crowder, describe_flooder
+from ezthrottle_provider.monitor.formatting import describe_flooder, describe_harmful_flood
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Ticket
 from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
-from ezthrottle_provider.scheduling.protection.status import Crowder
+from ezthrottle_provider.scheduling.protection.status import Flooder
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 from ezthrottle_provider.sharing.app_identity import local_app_id
 
@@ -53,7 +53,7 @@ class FloodWindows:
         self.neighbours: Neighbours | None = None  # set by simulations too
         self._joined_pid = 0  # the process that has joined its neighbours, or tried to
         self._reported = ("", -inf)  # the account, and when
-        self._flooders: tuple[list[Crowder], float] = ([], -inf)  # the latest of a dry run, and when they were seen
+        self._flooders: tuple[list[Flooder], float] = ([], -inf)  # the latest of a dry run, and when they were seen
         self._logged_at: dict[str, float] = {}  # by account
 
     def configure(self, config: InboundConfig) -> None:
@@ -101,7 +101,7 @@ class FloodWindows:
         self.note_statement(ticket, time)
         time.copy_from(self._gate.clock(), total_s, is_running=is_running)
 
-    def crowders(self, now: float) -> list[Crowder]:
+    def flooders(self, now: float) -> list[Flooder]:
         """Return who floods a slow database; in a dry run, whoever counts as a flooder."""
         if self._is_dry_run:
             flooders, seen_at = self._flooders
@@ -109,7 +109,7 @@ class FloodWindows:
 
         databases = [protection_of(pool).floods for pool in tuple(self._gate.scheduler.pools.values())]
         # An idle server with threads has no tick that would end a flood.
-        found = [database.window.crowder for database in databases if database is not None and database.ledger.active]
+        found = [database.window.flooder for database in databases if database is not None and database.ledger.active]
         return [one._replace(name=self._name_of(one.customer)) for one in found if one is not None]
 
     def on_tick(self, now: float, config: InboundConfig) -> None:
@@ -120,7 +120,7 @@ class FloodWindows:
         if self._is_dry_run:
             self._report_flooders(now)
         else:
-            self._report_crowder(now)
+            self._report_harmful_flood(now)
 
     def _join_neighbours(self, config: InboundConfig) -> None:
         # Simulated workers have a clock of their own.
@@ -140,14 +140,14 @@ class FloodWindows:
         else:
             self.neighbours = Neighbours(memoryview(rows.memory), row=rows.own_row, workers=workers)
 
-    def _find_flooders_locked(self) -> list[Crowder]:
+    def _find_flooders_locked(self) -> list[Flooder]:
         """Return the largest of the customers that count as flooders and have requests in this process."""
         counted = [protection_of(pool).floods for pool in self._gate.scheduler.pools.values()]
         found = [(one, floods) for floods in counted if floods is not None for one in floods.window.flooding]
         running = [(one, floods) for one, floods in found if one.runs]
         largest = nlargest(_MAX_NAMED_FLOODERS, running, key=lambda pair: pair[0].use)
         return [
-            Crowder(one.account, one.main_route.name, floods.bystanders.are_slow, self._name_of(one.account))
+            Flooder(one.account, one.main_route.name, floods.bystanders.are_slow, self._name_of(one.account))
             for one, floods in largest
         ]
 
@@ -163,10 +163,10 @@ class FloodWindows:
                 self._logged_at[flooder.customer] = now
                 self._warn("W069", f"{describe_flooder(flooder)}. {_NOT_HELD_BACK}")
 
-    def _report_crowder(self, now: float) -> None:
+    def _report_harmful_flood(self, now: float) -> None:
         reported, reported_at = self._reported
-        crowders = [one for one in self.crowders(now) if one.is_slow_now]
-        is_known = any(one.customer == reported for one in crowders)
-        if crowders and (not is_known or now - reported_at >= _REPORT_EVERY_S):
-            self._reported = (crowders[0].customer, now)
-            self._warn("W062", f"{describe_crowder(crowders[0])}, so its further requests wait")
+        flooders = [one for one in self.flooders(now) if one.is_slow_now]
+        is_known = any(one.customer == reported for one in flooders)
+        if flooders and (not is_known or now - reported_at >= _REPORT_EVERY_S):
+            self._reported = (flooders[0].customer, now)
+            self._warn("W062", f"{describe_harmful_flood(flooders[0])}, so its further requests wait")

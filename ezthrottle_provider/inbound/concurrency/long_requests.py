@@ -28,7 +28,7 @@ from .gate import Gate
 from .worker_cap import WorkerCap
 
 _REPORT_EVERY_S: Final = 60.0
-# Another occupant is reported sooner.
+# Another hog is reported sooner.
 _MIN_REPORT_GAP_S: Final = 5.0
 _MAX_BLAMED: Final = 3
 _NO_TABLE: Final = (
@@ -93,21 +93,21 @@ class LongRequests:
                 watcher.note_long_wait(now)
 
     def spares_burst(self, now: float, wait_s: float) -> bool:
-        """Return whether an occupant's request that cannot wait in the app is to run, and not to be rejected.
+        """Return whether a hog's request that cannot wait in the app is to run, and not to be rejected.
 
-        ``wait_s`` is its wait inside the server. Once a request is rejected, the occupant's retries are no burst.
+        ``wait_s`` is its wait inside the server. Once a request is rejected, the hog's retries are no burst.
         """
         if now - self._rejected_at >= PRESENCE_S:
-            spans = self._gate.call_locked(self._spans_of_occupants_locked, now)
+            spans = self._gate.call_locked(self._spans_of_hogs_locked, now)
             if self._workers is not None:
-                spans += self._workers.spans_of_occupants(now)
+                spans += self._workers.spans_of_hogs(now)
             if is_in_burst(now, wait_s, spans):
                 return True
         self._rejected_at = now
         return False
 
-    def _spans_of_occupants_locked(self, now: float) -> list[Span]:
-        return [span for one in self._by_pool.values() for span in one.spans_of_occupants(now)]
+    def _spans_of_hogs_locked(self, now: float) -> list[Span]:
+        return [span for one in self._by_pool.values() for span in one.spans_of_hogs(now)]
 
     def occupations(self, now: float) -> list[Occupation]:
         """Return who occupies the service now, those with the most requests first."""
@@ -160,8 +160,8 @@ class LongRequests:
                     self._by_pool[name] = Occupancy(pool, now, self._current_caller)
                 self._by_pool[name].update(now, threads=threads, may_cap=config.reserve, may_shed=config.shed_floods)
             elif self._by_pool.pop(name, None) is not None:
-                protection_of(pool).set_occupants(frozenset(), (), {})
+                protection_of(pool).set_bulkheads(frozenset(), (), {})
 
         for pool in held_back:
-            protection_of(pool).unpark_occupants()
+            protection_of(pool).unpark_hogs()
         return bool(held_back)

@@ -1,6 +1,6 @@
 """Applies the thread cap (``protection/thread_cap/``) to the sync workers of one server, through their shared table.
 
-A request cannot wait in such a worker. So an occupant's is rejected if it would take a worker that others need.
+A request cannot wait in such a worker. So a hog's is rejected if it would take a worker that others need.
 """
 
 from __future__ import annotations
@@ -60,21 +60,21 @@ class WorkerCap:
         if reserve is None:
             return 0.0
         customer, group, route = unpack_names(names)
-        if reserve.occupants.isdisjoint({(customer, route), (group, route)}):
+        if reserve.hogs.isdisjoint({(customer, route), (group, route)}):
             return 0.0
 
-        running = [span for span in self.table.running(now, self._rows) if span.occupant_in(reserve.occupants)]
+        running = [span for span in self.table.running(now, self._rows) if span.source_in(reserve.hogs)]
         if len(running) < reserve.cap:
             return 0.0
         self.note_long_wait(now)
         return reserve.request_s / reserve.cap
 
-    def spans_of_occupants(self, now: float) -> list[Span]:
-        """Return the running requests of the occupants, and their latest long ones."""
+    def spans_of_hogs(self, now: float) -> list[Span]:
+        """Return the running requests of the hogs, and their latest long ones."""
         reserve = self._reserve
         if reserve is None:
             return []
-        running = [span for span in self.table.running(now, self._rows) if span.occupant_in(reserve.occupants)]
+        running = [span for span in self.table.running(now, self._rows) if span.source_in(reserve.hogs)]
         return [*running, *reserve.long]
 
     def occupations(self, now: float) -> list[Occupation]:
@@ -82,7 +82,7 @@ class WorkerCap:
         if reserve is None:
             return []
         ended = [span for span in reserve.long if not span.is_running]
-        found = occupations_of([*self.table.running(now, self._rows), *ended], reserve.occupants)
+        found = occupations_of([*self.table.running(now, self._rows), *ended], reserve.hogs)
         return found if 2 * sum(one.running for one in found) >= reserve.cap else []
 
     def _current(self, now: float) -> ThreadCap | None:
@@ -107,7 +107,7 @@ class WorkerCap:
 
         # A worker has no row until its first request.
         places = max(self._workers, len(self._rows))
-        known = () if self._reserve is None else self._reserve.occupants
+        known = () if self._reserve is None else self._reserve.hogs
         self._reserve = find_thread_cap(now, spans, known, places=places, per_s=per_s)
         if self._reserve is not None and would_block(self._reserve.long, places):
             self.note_long_wait(now)

@@ -13,14 +13,14 @@ from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.pools import Pool
 
 from .adaptive.adaptive_limit import AdaptiveLimit
-from .floods.crowding import Crowding
+from .floods.flood_control import FloodControl
 from .floods.flooders import WAVE_REQUESTS
 
 
 class Promise:
     """That of one pool."""
 
-    def __init__(self, pool: Pool, floods: Crowding) -> None:
+    def __init__(self, pool: Pool, floods: FloodControl) -> None:
         self.threads = inf  # how many requests the server can hold, running or waiting
         self.is_overloaded = False
         self._pool = pool

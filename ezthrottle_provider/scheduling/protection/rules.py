@@ -31,9 +31,9 @@ from ezthrottle_provider.scheduling.seam import MIN_TICK_S, EndedRequest
 
 from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
 from .adaptive.applied_limit import MAX_INSPECTED, NO_LIMIT, AppliedLimit
-from .floods.crowding import Crowding, Suspicions
+from .floods.flood_control import FloodControl, Suspicions
 from .long_requests.bulkheads import Bulkhead
-from .long_requests.spans import Occupant, Span, is_among
+from .long_requests.spans import Source, Span, is_among
 from .promise import Promise
 from .reserves.shared_reserve import SharedReserve
 from .status import ProtectionStatus
@@ -102,7 +102,7 @@ class PoolProtection(WaitRules):
         if self.limit is None:
             return
 
-        if self.containment.occupants and is_among(self.containment.occupants, caller, route):
+        if self.containment.spared and is_among(self.containment.spared, caller, route):
             self.limit.adaptive.surges.learn_spared(ended_at, flow.id, requests)
         else:
             _, _, has_failed = answer
@@ -222,12 +222,12 @@ class PoolProtection(WaitRules):
         customers = [customer for level in self._pool.levels for customer in level.children.values()]
         return [ticket for customer in customers for ticket in waiting_tickets_of(customer)]
 
-    def set_occupants(
-        self, occupants: frozenset[Occupant], bulkheads: tuple[Bulkhead, ...], running: Mapping[Ticket, Span]
+    def set_bulkheads(
+        self, spared: frozenset[Source], bulkheads: tuple[Bulkhead, ...], running: Mapping[Ticket, Span]
     ) -> None:
-        """Replace the bulkheads, and the occupants that the adaptive limit ignores, also for ``running`` requests."""
+        """Replace the bulkheads, and those whom the adaptive limit ignores, also for ``running`` requests."""
         self.containment.bulkheads = bulkheads
-        self.containment.occupants = occupants
+        self.containment.spared = spared
         self._update_flags()
         self._pool.update_fast_path()
 
@@ -235,15 +235,15 @@ class PoolProtection(WaitRules):
             for bulkhead in bulkheads:
                 if bulkhead.contains(span) and not self._is_exempt_from(bulkhead, ticket.caller, span.route):
                     bulkhead.running[ticket] = None
-            if self.limit is not None and ticket in self.limit.runs and span.occupant_in(occupants):
+            if self.limit is not None and ticket in self.limit.runs and span.source_in(spared):
                 self.limit.forget(ticket)
 
-    def count_floods(self, now: float) -> Crowding:
+    def count_floods(self, now: float) -> FloodControl:
         """Turn rule 2 on."""
         if self.floods is not None:
             return self.floods
         self._pool.close_fast_path()
-        self.floods = Crowding(now, self.app_pool_waits, Suspicions(self._has_grown, self.containment.suspects))
+        self.floods = FloodControl(now, self.app_pool_waits, Suspicions(self._has_grown, self.containment.suspects))
         self._update_flags()
         for running in self._pool.running:
             self.floods.note_start(running)

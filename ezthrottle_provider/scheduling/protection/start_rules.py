@@ -17,7 +17,7 @@ from .adaptive.adaptive_limit import AdaptiveLimit
 from .adaptive.applied_limit import AppliedLimit
 from .adaptive.found_limit import find_limit
 from .app_pool_waits import AppPoolWaits
-from .floods.crowding import Crowding
+from .floods.flood_control import FloodControl
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.containment import Containment
 from .promise import Promise
@@ -35,7 +35,7 @@ class StartRules(Protection[Ticket, Flow]):
         self._parking = parking
 
         self.containment = Containment(self._is_exempt_from)
-        self.floods: Crowding | None = None  # None: they are not counted
+        self.floods: FloodControl | None = None  # None: they are not counted
         self.promise: Promise | None = None  # None: a limit is set
         self.app_pool_waits = AppPoolWaits()
         self.reserve = SlotReserve()
@@ -71,14 +71,14 @@ class StartRules(Protection[Ticket, Flow]):
         self.may_throttle = self.limit is not None
         self.manages_lease = reserve.shared is not None
         self.quick_routes = None if self.floods is None else self.floods.ledger.routes.quick
-        self._may_spare = bool(self.containment.occupants or self.floods)
+        self._may_spare = bool(self.containment.spared or self.floods)
 
     # -- blocking ------------------------------------------------------------------------------------------------
 
     def blocks(self, now: float, ticket: Ticket) -> int:
         if self.containment.bulkheads and self.containment.full_bulkheads_of(ticket):
             if self.floods is not None:
-                self.floods.note_held(now, ticket)
+                self.floods.note_held_back(now, ticket)
             return Parked.BULKHEAD
         if self.is_reserving and not self._has_room(now, ticket):
             return Parked.RESERVED
@@ -119,11 +119,11 @@ class StartRules(Protection[Ticket, Flow]):
     def note_slot_freed(self) -> None:
         bulkheads = self.containment.bulkheads
         if bulkheads and not all(bulkhead.is_full for bulkhead in bulkheads):
-            self.unpark_occupants()
+            self.unpark_hogs()
         if self.is_reserving:
             self.unpark_reserved()
 
-    def unpark_occupants(self) -> None:
+    def unpark_hogs(self) -> None:
         """Unpark the customers that have waited longest for a bulkhead; all of them if the pool has none left."""
         self._parking.unpark_oldest(self._pool, Parked.BULKHEAD, _MAX_UNPARKED if self.containment.bulkheads else inf)
 
@@ -156,11 +156,11 @@ class StartRules(Protection[Ticket, Flow]):
         if limit.admits(now, ticket, in_turn=in_turn):
             return True
         if self.floods is not None:
-            self.floods.note_held(now, ticket)
+            self.floods.note_held_back(now, ticket)
         return False
 
     def _is_left_to_other_rule(self, now: float, ticket: Ticket) -> bool:
-        if self.containment.occupants and self.containment.is_occupant(ticket):
+        if self.containment.spared and self.containment.is_spared(ticket):
             return True
         if self.floods is not None and self.floods.is_cleared(ticket):
             return True

@@ -31,7 +31,7 @@ class ProtectionStatus(Struct, frozen=True, kw_only=True):
     waiting_at_app_pools: Mapping[Hashable, float]  # the tickets of running requests, and since when each waits
 
 
-class Crowder(NamedTuple):
+class Flooder(NamedTuple):
     """The flooder of a slow database, for the log and the dashboard."""
 
     customer: str  # an account

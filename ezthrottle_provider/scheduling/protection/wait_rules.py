@@ -15,14 +15,14 @@ from .start_rules import StartRules
 
 class WaitRules(StartRules):
     def starts_instead_of_waiting(self, ticket: Ticket) -> bool:
-        return self._lacks_thread(ticket) and self._is_on_trial(ticket)
+        return self._lacks_thread(ticket) and self._has_unproven_bulkhead(ticket)
 
     def patience_with(self, now: float, ticket: Ticket) -> Patience:
         # A window that has found no harm yet may open soon.
         if self._has_unproven_window(now, ticket):
             return Patience.UNLIMITED
         if self.containment.bulkheads and self.containment.full_bulkheads_of(ticket):
-            return self._patience_with_occupant(now, ticket)
+            return self._patience_with_hog(now, ticket)
 
         # While no lasting overload has been found, more requests may be allowed to run soon.
         pool = self._pool
@@ -33,8 +33,8 @@ class WaitRules(StartRules):
         is_victim = ticket.submitted_at < self.outage_until and self.is_victim(ticket)
         return Patience.NO_PREDICTION if is_victim else Patience.USUAL
 
-    def _patience_with_occupant(self, now: float, ticket: Ticket) -> Patience:
-        if self._is_on_trial(ticket):
+    def _patience_with_hog(self, now: float, ticket: Ticket) -> Patience:
+        if self._has_unproven_bulkhead(ticket):
             return Patience.UNLIMITED
         if self._lacks_thread(ticket):
             self.containment.note_shed(now)
@@ -42,7 +42,7 @@ class WaitRules(StartRules):
         return Patience.NO_PREDICTION
 
     def cause_of(self, ticket: Ticket, parked: int) -> WaitCause:
-        # An occupant is unparked at each tick, and stays so while no slot is free.
+        # A hog is unparked at each tick, and stays so while no slot is free.
         if self.containment.bulkheads and parked != Parked.RESERVED and self.containment.full_bulkheads_of(ticket):
             return "long requests"
         waits = self.app_pool_waits
@@ -64,8 +64,8 @@ class WaitRules(StartRules):
         return not self.is_victim(ticket) and not self._has_unproven_window(now, ticket)
 
     def extends_wait(self, now: float, ticket: Ticket) -> bool:
-        # A bulkhead on trial would show nothing if requests started in spite of it.
-        if ticket.flow.customer.parked == Parked.BULKHEAD and self._is_on_trial(ticket):
+        # An unproven bulkhead would show nothing if requests started in spite of it.
+        if ticket.flow.customer.parked == Parked.BULKHEAD and self._has_unproven_bulkhead(ticket):
             return True
         if self.promise is not None and self.promise.awaits_proof(ticket.caller, self.adaptive):
             return not ticket.flow.customer.parked or not self.may_reject(now, ticket)
@@ -84,7 +84,7 @@ class WaitRules(StartRules):
             return not self._parking.blocking_limit(now, customer, pool, ticket)
         if customer.parked == Parked.BULKHEAD:
             blocked_by = self._parking.blocking_limit(now, customer, pool, ticket)
-            return blocked_by in (Parked.NONE, Parked.BULKHEAD) and self._is_on_trial(ticket)
+            return blocked_by in (Parked.NONE, Parked.BULKHEAD) and self._has_unproven_bulkhead(ticket)
 
         if self.limit is None or (self._may_limit_reject(self.limit, ticket) and not self.is_victim(ticket)):
             return False
@@ -97,11 +97,11 @@ class WaitRules(StartRules):
         return max((bulkhead.wait_s(ahead) for bulkhead in self.containment.full_bulkheads_of(ticket)), default=0.0)
 
     def _lacks_thread(self, ticket: Ticket) -> bool:
-        """Return whether an occupant's request would wait on a thread that other customers need."""
+        """Return whether a hog's request would wait on a thread that other customers need."""
         full = self.containment.full_bulkheads_of(ticket)
         return any(len(bulkhead.running) + self._pool.waiting >= bulkhead.max_present for bulkhead in full)
 
-    def _is_on_trial(self, ticket: Ticket) -> bool:
+    def _has_unproven_bulkhead(self, ticket: Ticket) -> bool:
         """Return whether no bulkhead that blocks a request has evidence enough to reject it."""
         proven = (one for one in self.containment.full_bulkheads_of(ticket) if one.may_reject)
         return all(one.is_inferred and self.is_doubtful(ticket) for one in proven)

@@ -41,7 +41,7 @@ class Worker:
         self.running = []
         self._numbers = count()
         self.run(8.0, quiet_s=lambda running: usual_s)
-        self.crowding = self.rules.floods
+        self.floods = self.rules.floods
 
     def send(self, route, number=1, who=None):
         """Return how many of these requests start at once."""
@@ -98,7 +98,7 @@ def neighbours(number):
     workers = [Worker() for _ in range(number)]
     for row, worker in enumerate(workers):
         worker.scheduler.pools["default"].set_processes(number)
-        worker.crowding.census.neighbours = Neighbours(memory, row=row, workers=number)
+        worker.floods.census.neighbours = Neighbours(memory, row=row, workers=number)
         worker.run(TICK_S)
     return workers
 
@@ -125,7 +125,7 @@ def test_a_wave_begins_with_three_requests_and_all_run_within_seconds_while_the_
     worker = Worker()
     worker.send("/export", 40)
     assert [3, 40] == [worker.run(0.2), worker.run(3.0)]
-    assert worker.crowding.window.crowder is None
+    assert worker.floods.window.flooder is None
 
 
 @pytest.mark.parametrize(("parts", "floods"), [((10, 10, 10), True), ((14, 0, 0), False)])
@@ -174,7 +174,7 @@ def test_idle_streams_count_as_nothing():
     worker.send("/stream", 500)
     assert 500 == worker.run(0.5)
     worker.run(5, quiet_s=lambda running: 5 * USUAL_S)
-    assert not worker.crowding.floods(worker.acme)
+    assert not worker.floods.floods(worker.acme)
     assert 8 == worker.send("/items", 8)
 
 
@@ -185,7 +185,7 @@ def test_the_window_settles_where_the_others_become_slow():
     worker = Worker()
     worker.export(10, quiet_s=shared_by(8))
     assert set(worker.export(30, quiet_s=shared_by(8))) <= set(range(7, 12))
-    assert ("acme", "/export") == worker.crowding.window.crowder[:2]
+    assert ("acme", "/export") == worker.floods.window.flooder[:2]
 
 
 def test_a_page_passes_the_exports_of_its_customer_a_few_requests_at_a_time():
@@ -252,7 +252,9 @@ def test_a_worker_that_starts_in_a_flood_leaves_the_flooder_to_the_other_rules_t
 def test_exports_that_have_done_harm_double_only_once_in_their_own_time(calm_s, doubling_s):
     window = Window(4.0)
     window.calm_s = calm_s
-    window.update(doubling_s, Load(use=4.0, others_burst=0.0, is_held=True, request_s=3.0), Slowdown(0.0, 0.1, 0.2))
+    window.update(
+        doubling_s, Load(use=4.0, others_burst=0.0, is_held_back=True, request_s=3.0), Slowdown(0.0, 0.1, 0.2)
+    )
     assert pytest.approx(8.0) == window.size
 
 
@@ -261,7 +263,7 @@ def test_a_hiccup_convicts_nobody():
     worker.export(1)
     worker.export(0.2, quiet_s=lambda running: 3 * USUAL_S)
     assert 40 == max(worker.export(4))
-    assert worker.crowding.window.crowder is None
+    assert worker.floods.window.flooder is None
 
 
 def test_a_steady_customer_is_not_held_back_when_the_database_becomes_slower_for_everybody():
@@ -344,7 +346,7 @@ def test_a_request_takes_the_fast_path_if_its_route_is_known_to_be_quick(route, 
 def test_a_wave_gets_no_more_than_a_page_through_the_fast_path_and_closes_it():
     worker = Worker(QUICK_S)
     assert worker.send("/items", 100) <= 9
-    assert worker.crowding.floods(worker.acme)
+    assert worker.floods.floods(worker.acme)
     worker.send("/items", who=caller("anna"))
     assert not worker.running[-1].on_fast_path
 
@@ -352,7 +354,7 @@ def test_a_wave_gets_no_more_than_a_page_through_the_fast_path_and_closes_it():
 def test_a_baseline_from_the_fast_path_shows_a_floods_harm():
     worker = Worker(QUICK_S)
     worker.export(10, quiet_s=lambda running: QUICK_S * (1 if running < 8 else 10))
-    assert ("acme", "/export") == worker.crowding.window.crowder[:2]
+    assert ("acme", "/export") == worker.floods.window.flooder[:2]
 
 
 def test_a_lock_shows_although_its_first_requests_took_the_fast_path():
@@ -447,7 +449,7 @@ def test_what_is_kept_of_customers_and_routes_is_bounded():
     for number in range(2_000):
         worker.send(f"/route/{number}", who=caller(f"customer-{number}"))
         worker.end(0, USUAL_S)
-    assert (0, 512) == (len(worker.crowding.ledger.customers), len(worker.crowding.ledger.routes))
+    assert (0, 512) == (len(worker.floods.ledger.customers), len(worker.floods.ledger.routes))
 
 
 STEP = st.tuples(
@@ -471,7 +473,7 @@ def test_whatever_has_happened_all_requests_run_in_the_end_and_nothing_stays_cou
     while worker.run(1.0):
         while worker.running:
             worker.end()
-    ledger = worker.crowding.ledger
+    ledger = worker.floods.ledger
     assert 0 == worker.scheduler.backlog.count
     assert ({}, {}, {}, {}) == (ledger.customers, ledger.active, ledger.runs, ledger.waiting)
     assert pytest.approx(0.0, abs=1e-6) == ledger.use

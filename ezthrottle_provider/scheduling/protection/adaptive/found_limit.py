@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import log
 from typing import Final
 
-from ezthrottle_provider.scheduling.protection.floods.crowding import Crowding
+from ezthrottle_provider.scheduling.protection.floods.flood_control import FloodControl
 from ezthrottle_provider.scheduling.protection.status import FoundLimit
 
 from .adaptive_limit import AdaptiveLimit
@@ -15,7 +15,7 @@ from .window import Slowdown
 _MIN_LATENCY_S: Final = 1e-6
 
 
-def find_limit(adaptive: AdaptiveLimit, floods: Crowding | None) -> FoundLimit | None:
+def find_limit(adaptive: AdaptiveLimit, floods: FloodControl | None) -> FoundLimit | None:
     """Return what the flooders' window or the adaptive limit has found, once that is certain enough to reject."""
     window = None if floods is None else floods.window
     if window is not None and (harm := window.harm) is not None and (capacity := window.capacity) is not None:

@@ -1,4 +1,4 @@
-"""What ``hidden_places/investigation.py`` knows about a customer that runs far more requests than usual."""
+"""What ``hidden_places/harm_check.py`` knows about a customer that runs far more requests than usual."""
 
 from __future__ import annotations
 

@@ -9,5 +9,5 @@ The pools of all workers together are far larger than a database can serve, and 
 
 At the database, a request counts as the part of its time that it spends in statements (``routes.py``). Elsewhere it
 counts as one, until it has proved harmless (``harmless.py``). The workers of one server count together
-(``neighbours.py``). Start with ``crowding.py``, which leaves a flooder's requests to ``applied_window.py``.
+(``neighbours.py``). Start with ``flood_control.py``, which leaves a flooder's requests to ``applied_window.py``.
 """

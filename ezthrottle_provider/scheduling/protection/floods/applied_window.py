@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from ezthrottle_provider.scheduling.protection.reserves.reserve import ALONE_S
-from ezthrottle_provider.scheduling.protection.status import Crowder
+from ezthrottle_provider.scheduling.protection.status import Flooder
 
 from .bystanders import Bystanders
 from .census import Census
@@ -42,7 +42,7 @@ class AppliedWindow:
         self.flooding: dict[CustomerRequests, None] = {}  # the flooders that have requests in this worker
         self.harm: Harm | None = None
         self.culprit: CustomerRequests | None = None  # the largest flooder, once its harm is certain
-        self.crowder: Crowder | None = None  # may be read without the gate's lock
+        self.flooder: Flooder | None = None  # may be read without the gate's lock
         self._ledger = ledger
         self._flooders = ledger.flooders
         self._census = census
@@ -123,7 +123,7 @@ class AppliedWindow:
             return False
 
         own_use = use = self.flooders_use
-        ahead = sum(one.is_held(now) and one.use_by_weight < customer.use_by_weight for one in self.flooding)
+        ahead = sum(one.is_held_back(now) and one.use_by_weight < customer.use_by_weight for one in self.flooding)
         for worker in self._census.presences(now):
             use += worker.flooders_use
             has_less = worker.last_start_at < inf and worker.flooders_use < own_use - route.use / 2
@@ -168,7 +168,7 @@ class AppliedWindow:
         self.show_presence(run.ticket.granted_at)
 
     def show_presence(self, now: float) -> None:
-        last_start_at = self._turn_at if any(one.is_held(now) for one in self.flooding) else inf
+        last_start_at = self._turn_at if any(one.is_held_back(now) for one in self.flooding) else inf
         presence = self._census.own._replace(at=now, flooders_use=self.flooders_use, last_start_at=last_start_at)
         self._census.show(presence)
 
@@ -182,7 +182,7 @@ class AppliedWindow:
     def tick(self, now: float, elapsed_s: float) -> None:
         """Resize the window, or end it with the last flood."""
         if not self._flooders:
-            self._window = self.crowder = self.harm = self.culprit = None
+            self._window = self.flooder = self.harm = self.culprit = None
         elif self._window is not None:
             self._resize(now, elapsed_s, self._window)
 
@@ -205,10 +205,10 @@ class AppliedWindow:
             self.harm.route.harmful_until = now + (ALONE_S if window.is_confirmed else SLOWLY_S)
         largest = (one for one in self.flooding if one.tag == self._flooders.largest)
         culprit = self.culprit = next(filter(self.does_harm, largest), None)
-        crowder = None
+        flooder = None
         if culprit is not None and load.is_at_database:
-            crowder = Crowder(culprit.account, culprit.main_route.name, is_slow_now=window.calm_s < SLOWLY_S)
-        self.crowder = crowder
+            flooder = Flooder(culprit.account, culprit.main_route.name, is_slow_now=window.calm_s < SLOWLY_S)
+        self.flooder = flooder
 
     def _load(self, now: float) -> Load:
         routes = [one.main_route for one in self.flooding]
@@ -221,7 +221,7 @@ class AppliedWindow:
         return Load(
             use=use,
             others_burst=self._others_burst,
-            is_held=held > 0.0,
+            is_held_back=held > 0.0,
             request_s=max([0.0, *oldest_s, *(route.work_s for route in routes)]),
             is_at_database=is_at_database,
             has_answers=any(one.has_answer for one in self.flooding),

@@ -98,7 +98,7 @@ class CustomerRequests:
         # Half of its next request counts already, or small windows would favour small weights.
         return (self.use + 0.5 + 2 * self.mean_use) / self.weight
 
-    def is_held(self, now: float) -> bool:
+    def is_held_back(self, now: float) -> bool:
         """Return whether its requests wait for the window. Each tick asks again for those."""
         return bool(self.waiting) and now - self.held_at < BURST_S
 

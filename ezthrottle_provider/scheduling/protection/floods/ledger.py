@@ -202,7 +202,7 @@ class Ledger:
                 running -= run.use
             elif run.is_of_burst and now - run.ticket.granted_at < 2 * LASTING_S:
                 running -= (1.0 - BURST_PART) * run.use
-        held = customer.waiting_count if customer.is_held(now) else 0
+        held = customer.waiting_count if customer.is_held_back(now) else 0
         route = customer.main_route.tag if customer.tag in self.flooders else 0
         return Count(running, held, customer.weight, route, has_grown)
 

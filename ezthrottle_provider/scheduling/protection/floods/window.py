@@ -31,7 +31,7 @@ _LONG_S: Final = 2.0  # one such request too many stalls the others
 class Load(NamedTuple):
     use: float  # of all flooders in this server
     others_burst: float  # the part of the window that the other customers take
-    is_held: bool  # a flooder's request waits for the window
+    is_held_back: bool  # a flooder's request waits for the window
     request_s: float  # how long the flooders' requests take
     is_at_database: bool = True
     has_answers: bool = True  # otherwise their requests may take much longer yet
@@ -49,7 +49,7 @@ class Window:
         self._slow_s = 0.0  # for how long they have been slow lately
         self._harmful_use = 0.0  # when they last were
         self._starved_s = 0.0  # for how long the flooders have had next to nothing
-        self._unheld_s = 0.0  # for how long the flooders have had all that they want
+        self._not_held_back_s = 0.0  # for how long the flooders have had all that they want
         self._harmless_use = 0.0  # meanwhile
         self._came_in_trouble = earlier > CLEARLY_SLOW
         self._is_retrying = False
@@ -92,8 +92,8 @@ class Window:
 
     def _learn_harmless_use(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
         is_quick = slowdown.mean + self.accepted + slowdown.error / 2 < TOLERATED
-        self._unheld_s = 0.0 if load.is_held else self._unheld_s + elapsed_s
-        if is_quick and self._unheld_s > slowdown.age_s and self.calm_s > SLOWLY_S and load.is_at_database:
+        self._not_held_back_s = 0.0 if load.is_held_back else self._not_held_back_s + elapsed_s
+        if is_quick and self._not_held_back_s > slowdown.age_s and self.calm_s > SLOWLY_S and load.is_at_database:
             self._harmless_use += (load.use - self._harmless_use) * 2 * elapsed_s / max(_SOON_S, slowdown.age_s)
 
     def _accept_other_cause(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> bool:
@@ -127,7 +127,7 @@ class Window:
         untried = load.use + 1.0 if slowdown.is_slow and self.has_found_harm else _MARGIN * load.use + FREE_REQUESTS
         largest = max(untried, min(self.size, untried + load.others_burst))
         # Another rule may be why the window is not used. If each followed the other down, the service would idle.
-        if load.is_held and not load.is_at_database and not slowdown.is_slow:
+        if load.is_held_back and not load.is_at_database and not slowdown.is_slow:
             largest = max(largest, self.size)
         smallest = max(1.0, min(self.size, load.use / 2))
         self.size = max(smallest, min(size, largest))

@@ -3,7 +3,7 @@
 Start with ``hidden_places``, which states the rules and joins the parts:
 
 * ``usual_levels`` finds who runs far more requests than usual.
-* ``witnesses`` tells how other customers' requests fare, and ``investigation`` whether that is the suspects' doing.
+* ``samples`` tells how other customers' requests fare, and ``harm_check`` whether that is the suspects' doing.
 * ``cleared`` remembers those who did no harm, and notices if they go on growing.
-* ``occupant_cap`` searches for the cap.
+* ``cap_search`` searches for the cap.
 """

@@ -12,7 +12,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S
-from ezthrottle_provider.scheduling.protection.long_requests.spans import Occupant, Span
+from ezthrottle_provider.scheduling.protection.long_requests.spans import Source, Span
 
 from .usual_levels import chance_peak
 
@@ -37,29 +37,29 @@ class Cleared:
     """The latest verdict on each of them."""
 
     def __init__(self) -> None:
-        self._verdicts: dict[Occupant, _Verdict] = {}
+        self._verdicts: dict[Source, _Verdict] = {}
 
     @property
-    def spared(self) -> frozenset[Occupant]:
+    def spared(self) -> frozenset[Source]:
         return frozenset(one for one, verdict in self._verdicts.items() if not verdict.is_outgrown)
 
     @property
-    def growing(self) -> frozenset[Occupant]:
+    def growing(self) -> frozenset[Source]:
         return frozenset(one for one, verdict in self._verdicts.items() if verdict.is_outgrown)
 
-    def add(self, now: float, cleared: Collection[Occupant], running: Sequence[Span], shared: Collection[str]) -> None:
+    def add(self, now: float, cleared: Collection[Source], running: Sequence[Span], shared: Collection[str]) -> None:
         """Spare these, unless they are growing. On the ``shared`` routes, that holds only for their present level."""
         if len(self._verdicts) >= _MAX_CLEARED:
             return
-        counts = Counter(span.occupant_in(cleared) for span in running)
-        for occupant in set(cleared) - self.growing:
-            _, route = occupant
-            level = counts[occupant] if route in shared else inf
-            self._verdicts[occupant] = _Verdict(now + _REMEMBERED_S, level, len(running) - counts[occupant])
+        counts = Counter(span.source_in(cleared) for span in running)
+        for source in set(cleared) - self.growing:
+            _, route = source
+            level = counts[source] if route in shared else inf
+            self._verdicts[source] = _Verdict(now + _REMEMBERED_S, level, len(running) - counts[source])
 
-    def stop_sparing(self, occupants: Collection[Occupant]) -> None:
-        for occupant in self.spared.intersection(occupants):
-            del self._verdicts[occupant]
+    def stop_sparing(self, sources: Collection[Source]) -> None:
+        for source in self.spared.intersection(sources):
+            del self._verdicts[source]
 
     def update(self, now: float, running: Sequence[Span]) -> None:
         """Forget old verdicts, and find who has outgrown its level. Each further step renews that finding."""
@@ -67,8 +67,8 @@ class Cleared:
         if not self._verdicts:
             return
 
-        counts = Counter(span.occupant_in(self._verdicts) for span in running)
-        for occupant, verdict in self._verdicts.items():
-            own = counts[occupant]
+        counts = Counter(span.source_in(self._verdicts) for span in running)
+        for source, verdict in self._verdicts.items():
+            own = counts[source]
             if own > verdict.peak(len(running) - own):
-                self._verdicts[occupant] = _Verdict(now + _REMEMBERED_S, own, is_outgrown=True)
+                self._verdicts[source] = _Verdict(now + _REMEMBERED_S, own, is_outgrown=True)

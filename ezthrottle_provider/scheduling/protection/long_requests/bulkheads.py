@@ -1,4 +1,4 @@
-"""A *bulkhead* caps the requests that some occupants run together. Their further ones wait in their usual queues."""
+"""A *bulkhead* caps the requests that some hogs run together. Their further ones wait in their usual queues."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from .spans import Occupant, Span
+from .spans import Source, Span
 
 
 class Bulkhead(Struct, eq=False, kw_only=True):
     """A pool has one for ``thread_cap`` and one for ``hidden_places``, while it is needed."""
 
-    occupants: frozenset[Occupant]
+    sources: frozenset[Source]
     cap: int
     # Running and waiting requests together. It is finite where each needs a thread.
     max_present: float
     # Until there is evidence enough, a request that cannot wait any longer runs.
     may_reject: bool
-    request_s: float  # how long the occupants' requests take, as far as is known
+    request_s: float  # how long the hogs' requests take, as far as is known
     is_inferred: bool = False  # its places are hidden, not counted
     running: dict[Any, None] = field(default_factory=dict)  # tickets
 
     def contains(self, span: Span) -> bool:
-        return span.occupant_in(self.occupants) is not None
+        return span.source_in(self.sources) is not None
 
     @property
     def is_full(self) -> bool:

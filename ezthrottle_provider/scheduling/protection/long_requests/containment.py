@@ -11,7 +11,7 @@ from msgspec import Struct
 from ezthrottle_provider.scheduling.callers import Caller, RequestClass
 
 from .bulkheads import Bulkhead
-from .spans import Occupant, is_among
+from .spans import Source, is_among
 
 
 class _Queued(Protocol):
@@ -26,24 +26,24 @@ class Containment(Struct, eq=False):
 
     is_exempt: Callable[[Bulkhead, Caller, str], bool]  # on a route
     bulkheads: tuple[Bulkhead, ...] = ()
-    occupants: frozenset[Occupant] = frozenset()  # those whom the adaptive limit spares, see ``hidden_places``
+    spared: frozenset[Source] = frozenset()  # those whom the adaptive limit spares, see ``hidden_places``
     shed_at: float = -inf  # when a bulkhead last rejected a request for lack of threads
 
     def note_shed(self, now: float) -> None:
         self.shed_at = now
 
-    def is_occupant(self, request: _Queued) -> bool:
-        return is_among(self.occupants, request.caller, request.request_class.route)
+    def is_spared(self, request: _Queued) -> bool:
+        return is_among(self.spared, request.caller, request.request_class.route)
 
     def suspects(self, request: _Queued) -> bool:
         """Return whether a request seems to take hidden places, even if it is exempt."""
         route = request.request_class.route
-        return any(one.is_inferred and is_among(one.occupants, request.caller, route) for one in self.bulkheads)
+        return any(one.is_inferred and is_among(one.sources, request.caller, route) for one in self.bulkheads)
 
     def bulkheads_of(self, request: _Queued) -> list[Bulkhead]:
         caller = request.caller
         route = request.request_class.route
-        found = (one for one in self.bulkheads if is_among(one.occupants, caller, route))
+        found = (one for one in self.bulkheads if is_among(one.sources, caller, route))
         return [one for one in found if not self.is_exempt(one, caller, route)]
 
     def full_bulkheads_of(self, request: _Queued) -> list[Bulkhead]:

@@ -27,7 +27,7 @@ from ezthrottle_provider.scheduling.protection.thread_cap.rejections import LONG
 from ezthrottle_provider.scheduling.seam import Answer
 
 from .bulkheads import Bulkhead
-from .spans import LONG_FACTOR, MIN_LONG_S, PRESENCE_S, RECENT_S, Occupant, Span, account_of_owner, owners_of
+from .spans import LONG_FACTOR, MIN_LONG_S, PRESENCE_S, RECENT_S, Source, Span, account_of_owner, owners_of
 
 _MIN_INTERVAL_S: Final = 0.19
 _URGENT_INTERVAL_S: Final = 0.09  # while slow start waits for evidence
@@ -35,21 +35,21 @@ _MAX_INTERVAL_S: Final = 1.0  # a longer one is idle time
 _HISTORY: Final = 256  # ended requests
 _NEW_PER_UPDATE: Final = 8
 _MAX_RUNNING: Final = 250  # of the oldest running requests, and as many of the newest
-# Occupants may wait until they have this part of the threads.
-_OCCUPANTS_THREADS: Final = 0.5
-# After occupants are back within their cap, the others' backlog is still their doing for this long.
+# Hogs may wait until they have this part of the threads.
+_HOGS_THREADS: Final = 0.5
+# After hogs are back within their cap, the others' backlog is still their doing for this long.
 _AFTERMATH_S: Final = 10.0
 
 
-def occupations_of(spans: Sequence[Span], occupants: frozenset[Occupant]) -> list[Occupation]:
-    """Describe the occupants that run requests now, those with the most first."""
-    counts: Counter[Occupant] = Counter()
-    longest_s: dict[Occupant, float] = {}
+def occupations_of(spans: Sequence[Span], hogs: frozenset[Source]) -> list[Occupation]:
+    """Describe the hogs that run requests now, those with the most first."""
+    counts: Counter[Source] = Counter()
+    longest_s: dict[Source, float] = {}
     for span in spans:
-        occupant = span.occupant_in(occupants)
-        if occupant is not None:
-            counts[occupant] += span.is_running
-            longest_s[occupant] = max(span.seconds, longest_s.get(occupant, 0.0))
+        hog = span.source_in(hogs)
+        if hog is not None:
+            counts[hog] += span.is_running
+            longest_s[hog] = max(span.seconds, longest_s.get(hog, 0.0))
     return [
         Occupation(account_of_owner(owner), route, count, longest_s[owner, route])
         for (owner, route), count in counts.most_common()
@@ -70,7 +70,7 @@ class Occupancy:
         self._updated_at = now
         self._ended = pool.ended
         self._per_s = 0.0
-        self._capped: frozenset[Occupant] = frozenset()
+        self._capped: frozenset[Source] = frozenset()
         self._blocked_at = -inf  # when requests were last known to wait long for a thread
 
     def note_long_wait(self, now: float) -> None:
@@ -79,14 +79,14 @@ class Occupancy:
 
     def occupations(self) -> Sequence[Occupation]:
         """Return who is known to occupy the pool. An idle server with threads has no ticks to end that."""
-        is_held = any(one.running for one in self._rules.containment.bulkheads) or self._pool.waiting
-        return self._occupations if is_held else ()
+        is_held_back = any(one.running for one in self._rules.containment.bulkheads) or self._pool.waiting
+        return self._occupations if is_held_back else ()
 
-    def causes_of_errors(self) -> frozenset[Occupant]:
+    def causes_of_errors(self) -> frozenset[Source]:
         """Return those who are capped because other customers' requests have begun to fail beside theirs."""
         return self._hidden.capped if self._hidden.are_errors else frozenset()
 
-    def spans_of_occupants(self, now: float) -> list[Span]:
+    def spans_of_hogs(self, now: float) -> list[Span]:
         """Return the running and the latest requests of those whom a bulkhead caps."""
         spans = [*self._sample_running(now).values(), *self._history]
         return [
@@ -115,7 +115,7 @@ class Occupancy:
             hidden = self._hidden_bulkhead(now, spans, threads)
             counted = self._counted_bulkhead(now, spans, threads, may_shed=may_shed)
             bulkheads = tuple(filter(None, (hidden, counted)))
-        self._rules.set_occupants(self._hidden.spared, bulkheads, by_ticket)
+        self._rules.set_bulkheads(self._hidden.spared, bulkheads, by_ticket)
 
         cap = self._hidden.cap
         is_outage = cap is not None and cap.is_confirmed and cap.is_draining
@@ -128,18 +128,18 @@ class Occupancy:
     def _blame(
         self, now: float, running: Mapping[Ticket, Span], spans: Sequence[Span], bulkheads: Sequence[Bulkhead]
     ) -> list[Occupation]:
-        """Describe the occupants against whom there is evidence, while they use a good part of their cap."""
+        """Describe the hogs against whom there is evidence, while they use a good part of their cap."""
         blamed = set()
         for bulkhead in bulkheads:
             if not bulkhead.may_reject or 2 * len(bulkhead.running) < bulkhead.cap:
                 continue
-            # An exempt occupant has no request in its bulkhead.
+            # An exempt hog has no request in its bulkhead.
             for ticket in bulkhead.running:
                 has_backlog = ticket.flow.customer.waiting >= FREE_REQUESTS
                 may_be_burst = bulkhead.is_inferred and not has_backlog and self._rules.is_doubtful(ticket)
-                occupant = running[ticket].occupant_in(bulkhead.occupants) if ticket in running else None
-                if occupant is not None and not may_be_burst:
-                    blamed.add(occupant)
+                hog = running[ticket].source_in(bulkhead.sources) if ticket in running else None
+                if hog is not None and not may_be_burst:
+                    blamed.add(hog)
         if not blamed:
             return []
 
@@ -153,13 +153,13 @@ class Occupancy:
             return []
         route = floods.window.culprit.main_route
         own = [running[run.ticket] for run in islice(floods.window.culprit.runs, _MAX_RUNNING) if run.ticket in running]
-        occupants = frozenset((span.customer, span.route) for span in own if span.route == route.name)
+        hogs = frozenset((span.customer, span.route) for span in own if span.route == route.name)
         long_s = max(LONG_WAIT_S, LONG_FACTOR * floods.window.harm.usual_s)
-        return occupations_of(spans, occupants) if _mean_s(now, spans, occupants) > long_s else []
+        return occupations_of(spans, hogs) if _mean_s(now, spans, hogs) > long_s else []
 
     def _for_long_requests(self, bulkheads: Sequence[Bulkhead]) -> list[Bulkhead]:
         hidden = self._hidden
-        return [one for one in bulkheads if hidden.is_for_long_requests or one.occupants != hidden.capped]
+        return [one for one in bulkheads if hidden.is_for_long_requests or one.sources != hidden.capped]
 
     def _judge(self, now: float, elapsed_s: float, running: Sequence[Span], *, threads: float, may_cap: bool) -> None:
         hidden = self._hidden
@@ -169,11 +169,11 @@ class Occupancy:
         ended, stride = self._take_ended(now)
         is_limited = adaptive is not None and adaptive.is_limited
         floods = self._rules.floods
-        is_held = (
+        is_held_back = (
             is_full or (adaptive is not None and adaptive.holds_back) or (floods is not None and floods.holds_back)
         )
         elapsed_s = min(elapsed_s, _MAX_INTERVAL_S)
-        tick = PoolTick(now, elapsed_s, running, ended, stride, is_limited, is_held)
+        tick = PoolTick(now, elapsed_s, running, ended, stride, is_limited, is_held_back)
         hidden.update(tick, may_cap=may_cap)
         if adaptive is None:
             return
@@ -189,7 +189,7 @@ class Occupancy:
         if limit is None or not flooders:
             return
         for ticket, span in running.items():
-            if ticket in limit.runs and span.occupant_in(flooders):
+            if ticket in limit.runs and span.source_in(flooders):
                 limit.adaptive.note_likely_flood(limit.runs[ticket])
 
     def _sample_running(self, now: float) -> dict[Ticket, Span]:
@@ -243,7 +243,7 @@ class Occupancy:
         floods = self._rules.floods
         is_confirmed_by_window = floods is not None and floods.window.harm is not None and floods.window.is_confirmed
         return Bulkhead(
-            occupants=self._hidden.capped,
+            sources=self._hidden.capped,
             cap=cap.size,
             max_present=_max_present(cap.size, threads),
             may_reject=(cap.is_confirmed or is_confirmed_by_window) and not is_explained,
@@ -254,7 +254,7 @@ class Occupancy:
     def _counted_bulkhead(
         self, now: float, spans: Sequence[Span], threads: float, *, may_shed: bool
     ) -> Bulkhead | None:
-        """Cap the occupants of a fixed limit, or of the server's threads.
+        """Cap the hogs of a fixed limit, or of the server's threads.
 
         The ``SlotReserve`` does not replace this cap. It keeps nothing of three slots, and it names no culprit, so the
         victims of a first wave would be rejected at ``max_wait``.
@@ -265,7 +265,7 @@ class Occupancy:
         if 2 * (pool.in_flight + 1) < places and not self._capped:
             return None
         found = find_thread_cap(now, spans, self._capped, places=places, per_s=self._per_s)
-        self._capped = frozenset() if found is None else found.occupants
+        self._capped = frozenset() if found is None else found.hogs
         if found is None or 2 * len(found.long) < found.cap:
             return None
 
@@ -277,7 +277,7 @@ class Occupancy:
                 return None
 
         return Bulkhead(
-            occupants=found.occupants,
+            sources=found.hogs,
             cap=found.cap,
             max_present=found.cap if places >= threads else _max_present(found.cap, threads),
             may_reject=True,
@@ -286,9 +286,9 @@ class Occupancy:
 
 
 def _max_present(cap: int, threads: float) -> float:
-    return max(cap, _OCCUPANTS_THREADS * threads)
+    return max(cap, _HOGS_THREADS * threads)
 
 
-def _mean_s(now: float, spans: Sequence[Span], occupants: frozenset[Occupant]) -> float:
-    seconds = [span.seconds for span in spans if span.ended_at > now - RECENT_S and span.occupant_in(occupants)]
+def _mean_s(now: float, spans: Sequence[Span], hogs: frozenset[Source]) -> float:
+    seconds = [span.seconds for span in spans if span.ended_at > now - RECENT_S and span.source_in(hogs)]
     return fmean(seconds) if seconds else 0.0

@@ -15,7 +15,7 @@ LONG_FACTOR: Final = 4.0
 """A long request takes this many times as long as a typical one."""
 
 MIN_LONG_S: Final = 0.25
-"""No shorter request makes its sender an occupant."""
+"""No shorter request makes its sender a hog."""
 
 PRESENCE_S: Final = 30.0
 """A customer counts as present for so long after a request, and a long wait as evidence after the last rejection."""
@@ -23,7 +23,8 @@ PRESENCE_S: Final = 30.0
 RECENT_S: Final = 10.0
 """A long request counts for so long after its end."""
 
-Occupant = tuple[str, str]  # a customer or group, and a route
+Source = tuple[str, str]
+"""Where requests come from: a customer or group, and a route."""
 
 
 class Span(NamedTuple):
@@ -45,10 +46,10 @@ class Span(NamedTuple):
         """Its end, or the present if it still runs."""
         return self.began_at + self.seconds
 
-    def occupant_in(self, occupants: Collection[Occupant]) -> Occupant | None:
-        if (self.customer, self.route) in occupants:
+    def source_in(self, sources: Collection[Source]) -> Source | None:
+        if (self.customer, self.route) in sources:
             return self.customer, self.route
-        return (self.group, self.route) if (self.group, self.route) in occupants else None
+        return (self.group, self.route) if (self.group, self.route) in sources else None
 
 
 def owners_of(caller: Caller) -> tuple[str, str]:
@@ -59,9 +60,9 @@ def owners_of(caller: Caller) -> tuple[str, str]:
     return customer, "" if caller.account_queue else caller.queue_name
 
 
-def is_among(occupants: Collection[Occupant], caller: Caller, route: str) -> bool:
+def is_among(sources: Collection[Source], caller: Caller, route: str) -> bool:
     customer, group = owners_of(caller)
-    return (customer, route) in occupants or (group, route) in occupants
+    return (customer, route) in sources or (group, route) in sources
 
 
 def account_of_owner(owner: str) -> str:
@@ -70,7 +71,7 @@ def account_of_owner(owner: str) -> str:
 
 
 def typical_s(ended: Iterable[Span]) -> float:
-    """Return the mean latency of one of the quicker customers, so that occupants do not set it; inf without any."""
+    """Return the mean latency of one of the quicker customers, so that hogs do not set it; inf without any."""
     by_customer = defaultdict(list)
     for span in ended:
         by_customer[span.customer].append(span.seconds)

@@ -9,12 +9,12 @@ from typing import Final
 from ezthrottle_provider.scheduling.protection.long_requests.spans import Span
 
 LONG_WAIT_S: Final = 1.0
-"""Where occupants cannot wait, they are rejected only once requests have waited this long for a place."""
+"""Where hogs cannot wait, they are rejected only once requests have waited this long for a place."""
 
 # A page sends its requests within this time. Those that wait longer than the next are too many for one.
 _BURST_S: Final = 1.0
 _MAX_BURST_WAIT_S: Final = 15.0
-# Occupants that run nothing for this long have ended a burst.
+# Hogs that run nothing for this long have ended a burst.
 _PAUSE_S: Final = 0.5
 
 
@@ -30,7 +30,7 @@ def would_block(long: Sequence[Span], places: int) -> bool:
 
 
 def is_in_burst(now: float, wait_s: float, spans: Sequence[Span]) -> bool:
-    """Return whether a request that has waited so long came with the first of the occupants' ``spans`` since a pause.
+    """Return whether a request that has waited so long came with the first of the hogs' ``spans`` since a pause.
 
     That is how a browser loads a page, and it repeats nothing. A script goes on sending as its responses arrive.
     """

@@ -1,4 +1,4 @@
-"""Finds the *occupants* of a service: the customers whose long requests take its places.
+"""Finds the *hogs* of a service: the customers whose long requests take its places.
 
 A customer's load is the time that its requests occupy, whether they have ended or still run. But that alone blames the
 victims too: while the places of a database are taken, everybody's requests are long. So a long request counts only if
@@ -8,7 +8,7 @@ one of two things shows that it has not merely waited.
 2. Its sender has more of the longest requests than chance explains. If a service slows down for everybody, the longest
    requests are spread over the customers as the short ones were.
 
-A shared queue, or all unverified callers, may be an occupant as one *group*, if no single customer stands out.
+A shared queue, or all unverified callers, may be a hog as one *group*, if no single customer stands out.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Final
 
-from .spans import LONG_FACTOR, Occupant, Span
+from .spans import LONG_FACTOR, Source, Span
 
 # One long request may be an outlier.
 _MIN_REQUESTS: Final = 2
@@ -36,8 +36,8 @@ _MIN_SHARE: Final = 0.02
 _NameOf = Callable[[Span], str]
 
 
-def find_occupants(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[Span], long_s: float) -> set[Occupant]:
-    """Return the occupants, given the long requests of the last seconds, and samples of ended and of usual ones."""
+def find_hogs(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[Span], long_s: float) -> set[Source]:
+    """Return the hogs, given the long requests of the last seconds, and samples of ended and of usual ones."""
     if len(long) < _MIN_REQUESTS or not usual:
         return set()
 
@@ -46,24 +46,24 @@ def find_occupants(long: Sequence[Span], ended: Sequence[Span], usual: Sequence[
     longest = sorted(long, key=attrgetter("seconds"), reverse=True)
     overdue_s = LONG_FACTOR * fmean(span.seconds for span in usual)
     overtaken = _find_overtaken(longest, (span for span in ended if span.seconds <= long_s), overdue_s)
-    occupants = _on_other_routes(overtaken, usual_routes)
+    hogs = _on_other_routes(overtaken, usual_routes)
 
-    longest = [span for span in longest if span.occupant_in(occupants) is None]
+    longest = [span for span in longest if span.source_in(hogs) is None]
     overtaken = _find_overtaken(longest, ended, overdue_s)
-    occupants |= _with_groups(partial(_mostly_overtaken, overtaken, ended, long_s))
-    occupants |= find_oversized(longest, usual)
+    hogs |= _with_groups(partial(_mostly_overtaken, overtaken, ended, long_s))
+    hogs |= find_oversized(longest, usual)
 
     crowd = _surprising(longest, usual, attrgetter("route"))
-    return occupants | _on_other_routes((span for span in crowd if not span.occupant_in(occupants)), usual_routes)
+    return hogs | _on_other_routes((span for span in crowd if not span.source_in(hogs)), usual_routes)
 
 
-def find_oversized(spans: Iterable[Span], usual: Sequence[Span]) -> set[Occupant]:
+def find_oversized(spans: Iterable[Span], usual: Sequence[Span]) -> set[Source]:
     """Return those who have too many of these requests, or of the longest ones, for their share of the usual ones."""
     longest = sorted(spans, key=attrgetter("seconds"), reverse=True)
     return _with_groups(partial(_surprising, longest, usual))
 
 
-def find_stuck(long: Sequence[Span], short: Sequence[Span], long_s: float) -> set[Occupant]:
+def find_stuck(long: Sequence[Span], short: Sequence[Span], long_s: float) -> set[Source]:
     """Return those with a very long request that others have overtaken, and with no short one since."""
     last_short_at = {(span.customer, span.route): span.began_at for span in sorted(short, key=attrgetter("began_at"))}
     very_long = [span for span in long if span.seconds > LONG_FACTOR * long_s]
@@ -74,7 +74,7 @@ def find_stuck(long: Sequence[Span], short: Sequence[Span], long_s: float) -> se
     }
 
 
-def _on_other_routes(spans: Iterable[Span], usual_routes: Collection[str]) -> set[Occupant]:
+def _on_other_routes(spans: Iterable[Span], usual_routes: Collection[str]) -> set[Source]:
     return {(span.group or span.customer, span.route) for span in spans if span.route not in usual_routes}
 
 
@@ -93,13 +93,13 @@ def _find_overtaken(long: Iterable[Span], ended: Iterable[Span], overdue_s: floa
     return found
 
 
-def _with_groups(rule: Callable[[_NameOf], list[Span]]) -> set[Occupant]:
+def _with_groups(rule: Callable[[_NameOf], list[Span]]) -> set[Source]:
     """Return the customers whose requests a rule finds, and the groups in which it finds several other members."""
-    occupants = {(span.customer, span.route) for span in rule(attrgetter("customer"))}
-    rest = [span for span in rule(attrgetter("group")) if span.group and span.occupant_in(occupants) is None]
+    hogs = {(span.customer, span.route) for span in rule(attrgetter("customer"))}
+    rest = [span for span in rule(attrgetter("group")) if span.group and span.source_in(hogs) is None]
     if len({span.customer for span in rest}) >= _MIN_REQUESTS:
-        occupants |= {(span.group, span.route) for span in rest}
-    return occupants
+        hogs |= {(span.group, span.route) for span in rest}
+    return hogs
 
 
 def _mostly_overtaken(overtaken: Sequence[Span], ended: Sequence[Span], long_s: float, name_of: _NameOf) -> list[Span]:

@@ -1,6 +1,6 @@
-"""Tells whether other customers' requests, the *witnesses*, fare worse than they did just before a surge.
+"""Tells whether other customers' requests, the *samples*, fare worse than they did just before a surge.
 
-A witness is judged by the time to its first byte, so a stream tells as much as any other request. It counts while it
+A sample is judged by the time to its first byte, so a stream tells as much as any other request. It counts while it
 still runs, because in an outage none ends. It is *lost* if it fails, or if its first byte is far overdue.
 """
 
@@ -13,7 +13,7 @@ from math import inf, sqrt
 from statistics import fmean, median, median_low
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.scheduling.protection.long_requests.occupants import surprise
+from ezthrottle_provider.scheduling.protection.long_requests.hogs import surprise
 from ezthrottle_provider.scheduling.protection.long_requests.spans import LONG_FACTOR, Span
 
 # Each route is compared by so many of its latest requests.
@@ -23,7 +23,7 @@ _MAX_SAMPLES: Final = 40
 _JITTER_S: Final = 0.01
 # A response is overdue after twice the 90th percentile, plus this time.
 _GRACE_S: Final = 0.1
-# However good the past was, these parts of the witnesses may be overdue, or fail, by chance.
+# However good the baseline was, these parts of the samples may be overdue, or fail, by chance.
 _OVERDUE_BY_CHANCE: Final = 0.05
 _FAILED_BY_CHANCE: Final = 0.01
 _BUSY_PART: Final = 0.1
@@ -35,7 +35,7 @@ _ORDINARY_FACTOR: Final = 20.0
 
 
 class Loss(NamedTuple):
-    """Witnesses that were lost in a row. ``surprise`` is -ln of the chance of that."""
+    """Samples that were lost in a row. ``surprise`` is -ln of the chance of that."""
 
     surprise: float = 0.0
     since: float = inf  # when the first of them began
@@ -50,7 +50,7 @@ class _UsualRoute:
         spans = spans[-_MAX_SAMPLES:]
         self.failed = max(_FAILED_BY_CHANCE, fmean(span.has_failed for span in spans))
         served = [span for span in spans if not span.has_failed] or spans
-        # Cache hits stay quick in any outage. If most requests are hits, the others are the witnesses.
+        # Cache hits stay quick in any outage. If most requests are hits, the others are the samples.
         hit_s = _HIT_PART * _ninth_decile(span.seconds for span in served)
         self.hit_s = hit_s if median(span.seconds for span in served) < hit_s else 0.0
         self.served = [span for span in served if span.seconds >= self.hit_s]
@@ -62,7 +62,7 @@ class _UsualRoute:
         self.headers_due_s = _due_s(span.headers_s for span in self.served) if self.is_stream else inf
 
 
-class _Witness(NamedTuple):
+class _Sample(NamedTuple):
     span: Span
     usual: _UsualRoute
     overdue_at: float  # infinite unless it is overdue
@@ -73,7 +73,7 @@ class _Witness(NamedTuple):
         return self.is_answered or self.overdue_at < inf
 
 
-class Past:
+class Baseline:
     """What the requests to each route were like. ``ended`` is in the order of their ends."""
 
     def __init__(self, ended: Iterable[Span]) -> None:
@@ -99,44 +99,46 @@ class Past:
         """Return whether a request is long, on a route whose requests are usually short."""
         return span.route in self.ordinary and 0.0 < self.short_s(span.route) < span.seconds
 
-    def witnesses(self, spans: Iterable[Span]) -> Witnesses:
-        """Return those of some requests that have a past to be compared with."""
+    def samples(self, spans: Iterable[Span]) -> Samples:
+        """Return those of some requests that have a baseline to be compared with."""
         by_route = defaultdict(list)
         for span in sorted(spans, key=lambda span: -span.began_at):
             usual = self.routes.get(span.route)
             if usual is not None and (span.seconds >= usual.hit_s or span.has_failed):
                 by_route[span.route].append(_examine(span, usual))
-        return Witnesses(by_route.values())
+        return Samples(by_route.values())
 
 
-class Witnesses:
+class Samples:
     """Some requests, and what they show. Each route has a list of its own, with the latest first."""
 
-    def __init__(self, by_route: Iterable[list[_Witness]]) -> None:
+    def __init__(self, by_route: Iterable[list[_Sample]]) -> None:
         self._by_route = [route for route in by_route if route]
         self._all = [one for route in self._by_route for one in route]
 
     def __len__(self) -> int:
         return len(self._all)
 
-    def since(self, moment: float) -> Witnesses:
-        return Witnesses([one for one in route if one.span.began_at >= moment] for route in self._by_route)
+    def since(self, moment: float) -> Samples:
+        return Samples([one for one in route if one.span.began_at >= moment] for route in self._by_route)
 
-    def latest(self, number: int) -> Witnesses:
-        """Return so many of each route's latest witnesses that are answered or overdue."""
-        return Witnesses(list(islice((one for one in route if one.is_decided), number)) for route in self._by_route)
+    def latest(self, number: int) -> Samples:
+        """Return ``number`` of each route's latest samples that are answered or overdue."""
+        return Samples(list(islice((one for one in route if one.is_decided), number)) for route in self._by_route)
 
-    def on(self, routes: Collection[str]) -> Witnesses:
-        return Witnesses(route for route in self._by_route if route[0].span.route in routes)
+    def on(self, routes: Collection[str]) -> Samples:
+        return Samples(route for route in self._by_route if route[0].span.route in routes)
 
     def slow_routes(self, factor: float) -> set[str]:
-        """Return the routes whose witnesses are lost, or seem to be so much slower."""
-        each = {route[0].span.route: Witnesses([route]) for route in self._by_route}
+        """Return the routes whose samples are lost, or seem to be this much slower."""
+        each = {route[0].span.route: Samples([route]) for route in self._by_route}
         return {name for name, one in each.items() if not one.are_in_time() or one.slower(factor) > 0.0}
 
-    def cover_busy_routes(self, past: Past) -> bool:
+    def cover_busy_routes(self, baseline: Baseline) -> bool:
         """Return whether each route with a good part of the usual requests has been answered more than once."""
-        busy = (name for name in past.ordinary if past.routes[name].requests >= _BUSY_PART * len(past.spans))
+        busy = (
+            name for name in baseline.ordinary if baseline.routes[name].requests >= _BUSY_PART * len(baseline.spans)
+        )
         return all(self.on((name,)).answered > 1 for name in busy)
 
     @property
@@ -149,7 +151,7 @@ class Witnesses:
         return sum(one.span.seconds for one in self._all if not one.is_answered)
 
     def first_unblocked(self) -> Span | None:
-        """Return the first witness that was answered after it had been blocked."""
+        """Return the first sample that was answered after it had been blocked."""
         late = (
             one.span for one in self._all if one.overdue_at < inf and one.span.seconds > _BLOCKED * one.usual.mean_s
         )
@@ -157,7 +159,7 @@ class Witnesses:
         return min(answered, key=lambda span: span.began_at + span.headers_s, default=None)
 
     def are_in_time(self) -> bool:
-        """Return whether none of the last two witnesses of any route is lost."""
+        """Return whether none of the last two samples of any route is lost."""
         return not any(one.span.has_failed or one.overdue_at < inf for one in self.latest(2)._all)
 
     def loss(self) -> Loss:
@@ -175,7 +177,7 @@ class Witnesses:
         return worst
 
     def slower(self, factor: float) -> float:
-        """Return by how many standard deviations the latest ones take longer than ``factor`` times their past."""
+        """Return by how many standard deviations the latest ones take longer than ``factor`` times their baseline."""
         pairs = [([one.span for one in route[:_MAX_SAMPLES]], route[0].usual.served) for route in self._by_route]
         return slower(pairs, factor)
 
@@ -219,7 +221,7 @@ def _due_s(seconds: Iterable[float]) -> float:
     return 2.0 * _ninth_decile(seconds) + _GRACE_S
 
 
-def _examine(span: Span, usual: _UsualRoute) -> _Witness:
+def _examine(span: Span, usual: _UsualRoute) -> _Sample:
     overdue_at = inf
     if min(span.headers_s, span.seconds) > usual.headers_due_s:
         overdue_at = span.began_at + usual.headers_due_s
@@ -228,11 +230,11 @@ def _examine(span: Span, usual: _UsualRoute) -> _Witness:
 
     # If a stream's first byte usually comes with its end, its headers are the answer.
     answer_s = span.headers_s if usual.is_stream and usual.first_byte_due_s > 2.0 * usual.mean_s else span.first_byte_s
-    return _Witness(span, usual, overdue_at, answer_s < inf)
+    return _Sample(span, usual, overdue_at, answer_s < inf)
 
 
-def _latest_loss(cohort: Sequence[_Witness], lost_at: Sequence[float], chance: float) -> Loss:
-    """Return the most surprising loss among the latest n witnesses, for any n."""
+def _latest_loss(cohort: Sequence[_Sample], lost_at: Sequence[float], chance: float) -> Loss:
+    """Return the most surprising loss among the latest n samples, for any n."""
     lost = [place for place, at in enumerate(lost_at) if at < inf]
     tests = [(surprise(count, place + 1, chance), place) for count, place in enumerate(lost, 1) if count > 1]
     value, place = max(tests, default=(0.0, 0))

@@ -38,7 +38,7 @@ class Suspicions(NamedTuple):
     takes_places: Callable[[Ticket], bool]  # that the others wait for
 
 
-class Crowding:
+class FloodControl:
     """``waits`` are those of the same requests at the app's pools."""
 
     def __init__(self, now: float, waits: AppPoolWaits, suspicions: Suspicions) -> None:
@@ -107,7 +107,7 @@ class Crowding:
         has_signal = self.bystanders.answer_quickly and not self.window.is_blind
         return self.ledger.may_be_at_database(route) or ((has_signal or is_very_slow) and not self.has_unverified_crowd)
 
-    def note_held(self, now: float, ticket: Ticket) -> None:
+    def note_held_back(self, now: float, ticket: Ticket) -> None:
         """Record that another rule holds a request back. A flooder then stays one."""
         customer = self.ledger.customer_of(ticket)
         if customer.tag in self.flooders:
@@ -166,7 +166,7 @@ class Crowding:
 
     @property
     def holds_back(self) -> bool:
-        return any(one.is_held(self._ticked_at) for one in self.window.flooding)
+        return any(one.is_held_back(self._ticked_at) for one in self.window.flooding)
 
     def is_cleared(self, ticket: Ticket) -> bool:
         """Return whether a request's customer has an allowance on its route, and does not flood beyond that."""
@@ -178,8 +178,8 @@ class Crowding:
     @property
     def is_nobody_harmed(self) -> bool:
         """Whether the other customers are as quick as ever, or have sent nothing since a flood began."""
-        is_unwitnessed = self.may_hold and self.bystanders.samples.has_calm_past and not self.has_met_others
-        return self.bystanders.are_well or (bool(self.flooders) and is_unwitnessed)
+        lacks_bystanders = self.may_hold and self.bystanders.samples.has_calm_past and not self.has_met_others
+        return self.bystanders.are_well or (bool(self.flooders) and lacks_bystanders)
 
     def waits_for_window(self, now: float, ticket: Ticket) -> bool:
         """Return whether the window holds back any request of the same customer."""

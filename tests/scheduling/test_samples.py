@@ -1,4 +1,4 @@
-"""What other customers' requests show, compared with their past."""
+"""What other customers' requests show, compared with their baseline."""
 
 from math import inf
 from random import Random
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ezthrottle_provider.scheduling.protection.hidden_places.witnesses import Loss, Past, slower
+from ezthrottle_provider.scheduling.protection.hidden_places.samples import Baseline, Loss, slower
 from ezthrottle_provider.scheduling.protection.long_requests.spans import Span
 
 pytestmark = pytest.mark.unit
@@ -48,25 +48,25 @@ def test_requests_that_never_end_are_slower():
     assert slower([([running(5.0)] * 4, [ended(0.05 + number / 1000) for number in range(40)])], 1.4) > 2.5
 
 
-PAST = Past([ended(0.05, route=route) for route in ("/items", "/cached") for _ in range(20)])
+PAST = Baseline([ended(0.05, route=route) for route in ("/items", "/cached") for _ in range(20)])
 
 
 def test_a_quick_route_does_not_hide_the_loss_on_another():
     quick = [ended(0.05, at=number / 10, route="/cached") for number in range(50)]
-    loss = PAST.witnesses([*quick, *(running(1.0, at=at) for at in (1.0, 2.0, 3.0))]).loss()
+    loss = PAST.samples([*quick, *(running(1.0, at=at) for at in (1.0, 2.0, 3.0))]).loss()
     assert (1.0, 3.0, False) == (loss.since, loss.until, loss.are_errors)
     assert loss.surprise > 7
 
 
-def test_one_late_or_failed_witness_is_no_loss():
-    assert Loss() == PAST.witnesses([running(9.0), ended(0.05, at=1.0, has_failed=True)]).loss()
+def test_one_late_or_failed_sample_is_no_loss():
+    assert Loss() == PAST.samples([running(9.0), ended(0.05, at=1.0, has_failed=True)]).loss()
 
 
 @pytest.mark.parametrize(("failed_before", "expected"), [(0, True), (10, False)])
 def test_errors_count_only_beyond_their_usual_share(failed_before, expected):
-    past = Past([ended(0.05, has_failed=number < failed_before) for number in range(20)])
+    baseline = Baseline([ended(0.05, has_failed=number < failed_before) for number in range(20)])
     now = [ended(0.05, at=number, has_failed=number % 2 == 0) for number in range(20)]
-    assert expected == past.witnesses(now).loss().are_errors
+    assert expected == baseline.samples(now).loss().are_errors
 
 
 @pytest.mark.parametrize(
@@ -77,6 +77,6 @@ def test_errors_count_only_beyond_their_usual_share(failed_before, expected):
     ],
 )
 def test_a_stream_is_overdue_long_before_it_would_have_ended(usual, waiting):
-    past = Past([ended(8.0, **usual)] * 10)
-    assert not past.witnesses([running(2.0, **waiting)]).are_in_time()
-    assert past.witnesses([running(6.0, headers_s=usual["headers_s"], first_byte_s=0.3)]).are_in_time()
+    baseline = Baseline([ended(8.0, **usual)] * 10)
+    assert not baseline.samples([running(2.0, **waiting)]).are_in_time()
+    assert baseline.samples([running(6.0, headers_s=usual["headers_s"], first_byte_s=0.3)]).are_in_time()
