@@ -56,7 +56,7 @@ _MAX_LABEL_LENGTH = 64  # characters of an untrusted label value
 _MAX_LABEL_VALUES = 32  # distinct values of a label such as tier, reason, where or id
 _HALF_LIFE_S = 60.0  # of a customer's recent cost, which decays exponentially; see ``_TopCustomers``
 _DECAY_INTERVAL_S = 10.0  # how often the decay is applied to all candidates
-_NOTABLE_HOLD_S = 1.0  # a customer with a single place of a pool gets a series once it has held that for so long
+_NOTABLE_HOLD_S = 1.0  # a customer with a single place of a pool gets a series once it has held that for this long
 _CANDIDATES_PER_SERIES = 10  # customers tracked for each one that is exported
 _REPORT_INTERVAL_S = 1.0  # how often a worker adds its metrics to those of the others
 # How the gauges of several workers are combined, by the last word of their name. All others are summed.

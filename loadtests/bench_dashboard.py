@@ -215,7 +215,7 @@ def _first_page(generator: Generator) -> float:
 
 @contextmanager
 def _filled(jobs: int) -> Iterator[str]:
-    """Yield the URL of a store with so many jobs, none of which is due."""
+    """Yield the URL of a store with this many jobs, none of which is due."""
     with tempfile.TemporaryDirectory() as folder, closed_port() as closed:
         store = f"sqlite:///{folder}/jobs.db"
         with EZThrottle(store=store) as client:

@@ -149,7 +149,7 @@ def _work(case: Case, seed: int, seconds: float, pipe: Connection) -> None:
 
 
 def _make_caller(case: Case, url: str, redis_url: str) -> Callable[[Any, int], object]:
-    """Return a function that sends messages, and reads the response of so many tokens to its end."""
+    """Return a function that sends messages, and reads the response of this many tokens to its end."""
     transport = EZThrottleTransport(answer_429=True, redis_url=redis_url) if case.has_transport else None
     if "output" in case.api:
         http_client = anthropic.DefaultHttpxClient(transport=transport)

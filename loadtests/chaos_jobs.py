@@ -108,7 +108,7 @@ def _lost_by_haste(store: Path, destination: API) -> int:
 
 
 def _fill_disk(store: Path, destination: API, runs: int, *, hasty: bool = False) -> dict[str, Any]:
-    """Fill the disk of so many engines, let one finish, and count what is missing."""
+    """Fill the disk of this many engines, let one finish, and count what is missing."""
     accepted: set[int] = set()
     refused = 0
     for turn in range(runs):

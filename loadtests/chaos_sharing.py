@@ -89,7 +89,7 @@ class _Crashes:
         self._known: dict[str, int] = {}
 
     def run(self, kills: int, control: Control, report: Report) -> None:
-        """Go on until there were so many kills; report what was seen."""
+        """Go on until there were this many kills; report what was seen."""
         workers = self._workers
         observer = self._workers.observer
         for worker in workers.alive:
@@ -233,7 +233,7 @@ class _Faults:
         }
 
     def run(self, faults: int, report: Report) -> None:
-        """Do so much harm; report what was seen."""
+        """Do this much harm; report what was seen."""
         workers = self._workers
         observer = self._workers.observer
         free, capped, paced = (workers.customer() for _ in range(3))

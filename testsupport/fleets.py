@@ -167,7 +167,7 @@ def random_fleet(kind, seed):
 
 
 class _Database:
-    """Statements share the cores equally. Before them, PgBouncer lets so many through in the order of arrival."""
+    """Statements share the cores equally. Before them, PgBouncer lets this many through in the order of arrival."""
 
     def __init__(self, fleet):
         self._loop = asyncio.get_running_loop()

@@ -32,7 +32,7 @@ _PARSING: Final = {"read_until_eof": True, "auto_decompress": False, "max_field_
 # The versions of aiohttp that have this limit allow only 128 headers.
 if "max_headers" in inspect.signature(ResponseHandler.set_response_params).parameters:
     _PARSING["max_headers"] = 1024
-# An upload that has already been answered is given up after so long without progress.
+# An upload that has already been answered is given up after this long without progress.
 _ANSWERED_UPLOAD_IDLE_S: Final = 5.0
 
 

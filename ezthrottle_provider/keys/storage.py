@@ -24,7 +24,7 @@ __all__ = ["FileKeyStorage", "KeyStorage", "KeyStorageError", "RedisKeyStorage",
 _log = logging.getLogger(__name__)
 
 _SYNC_INTERVAL_S: Final = 0.5
-# For so long a server trusts its copy without Redis, although another machine may have revoked a key.
+# For this long a server trusts its copy without Redis, although another machine may have revoked a key.
 _MAX_STALE_S: Final = 10.0
 
 Update = Callable[[bytes | None], bytes]

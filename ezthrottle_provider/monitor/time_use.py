@@ -48,7 +48,7 @@ class TimeUseMeter:
             return TimeUse()
         routes = {name: route for name, route in sorted(by_route, key=by_route.__getitem__) if name in customers}
 
-        # With so many running requests, their number at one instant is a good measure.
+        # With this many running requests, their number at one instant is a good measure.
         if unlisted:
             counted = {name: state.in_flight * span_s for name, state in customers.items()}
             return TimeUse(

@@ -17,7 +17,7 @@ from .log_reader import Hit, Log
 from .worst_period import SlowPeriod, quantile
 
 _INTERNAL: Final = re.compile(r"10\.|172\.(?:1[6-9]|2\d|3[01])\.|192\.168\.|f[cd]")  # RFC 1918, RFC 4193
-# ``hidden_wait`` compares the load in so many steps of time.
+# ``hidden_wait`` compares the load in this many steps of time.
 _STEPS: Final = 6
 _NAME_CALLERS: Final = (
     'Name the customer\'s field with --customer, or log the caller behind a proxy: add "$http_x_forwarded_for" after '

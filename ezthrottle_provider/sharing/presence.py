@@ -19,7 +19,7 @@ import msgspec
 from ezthrottle_provider.internal.private_files import current_user, open_own, read_own, remove_abandoned, try_lock
 
 _MAX_RECORDS: Final = 1_024  # of one app
-# So often the files are written again, or they would pass for abandoned.
+# This often the files are written again, or they would pass for abandoned.
 _RENEW_EVERY_S: Final = 3600.0
 _FILE_NAME: Final = re.compile(r"ezthrottle-(.+)\.(all|[0-9a-f]{12})\.(\d+)\.(readers|\d+\.worker|\d+\.process)")
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-# Redis counts a sleeping process as alive for so long. Older releases accept no more.
+# Redis counts a sleeping process as alive for this long. Older releases accept no more.
 SLEEPER_TTL_S: Final = 60.0
 
 # The thread syncs several times meanwhile, and so notices a request that has arrived just before it dozed off.

@@ -27,7 +27,7 @@ __all__ = ["Forecast", "Forecasts"]
 _PROOFS: Final = 2
 # Where middleware answers some of the requests, such as a cache's hits, all of them should go on to wait at the view.
 _PROOFS_AFTER_MISS: Final = 100
-# For so long at most, the rest of a first burst waits to see what becomes of its first requests.
+# For this long at most, the rest of a first burst waits to see what becomes of its first requests.
 _MAX_SCOUTING_S: Final = 1.0
 # The directory too trusts a caller for a minute.
 _MAX_IDLE_S: Final = 60.0

@@ -41,7 +41,7 @@ _POLL_S: Final = 0.5
 _START_TIMEOUT_S: Final = 20.0
 # A worker that ends waits this long for the request in its spare thread.
 _MAX_SPARE_WAIT_S: Final = 2.0
-# If a dispatcher ends so often within this time, it is given up.
+# If a dispatcher ends this often within this time, it is given up.
 _MAX_FAILURES: Final = 3
 _FAILURE_WINDOW_S: Final = 5.0
 _REQUESTS_TO_WARN: Final = 20

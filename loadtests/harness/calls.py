@@ -15,7 +15,7 @@ App = Callable[..., Awaitable[Any]]
 
 
 async def call_at_once(app: App, keys: Iterable[bytes], *, clients: int) -> None:
-    """Call an app once with each key; so many clients do it at once."""
+    """Call an app once with each key; this many clients do it at once."""
     left = iter(keys)
 
     async def client() -> None:

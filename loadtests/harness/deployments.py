@@ -58,7 +58,7 @@ _OTHER_COMMANDS: Final[Mapping[str, str]] = {
 class Deployment:
     """A server's command, and the limiter in front of its app. ``options`` are those of the middleware.
 
-    With ``workers``, an app of ``sites`` works on so many requests at once, as one with a database pool does.
+    With ``workers``, an app of ``sites`` works on this many requests at once, as one with a database pool does.
 
     Where requests are threads it has 32 of them, which is what we recommend for eight slots: those that do not run a
     request let one wait, or refuse it.

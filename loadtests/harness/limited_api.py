@@ -5,7 +5,7 @@
     api.arrivals, api.refused
 
 GCRA, by the time at which the request's last byte arrived; nothing but a header is answered, so it is never what is
-slow. With ``takes_s`` a call is under way for so long.
+slow. With ``takes_s`` a call is under way for this long.
 """
 
 from __future__ import annotations

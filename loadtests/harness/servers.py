@@ -103,7 +103,7 @@ class Server:
 
     With a ``Deployment`` it is the server that it names. Some open their sockets themselves; ``Fleet`` waits for them.
 
-    With ``processes`` there are so many, each with a port of its own among ``ports``; ``port`` is the first.
+    With ``processes`` there are this many, each with a port of its own among ``ports``; ``port`` is the first.
     """
 
     def __init__(self, serve: ServerSpec, placement: Placement, *, processes: int = 1) -> None:

@@ -16,12 +16,12 @@ from testsupport.dashboard.simulation import MonitorSimulation, Service
 
 
 def service_with_capacity(capacity: float) -> Service:
-    """A service that works on so many requests as fast as on one, and on more in proportion slower."""
+    """A service that works on this many requests as fast as on one, and on more in proportion slower."""
     return lambda route, running: 0.05 * max(1.0, running / capacity)
 
 
 def flooded(capacity: float, *, seconds: float, connections: int = 60) -> tuple[MonitorSimulation, list[Event]]:
-    """Return a service after a flood of so many seconds, with what it reported of its limits."""
+    """Return a service after a flood of this many seconds, with what it reported of its limits."""
     simulation = MonitorSimulation(slots=None)
     found = []
 

@@ -129,7 +129,7 @@ def test_a_few_anonymous_requests_are_no_reason_to_reject_the_only_customer(ever
 
 
 def charts(for_s):
-    """Return 36 connections that ask for a chart at once, and go on for so long."""
+    """Return 36 connections that ask for a chart at once, and go on for this long."""
     times = {"since_s": BEGINS_S, "until_s": BEGINS_S + for_s, "rejected_s": 0.5}
     return ClosedLoop(customer="noisy", number=36, work_s=about(1.5), path="/chart", **times)
 

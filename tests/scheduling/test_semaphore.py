@@ -372,7 +372,7 @@ def test_a_place_of_another_pool_does_not_open_the_reserve():
 
 
 def after_requests_that_nest(every):
-    """Return a pool at which one in so many requests to "POST /" has taken a second place."""
+    """Return a pool at which one in this many requests to "POST /" has taken a second place."""
     places = Places(8)
     for number in range(100):
         first = places.ask(QUIET, route="POST /")

@@ -54,7 +54,7 @@ NEVER_S = 600.0  # as a proxy's latency, it holds replies back
 ECHO = Script("echo", "return {KEYS[1], ARGV[1]}")
 ADD = Script("add", "return redis.call('INCRBY', KEYS[1], ARGV[1])")
 REFUSE = Script("refuse", "return redis.error_reply('EZ ' .. ARGV[1])")
-# Keeps the server busy for so many milliseconds. In a script TIME stands still on Valkey, and Redis 7.0 has no ``os``.
+# Keeps the server busy for this many ms. In a script TIME stands still on Valkey, and Redis 7.0 has no ``os``.
 WORK = Script(
     "work",
     """

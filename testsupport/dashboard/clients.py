@@ -46,7 +46,7 @@ class Site:
         )
 
     def upload_slowly(self, name: str, connections: int) -> None:
-        """Begin so many uploads, and send nothing more."""
+        """Begin this many uploads, and send nothing more."""
         host, port = self.url.removeprefix("http://").split(":")
         for _ in range(connections):
             connection = socket.create_connection((host, int(port)))

@@ -41,7 +41,7 @@ class PooledApp:
         self._released.clear()
 
     def view_after(self, seconds: int) -> View:
-        """Return what the dashboard shows after so many samples."""
+        """Return what the dashboard shows after this many samples."""
         source = self.provider.page_source()
         for _ in range(seconds):
             source.view()

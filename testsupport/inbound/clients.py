@@ -16,7 +16,7 @@ _SECONDS_PER_REQUEST = 0.001
 
 
 def callers(number, *, verified=True, seed=0):
-    """So many customers, in an order that has nothing to do with where they lie in memory."""
+    """This many customers, in an order that has nothing to do with where they lie in memory."""
     customers = [Caller(f"customer{index}", f"key{index}", verified, _LIMITS) for index in range(number)]
     random.Random(seed).shuffle(customers)
     return customers
@@ -52,7 +52,7 @@ class ClosedLoop:
         scheduler.submit(self.now, ended.caller)
 
     def run(self, steps):
-        """Take so many steps."""
+        """Take this many steps."""
         step = self.step
         for _ in range(steps):
             step()
@@ -83,7 +83,7 @@ def in_batches(scheduler, customers, now, *, size):
 
 
 def count_objects(scheduler=None, now=0.0, *, steps=0):
-    """Count our objects and all containers by type, after so many steps of housekeeping at some later time."""
+    """Count our objects and all containers by type, after this many steps of housekeeping at some later time."""
     for _ in range(steps):
         scheduler.evict_idle(now)
     gc.collect()

@@ -24,7 +24,7 @@ from .shapes import App, Route
 FLOODER = "flooder"
 LONG_S = 0.5  # a place that is held for longer is held long
 
-# Without us, the traffic lasts for so many places in all and so many requests a client, within these bounds.
+# Without us, the traffic lasts for this many places in all and this many requests a client, within these bounds.
 _PLACES = 2_000
 _REQUESTS = 15
 _MIN_S = 1.0

@@ -48,7 +48,7 @@ class Service(simulation.Service):
     contention: float = 0.0  # slowdown of all requests for each one beyond the capacity: 0.02 is 2 %
     speed: float = 1.0  # multiplies the rate of all work: at 0.5, every request takes twice as long
     refuses: bool = False  # a request beyond the capacity fails at once
-    first_byte_s: float | None = None  # if set, responses are streams that begin so long after their work
+    first_byte_s: float | None = None  # if set, responses are streams that begin this long after their work
 
 
 class ServiceModel(model.ServiceModel):

@@ -29,7 +29,7 @@ from .usage import snapshot_of_pool
 
 # A claim is overdue after half of its timeout, and at the latest after this long.
 _MAX_OVERDUE_S: Final = 10.0
-# So often, the timekeeper looks whether the reserve has shrunk, or the queue has been switched off.
+# This often, the timekeeper looks whether the reserve has shrunk, or the queue has been switched off.
 _REVIEW_S: Final = 0.25
 # A shorter part of a wait has no cause of its own: it is the time until its thread or task runs again.
 _MIN_PART_S: Final = 0.01

@@ -71,7 +71,7 @@ class LoopAppPools:
         return [pool.promises for pool in sorted(pools, key=self._pools.__getitem__)]
 
     def open(self, of_pool: AppPoolPromises, route: str, *, checkouts: int) -> Promise:
-        """Return the promise for a request that has made so many checkouts. Call this in its loop, later ``forget``."""
+        """Return the promise for a request after this many checkouts. Call this in its loop, later ``forget``."""
         promise = Promise(of_pool, route, checkouts=checkouts)
         self._open.setdefault(of_pool, set()).add(promise)
         loop = running_loop()

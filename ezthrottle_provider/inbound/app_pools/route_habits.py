@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 SOON_S: Final = 0.1
-"""A place that is idle for so long costs little."""
+"""A place that is idle for this long costs little."""
 
 # A request's places may be idle for this long in all, unless the route's connections are held for much longer.
 _PATIENCE_S: Final = 0.5
@@ -51,7 +51,7 @@ class RouteHabits:
         return self._is_guess and not self._steps
 
     def places_after(self, checkouts: int, *, is_crowded: bool) -> int:
-        """Return how many places a request should have, that has made so many checkouts.
+        """Return how many places a request should have, that has made this many checkouts.
 
         In a pool that ``is_crowded``, even a connection that comes back at once needs a place.
         """
@@ -62,7 +62,7 @@ class RouteHabits:
         return min(at_once, 1) if is_crowded or self._is_guess else 0
 
     def note_await(self, places: int) -> None:
-        """Record that a request has had so many connections while the loop ran others."""
+        """Record that a request has had this many connections while the loop ran others."""
         self._held_across_await = max(self._held_across_await, places)
 
     def note_checkout(self, number: int, places: int, idle_s: float) -> None:

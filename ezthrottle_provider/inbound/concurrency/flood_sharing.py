@@ -29,7 +29,7 @@ from .gate import Gate
 _READ_EVERY_S: Final = 0.5
 _POST_EVERY_S: Final = 3.0  # by any of the workers
 _BUSY_REQUESTS: Final = 3  # that run or wait
-# Old workers still load the service for a while, which a new one cannot see. So long, it keeps to the report.
+# Old workers still load the service for a while, which a new one cannot see. For this long, it keeps to the report.
 _FOLLOW_FOR_S: Final = 8.0
 # Workers that have overruled a report must not keep passing it round.
 _JOIN_EVERY_S: Final = 300.0

@@ -15,7 +15,7 @@ from msgspec import Struct, field
 from ezthrottle_provider.loops import Signal
 
 MAX_BACKLOG: Final = 1_000
-"""With so many waiting tasks, a customer's requests that would add further ones are rejected."""
+"""With this many waiting tasks, a customer's requests that would add further ones are rejected."""
 
 _MAX_BACKLOG_TOTAL: Final = 10_000
 

@@ -12,7 +12,7 @@ from ezthrottle_provider.scheduling.callers import Caller
 from .key_owners import put_bounded
 
 MAX_UNVERIFIED: Final = 10_000  # entries in each cache of callers that are known by their address
-MAX_CUSTOMERS: Final = 100_000  # entries per cache, about 600 bytes each; enough for an API with so many customers
+MAX_CUSTOMERS: Final = 100_000  # entries per cache, about 600 bytes each; enough for an API with this many customers
 CACHE_TTL_S: Final = 60.0  # also for how long a raw credential is kept
 # Many customers call less than once a minute, and learning a key again costs as much as several requests.
 KNOWN_KEY_TTL_S: Final = 300.0

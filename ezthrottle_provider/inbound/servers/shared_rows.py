@@ -38,7 +38,7 @@ def rows_path(state_dir: str, app: str, suffix: str) -> Path:
 
 
 class SharedRows:
-    """Maps a file of ``size`` bytes, and claims the lowest free one of so many ``rows``. Raises ``OSError``."""
+    """Maps a file of ``size`` bytes, and claims the lowest free one of this many ``rows``. Raises ``OSError``."""
 
     def __init__(self, path: Path, *, rows: int, size: int) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)

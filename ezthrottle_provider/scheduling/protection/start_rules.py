@@ -24,7 +24,7 @@ from .promise import Promise
 from .reserves.slot_reserve import SlotReserve
 from .status import FoundLimit
 
-# When there may be room again, so many of the customers that have waited longest for it compete in the round robin.
+# When there may be room again, this many of the customers that have waited longest for it compete in the round robin.
 _MAX_UNPARKED: Final = 16
 _MAX_JUST_ENDED: Final = 64
 

@@ -19,7 +19,7 @@ from .claims import PlaceClaim, Visit
 _MAX_DEPTH: Final = 3
 # The last place is kept if it is at least this likely that all holders will wait for another.
 _MIN_RISK: Final = 1e-5
-# A step's chance to nest is the mean over about so many of its places.
+# A step's chance to nest is the mean over about this many of its places.
 _MEMORY: Final = 200
 _PARALLEL_RATIO: Final = 0.25
 _MAX_STEPS: Final = 256

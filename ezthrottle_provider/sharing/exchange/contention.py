@@ -11,7 +11,7 @@ from typing import Final
 
 from ezthrottle_provider.scheduling.backlog import Backlog
 
-# So many requests that are queued within ``_PERIOD_S`` end the calm.
+# This many requests that are queued within ``_PERIOD_S`` end the calm.
 MIN_QUEUED: Final = 5
 _PERIOD_S: Final = 0.5
 # So does one request that waits this long.

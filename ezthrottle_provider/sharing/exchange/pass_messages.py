@@ -71,7 +71,7 @@ class PassReply:
     largest: int  # the rival that holds most
     largest_held: int
     largest_load: int
-    group_changed_ms: int  # so long ago
+    group_changed_ms: int  # this long ago
     caller_changed_ms: int
     measured_ms: int  # since the first message
     is_in_line: bool

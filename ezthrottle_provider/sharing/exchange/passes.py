@@ -39,12 +39,12 @@ from .pass_messages import Application, LastCaller, PassReply, PassRequest
 K = TypeVar("K")
 V = TypeVar("V")
 
-# A message names at most so many rivals and keys, the largest. The others hold little, and so keep nobody out.
+# A message names at most this many rivals and keys, the largest. The others hold little, and so keep nobody out.
 _MAX_NAMED: Final = 48
-# It has the applications of so many customers and groups, and so many in all. The others follow in the next ones.
+# It has the applications of this many customers and groups, and this many in all. The others follow in the next ones.
 _MAX_GROUPS: Final = 16
 _MAX_APPLICATIONS: Final = 32
-# A pass is given back if another limit keeps its request from starting for so long.
+# A pass is given back if another limit keeps its request from starting for this long.
 _UNUSED_PASS_S: Final = 0.25
 # Older counts say nothing about who is there now.
 _COUNTS_VALID_S: Final = 1.0

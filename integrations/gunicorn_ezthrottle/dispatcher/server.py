@@ -42,7 +42,7 @@ from .standby import Standby
 __all__ = ["serve"]
 
 _SWEEP_S: Final = 0.1
-# Turns are decided ahead only for requests that are shorter on average, and for so many. Others wait behind those.
+# Turns are decided ahead only for requests that are shorter on average, and for this many. Others wait behind those.
 _SHORT_S: Final = 0.025
 _MAX_STANDBY: Final = 4
 _MAX_RENDER_WAIT_S: Final = 0.5

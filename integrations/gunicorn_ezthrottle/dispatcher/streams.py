@@ -53,7 +53,7 @@ class Streams(Generic[T]):
         self._tickets: dict[T, Ticket] = {}
         self._undecided: dict[Ticket, T] = {}
         self._decided_at_once: list[Ticket] = []
-        self._ended_soon: OrderedDict[str, int] = OrderedDict()  # by route: so many streams in a row
+        self._ended_soon: OrderedDict[str, int] = OrderedDict()  # by route: this many streams in a row
         self._may_last: set[T] = set()  # the streams whose routes are not known to end soon
 
     def __contains__(self, stream: T) -> bool:

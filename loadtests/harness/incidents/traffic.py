@@ -16,7 +16,7 @@ NOISY: Final = "noisy-0"
 NO_RESPONSE: Final = 0  # in the place of a status
 
 _USUAL_S: Final = 0.05
-# A client gives up after so many seconds more than the work of its request takes.
+# A client gives up after this many seconds more than the work of its request takes.
 _PATIENCE_S: Final = 10.0
 _EVENT_PATIENCE_S: Final = 5.0
 _MAX_DRAIN_S: Final = 6.0

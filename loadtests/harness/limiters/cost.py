@@ -17,7 +17,7 @@ from testsupport.helpers import until
 
 from .setups import Server, Setup, serving
 
-# So many requests are the first of a new customer. They also stand for keys that a worker has to learn again.
+# This many requests are the first of a new customer. They also stand for keys that a worker has to learn again.
 _NEW_CUSTOMERS: Final = 0.03
 
 

@@ -66,7 +66,7 @@ def find_pgbouncer() -> str | None:
 
 @contextmanager
 def database_with(accounts: Sequence[str], *, cores: int) -> Iterator[str]:
-    """Yield the URL of a database whose function ``work`` takes one of so many cores; 0: they are not limited."""
+    """Yield the URL of a database whose function ``work`` takes one of this many cores; 0: they are not limited."""
     with postgres_server() as url:
         asyncio.run(_prepare(url, accounts, cores))
         yield url
@@ -82,7 +82,7 @@ async def _prepare(url: str, accounts: Sequence[str], cores: int) -> None:
 
 @contextmanager
 def pgbouncer(database_url: str, size: int) -> Iterator[str]:
-    """Yield the URL of a PgBouncer that has so many connections to a database."""
+    """Yield the URL of a PgBouncer that has this many connections to a database."""
     port = unused_port()
     # PgBouncer refuses to run as root.
     user = "nobody" if os.geteuid() == 0 else None

@@ -32,7 +32,7 @@ _BODY = b"b" * 2_000
 
 
 async def run_faulty_clients(port, requests, *, seed=0):
-    """Send so many requests; return how they ended: ``"read 200"``, ``"vanish"``, and so on."""
+    """Send this many requests; return how they ended: ``"read 200"``, ``"vanish"``, and so on."""
     random_ = random.Random(seed)
     todo = [(random_.choice(_PATHS), random_.choice(_ENDINGS), random_.randrange(7)) for _ in range(requests)]
     ended = Counter()

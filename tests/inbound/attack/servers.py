@@ -88,7 +88,7 @@ class Server:
 
     @contextmanager
     def filled(self, slots):
-        """Hold so many slots until the block ends; gives the number of those in use."""
+        """Hold this many slots until the block ends; gives the number of those in use."""
         with ExitStack() as clients:
             for _ in range(slots):
                 clients.enter_context(self.send("GET", "/hold"))

@@ -19,7 +19,7 @@ MANY = 3 * SLOTS
 
 
 def hinted(*windows: tuple[int, float], cpu: float, route: str = "/{seconds}") -> list[Hinted]:
-    """Return the hints after some half minutes: in each, so many requests at a time, which take so many seconds."""
+    """Return the hints after some half minutes: in each, this many requests at a time, which take this many seconds."""
     found: list[Hinted] = []
     scheduler = Scheduler(protect=PoolProtection, slots=SLOTS)
     now = 0.0

@@ -55,7 +55,7 @@ def report(body: bytes, session: Any, user: object) -> dict[str, object]:
 
 
 def hold(wait_ms: str) -> Iterator[bytes]:
-    """Keep the slot until others wait for it, and then for so long."""
+    """Keep the slot until others wait for it, and then for this long."""
     yield b"held"
     while len(running) < 2:
         time.sleep(0.001)

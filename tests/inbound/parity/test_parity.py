@@ -101,7 +101,7 @@ class Server:
         self._process: subprocess.Popen[bytes] | None = None
 
     async def run_trial(self, queue: str, stack: str, clients: Collection[str], wait_ms: int = 0) -> dict[str, object]:
-        """Let all clients come at once, to a queue whose slot stays taken for so long; return all that can be seen."""
+        """Let all clients come at once, to a queue whose slot stays taken this long; return all that can be seen."""
         if self._process is None:
             self._start()
         prefix = f"/{queue}/{quote(stack)}"

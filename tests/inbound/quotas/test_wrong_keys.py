@@ -57,7 +57,7 @@ class Api:
         assert [200] * 3 == [await self.ask(method, name, key=key) for _ in range(3)]
 
     async def start(self, method, name, status=200, *, running=QUOTA):
-        """Send many slow requests, and return when so many of them run."""
+        """Send many slow requests, and return when this many of them run."""
         self.running = 0
         self.may_answer.clear()
         requests = []

@@ -18,7 +18,7 @@ from tests.inbound.servers.server_harness import CONFIG_ERROR, LARGE, Connection
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
-# All but daphne let requests end for so long. gunicorn needs it for idle connections, too.
+# All but daphne let requests end for this long. gunicorn needs it for idle connections, too.
 GRACE_S = 5
 _GUNICORN = f"gunicorn asgi_site:app --bind unix:web --graceful-timeout {GRACE_S}"
 _UVICORN = f"uvicorn asgi_site:app --uds web --timeout-graceful-shutdown {GRACE_S}"

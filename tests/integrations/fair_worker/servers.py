@@ -111,7 +111,7 @@ class Gunicorn:
         until(lambda: [str(count)] == self.lines("waiting"))
 
     def hold(self, places=1, key="holder", path="/hold"):
-        """Occupy so many places until ``release``. Return their connections."""
+        """Occupy this many places until ``release``. Return their connections."""
         for file in ("release", "holding", "served", "waiting"):
             (self.folder / file).unlink(missing_ok=True)
         clients = [self.send(path, key) for _ in range(places)]

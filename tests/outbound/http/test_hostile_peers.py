@@ -74,7 +74,7 @@ def slow_body(whole: bytes) -> Responder:
 
 
 def compressed(pack: Callable[[bytes], bytes], finish: Callable[[], bytes], megabytes: int) -> bytes:
-    """Return a small body that decompresses to so many megabytes."""
+    """Return a small body that decompresses to this many megabytes."""
     return b"".join([*(pack(bytes(2**20)) for _ in range(megabytes)), finish()])
 
 

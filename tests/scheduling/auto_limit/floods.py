@@ -28,7 +28,7 @@ class Isolation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Flood:
-    """So many connections before a service of so many, for requests of ``work_s``."""
+    """This many connections before a service of this many, for requests of ``work_s``."""
 
     connections: int
     capacity: int

@@ -87,7 +87,7 @@ class Scenario:
 
 
 def make_customer(id_: str, limits: Limits, *, verified: bool = True, keys: int = 1) -> Customer:
-    """Make a customer with so many keys."""
+    """Make a customer with this many keys."""
     callers = tuple(Caller(id_, f"{id_}#{number}", verified, limits) for number in range(keys))
     return Customer(id_, limits, verified, callers)
 

@@ -304,7 +304,7 @@ class BudgetWindow:
         return at - now
 
     def follow(self, now: float, spent: float, processes: int) -> None:
-        """Become this process's even share of a window from which all processes have ``spent`` so much."""
+        """Become this process's even share of a window from which all processes have ``spent`` this much."""
         self.share = 1.0 / processes
         self.taken = {}
         self.take(now, spent * self.share)

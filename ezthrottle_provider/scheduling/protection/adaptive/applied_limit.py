@@ -87,7 +87,7 @@ class AppliedLimit:
             self.adaptive.count(run, -1)
 
     def tick(self, now: float, processes: int, *, has_backlog: bool) -> None:
-        """Adjust the limit. So many ``processes`` have a limit like this one."""
+        """Adjust the limit. This many ``processes`` have a limit like this one."""
         adaptive = self.adaptive
         pool = self._pool
         if adaptive.suspicion.has_reason:

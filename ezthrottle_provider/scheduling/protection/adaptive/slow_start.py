@@ -84,7 +84,7 @@ class SlowStart:
         self.allowed = MIN_SURGE - 1.0
         self._held_since = inf
         self._has_held = False  # since the last ``review``
-        self._awaited = 0.0  # so many more of the first wave must end
+        self._awaited = 0.0  # this many more of the first wave must end
 
     @property
     def is_holding(self) -> bool:

@@ -28,7 +28,7 @@ class Allowance:
         self._level = 0
 
     def note_harmless(self, now: float, running: int) -> float:
-        """Record that the others are quick beside so many requests. Return for how many seconds that has been so."""
+        """Record that the others are quick beside this many requests. Return for how many seconds that has been so."""
         if running > _MARGIN * self._level:
             self._level = running
             self._steady_since = now

@@ -48,7 +48,7 @@ class UsualParts:
         return 4 * self._usual.get(tag, 0.0) > max(2.0, self._total)
 
     def pile_of(self, tag: int, others: float) -> float:
-        """Return how many more requests than usual a customer runs as a victim, while the ``others`` run so many."""
+        """Return how many more requests than usual a customer runs as a victim, while the ``others`` run this many."""
         usual = self._usual.get(tag, 0.0)
         usual_others = self._total - usual
         return usual * max(0.0, others / usual_others - 1.0) if usual > 0.0 and usual_others > 0.0 else 0.0

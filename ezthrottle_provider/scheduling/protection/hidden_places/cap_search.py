@@ -22,7 +22,7 @@ from .samples import Samples
 _SLOW: Final = 1.5
 _SURE: Final = 2.0  # standard deviations
 _LOSS_SURPRISE: Final = 4.0
-# A step is judged by so many samples, and by more near a harmful number: a queue in the app takes a while to build.
+# A step is judged by this many samples, and by more near a harmful number: a queue in the app takes a while to build.
 _SAMPLES_PER_STEP: Final = 4
 _SAMPLES_PER_LAST_STEP: Final = 12
 _CONFIRMING_CUTS: Final = 2

@@ -37,7 +37,7 @@ _MAX_SUSPECTS: Final = 32
 _MIN_BURST: Final = 6  # requests within a tick
 # Growth is seen only at the ticks.
 _TICK_S: Final = 0.25
-# After so long, less certainty clears the suspects; after the second time, also those that are still growing.
+# After this long, less certainty clears the suspects; after the second time, also those that are still growing.
 _PROBATION_S: Final = 3.0
 _LONG_PROBATION_S: Final = 10.0
 # The suspects' latest requests are compared with their first ones.

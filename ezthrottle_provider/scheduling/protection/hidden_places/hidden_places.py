@@ -48,7 +48,7 @@ class PoolTick(NamedTuple):
     elapsed_s: float
     running: Sequence[Span]
     ended: Sequence[Span]  # since the last tick
-    stride: int  # each of the ``ended`` stands for so many
+    stride: int  # each of the ``ended`` stands for this many
     is_limited: bool  # the adaptive limit has a window
     is_held_back: (
         bool  # that window, slow start or a lack of threads may keep a surge from running all that it wants to

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from ezthrottle_provider.scheduling.protection.long_requests.hogs import surprise
 from ezthrottle_provider.scheduling.protection.long_requests.spans import LONG_FACTOR, Span
 
-# Each route is compared by so many of its latest requests.
+# Each route is compared by this many of its latest requests.
 _MIN_SAMPLES: Final = 5
 _MAX_SAMPLES: Final = 40
 # A busy machine delays any request by as much.

@@ -30,12 +30,12 @@ _MAX_LEVELS: Final = 2_000  # the least recently seen is evicted first
 
 
 def chance_peak(level: float) -> float:
-    """Return how many requests may run by chance, if so many do on average."""
+    """Return how many requests may run by chance, if this many do on average."""
     return level + _DEVIATIONS * sqrt(level) + _MARGIN
 
 
 def usual_peak(level: float) -> float:
-    """Return how many requests often run, if so many do on average."""
+    """Return how many requests often run, if this many do on average."""
     return level + sqrt(level) + 1.0
 
 

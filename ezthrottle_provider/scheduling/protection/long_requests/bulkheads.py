@@ -30,6 +30,6 @@ class Bulkhead(Struct, eq=False, kw_only=True):
         return len(self.running) >= self.cap
 
     def wait_s(self, ahead: int) -> float:
-        """Predict the wait of a request behind so many waiting ones."""
+        """Predict the wait of a request behind this many waiting ones."""
         turns = len(self.running) - self.cap + ahead + 1
         return turns * self.request_s / max(1, self.cap)

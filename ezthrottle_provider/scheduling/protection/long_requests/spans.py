@@ -18,10 +18,10 @@ MIN_LONG_S: Final = 0.25
 """No shorter request makes its sender a hog."""
 
 PRESENCE_S: Final = 30.0
-"""A customer counts as present for so long after a request, and a long wait as evidence after the last rejection."""
+"""A customer counts as present for this long after a request, and a long wait as evidence after the last rejection."""
 
 RECENT_S: Final = 10.0
-"""A long request counts for so long after its end."""
+"""A long request counts for this long after its end."""
 
 Source = tuple[str, str]
 """Where requests come from: a customer or group, and a route."""

@@ -264,7 +264,7 @@ class Holders:
         return max(0.0, self.load.at(now) - holder.load.at(now))
 
     def measure(self, now: float, leaf: Holder, step: Hashable, held_s: float, places: int) -> None:
-        """Record that a place has come back. For the loads it stands for so many ``places``, which may be 0."""
+        """Record that a place has come back. For the loads it stands for this many ``places``, which may be 0."""
         if places:
             self.load.add(now, places * held_s)
 

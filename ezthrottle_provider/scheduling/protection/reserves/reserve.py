@@ -63,7 +63,7 @@ def _least_reserve(size: int, *, measured_s: float) -> int:
 
 
 def reserve_for(load: float, size: int, *, measured_s: float, is_stuck: bool) -> int:
-    """Return the places that a holder must leave to all others, whose ``load`` has been measured for so long."""
+    """Return the places that a holder must leave to all others, whose ``load`` has been measured for this long."""
     needed = places_for(load, size, 2.0 * _SAFETY if is_stuck else _SAFETY)
     return max(_least_reserve(size, measured_s=measured_s), needed)
 

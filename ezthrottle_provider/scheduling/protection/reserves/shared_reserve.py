@@ -36,7 +36,7 @@ from .reserve import ALONE_S, QUICK_S, Reserve, competing, headroom_of, is_quick
 
 # One for the first pass of a customer that then takes the open part elsewhere, and one for the others.
 _MIN_RESERVE: Final = 2
-# So many customers are remembered as away. One is enough to keep the headroom.
+# This many customers are remembered as away. One is enough to keep the headroom.
 _MAX_AWAY: Final = 64
 
 
@@ -107,7 +107,7 @@ class SharedReserve:
         return leaf in self.passes or self._is_open(now, self.rival_of(now, leaf).held + 1)
 
     def _is_open(self, now: float, held: int) -> bool:
-        """Return whether one more open slot may be used, by a rival that would then hold so many slots."""
+        """Return whether one more open slot may be used, by a rival that would then hold this many slots."""
         in_use = self.holders.root.held - len(self.on_pass)
         return held <= self.for_one.allowed(now) and in_use < self.for_all.allowed(now)
 
@@ -117,7 +117,7 @@ class SharedReserve:
         return is_somebody_away or not all(_has_been_quick(now, rival) for rival in rivals)
 
     def holds_back(self, now: float, threads: int) -> bool:
-        """Return whether requests may wait for long, on some of so many ``threads``, which other customers need."""
+        """Return whether requests may wait for long, on some of this many ``threads``, which other customers need."""
         if self.total.degraded_limit is None:
             return self.is_exhausted and self.division.reserve > 0
         changed_at = max(self.holders.caller_changed_at, self.holders.root.member_changed_at)

@@ -26,7 +26,7 @@ class SlotReserve:
         self._holdings: dict[Hashable, Holding] = {}
 
     def resize(self, size: int, *, is_fixed: bool) -> bool:
-        """Keep a reserve of so many slots; 0: none. Under a limit that ``is_fixed``, the first customer gets all.
+        """Keep a reserve of this many slots; 0: none. Under a limit that ``is_fixed``, the first customer gets all.
 
         Return whether the count begins anew, so that ``note_start`` must be called for the running requests.
         """
@@ -67,7 +67,7 @@ class SlotReserve:
             self._reserve.note_given_back(holding)
 
     def note_duration(self, now: float, caller: Caller, route: str, held_s: float, *, requests: int) -> None:
-        """Record how long a request took. For its customer's load it stands for so many ``requests``, perhaps 0."""
+        """Record how long a request took. For its customer's load it stands for this many ``requests``, perhaps 0."""
         if self.shared is not None:
             self.shared.note_end(now, caller, route, held_s, requests=requests)
         if self.size:

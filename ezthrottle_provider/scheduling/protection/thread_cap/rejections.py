@@ -30,7 +30,7 @@ def would_block(long: Sequence[Span], places: int) -> bool:
 
 
 def is_in_burst(now: float, wait_s: float, spans: Sequence[Span]) -> bool:
-    """Return whether a request that has waited so long came with the first of the hogs' ``spans`` since a pause.
+    """Return whether a request that has waited this long came with the first of the hogs' ``spans`` since a pause.
 
     That is how a browser loads a page, and it repeats nothing. A script goes on sending as its responses arrive.
     """

@@ -32,7 +32,7 @@ from .saved_limits import SavedLimits
 
 # A job waits in memory for this long, or for its key's interval, which going back to the queue would cost it.
 _MAX_HOLD_S: Final = 2.0
-# Redis leases only so many jobs to a worker. Once this many of them wait for totals, they make room sooner.
+# Redis leases only this many jobs to a worker. Once this many of them wait for totals, they make room sooner.
 _CROWD: Final = 200
 _MAX_HOLD_IN_CROWD_S: Final = 0.4
 # A job comes back from its queue this long before its key must ask again.

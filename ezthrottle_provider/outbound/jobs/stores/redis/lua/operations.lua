@@ -23,7 +23,7 @@ Returns 1 on success, 0 if the job was not found, unless noted
     recall  queue                                         make workers give back the unsent jobs of its scheduler, as in a slowdown
     add_children id n, n new jobs                         add children to a job that stays where it is
     if_unchanged n, n ids, locations and counts, m, m operations    if each job is still at its location (``find``), and has
-                                                          so many children (-1: any), run the operations and return their
+                                                          this many children (-1: any), run the operations and return their
                                                           results; else return 0
     watch   id client_waits                               publish the outcome to this process; delay the webhooks if a client waits
     forget  before_ms n                                   purge up to n jobs that finished before that time; returns how many
