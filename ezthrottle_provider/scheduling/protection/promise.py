@@ -62,5 +62,6 @@ class Promise:
         # Further requests wait inside the server, where they cannot be counted.
         lacks_threads = pool.in_flight + pool.waiting + 1 >= self.threads
         # A limit ends the slowdown, but not the overload.
-        goes_on = self.is_overloaded and (is_limited or has_bulkhead) and not (floods.flooders and floods.may_hold)
+        is_left_to_window = floods.has_large_flood and floods.may_hold
+        goes_on = self.is_overloaded and (is_limited or has_bulkhead) and not is_left_to_window
         self.is_overloaded = goes_on or lacks_threads or floods.bystanders.is_overloaded

@@ -33,6 +33,7 @@ def test_small_scenarios_meet_their_targets(kind, caplog):
         pytest.param("surge", 247, id="quick calls beside a slow upstream"),
         pytest.param("surge", 157, id="quick calls after a slow deploy"),
         pytest.param("calm", 25, id="a cleared customer whose requests pile up with everybody's"),
+        pytest.param("crowd", 300_004, id="an overload in which one of the equal customers counts as a flooder"),
         pytest.param("ramp", 15, id="a slow flood whose rate shows no excess", marks=pytest.mark.extended),
     ],
 )
