@@ -46,6 +46,7 @@ class Kind:
     has_one_url: bool = False  # as with GraphQL
     has_large_customers: bool = False  # several customers always run dozens of requests
     has_streams: bool = False  # three customers keep dozens of idle streams or long polls open
+    calls_itself: bool = False  # some handlers put their response together from calls to the app's own API
     has_weights: bool = False
     places: int = 0  # of a small database, whose customers open no dashboards and start no exports
 
@@ -56,6 +57,7 @@ KINDS = {
     "scarce": Kind(is_scarce=True),
     "large": Kind(has_large_customers=True),
     "streams": Kind(has_streams=True),
+    "own-api": Kind(calls_itself=True),
     "script": Kind(floods=(_SCRIPT,)),
     "reports": Kind(floods=(_REPORTS,)),
     "three-places": Kind(floods=(_REPORTS._replace(clients=6, query_s=1.0),), places=3),
@@ -94,6 +96,8 @@ def draw_day(name, seed) -> Fleet:
         cores += round(1.5 * _load_of(large))
     if kind.has_streams:
         actions += _draw_streams(random)
+    if kind.calls_itself:
+        actions += _draw_own_calls(random, sizes)
     weights = {f"quiet-{number}": random.choice([1, 1, 4]) for number in range(len(sizes))} | {HEAVY: 3}
 
     return Fleet(
@@ -161,6 +165,32 @@ def _draw_streams(random):
         queries = random.choice([stream, polls])
         times_s = [first_s + random.uniform(0.0, over_s) for _ in range(random.randint(20, 60))]
         actions += [Action(at_s, "stream", f"quiet-{number}", queries, 1) for at_s in times_s]
+    return actions
+
+
+def _draw_own_calls(random, sizes):
+    """Overviews whose widgets each call the API a few times, and batch requests that make all their calls at once."""
+    own_s = random.choice([0.002, 0.02, 0.2])  # the statement of such a handler
+    call_s = random.choice([0.02, 0.06, 0.2])
+    activities = [1 / (rank + 1) for rank in range(len(sizes))]
+
+    def draw_calls(customer, number):
+        times_s = [call_s * sizes[customer] * random.lognormvariate(0.0, 0.5) for _ in range(number)]
+        return tuple(Query(random.choice(["/list", "/search"]), query_s) for query_s in times_s)
+
+    def draw_widget(customer):
+        return Query("/widget", own_s, calls=tuple((call,) for call in draw_calls(customer, random.randint(1, 4))))
+
+    actions = []
+    for _ in range(20):
+        [customer] = random.choices(range(len(sizes)), activities)
+        if random.random() < 0.5:
+            name = "overview"
+            queries = tuple(draw_widget(customer) for _ in range(random.randint(3, 12)))
+        else:
+            name = "batch"
+            queries = (Query("/batch", own_s, calls=(draw_calls(customer, random.randint(4, 20)),)),)
+        actions.append(Action(random.uniform(-_WARM_UP_S, _DAY_S), name, f"quiet-{customer}", queries, len(queries)))
     return actions
 
 

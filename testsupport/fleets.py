@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import Counter
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from itertools import count
 from math import exp, inf, log, nan
@@ -35,6 +35,7 @@ class Query(NamedTuple):
     path: str
     query_s: float
     then_s: float = 0.0  # a wait without the database
+    calls: tuple[tuple[Query, ...], ...] = ()  # then to the app's own API, with the same key; each group at once
 
 
 class Action(NamedTuple):
@@ -60,6 +61,7 @@ class Fleet:
     workers: int = 4
     servers: int = 1  # among which the workers are divided; those of one server share memory
     pool_size: int = 15  # of each worker; 0: it has no pool
+    threads: int = 0  # of a single worker, with the queue of ``FairWorker``'s dispatcher; 0: it runs on ASGI
     cores: float = inf
     bouncer: int = 0  # its connections to the database; 0: there is none
     has_statements: bool = True  # otherwise the middleware cannot time them, as with MongoDB
@@ -68,6 +70,7 @@ class Fleet:
     quiet_per_s: float = 20.0
     calm_s: float = 12.0
     length_s: float = 20.0
+    keeps_connection: bool = False  # while a request calls the app's own API
     app_s: float = 0.0  # the app's own time before each statement
     actions: tuple[Action, ...] = ()  # beside the quiet customers' single requests
     weights: dict[str, float] = field(default_factory=dict)  # by customer
@@ -245,8 +248,12 @@ class _Trial:
         return self._outcome
 
     def _worker(self, pool, options, stack):
+        threads = self._fleet.threads
+        free_threads = asyncio.Semaphore(threads) if threads else nullcontext()
+
         async def app(scope, receive, send):
-            await self._serve(pool, scope["state"])
+            async with free_threads:
+                await self._serve(pool, scope["state"])
             if options is not None:
                 name = scope["state"]["customer"]
                 weight = self._fleet.weights.get(name)
@@ -255,8 +262,12 @@ class _Trial:
 
         if options is None:
             return app
+        if threads:
+            options = {"max_concurrent": f"1-{threads}"} | options
         queue = ASGIFairQueue(app, clock=self._loop.time, secret=WORKERS_SECRET, **options)
         provider = queue.provider
+        if threads:
+            provider.set_server_threads(threads, counts_threads=True)
         provider.cpu_s = lambda: nan
         provider.hosting.count_processes = lambda: self._fleet.workers
         provider.reporter.hint = provider.windows._warn = lambda *hint: self._outcome.hints.append(hint)
@@ -305,11 +316,20 @@ class _Trial:
 
         async def use_connection():
             for app, query in left:
-                state = {"customer": action.customer, "query_s": query.query_s, "then_s": query.then_s}
-                self._outcome.quiet.append(await self._send(app, query.path, _ACTION_TIMEOUT_S, **state))
+                await self._send_query(app, action.customer, query, random)
 
         await asyncio.gather(*(use_connection() for _ in range(action.at_once)))
         self._outcome.action_s[number] = self._now() - action.at_s
+
+    async def _send_query(self, app, customer, query, random):
+        async def call_own_api():
+            for group in query.calls:
+                await asyncio.gather(
+                    *(self._send_query(random.choice(self._apps), customer, one, random) for one in group)
+                )
+
+        state = {"customer": customer, "query_s": query.query_s, "then_s": query.then_s, "call_own_api": call_own_api}
+        self._outcome.quiet.append(await self._send(app, query.path, _ACTION_TIMEOUT_S, **state))
 
     async def _send_heavy(self, flood, number, random):
         fleet = self._fleet
@@ -342,11 +362,16 @@ class _Trial:
     async def _serve(self, pool, state):
         fleet = self._fleet
         take, give_back = pool
+        call_own_api = state.get("call_own_api")
         if fleet.app_s:
             await asyncio.sleep(fleet.app_s)
         connection = await take() if fleet.pool_size else None
         is_locked = fleet.is_locked and state["customer"] in fleet.culprits and self._now() >= 0.0
         await self._execute(state["query_s"], self._unlocked if is_locked else None)
+        if fleet.keeps_connection and call_own_api is not None:
+            await call_own_api()
         if connection is not None:
             await give_back(connection)
         await asyncio.sleep(state["then_s"])
+        if not fleet.keeps_connection and call_own_api is not None:
+            await call_own_api()
