@@ -331,6 +331,17 @@ def test_an_overdue_claim_leaves_one_place_if_all_would_have_fitted_and_else_wha
     assert held == granted(claims)
 
 
+@pytest.mark.parametrize(("route", "places"), [("GET /quicker", 1), ("GET /slower", 0)])
+def test_a_heavy_customer_gets_one_place_of_the_reserve_only_for_a_route_that_is_usually_quicker(route, places):
+    pool = Places(16)
+    for name, held_s in (("GET /quicker", 0.01), ("GET /", 0.02), ("GET /slower", 0.03)):
+        claim = pool.ask(QUIET, route=name)
+        pool.now += held_s
+        pool.end(claim)
+    pool.ask_many(HEAVY, 20)
+    assert places == granted(pool.ask_many(HEAVY, 3, route=route))
+
+
 def test_code_outside_requests_may_use_the_reserve():
     places = Places(16)
     places.ask_many(HEAVY, 30)

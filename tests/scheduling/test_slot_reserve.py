@@ -94,6 +94,34 @@ def test_the_quick_requests_of_an_exporting_customer_pass():
     serve_one(queue, HEAVY)
 
 
+@pytest.mark.parametrize(("is_fixed", "calls"), [(False, 1), (True, 0)], ids=["workers", "fixed limit"])
+def test_at_the_workers_an_exporting_customer_starts_one_request_on_a_quicker_route(is_fixed, calls):
+    queue = with_reserve(is_fixed=is_fixed)
+    serve_one(queue, QUIET)
+    submit(queue, HEAVY, 6)
+    assert calls == len(running(submit(queue, HEAVY, 3, ITEMS)))
+
+
+def test_a_customer_whose_quick_requests_are_locked_gets_no_reserve_on_its_slower_routes():
+    queue = with_reserve(is_fixed=False)
+    routes = [f"GET /{name}" for name in ("list", "search", "chart")]
+    serve_one(queue, QUIET)
+    for route in routes:
+        serve_one(queue, QUIET, route, seconds=0.1)
+    submit(queue, HEAVY, 6, ITEMS)
+    assert [] == running([queue.submit(HEAVY, route=route) for route in routes])
+
+
+def test_ever_quicker_routes_do_not_give_one_customer_the_last_slot():
+    queue = with_reserve(is_fixed=False)
+    routes = [f"GET /{number}" for number in range(1, 5)]
+    for number, route in enumerate(routes, 1):
+        serve_one(queue, QUIET, route, seconds=0.1 / number)
+    submit(queue, HEAVY, 6)
+    assert 1 == len(running([queue.submit(HEAVY, route=route) for route in routes]))
+    assert State.GRANTED is queue.submit(QUIET, route=ITEMS).state
+
+
 def test_a_customer_whose_exports_are_known_to_be_slow_gets_no_reserve_even_if_it_runs_nothing():
     queue = with_reserve()
     other = caller("other", "o")

@@ -98,7 +98,7 @@ class StartRules(Protection[Ticket, Flow]):
         return -inf if self.floods is None else self.floods.ledger.customer_of(ticket).looked_at_until
 
     def passing_candidates(self) -> Iterable[Ticket]:
-        return () if self.floods is None else self.floods.passing_candidates()
+        return () if self.floods is None else self.floods.passing_candidates(has_reserve=bool(self.reserve.size))
 
     def note_queued(self, ticket: Ticket) -> None:
         if self.floods is not None:

@@ -13,6 +13,7 @@ nothing, or who has been alone for a minute.
    three places, only this rule applies.
 4. So do several customers of whom no place has come back since they took theirs, up to a third of the pool. Their quick
    claims may have met locks, and would fill a small pool before that shows.
+5. A claim that its customer's other requests may be waiting for (``may_be_awaited``) leaves only the last place.
 
 A group counts as one customer, unless it is alone. But one credential must not shut out the others of its address,
 which could then never be named. So a few credentials may take one place each. Invented keys gain no more than these.
@@ -31,6 +32,7 @@ from ezthrottle_provider.scheduling.protection.reserves.reserve import (
     QUICK_S,
     competing,
     least_reserve,
+    may_be_awaited,
 )
 
 from .claims import PlaceClaim
@@ -88,6 +90,8 @@ class SemaphoreReserve:
 
         free = size - self._holders.root.held
         if leaf.is_credential and not leaf.held and free > min(rival.single_holders, ceil(sqrt(size))):
+            return True
+        if free > 1 and may_be_awaited(self._holders, rival, size, route=claim.route, step=claim.step):
             return True
 
         use = rival.steps.get(claim.step)

@@ -18,7 +18,18 @@ from ezthrottle_provider.scheduling.seam import EndedRequest
 from .applied_window import AppliedWindow
 from .bystanders import Bystanders
 from .census import Census
-from .customers import BURST_S, LONG_S, LOOK_S, MAX_REPORTED, MIN_USE, PAGE_REQUESTS, CustomerRequests, Run, Timing
+from .customers import (
+    BURST_S,
+    LONG_S,
+    LOOK_S,
+    MAX_INSPECTED,
+    MAX_REPORTED,
+    MIN_USE,
+    PAGE_REQUESTS,
+    CustomerRequests,
+    Run,
+    Timing,
+)
 from .flooders import FREE_REQUESTS, WAVE_REQUESTS, Count, Flooders
 from .harmless import Harmless
 from .ledger import Ledger, name_of
@@ -143,8 +154,14 @@ class FloodControl:
         customer.burst_at = now
         return now < customer.looked_at_until and (customer.use + route.use) * self.census.processes > free
 
-    def passing_candidates(self) -> Iterator[Ticket]:
-        """Yield the requests that need not wait behind their customer's flood or lock, since their route is another."""
+    def passing_candidates(self, *, has_reserve: bool) -> Iterator[Ticket]:
+        """Yield the requests that need not wait behind their customer's flood or lock, since their route is another.
+
+        If the slots have a reserve, the same holds behind a request that the reserve or a bulkhead has stopped.
+        """
+        for customer in islice(self.ledger.active, MAX_INSPECTED if has_reserve else 0):
+            if customer.runs and len(customer.waiting) > 1:
+                yield from (next(iter(tickets)) for tickets in customer.waiting.values())
         for customer in self.window.flooding | self._locked:
             for route, tickets in customer.waiting.items():
                 if customer in self._locked or self.window.may_pass_flood(customer, route):

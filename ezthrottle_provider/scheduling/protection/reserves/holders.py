@@ -26,6 +26,7 @@ _UNVERIFIED: Final = "unverified"
 # Beyond these numbers, idle entries are forgotten. Each new entry looks at a few old ones.
 _MAX_HOLDERS: Final = 1024
 _MAX_STEPS_PER_HOLDER: Final = 128
+_MAX_STEPS: Final = 1024
 _EVICTION_STEPS: Final = 4
 # The weight of the latest duration in their mean.
 _SMOOTHING: Final = 0.25
@@ -126,6 +127,7 @@ class Holders:
         self.outside = Holder(self.root)  # takes the places that count for no customer
         self.holdings: dict[Holding, None] = {}  # the oldest first
         self.load = RecentLoad()  # of all holders
+        self.usual_held_s: dict[Hashable, float] = {}  # by step: the mean of its latest places, whoever has held them
         self.first_seen_at = inf
         # When a caller here last followed another one; and one of another customer or group at the top of the tree.
         self.caller_changed_at = -inf
@@ -267,6 +269,14 @@ class Holders:
         """Record that a place has come back. For the loads it stands for this many ``places``, which may be 0."""
         if places:
             self.load.add(now, places * held_s)
+
+        usual = self.usual_held_s
+        if step in usual:
+            usual[step] += _SMOOTHING * (held_s - usual[step])
+        else:
+            if len(usual) >= _MAX_STEPS:
+                del usual[next(iter(usual))]
+            usual[step] = held_s
 
         holder = leaf
         while holder.parent is not None:

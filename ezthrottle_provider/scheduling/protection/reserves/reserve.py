@@ -14,11 +14,14 @@ a reserve too, which holds back less (``semaphore/reserve.py``): unlike a limit,
 5. A customer that has been alone for a minute gets every place. A group that is alone is judged member by member.
 6. A group counts as one customer. But one credential must not shut out the others of its address, which could then
    never be named. So those that hold one place each count as one more customer. Invented keys are all of that kind.
+7. Where the slots are a server's threads, a customer gets one for a request that its others may be waiting for
+   (``may_be_awaited``).
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Hashable
 from math import ceil, inf, sqrt
 from typing import Final
 
@@ -112,6 +115,9 @@ class Reserve:
         use = rival.steps.get(route)
         if self._may_use_reserve(now, rival, use, free=free):
             return True
+        is_fixed = self._holders.trusts_first
+        if not is_fixed and may_be_awaited(self._holders, rival, size, route=route, step=route):
+            return True
 
         reserve = self._reserve(now, size, rival, is_stuck=use is not None and has_stopped(now, use))
         return free + self._count_quick(now) > headroom_of(reserve, size) and rival.held < size - reserve
@@ -154,6 +160,21 @@ def competing(now: float, leaf: Holder) -> Holder | None:
             found = holder
         holder = holder.parent
     return found
+
+
+def may_be_awaited(holders: Holders, rival: Holder, size: int, *, route: str, step: Hashable) -> bool:
+    """Return whether a holder's requests may be waiting for one on this route, as they do if the API calls itself.
+
+    An inner call is quicker than the request that waits for it. So its step must usually be quicker than all for which
+    the holder has places. A lock gains little by that, since it holds up the quick steps too. Nobody gets all places.
+    """
+    if not 0 < rival.held < size - 1:
+        return False
+
+    # A step of which no place has come back yet may be quick, but counts as slow once it runs.
+    usual_s = holders.usual_held_s.get(step, QUICK_S)
+    oldest = (next(iter(use.holdings)) for use in rival.steps.values() if use.holdings)
+    return all(one.route != route and usual_s < holders.usual_held_s.get(one.step, inf) for one in oldest)
 
 
 def is_quick(now: float, use: StepUse) -> bool:
