@@ -40,8 +40,9 @@ from .slowdown import CLEARLY_SLOW, SAMPLES_PER_CUSTOMER, measure
 
 # The adaptive limit cannot measure a route whose requests usually take this long.
 _VERY_SLOW_S: Final = 4.0
-# In an overload, one of many equal customers may count as a flooder by chance. It has less than this part of the demand.
-_MIN_FLOOD_PART: Final = 0.25
+# In an overload, one of many equal customers may count as a flooder by chance. It wants less than this many times
+# as much as the others do.
+_LARGE_FLOOD_FACTOR: Final = 3.0
 
 
 class Suspicions(NamedTuple):
@@ -59,7 +60,7 @@ class FloodControl:
         self.has_app_pool = False
         # Such a crowd is a flood that no count shows. The window would hold a customer back for its sake.
         self.has_unverified_crowd = False
-        self.has_large_flood = False  # large enough to be why the others are slow
+        self.has_large_flood = False  # only such a flood may be why the others are slow
         self.flooders = Flooders()
         self.bystanders = Bystanders(now)
         self.ledger = Ledger(self.flooders, waits)
@@ -342,13 +343,18 @@ class FloodControl:
         use = self.window.others_use
         counts = self.census.counts
         crowd = use - sum(nlargest(2, (count.running for tag, count in counts.items() if tag not in self.flooders)))
-        floods = [count for tag, count in counts.items() if tag in self.flooders]
-        self.has_large_flood = bool(self.flooders) and self._is_large(sum(count.demand for count in floods))
-        is_flooded = self.has_large_flood and sum(count.running for count in floods) > FREE_REQUESTS
+        # A large flood stays one, although it looks small after its requests have been rejected.
+        self.has_large_flood = bool(self.flooders) and (self.has_large_flood or self._does_flooder_stand_out())
+        flood_use = sum(count.running for tag, count in counts.items() if tag in self.flooders)
+        is_flooded = flood_use > FREE_REQUESTS and self.has_large_flood
         self.bystanders.follow_use(now, elapsed_s, use, crowd=crowd, is_flooded=is_flooded)
 
-    def _is_large(self, flood_demand: float) -> bool:
-        others_waiting = len(self.ledger.waiting) - sum(one.waiting_count for one in self.window.flooding)
-        workers = 1 + len(self.census.reports)
-        others_demand = self.census.scale * (self.window.others_use + workers * others_waiting)
-        return flood_demand >= _MIN_FLOOD_PART * (flood_demand + others_demand)
+    def _does_flooder_stand_out(self) -> bool:
+        census = self.census
+        flooding = self.window.flooding
+        others_waiting = len(self.ledger.waiting) - sum(one.waiting_count for one in flooding)
+        others_demand = census.scale * (self.window.others_use + (1 + len(census.reports)) * others_waiting)
+        mean_demand = others_demand / max(1, len(self.ledger.active) - len(flooding))
+
+        demands = (count.demand for tag, count in census.counts.items() if tag in self.flooders)
+        return max(demands, default=0.0) >= _LARGE_FLOOD_FACTOR * mean_demand
