@@ -43,6 +43,10 @@ def test_dashboards_and_syncs_that_pile_up_beside_a_flood_do_not_wait_in_its_win
     assert 0 == day.stalled, day.worst
 
 
+def test_a_dashboard_does_not_wait_behind_a_flooder_that_the_automatic_limit_holds_back():
+    assert 0 == judge_day("script", 910_093, is_hidden=True).failed
+
+
 def test_slow_charts_on_the_only_url_are_not_named_as_the_culprit():
     assert not judge_day("one-url", 300_010, is_hidden=True).is_blamed
 
