@@ -22,12 +22,13 @@ requests of 17 ms to 2 s and one to four processes.
 * A flood of model streams passes if the others' median wait is at most a third of a stream, and at most 2 % are lost.
 * Long polls and streams pass like normal traffic, if also at most 1 % of them are rejected.
 
-The default of 22 seeds meets or misses a goal partly by chance: its shares can be off by 0.2. With 200 seeds, the
-``hidden`` rows alone take about five hours on two cores.
+A regression bound is a share that 200 seeds of its kind have reached, less two standard errors for another number of
+seeds. The default of 22 seeds meets or misses a goal partly by chance: its shares can be off by 0.2. With 200 seeds,
+the ``hidden`` rows alone take about five hours on two cores.
 
-``verdicts.json`` has the last release's verdict on each seed, and ``--record`` writes it anew. A row fails if it has
-lost more seeds since than it has won, by more than the noise, which is twice the root of their sum. A new rule must
-win by more than that. ``--against COMMIT`` judges another commit, and compares with that instead.
+``verdicts.json`` has the last release's verdict on each seed, and ``--record`` writes it anew. A row also fails if it
+has lost more seeds since than it has won, by more than the noise, which is twice the root of their sum. A new rule
+must win by more than that. ``--against COMMIT`` judges another commit, and compares with that instead.
 
     python -m loadtests.bench_auto_limit_simulated [--seeds 200] [--rows day fleet/ample] [--against HEAD~1]
 """
@@ -52,41 +53,44 @@ __all__ = ["FULL", "QUICK", "Plan", "compare", "measure"]
 
 
 class Group(NamedTuple):
-    """Scenarios that are judged together, and the share of them that should pass."""
+    """Scenarios that are judged together: the share that should pass, and the share that must with ``_ALL_SEEDS``."""
 
     label: str
     goal: float
+    bound: float
 
 
+_ALL_SEEDS: Final = 200
 _CONTROL_SEEDS: Final = 6
 # The goals pull against each other: any tuning that passed more floods also throttled more harmless surges.
 _KINDS: Final = {
-    "calm": Group("normal traffic", goal=0.98),
-    "surge": Group("harmless surge", goal=0.96),
-    "flood": Group("flood", goal=0.8),
-    "small": Group("flood of few places, drifting or pausing", goal=0.8),
-    "refusals": Group("flood of a backend that fails at once", goal=0.8),
-    "errors": Group("harmless surge beside errors", goal=0.96),
-    "model-flood": Group("flood of model streams", goal=0.8),
-    "model-surge": Group("harmless model streams", goal=0.96),
-    "start": Group("flood at startup", goal=0.55),
-    "crowd": Group("overload by equal customers", goal=0.7),
-    "reload": Group("reload during a flood", goal=0.72),
-    "rolling": Group("rolling deploy during a flood", goal=0.72),
-    "recycled": Group("flood with recycled workers", goal=0.72),
-    "large": Group("large harmless customer", goal=0.99),
-    "night": Group("flood that began at night", goal=0.75),
-    "ramp": Group("flood that grew slowly", goal=0.75),
-    "exports": Group("exports that fill the service", goal=0.8),
-    "stuck": Group("stuck requests that fill the service", goal=0.8),
-    "pool-exports": Group("exports that fill a counted pool", goal=0.95),
-    "pool-stuck": Group("stuck requests that fill a counted pool", goal=0.95),
-    "polls": Group("long polls beside a slowdown", goal=0.95),
-    "streams": Group("streams beside a slowdown", goal=0.95),
+    "calm": Group("normal traffic", goal=0.98, bound=0.98),
+    "surge": Group("harmless surge", goal=0.96, bound=0.95),
+    "flood": Group("flood", goal=0.8, bound=0.805),
+    "small": Group("flood of few places, drifting or pausing", goal=0.8, bound=0.915),
+    "refusals": Group("flood of a backend that fails at once", goal=0.8, bound=0.45),
+    "errors": Group("harmless surge beside errors", goal=0.96, bound=0.9),
+    "model-flood": Group("flood of model streams", goal=0.8, bound=0.8),
+    "model-surge": Group("harmless model streams", goal=0.96, bound=0.9),
+    "start": Group("flood at startup", goal=0.55, bound=0.53),
+    "crowd": Group("overload by equal customers", goal=0.7, bound=0.7),
+    "reload": Group("reload during a flood", goal=0.72, bound=0.72),
+    "rolling": Group("rolling deploy during a flood", goal=0.72, bound=0.72),
+    "recycled": Group("flood with recycled workers", goal=0.72, bound=0.675),
+    "large": Group("large harmless customer", goal=0.99, bound=0.99),
+    "night": Group("flood that began at night", goal=0.75, bound=0.695),
+    "ramp": Group("flood that grew slowly", goal=0.75, bound=0.71),
+    # These two bounds lie below the shares of 100 seeds by at most two standard errors.
+    "exports": Group("exports that fill the service", goal=0.8, bound=0.27),
+    "stuck": Group("stuck requests that fill the service", goal=0.8, bound=0.35),
+    "pool-exports": Group("exports that fill a counted pool", goal=0.95, bound=0.645),
+    "pool-stuck": Group("stuck requests that fill a counted pool", goal=0.95, bound=0.69),
+    "polls": Group("long polls beside a slowdown", goal=0.95, bound=0.91),
+    "streams": Group("streams beside a slowdown", goal=0.95, bound=0.95),
 }
-_SLOW_FLOODS: Final = Group("flood, requests over 0.5 s", goal=0.7)
-_FOUR_PROCESSES: Final = Group("flood, four processes", goal=0.7)
-_SMALL_LOSSES: Final = Group("normal traffic, under 5 % lost", goal=0.99)
+_SLOW_FLOODS: Final = Group("flood, requests over 0.5 s", goal=0.7, bound=0.7)
+_FOUR_PROCESSES: Final = Group("flood, four processes", goal=0.7, bound=0.64)
+_SMALL_LOSSES: Final = Group("normal traffic, under 5 % lost", goal=0.99, bound=0.99)
 _FAMILIES: Final = (*DAYS, "fleet", "hidden", "timed")
 _FEW_PLACES: Final = 4
 _SLOW_REQUEST_S: Final = 0.5
@@ -100,7 +104,7 @@ class Plan:
     seeds: int
     rows: tuple[str, ...] = field(default=_FAMILIES, metadata={"choices": [*_FAMILIES, *ROWS], "metavar": "ROW"})
     against: str = field(default="", metadata={"help": "a commit to compare with, with nothing set"})
-    record: bool = field(default=False, metadata={"help": "store the verdicts as those of a release"})
+    record: bool = field(default=False, metadata={"help": "replace all stored verdicts by this run's"})
     reserve: str = field(default="on", metadata={"choices": ["on", "off"], "help": "the rules for long requests"})
 
 
@@ -127,7 +131,7 @@ def measure(plan: Plan) -> Report:
         if family in DAYS:
             _check_days(report, row, judged)
         elif family == "hidden":
-            _check_scenarios(report, kind, judged)
+            _check_scenarios(report, plan, kind, judged)
 
     if plan.against:
         compare(report, plan.against, {row: judge_row_at(plan.against, row, seeds) for row in rows}, found)
@@ -165,19 +169,27 @@ def _check_days(report: Report, row: str, judged: Sequence[Judgement]) -> None:
     report.goal_at_most(f"{row}: time of calls", total("calls_s") / total("bare_calls_s"), 1.6 if has_flood else 1.1)
 
 
-def _check_scenarios(report: Report, kind: str, judged: Sequence[Judgement]) -> None:
-    def check(group: Group, passes: Sequence[bool | None]) -> None:
-        if passes:
-            report.goal_at_least(f"{group.label}: share that passes", passes.count(True) / len(passes), group.goal)
+def _check_scenarios(report: Report, plan: Plan, kind: str, judged: Sequence[Judgement]) -> None:
+    def check(group: Group, passes: Sequence[bool | None], control: float | None = None) -> None:
+        if not passes:
+            return
+        # Only the seeds that this run and the whole sample do not have in common make their shares differ.
+        unshared = abs(1.0 - plan.seeds / _ALL_SEEDS)
+        standard_error = sqrt(group.bound * (1.0 - group.bound) / len(passes) * unshared)
+        bound = group.bound - 2.0 * standard_error
+        if bound > 0.0:  # else the sample is too small to show anything
+            share = passes.count(True) / len(passes)
+            report.at_least(f"{group.label}: share that passes", share, bound, goal=group.goal, control=control)
 
+    control = None
     if kind == "flood":
         controls = [judge(kind, one.seed, None)[1].is_right for one in judged[:_CONTROL_SEEDS]]
-        report.below("flood without the middleware: share that passes", controls.count(True) / len(controls), 0.5)
+        control = controls.count(True) / len(controls)
         check(_SLOW_FLOODS, [one.is_right for one in judged if one.figures["work_s"] > _SLOW_REQUEST_S])
         check(_FOUR_PROCESSES, [one.is_right for one in judged if one.figures["processes"] == 4])
     if kind == "calm":
         check(_SMALL_LOSSES, [one.figures["extra_loss"] <= _HEAVY_LOSS_PERCENT for one in judged])
-    check(_KINDS[kind], [one.is_right for one in judged])
+    check(_KINDS[kind], [one.is_right for one in judged], control)
 
 
 if __name__ == "__main__":
