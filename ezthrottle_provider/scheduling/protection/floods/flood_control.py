@@ -343,8 +343,13 @@ class FloodControl:
         use = self.window.others_use
         counts = self.census.counts
         crowd = use - sum(nlargest(2, (count.running for tag, count in counts.items() if tag not in self.flooders)))
+
         # A large flood stays one, although it looks small after its requests have been rejected.
-        self.has_large_flood = bool(self.flooders) and (self.has_large_flood or self._does_flooder_stand_out())
+        if not self.flooders:
+            self.has_large_flood = False
+        elif not self.has_large_flood:
+            self.has_large_flood = self._does_flooder_stand_out()
+
         flood_use = sum(count.running for tag, count in counts.items() if tag in self.flooders)
         is_flooded = flood_use > FREE_REQUESTS and self.has_large_flood
         self.bystanders.follow_use(now, elapsed_s, use, crowd=crowd, is_flooded=is_flooded)
