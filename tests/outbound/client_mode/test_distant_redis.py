@@ -28,10 +28,11 @@ def distant(store_server: RedisServer) -> Iterator[Proxy]:
 @pytest.fixture(autouse=True)
 def _hears_only_own_pacers(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """The pacers of earlier tests are still open, and their threads report that their Redis is gone."""
-    earlier = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
+    # Not their ids: a new thread often gets the id of one that has just ended.
+    earlier = set(threading.enumerate()) - {threading.current_thread()}
 
-    def is_own(record: logging.LogRecord) -> bool:
-        return record.thread not in earlier
+    def is_own(_: logging.LogRecord) -> bool:
+        return threading.current_thread() not in earlier
 
     caplog.handler.addFilter(is_own)
     yield
