@@ -8,6 +8,7 @@ import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits, State
 from ezthrottle_provider.scheduling.protection.rules import protection_of
+from ezthrottle_provider.scheduling.statement_time import StatementTime
 from testsupport.inbound.scheduler_harness import SchedulerHarness, caller
 
 pytestmark = pytest.mark.unit
@@ -110,6 +111,22 @@ def test_a_customer_whose_quick_requests_are_locked_gets_no_reserve_on_its_slowe
         serve_one(queue, QUIET, route, seconds=0.1)
     submit(queue, HEAVY, 6, ITEMS)
     assert [] == running([queue.submit(HEAVY, route=route) for route in routes])
+
+
+@pytest.mark.parametrize(("is_locked", "calls"), [(False, 1), (True, 0)], ids=["own calls", "lock"])
+def test_a_customer_gets_the_last_worker_only_if_its_requests_wait_outside_the_database(is_locked, calls):
+    queue = with_reserve(slots=4, is_fixed=False)
+    serve_one(queue, QUIET)
+    outer = running(submit(queue, HEAVY, 3))
+    assert 3 == len(outer)
+    inner = submit(queue, HEAVY, 2, ITEMS)
+    assert [] == running(inner)
+
+    for ticket in outer if is_locked else ():
+        ticket.statement_time = StatementTime()
+        ticket.statement_time.begin(queue.now)
+    tick(queue, after_s=0.3)
+    assert calls == len(running(inner))
 
 
 def test_ever_quicker_routes_do_not_give_one_customer_the_last_slot():

@@ -39,6 +39,11 @@ class RequestBorrower(Borrower):
         request = self.request()
         return "" if request is None else request.named_account()
 
+    def is_in_statement(self) -> bool:
+        request = self.request()
+        ticket = None if request is None else request.ticket
+        return ticket is not None and ticket.is_in_statement
+
 
 def ask_for_place(pool: AppPool, *, joins_line: bool = False) -> PlaceClaim:
     """Ask for a place for the running request. Wait if the claim ``is_waiting``, and always call ``pool.end``."""

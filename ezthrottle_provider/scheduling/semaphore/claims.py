@@ -53,6 +53,10 @@ class Borrower:
         """Return the account that the app has named for the request by now, or "". It is only shown."""
         return ""
 
+    def is_in_statement(self) -> bool:
+        """Return whether the request is known to be waiting for its database."""
+        return False
+
 
 class PlaceClaim(Holding):
     """One wish for a place.
@@ -89,3 +93,6 @@ class PlaceClaim(Holding):
     @property
     def is_waiting(self) -> bool:
         return self.state is _WAITING
+
+    def is_in_statement(self) -> bool:
+        return self.borrower.is_in_statement()

@@ -14,6 +14,7 @@ nothing, or who has been alone for a minute.
 4. So do several customers of whom no place has come back since they took theirs, up to a third of the pool. Their quick
    claims may have met locks, and would fill a small pool before that shows.
 5. A claim that its customer's other requests may be waiting for (``may_be_awaited``) leaves only the last place.
+   It takes that too if these requests do not wait for the database.
 
 A group counts as one customer, unless it is alone. But one credential must not shut out the others of its address,
 which could then never be named. So a few credentials may take one place each. Invented keys gain no more than these.
@@ -33,6 +34,7 @@ from ezthrottle_provider.scheduling.protection.reserves.reserve import (
     competing,
     least_reserve,
     may_be_awaited,
+    waits_outside_database,
 )
 
 from .claims import PlaceClaim
@@ -91,7 +93,8 @@ class SemaphoreReserve:
         free = size - self._holders.root.held
         if leaf.is_credential and not leaf.held and free > min(rival.single_holders, ceil(sqrt(size))):
             return True
-        if free > 1 and may_be_awaited(self._holders, rival, size, route=claim.route, step=claim.step):
+        is_awaited = may_be_awaited(self._holders, rival, route=claim.route, step=claim.step)
+        if is_awaited and (free > 1 or waits_outside_database(now, rival)):
             return True
 
         use = rival.steps.get(claim.step)

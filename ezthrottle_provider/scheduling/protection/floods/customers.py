@@ -44,11 +44,6 @@ class Run:
     is_allowed: bool = False  # it is within its customer's allowance
     is_idle: bool = False  # it has outlasted its route's requests, mostly without the database
 
-    @property
-    def is_in_statement(self) -> bool:
-        time = self.ticket.statement_time
-        return time is not None and time.running > 0
-
     def statements_s(self, now: float) -> float:
         time = self.ticket.statement_time
         return 0.0 if time is None else time.total_s(now)

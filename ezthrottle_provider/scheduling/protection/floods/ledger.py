@@ -157,7 +157,7 @@ class Ledger:
             use = self._review_statements(now, run) if self.sees_statements else 1.0
             if run.is_allowed:
                 _set_allowed(run, is_allowed=False)
-            if self.allowances and not run.is_in_statement and self.is_allowed(now, run.customer, run.route):
+            if self.allowances and not run.ticket.is_in_statement and self.is_allowed(now, run.customer, run.route):
                 _set_allowed(run, is_allowed=True)
                 use = 0.0
             if use != run.use:
@@ -172,10 +172,10 @@ class Ledger:
             return route.use if run.is_allowed else run.use
 
         use = min(1.0, run.statements_s(now) / duration_s)
-        is_idle = not run.is_in_statement and 2 * use < route.use and duration_s > 2 * route.statements_s
+        is_idle = not run.ticket.is_in_statement and 2 * use < route.use and duration_s > 2 * route.statements_s
         if is_idle and not run.is_idle and route.is_at_database and duration_s > route.duration_s:
             route.note_times(now, run.statements_s(now), duration_s)
-        run.is_idle = is_idle or (run.is_idle and not run.is_in_statement)
+        run.is_idle = is_idle or (run.is_idle and not run.ticket.is_in_statement)
         return use if run.is_idle and route.is_at_database else max(use, route.use)
 
     def largest(self) -> list[CustomerRequests]:

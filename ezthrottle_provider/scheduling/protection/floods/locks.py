@@ -35,10 +35,10 @@ class Unanswered(NamedTuple):
 def unanswered_of(now: float, customer: CustomerRequests) -> Iterator[Unanswered]:
     for run in islice(reversed(customer.runs), MAX_INSPECTED):
         ticket = run.ticket
-        may_be_locked = run.is_in_statement or now - ticket.granted_at < LONG_S or (run.use and not run.is_idle)
+        may_be_locked = ticket.is_in_statement or now - ticket.granted_at < LONG_S or (run.use and not run.is_idle)
         if ticket.granted_at >= customer.answered_at.get(run.route, -inf) and may_be_locked:
             left_s = max(LONG_S, _LATE_FACTOR * run.route.usual_s, 2 * customer.longest_s) - run.statements_s(now)
-            late_at = now + left_s if run.is_in_statement else inf
+            late_at = now + left_s if ticket.is_in_statement else inf
             yield Unanswered(ticket.submitted_at, ticket.granted_at, late_at, customer.tag, run.route.tag)
 
 

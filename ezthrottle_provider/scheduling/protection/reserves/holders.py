@@ -115,6 +115,10 @@ class Holding:
     holder: Holder
     taken_at: float
 
+    def is_in_statement(self) -> bool:
+        """Return whether the request that has the place is known to be waiting for its database."""
+        return False
+
 
 _Name = str | tuple[str] | tuple[Holder, str]
 

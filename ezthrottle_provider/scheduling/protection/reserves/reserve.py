@@ -15,7 +15,7 @@ a reserve too, which holds back less (``semaphore/reserve.py``): unlike a limit,
 6. A group counts as one customer. But one credential must not shut out the others of its address, which could then
    never be named. So those that hold one place each count as one more customer. Invented keys are all of that kind.
 7. Where the slots are a server's threads, a customer gets one for a request that its others may be waiting for
-   (``may_be_awaited``).
+   (``may_be_awaited``). It gets all threads only if these others do not wait for the database.
 """
 
 from __future__ import annotations
@@ -46,6 +46,8 @@ _MIN_PART: Final = 0.1
 _INITIAL_PART: Final = 0.25
 # A slow route may use the reserve beside places that are held this many times as long.
 _MUCH_LONGER: Final = 4.0
+# By this time after it has got its place, a request has begun its statement, and its worker has reported that.
+_SETTLED_S: Final = 0.25
 
 
 def places_for(load: float, places: int, safety: float = 1.25) -> int:
@@ -116,7 +118,8 @@ class Reserve:
         if self._may_use_reserve(now, rival, use, free=free):
             return True
         is_fixed = self._holders.trusts_first
-        if not is_fixed and may_be_awaited(self._holders, rival, size, route=route, step=route):
+        is_awaited = not is_fixed and may_be_awaited(self._holders, rival, route=route, step=route)
+        if is_awaited and (rival.held < size - 1 or waits_outside_database(now, rival)):
             return True
 
         reserve = self._reserve(now, size, rival, is_stuck=use is not None and has_stopped(now, use))
@@ -162,19 +165,29 @@ def competing(now: float, leaf: Holder) -> Holder | None:
     return found
 
 
-def may_be_awaited(holders: Holders, rival: Holder, size: int, *, route: str, step: Hashable) -> bool:
+def may_be_awaited(holders: Holders, rival: Holder, *, route: str, step: Hashable) -> bool:
     """Return whether a holder's requests may be waiting for one on this route, as they do if the API calls itself.
 
     An inner call is quicker than the request that waits for it. So its step must usually be quicker than all for which
-    the holder has places. A lock gains little by that, since it holds up the quick steps too. Nobody gets all places.
+    the holder has places. A lock gains little by that, since it holds up the quick steps too.
     """
-    if not 0 < rival.held < size - 1:
+    if not rival.held:
         return False
 
     # A step of which no place has come back yet may be quick, but counts as slow once it runs.
     usual_s = holders.usual_held_s.get(step, QUICK_S)
     oldest = (next(iter(use.holdings)) for use in rival.steps.values() if use.holdings)
     return all(one.route != route and usual_s < holders.usual_held_s.get(one.step, inf) for one in oldest)
+
+
+def waits_outside_database(now: float, rival: Holder) -> bool:
+    """Return whether most of a holder's places are held by requests that have run for a while, and run no statement.
+
+    Only then may an awaited request take the last place. Behind a lock, that place would not come back.
+    """
+    holdings = (holding for use in rival.steps.values() for holding in use.holdings)
+    outside = sum(now - holding.taken_at >= _SETTLED_S and not holding.is_in_statement() for holding in holdings)
+    return 2 * outside > rival.held
 
 
 def is_quick(now: float, use: StepUse) -> bool:

@@ -1,18 +1,26 @@
 """The reserve of a pool's slots: the last ones are kept for other customers than those who hold many.
 
 The limit of one process has a ``Reserve``. A limit that several processes share has a ``SharedReserve``. A request
-needs room in both. A *request* is the scheduler's ticket, of which this module knows only the identity.
+needs room in both.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-
 from ezthrottle_provider.scheduling.callers import Caller
+from ezthrottle_provider.scheduling.flows import Ticket
 
 from .holders import Holders, Holding
 from .reserve import MIN_PLACES, Reserve
 from .shared_reserve import SharedReserve
+
+
+class _Slot(Holding):
+    __slots__ = ("request",)
+
+    request: Ticket
+
+    def is_in_statement(self) -> bool:
+        return self.request.is_in_statement
 
 
 class SlotReserve:
@@ -23,7 +31,7 @@ class SlotReserve:
         self.shared: SharedReserve | None = None  # the reserve of a limit that several processes share
         self._holders = Holders()
         self._reserve = Reserve(self._holders)
-        self._holdings: dict[Hashable, Holding] = {}
+        self._holdings: dict[Ticket, _Slot] = {}
 
     def resize(self, size: int, *, is_fixed: bool) -> bool:
         """Keep a reserve of this many slots; 0: none. Under a limit that ``is_fixed``, the first customer gets all.
@@ -45,12 +53,13 @@ class SlotReserve:
             return False
         return not self.size or self._reserve.admits(now, self._holders.find(now, caller), route, self.size)
 
-    def note_start(self, now: float, request: Hashable, caller: Caller, route: str) -> None:
+    def note_start(self, now: float, request: Ticket, caller: Caller, route: str) -> None:
         """Record that a request holds a slot."""
         if self.shared is not None:
             self.shared.note_start(now, request, caller, route)
         if self.size:
-            holding = self._holdings[request] = Holding()
+            holding = self._holdings[request] = _Slot()
+            holding.request = request
             holding.caller = caller
             holding.route = route
             holding.step = route
@@ -58,7 +67,7 @@ class SlotReserve:
             self._holders.take(now, holding)
             self._reserve.note_taken(now, holding)
 
-    def note_release(self, now: float, request: Hashable) -> None:
+    def note_release(self, now: float, request: Ticket) -> None:
         """Record that a request holds its slot no longer."""
         if self.shared is not None:
             self.shared.note_release(now, request)
