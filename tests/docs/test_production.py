@@ -144,7 +144,7 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, own_server: OwnServer) 
         yield site
 
 
-async def flood(site: Site, answers: Counter[int], *, ms: int, minutes: float) -> list[float]:
+async def flood(site: Site, answers: Counter[int], *, ms: int, minutes: float, flooders: int = 1) -> list[float]:
     """Flood with requests of ``ms`` beside three quiet customers and a scanner; return the quiet ones' latencies."""
     end = time.monotonic() + minutes * MINUTE_S
     quiet = list[float]()
@@ -159,7 +159,7 @@ async def flood(site: Site, answers: Counter[int], *, ms: int, minutes: float) -
 
         await asyncio.gather(
             *(call(key, 50, 0.2, quiet) for key in ("anna", "ben", "cleo")),
-            *(call("flood", ms, 0.0, []) for _ in range(60)),
+            *(call(f"flood-{number % flooders}", ms, 0.0, []) for number in range(60)),
             call("scanner", 0, 0.5, []),
         )
     return sorted(quiet)
@@ -175,7 +175,8 @@ async def test_counters_are_exact_and_only_a_flood_that_hurts_bystanders_pages(s
     assert site.value("max_over_time(ezthrottle_inbound_waiting[1h])") > 32  # more than one worker has threads
     assert set() == site.critical_alerts()
 
-    quiet = await flood(site, answers, ms=5_000, minutes=3.5)
+    # One customer's long requests would be contained. No room is kept from customers that hold one slot each.
+    quiet = await flood(site, answers, ms=5_000, minutes=3.5, flooders=12)
     assert quiet[-1] > 2.0
     assert "EzthrottleRequestsWaitLong" in site.critical_alerts()
 
