@@ -160,8 +160,8 @@ class FloodControl:
 
         If the slots have a reserve, the same holds behind a request that the reserve or a bulkhead has stopped.
         """
-        for customer in islice(self.ledger.active, MAX_INSPECTED if has_reserve else 0):
-            if customer.runs and len(customer.waiting) > 1:
+        if has_reserve:
+            for customer in islice(self.ledger.on_several_routes, MAX_INSPECTED):
                 yield from (next(iter(tickets)) for tickets in customer.waiting.values())
         for customer in self.window.flooding | self._locked:
             for route, tickets in customer.waiting.items():

@@ -42,6 +42,7 @@ class Ledger:
         self.use = 0.0  # of all runs
         self.customers: dict[str, CustomerRequests] = {}
         self.active: dict[CustomerRequests, None] = {}  # those that have more than idle streams
+        self.on_several_routes: dict[CustomerRequests, None] = {}  # those that run requests, and wait on several routes
         self.waiting: dict[Ticket, tuple[CustomerRequests, RouteNeeds]] = {}
         self.company_at = -inf  # when a request last followed one of another customer
         self._largest: list[CustomerRequests] = []
@@ -232,3 +233,7 @@ class Ledger:
             self.active[customer] = None
         else:
             self.active.pop(customer, None)
+        if customer.runs and len(customer.waiting) > 1:
+            self.on_several_routes[customer] = None
+        elif self.on_several_routes:
+            self.on_several_routes.pop(customer, None)
