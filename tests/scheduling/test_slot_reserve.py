@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits, State
+from ezthrottle_provider.scheduling.protection.floods.customers import MAX_INSPECTED
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 from testsupport.inbound.scheduler_harness import SchedulerHarness, caller
@@ -127,6 +128,21 @@ def test_a_customer_gets_the_last_worker_only_if_its_requests_wait_outside_the_d
         ticket.statement_time.begin(queue.now)
     tick(queue, after_s=0.3)
     assert calls == len(running(inner))
+
+
+def test_a_request_on_another_route_may_pass_however_many_customers_are_active():
+    others = 2 * MAX_INSPECTED
+    queue = with_reserve(slots=others + 1)
+    floods = protection_of(queue.pool).count_floods(queue.now)
+    floods.may_hold = False
+    for number in range(others):
+        queue.submit(caller(f"customer-{number}", f"key-{number}"), route=ITEMS)
+    exports = submit(queue, HEAVY, 3)
+    [call] = submit(queue, HEAVY, 1, ITEMS)
+    assert [exports[1], call] == list(floods.passing_candidates(has_reserve=True))
+
+    queue.scheduler.cancel(queue.now, call)
+    assert {} == floods.ledger.on_several_routes
 
 
 def test_ever_quicker_routes_do_not_give_one_customer_the_last_slot():

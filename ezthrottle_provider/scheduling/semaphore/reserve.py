@@ -14,7 +14,7 @@ nothing, or who has been alone for a minute.
 4. So do several customers of whom no place has come back since they took theirs, up to a third of the pool. Their quick
    claims may have met locks, and would fill a small pool before that shows.
 5. A claim that its customer's other requests may be waiting for (``may_be_awaited``) leaves only the last place.
-   It takes that too if these requests do not wait for the database.
+   The claim takes the last place too if most of these requests are in no timed statement.
 
 A group counts as one customer, unless it is alone. But one credential must not shut out the others of its address,
 which could then never be named. So a few credentials may take one place each. Invented keys gain no more than these.

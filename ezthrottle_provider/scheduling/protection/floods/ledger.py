@@ -235,5 +235,5 @@ class Ledger:
             self.active.pop(customer, None)
         if customer.runs and len(customer.waiting) > 1:
             self.on_several_routes[customer] = None
-        elif self.on_several_routes:
+        else:
             self.on_several_routes.pop(customer, None)

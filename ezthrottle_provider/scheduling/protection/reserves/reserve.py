@@ -15,7 +15,7 @@ a reserve too, which holds back less (``semaphore/reserve.py``): unlike a limit,
 6. A group counts as one customer. But one credential must not shut out the others of its address, which could then
    never be named. So those that hold one place each count as one more customer. Invented keys are all of that kind.
 7. Where the slots are a server's threads, a customer gets one for a request that its others may be waiting for
-   (``may_be_awaited``). It gets all threads only if these others do not wait for the database.
+   (``may_be_awaited``). It gets the last thread only if most of its running requests are in no timed statement.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _MIN_PART: Final = 0.1
 _INITIAL_PART: Final = 0.25
 # A slow route may use the reserve beside places that are held this many times as long.
 _MUCH_LONGER: Final = 4.0
-# By this time after it has got its place, a request has begun its statement, and its worker has reported that.
+# A request that holds its place this long is assumed to have begun its statement, and its worker to have reported that.
 _SETTLED_S: Final = 0.25
 
 
@@ -181,9 +181,10 @@ def may_be_awaited(holders: Holders, rival: Holder, *, route: str, step: Hashabl
 
 
 def waits_outside_database(now: float, rival: Holder) -> bool:
-    """Return whether most of a holder's places are held by requests that have run for a while, and run no statement.
+    """Return whether most of a holder's requests have held their places for a while, and are in no timed statement.
 
     Only then may an awaited request take the last place. Behind a lock, that place would not come back.
+    Requests that compute, or wait for an upstream API or an untimed database, count as outside the database too.
     """
     holdings = (holding for use in rival.steps.values() for holding in use.holdings)
     outside = sum(now - holding.taken_at >= _SETTLED_S and not holding.is_in_statement() for holding in holdings)
