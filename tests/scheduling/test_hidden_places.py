@@ -29,7 +29,7 @@ def longest_wait_s(requests):
     return max((one.ended_s if one.began_s is None else one.began_s) - one.sent.at_s for one in requests)
 
 
-@pytest.mark.parametrize("seconds", extended_except([0.5, 2.0, 10.0], 2.0))
+@pytest.mark.parametrize("seconds", extended_except([0.5, 2.0, 5.0, 10.0], 2.0, 5.0))
 @pytest.mark.parametrize("number", extended_except([40, 300, 2_000], 300))
 @pytest.mark.parametrize("path", ["/chat", "/other"])
 def test_a_burst_that_slows_nobody_takes_at_most_two_and_a_half_times_as_long(path, number, seconds):

@@ -103,9 +103,11 @@ class SlowStart:
         if began_at <= self._held_since:
             self._awaited -= 1.0
 
-    def review(self, now: float, running_excess: int, *, has_signs_of_harm: bool) -> None:
+    def review(self, now: float, running_excess: int, *, has_signs_of_harm: bool, has_backlog: bool) -> None:
         """Let the whole surge in, if it is time. Call this after ``grow``."""
-        if not self._has_held:
+        # The flooders' window may hold the same surge back meanwhile. The first wave must not begin anew after that.
+        is_surge_waiting = self._has_held or (self.is_holding and has_backlog)
+        if not is_surge_waiting:
             self._held_since = inf
         elif has_signs_of_harm:
             self._begin_wave(now, running_excess)
