@@ -130,6 +130,18 @@ def test_a_customer_gets_the_last_worker_only_if_its_requests_wait_outside_the_d
     assert calls == len(running(inner))
 
 
+@pytest.mark.parametrize(("report_s", "calls"), [(1.0, 1), (5.0, 0)], ids=["quicker", "slower"])
+def test_a_customer_does_not_get_the_last_worker_for_a_route_that_is_slower_than_its_exports(report_s, calls):
+    queue = with_reserve(slots=4, is_fixed=False)
+    serve_one(queue, HEAVY, EXPORT, seconds=3.0)
+    serve_one(queue, HEAVY, "GET /report", seconds=report_s)
+    serve_one(queue, QUIET)
+    assert 3 == len(running(submit(queue, HEAVY, 3)))
+    reports = submit(queue, HEAVY, 2, "GET /report")
+    tick(queue, after_s=0.3)
+    assert calls == len(running(reports))
+
+
 def test_a_request_on_another_route_may_pass_however_many_customers_are_active():
     others = 2 * MAX_INSPECTED
     queue = with_reserve(slots=others + 1)

@@ -185,6 +185,7 @@ def waits_outside_database(now: float, rival: Holder) -> bool:
 
     Only then may an awaited request take the last place. Behind a lock, that place would not come back.
     Requests that compute, or wait for an upstream API or an untimed database, count as outside the database too.
+    Nothing tells them from requests that wait for an inner call, and a deadlock would be worse than a full pool.
     """
     holdings = (holding for use in rival.steps.values() for holding in use.holdings)
     outside = sum(now - holding.taken_at >= _SETTLED_S and not holding.is_in_statement() for holding in holdings)
