@@ -72,7 +72,8 @@ class Traffic:
         self._by_http: list[str] = []
         self.calls: Counter[str] = Counter()
         self.webhooks: Counter[str] = Counter()
-        self._http = httpx.Client(timeout=TIMEOUT_S, verify=False)
+        # httpx and uvicorn both keep an idle connection for 5 s, so the server may close one just as it is reused.
+        self._http = httpx.Client(timeout=TIMEOUT_S, verify=False, limits=httpx.Limits(max_keepalive_connections=0))
         called.always = self._serve
         strict.always = self.strict = _Strict()
 
