@@ -130,22 +130,21 @@ class AppliedWindow:
             has_waited_longer = not worker.flooders_use and worker.last_start_at < self._turn_at
             ahead += has_less or has_waited_longer
         if self._window is None:
-            self._window = self._first_window(customer, route, use)
-        return use + (ahead + 1) * route.use <= max(1.0, self._window.size - self._others_burst)
+            spare = FREE_REQUESTS if self._flooders.has_used_credit(customer.tag) else 0.0
+            began_at = min([self._flooders.quiet_at, *(run.ticket.granted_at for run in islice(customer.runs, 1))])
+            earlier = 0.0 if self._ledger.may_be_at_database(route) else self._bystanders.slowdown_before(began_at)
+            self._window = Window(max(use, 1.0, FREE_REQUESTS / self._census.servers) + spare, earlier)
+        size = max(self._window.size, self._first_wave(customer, route))
+        return use + (ahead + 1) * route.use <= max(1.0, size - self._others_burst)
 
-    def _first_window(self, customer: CustomerRequests, route: RouteNeeds, flooders_use: float) -> Window:
-        size = max(flooders_use, 1.0, FREE_REQUESTS / self._census.servers)
-        is_at_database = self._ledger.may_be_at_database(route)
-        if self._flooders.has_used_credit(customer.tag):
-            size += FREE_REQUESTS
-        elif not is_at_database and not self._bystanders.answer_quickly:
-            # Where all requests are long, each doubling takes as long as a request. So a wave begins with more.
-            size += self._bystanders.usual_use
-        if is_at_database:
-            return Window(size)
+    def _first_wave(self, customer: CustomerRequests, route: RouteNeeds) -> float:
+        """Return how many requests may run before a flooder's first answer, whatever the window's size.
 
-        began_at = min([self._flooders.quiet_at, *(run.ticket.granted_at for run in islice(customer.runs, 1))])
-        return Window(size, self._bystanders.slowdown_before(began_at))
+        Where all requests take seconds, so does each doubling. A harmless batch would take three times its own time.
+        """
+        if customer.has_answer or self._bystanders.answer_quickly or self._ledger.may_be_at_database(route):
+            return 0.0
+        return 0.0 if self.was_harmful else FREE_REQUESTS + self._bystanders.usual_use
 
     @property
     def flooders_use(self) -> float:
