@@ -66,6 +66,7 @@ SAMPLES = {
     "replay/test_command.py": ("test_an_inconclusive_log",),
     "scheduling/auto_limit/test_random_scenarios.py": ("test_small_scenarios_meet_their_targets[flood]",),
     "scheduling/fairness/test_shares.py": ("test_weights_of_four_to_one",),
+    "scheduling/floods/test_without_statements.py": ("test_slow_requests_to_a_quick_url", "test_a_flood_of_a_route"),
     "scheduling/test_hidden_places.py": ("test_a_flood_of_a_backend", "test_streams_are_judged"),
     "sharing/cluster/test_large_cluster.py": ("test_the_total_holds", "test_all_processes_together"),
     "sharing/test_redis_setups.py": ("test_log_status_and_doctor_report_a_missing_channel",),

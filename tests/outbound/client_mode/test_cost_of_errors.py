@@ -146,6 +146,7 @@ async def status_of(client, path, name="ada"):
         return "not sent"
 
 
+@pytest.mark.slow  # the client repeats the rejected request until its max_wait is over
 async def test_the_429_for_one_key_of_take_quota_stops_no_other_request():
     async with client_of_api() as client:
         assert [200, 429, 200] == [await status_of(client, "/login", name) for name in ("ada", "ada", "bob")]

@@ -7,6 +7,8 @@ import pytest
 from ezthrottle_provider import Customer
 from testsupport.simulation.traffic import Arrivals, ClosedLoop, SentRequest, Service, Simulation, Summary, uniform
 
+pytestmark = pytest.mark.slow
+
 QUIET = [f"quiet {number}" for number in range(6)]
 SERVICE = Service(capacity=8)
 
