@@ -131,7 +131,7 @@ def test_a_customer_gets_the_last_worker_only_if_its_requests_wait_outside_the_d
 
 
 @pytest.mark.parametrize(("report_s", "calls"), [(1.0, 1), (5.0, 0)], ids=["quicker", "slower"])
-def test_a_customer_does_not_get_the_last_worker_for_a_route_that_is_slower_than_its_exports(report_s, calls):
+def test_a_customer_gets_the_last_worker_only_for_a_route_that_is_quicker_than_its_exports(report_s, calls):
     queue = with_reserve(slots=4, is_fixed=False)
     serve_one(queue, HEAVY, EXPORT, seconds=3.0)
     serve_one(queue, HEAVY, "GET /report", seconds=report_s)

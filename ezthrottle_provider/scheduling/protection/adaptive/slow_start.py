@@ -105,7 +105,8 @@ class SlowStart:
 
     def review(self, now: float, running_excess: int, *, has_signs_of_harm: bool, has_backlog: bool) -> None:
         """Let the whole surge in, if it is time. Call this after ``grow``."""
-        # The flooders' window may hold the same surge back meanwhile. The first wave must not begin anew after that.
+        # The flooders' window may hold the same surge back meanwhile, and the first wave must not begin anew then.
+        # So the wave goes on while any request of the pool waits.
         is_surge_waiting = self._has_held or (self.is_holding and has_backlog)
         if not is_surge_waiting:
             self._held_since = inf

@@ -140,7 +140,8 @@ class AppliedWindow:
     def _first_wave(self, customer: CustomerRequests, route: RouteNeeds) -> float:
         """Return how many requests may run before a flooder's first answer, whatever the window's size.
 
-        Where all requests take seconds, so does each doubling. A harmless batch would take three times its own time.
+        Where all requests take seconds, each doubling of the window takes seconds too. Without this room, a harmless
+        batch of 5 s requests would take 15 s instead of 10 s.
         """
         if customer.has_answer or self._bystanders.answer_quickly or self._ledger.may_be_at_database(route):
             return 0.0
