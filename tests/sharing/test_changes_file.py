@@ -130,7 +130,8 @@ def test_the_file_of_another_user_is_neither_read_nor_changed() -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 def test_root_changes_the_file_of_the_user_that_runs_the_app() -> None:
-    files = LocalApp(worker().config).own()
+    app = worker()  # its lock on the file ends when it is collected
+    files = LocalApp(app.config).own()
     other = files._replace(user=4321)
     os.chown(files.path(".readers").rename(other.path(".readers")), 4321, -1)
     assert 0 == run("pause", "acme")[0]
