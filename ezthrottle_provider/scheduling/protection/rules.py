@@ -287,6 +287,7 @@ class PoolProtection(WaitRules):
             processes = max(processes, pool.peers.cluster.processes)
         limit.window_capacity = None if self.floods is None else self.floods.window.capacity
         limit.adaptive.are_others_well = self.floods is not None and self.floods.is_nobody_harmed
+        limit.adaptive.is_flood_held = self.floods is not None and self.floods.holds_back
         is_blocked = bool(self.containment.bulkheads) or (self.floods is not None and self.floods.window.is_open)
         limit.tick(now, processes, has_backlog=pool.root.active_count > 0 or (is_blocked and pool.waiting > 0))
         return pool.root.active_count > 0

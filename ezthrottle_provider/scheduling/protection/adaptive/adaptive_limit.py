@@ -92,6 +92,7 @@ class AdaptiveLimit:
         self.suspicion = Suspicion()
         self.harm = Harm.NO_SUSPECT
         self.are_others_well = False  # then a surge is only slow by itself
+        self.is_flood_held = False  # requests wait for the flooders' window
         self._slow_start = SlowStart()
         self._experiment: Experiment | None = None
 
@@ -331,7 +332,7 @@ class AdaptiveLimit:
 
         self._update_suspicion(elapsed_s)
         self._learn_usual_concurrency(elapsed_s, short)
-        self._grow_slow_start(now, elapsed_s, short, has_backlog=has_backlog)
+        self._grow_slow_start(now, elapsed_s, short)
         self._update_limited_routes(now, slow)
         if self.probes.is_step_over(now + self.epoch_s):
             self._end_step(now)
@@ -354,7 +355,7 @@ class AdaptiveLimit:
             weight /= BASELINE_REQUESTS
         self.usual.learn(short, elapsed_s, weight)
 
-    def _grow_slow_start(self, now: float, elapsed_s: float, short: list[RouteLatency], *, has_backlog: bool) -> None:
+    def _grow_slow_start(self, now: float, elapsed_s: float, short: list[RouteLatency]) -> None:
         # A new worker first waits briefly for its baselines.
         has_baselines = sum(route.baseline.weight for route in short) >= BASELINE_REQUESTS
         if has_baselines or self.surges.age_s > WARM_UP_S / 2:
@@ -370,7 +371,8 @@ class AdaptiveLimit:
         has_signs = self.loads.is_slow if self.harm is Harm.NO_SUSPECT else self.harm is not Harm.UNPROVEN
         # A new worker has nothing to compare with yet.
         has_signs = has_signs or self.surges.age_s <= WARM_UP_S
-        self._slow_start.review(now, self.loads.unlimited.excess, has_signs_of_harm=has_signs, has_backlog=has_backlog)
+        running_excess = self.loads.unlimited.excess
+        self._slow_start.review(now, running_excess, has_signs_of_harm=has_signs, is_flood_held=self.is_flood_held)
 
     def _affected_routes(self) -> set[RouteLatency]:
         if self.surges.single_tenant:

@@ -103,11 +103,13 @@ class SlowStart:
         if began_at <= self._held_since:
             self._awaited -= 1.0
 
-    def review(self, now: float, running_excess: int, *, has_signs_of_harm: bool, has_backlog: bool) -> None:
-        """Let the whole surge in, if it is time. Call this after ``grow``."""
-        # The flooders' window may hold the same surge back meanwhile, and the first wave must not begin anew then.
-        # So the wave goes on while any request of the pool waits.
-        is_surge_waiting = self._has_held or (self.is_holding and has_backlog)
+    def review(self, now: float, running_excess: int, *, has_signs_of_harm: bool, is_flood_held: bool) -> None:
+        """Let the whole surge in, if it is time. Call this after ``grow``.
+
+        ``is_flood_held``: requests wait for the flooders' window.
+        """
+        # While the flooders' window holds the surge back, no request gets here. The first wave goes on all the same.
+        is_surge_waiting = self._has_held or (self.is_holding and is_flood_held)
         if not is_surge_waiting:
             self._held_since = inf
         elif has_signs_of_harm:
