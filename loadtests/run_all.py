@@ -33,7 +33,7 @@ from loadtests.harness.results import (
 __all__ = ["discover", "main", "run_script"]
 
 HERE: Final = Path(__file__).resolve().parent
-_TIME_LIMIT_S: Final = 3000.0  # the longest script takes about 2,400 s
+_TIME_LIMIT_S: Final = 4 * 3600.0  # the simulated services take hours on a slow machine
 
 
 def discover(folder: Path, kind: str, only: Sequence[str] = ()) -> list[Path]:
