@@ -43,6 +43,11 @@ def test_dashboards_and_syncs_that_pile_up_beside_a_flood_do_not_wait_in_its_win
     assert 0 == day.stalled, day.worst
 
 
+def test_long_polls_that_reconnect_to_new_workers_do_not_stall_their_customer():
+    day = judge_day("streams", 300_017)
+    assert (0, False) == (day.stalled, day.is_blamed), day.worst
+
+
 def test_a_dashboard_does_not_wait_behind_a_flooder_that_the_automatic_limit_holds_back():
     assert 0 == judge_day("script", 910_093, is_hidden=True).failed
 

@@ -102,7 +102,8 @@ class Samples:
     def _sample_of(self, now: float, timing: Timing) -> Sample:
         route = timing.route
         usual, _ = self._customers.get(timing.tag, (0.0, 1))
-        slowdown = route.slowdown_of(timing.latency_s) / route.sensitivity - usual
+        # A new worker's first requests may have been quick by chance, and a flood then keeps the baseline as it is.
+        slowdown = (route.slowdown_of(timing.latency_s) - route.baseline_error) / route.sensitivity - usual
         # A long request says less about the present.
         variance = route.variance / route.sensitivity**2 * (1.0 + route.usual_s)
         return Sample(now, timing.began_at, slowdown, variance, timing.tag)
