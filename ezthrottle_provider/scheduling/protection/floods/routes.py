@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import exp, inf, log, sqrt
+from math import exp, inf, log
 from typing import Final
 from zlib import crc32
 
@@ -57,11 +57,6 @@ class RouteNeeds:
     @property
     def has_baseline(self) -> bool:
         return self.requests >= _BASELINE_REQUESTS
-
-    @property
-    def baseline_error(self) -> float:
-        """The standard error of a baseline that has too few requests yet; 0.0 for a complete one."""
-        return 0.0 if self.has_baseline else sqrt(self.variance / max(1, self.requests))
 
     @property
     def sensitivity(self) -> float:
