@@ -43,9 +43,27 @@ def test_dashboards_and_syncs_that_pile_up_beside_a_flood_do_not_wait_in_its_win
     assert 0 == day.stalled, day.worst
 
 
-def test_long_polls_that_reconnect_to_new_workers_do_not_stall_their_customer():
-    day = judge_day("streams", 300_017)
-    assert (0, False) == (day.stalled, day.is_blamed), day.worst
+@pytest.mark.parametrize(("seed", "is_hidden"), [(300_017, False), (300_011, True)])
+def test_long_polls_that_reconnect_to_new_workers_do_not_stall_their_customer(seed, is_hidden):
+    day = judge_day("streams", seed, is_hidden=is_hidden)
+    assert (0, 0, False) == (day.failed, day.stalled, day.is_blamed), day.worst
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(600_007, id="the others seem slow just as the wave comes"),
+        pytest.param(600_069, id="one customer's polls look like the victims of another's"),
+        pytest.param(600_053, id="polls of 40 s"),
+    ],
+)
+def test_without_statements_a_chance_slowdown_makes_no_long_poll_fail(seed):
+    day = judge_day("streams", seed, is_hidden=True)
+    assert (0, False) == (day.failed, day.is_blamed)
+
+
+def test_exports_that_are_taken_for_polls_begin_gradually_and_make_nobody_fail():
+    assert 0 == judge_day("reports", 600_011, is_hidden=True).failed
 
 
 def test_a_dashboard_does_not_wait_behind_a_flooder_that_the_automatic_limit_holds_back():

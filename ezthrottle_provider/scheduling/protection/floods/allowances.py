@@ -17,6 +17,7 @@ _MAX_ALLOWANCES: Final = 4096
 class Allowance:
     used_at: float
     size: int = 0
+    polls_until: float = -inf  # until then, the requests are taken for long polls unless there is an outage
     _level: int = 0
     _steady_since: float = inf
 

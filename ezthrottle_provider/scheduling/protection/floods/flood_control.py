@@ -37,6 +37,7 @@ from .locks import is_locked, unanswered_of
 from .neighbours import Report
 from .routes import LASTING_S, QUICK_S, RouteNeeds, tag_of
 from .slowdown import CLEARLY_SLOW, SAMPLES_PER_CUSTOMER, measure
+from .window import SLOWLY_S
 
 # The adaptive limit cannot measure a route whose requests usually take this long.
 _VERY_SLOW_S: Final = 4.0
@@ -189,6 +190,12 @@ class FloodControl:
     def holds_back(self) -> bool:
         return any(one.is_held_back(self._ticked_at) for one in self.window.flooding)
 
+    @property
+    def rules_out_outage(self) -> bool:
+        """Whether an outage would have shown in the others' requests, and none has since shortly before the floods."""
+        is_recent = self.bystanders.outage_at > self.flooders.quiet_at - SLOWLY_S
+        return self.may_hold and self.bystanders.answer_quickly and not is_recent
+
     def is_cleared(self, ticket: Ticket) -> bool:
         """Return whether a request's customer has an allowance on its route, and does not flood beyond that."""
         if not self.ledger.allowances or self.has_unverified_crowd or self.floods(ticket.caller):
@@ -302,6 +309,8 @@ class FloodControl:
         self.bystanders.follow(now, elapsed_s, slowdown, has_culprit=self.window.was_harmful)
         self.flooders.update(now, elapsed_s, self.census.counts, are_others_slow=self.bystanders.are_slow)
         self.window.find_flooding(largest)
+        if self.rules_out_outage:
+            runs = self._harmless.allow_polls(now, runs)
         self._harmless.allow_lasting(now, runs, has_culprit=self.window.harm is not None)
         self._harmless.clear_flooders(now, self.window.flooding)
         self._locked = {one: None for one in self._locked if now - one.locked_at < BURST_S}

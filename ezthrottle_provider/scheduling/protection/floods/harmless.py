@@ -4,6 +4,8 @@
 2. A flooder is *cleared* once it has run all that it wants for some seconds, while the others were quick. With 100
    calls to an upstream API, it is then no suspect in a later slowdown. If it sends 200, the further ones count.
 3. An allowance is withdrawn if the window or ``hidden_places`` finds that its requests hold the others up.
+4. But on uneven traffic, the others often seem slow by chance. So if a customer's request has run for eight seconds
+   and the others are quick, only an *outage* shows that its requests on that route are no long polls.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
+from typing import Final
 
 from ezthrottle_provider.scheduling.flows import Ticket
 
@@ -19,6 +22,12 @@ from .customers import CustomerRequests, Run
 from .ledger import Ledger
 from .routes import LASTING_S, QUICK_S, RouteNeeds
 from .slowdown import PRESENT_S, TOLERATED
+from .window import SLOWLY_S
+
+# An export of three seconds may take five in a small slowdown, but not this long.
+_POLL_S: Final = 8.0
+# This many requests may run for each poll that has lasted. If they are exports after all, few too many have begun.
+_POLL_GROWTH: Final = 2
 
 
 class Harmless:
@@ -26,6 +35,34 @@ class Harmless:
         self._ledger = ledger
         self._bystanders = bystanders
         self._takes_places = takes_places
+
+    def allow_polls(self, now: float, runs: Sequence[Run]) -> list[Run]:
+        """Apply rule 4 to some running requests, while there is no outage. Return those that are no long polls."""
+        if self._ledger.sees_statements:
+            return list(runs)
+
+        others = []
+        lasting: Counter[tuple[CustomerRequests, RouteNeeds]] = Counter()
+        for run in runs:
+            if not self._is_poll(now, run):
+                others.append(run)
+            elif self._ledger.duration_s(now, run) > LASTING_S:
+                lasting[run.customer, run.route] += 1
+
+        for (customer, route), requests in lasting.items():
+            present = customer.running[route] + len(customer.waiting.get(route, ()))
+            self._allow(now, customer, route, min(present, _POLL_GROWTH * requests))
+        return others
+
+    def _is_poll(self, now: float, run: Run) -> bool:
+        allowances = self._ledger.allowances
+        route = run.route
+        is_export = route.usual_s > QUICK_S and 0.0 < route.duration_s < _POLL_S
+        are_others_quick = not self._bystanders.are_slow and self._bystanders.steady < 2 * TOLERATED
+        if are_others_quick and not is_export and self._ledger.duration_s(now, run) > _POLL_S:
+            allowances.find(now, run.customer.tag, route).polls_until = now + SLOWLY_S
+        allowance = allowances.get((run.customer.tag, route))
+        return allowance is not None and now < allowance.polls_until
 
     def allow_lasting(self, now: float, runs: Sequence[Run], *, has_culprit: bool) -> None:
         """Apply the rules 1 and 3 to some running requests. A flood that ``has_culprit`` explains a slowdown."""
@@ -45,14 +82,15 @@ class Harmless:
             return
 
         in_all = Counter((run.customer, run.route) for run in runs)
+        # Otherwise the requests may be exports that have not filled the service yet.
+        is_sure = has_culprit or self._ledger.sees_statements
         for (customer, route), requests in Counter(lasting).items():
             # Any flood has a few stragglers.
             if 3 * requests >= in_all[customer, route]:
-                self._allow(now, customer, route, is_sure=has_culprit or self._ledger.sees_statements)
+                waiting = len(customer.waiting.get(route, ())) if is_sure else 0
+                self._allow(now, customer, route, customer.running[route] + waiting)
 
-    def _allow(self, now: float, customer: CustomerRequests, route: RouteNeeds, *, is_sure: bool) -> None:
-        """Unless that ``is_sure``, the requests may be exports that have not filled the service yet."""
-        wanted = customer.running[route] + (len(customer.waiting.get(route, ())) if is_sure else 0)
+    def _allow(self, now: float, customer: CustomerRequests, route: RouteNeeds, wanted: int) -> None:
         self._ledger.allowances.find(now, customer.tag, route).raise_to(wanted)
         # Its other requests have piled up behind these, and would keep it a flooder.
         if 2 * (wanted - customer.allowed.get(route, 0)) > customer.use + customer.waiting_count:

@@ -50,9 +50,10 @@ class PoolTick(NamedTuple):
     ended: Sequence[Span]  # since the last tick
     stride: int  # each of the ``ended`` stands for this many
     is_limited: bool  # the adaptive limit has a window
-    is_held_back: (
-        bool  # that window, slow start or a lack of threads may keep a surge from running all that it wants to
-    )
+    # That window, slow start or a lack of threads may keep a surge from running all that it wants to.
+    is_held_back: bool
+    # The other customers' quick requests show no outage. Then long requests are left to the flooders' window.
+    rules_out_outage: bool
 
 
 class HiddenPlaces:
@@ -231,7 +232,8 @@ class HiddenPlaces:
         if check.loss.are_errors:
             suspects = list(check.suspects)
         else:
-            suspects = check.without_short_requests() if check.has_long_request() else []
+            may_take_places = check.has_long_request() and not tick.rules_out_outage
+            suspects = check.without_short_requests() if may_take_places else []
         return [one for one in suspects if check.is_before_loss(check.suspects[one])]
 
     def _begin_cap(self, now: float, check: HarmCheck, culprits: list[Source], present: Sequence[Span]) -> None:

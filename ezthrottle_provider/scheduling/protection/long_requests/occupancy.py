@@ -173,7 +173,8 @@ class Occupancy:
             is_full or (adaptive is not None and adaptive.holds_back) or (floods is not None and floods.holds_back)
         )
         elapsed_s = min(elapsed_s, _MAX_INTERVAL_S)
-        tick = PoolTick(now, elapsed_s, running, ended, stride, is_limited, is_held_back)
+        rules_out_outage = floods is not None and floods.rules_out_outage
+        tick = PoolTick(now, elapsed_s, running, ended, stride, is_limited, is_held_back, rules_out_outage)
         hidden.update(tick, may_cap=may_cap)
         if adaptive is None:
             return
