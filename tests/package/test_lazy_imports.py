@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -43,7 +44,9 @@ RESOLVE = "from ezthrottle_provider import Customer\ndef resolve(key): return Cu
 
 def run(folder, door, **case):
     command = [sys.executable, Path(__file__).with_name("served_app.py"), door, json.dumps(case)]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False)
+    # An unknown variable with the library's prefix loads what suggests a correction.
+    env = {name: value for name, value in os.environ.items() if not name.startswith("EZTHROTTLE_TEST_")}
+    done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=120, check=False)
     assert 0 == done.returncode, done.stderr
     return json.loads(done.stdout)
 
