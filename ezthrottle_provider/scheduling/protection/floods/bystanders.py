@@ -25,7 +25,7 @@ class Bystanders:
         self.usual_use = 0.0
         self.usual_s = inf  # the baseline of their latest request
         self.held_up_at = -inf  # when they last were slow for some seconds
-        self.outage_at = -inf  # when they last took twice as long as usual for some seconds, which chance rarely does
+        self.outage_at = -inf  # when they last were slower than chance explains
         self.is_overloaded = False  # they keep the service slow by themselves, so holding flooders back cannot help
         self._quick_part = _QUICK_PART
         self._cleared_at = -inf
@@ -72,7 +72,8 @@ class Bystanders:
         # A flood that is held back keeps them a little slow.
         if self.steady > (CLEARLY_SLOW if has_culprit else TOLERATED) + TOLERATED / 2:
             self.held_up_at = now
-        if self.steady > CLEARLY_SLOW:
+        # Chance rarely doubles their latency for seconds. If it is surely four times as long, a moment is enough.
+        if self.steady > CLEARLY_SLOW or slowdown.mean - slowdown.error > 2 * CLEARLY_SLOW:
             self.outage_at = now
         if not self._past or now - self._past[-1][0] >= BURST_S:
             self._past.append((now, self.steady))
