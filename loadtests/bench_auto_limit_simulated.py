@@ -1,7 +1,7 @@
 """The rules against overload in random services and traffic: no harm without a flood, and protection with one.
 
 All rows of ``testsupport/judge.py`` run in virtual time, so the results do not depend on the machine. Their seeds were
-not used for tuning, except for a few days that have shown a fault; those are in ``test_days.py`` now.
+not used for tuning, except for a few of the ``streams`` and ``one-url`` days.
 
 On an ordinary ``day``, no request of an ordinary customer may fail, and none may be named as the culprit. Without a
 flood no action may stall. With one, 0.2 % may, and single calls should take at most 1.6 times as long. A ``fleet``

@@ -130,12 +130,19 @@ class AppliedWindow:
             has_waited_longer = not worker.flooders_use and worker.last_start_at < self._turn_at
             ahead += has_less or has_waited_longer
         if self._window is None:
-            spare = FREE_REQUESTS if self._flooders.has_used_credit(customer.tag) else 0.0
-            began_at = min([self._flooders.quiet_at, *(run.ticket.granted_at for run in islice(customer.runs, 1))])
-            earlier = 0.0 if self._ledger.may_be_at_database(route) else self._bystanders.slowdown_before(began_at)
-            self._window = Window(max(use, 1.0, FREE_REQUESTS / self._census.servers) + spare, earlier)
+            self._window = self._first_window(customer, route, use)
         size = max(self._window.size, self._first_wave(customer, route))
         return use + (ahead + 1) * route.use <= max(1.0, size - self._others_burst)
+
+    def _first_window(self, customer: CustomerRequests, route: RouteNeeds, flooders_use: float) -> Window:
+        size = max(flooders_use, 1.0, FREE_REQUESTS / self._census.servers)
+        if self._flooders.has_used_credit(customer.tag):
+            size += FREE_REQUESTS
+        if self._ledger.may_be_at_database(route):
+            return Window(size)
+
+        began_at = min([self._flooders.quiet_at, *(run.ticket.granted_at for run in islice(customer.runs, 1))])
+        return Window(size, self._bystanders.slowdown_before(began_at))
 
     def _first_wave(self, customer: CustomerRequests, route: RouteNeeds) -> float:
         """Return how many requests may run before a flooder's first answer, whatever the window's size.

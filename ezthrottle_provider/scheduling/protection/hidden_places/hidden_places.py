@@ -52,7 +52,7 @@ class PoolTick(NamedTuple):
     is_limited: bool  # the adaptive limit has a window
     # That window, slow start or a lack of threads may keep a surge from running all that it wants to.
     is_held_back: bool
-    # The other customers' quick requests show no outage. Then long requests are left to the flooders' window.
+    # The other customers' quick requests show no outage. Until they do, no cap on long requests begins.
     rules_out_outage: bool
 
 
