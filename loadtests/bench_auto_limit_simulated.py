@@ -119,7 +119,11 @@ def measure(plan: Plan) -> Report:
     report = Report(f"Random services with {settings}", *columns, max_noise=ANY_NOISE)
     seeds = range(FIRST_UNSEEN, FIRST_UNSEEN + plan.seeds)
     rows = [row for row in ROWS if row in plan.rows or row.split("/")[0] in plan.rows]
-    found = {row: judge_row(row, seeds, reserve=plan.reserve == "on") for row in rows}
+    found = {}
+    for number, row in enumerate(rows, start=1):
+        found[row] = judge_row(row, seeds, reserve=plan.reserve == "on")
+        failures = sum(one.is_right is False for one in found[row])
+        print(f"==> [{number}/{len(rows)}] {row}: {failures} of {len(seeds)} seeds fail", flush=True)
 
     for row, judgements in found.items():
         judged = [one for one in judgements if one.is_right is not None]
