@@ -1,5 +1,7 @@
 """Ordinary days with bursts and uneven queries: a flood delays only the flooder."""
 
+from dataclasses import replace
+
 import pytest
 
 from testsupport.days import KINDS, judge_day
@@ -15,7 +17,7 @@ def test_no_ordinary_customer_fails_stalls_or_is_blamed(kind, seed):
     assert (0, 0, False) == (day.failed, day.stalled, day.is_blamed), day.worst
 
 
-@pytest.mark.parametrize("kind", ["routes", "one-url", "streams", "script", "reports"])
+@pytest.mark.parametrize("kind", ["routes", "one-url", "streams", "script", "reports", "two-flooders"])
 def test_the_same_holds_without_statements(kind):
     day = judge_day(kind, 1, is_hidden=True)
     assert (0, 0, False) == (day.failed, day.stalled, day.is_blamed), day.worst
@@ -64,6 +66,22 @@ def test_without_statements_a_chance_slowdown_makes_no_long_poll_fail(seed):
 
 def test_exports_that_are_taken_for_polls_begin_gradually_and_make_nobody_fail():
     assert 0 == judge_day("reports", 600_011, is_hidden=True).failed
+
+
+def test_exports_that_another_flood_slows_down_are_not_taken_for_polls():
+    day = judge_day("two-flooders", 300_016, is_hidden=True)
+    assert (0, 0) == (day.failed, day.stalled), day.worst
+
+
+def test_a_flood_that_is_down_to_one_request_does_not_cover_for_exports_that_were_taken_for_polls(monkeypatch):
+    kind = KINDS["two-flooders"]
+    script, exports = kind.floods
+    monkeypatch.setitem(KINDS, "longer exports", replace(kind, floods=(script, exports._replace(query_s=6.0))))
+
+    day = judge_day("longer exports", 700_000, is_hidden=True)
+
+    # The first wave of the exports stalls some actions. If they kept their allowance, a fifth of all would stall.
+    assert day.stalled < 0.05 * day.actions
 
 
 def test_a_dashboard_does_not_wait_behind_a_flooder_that_the_automatic_limit_holds_back():

@@ -87,6 +87,11 @@ class AppliedWindow:
         return self._window is not None and self._window.calm_s < inf
 
     @property
+    def explains_slowdown(self) -> bool:
+        """Whether a flood without statements has done harm, and may still run more than one request."""
+        return self.harm is not None and self._window is not None and not self._window.is_smallest
+
+    @property
     def is_confirmed(self) -> bool:
         return self._window is not None and self._window.is_confirmed
 

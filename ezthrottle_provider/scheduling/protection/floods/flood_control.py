@@ -311,7 +311,8 @@ class FloodControl:
         self.window.find_flooding(largest)
         if self.rules_out_outage:
             runs = self._harmless.allow_polls(now, runs)
-        self._harmless.allow_lasting(now, runs, has_culprit=self.window.harm is not None)
+        has_culprit = self.window.harm is not None
+        self._harmless.allow_lasting(now, runs, has_culprit=has_culprit, is_explained=self.window.explains_slowdown)
         self._harmless.clear_flooders(now, self.window.flooding)
         self._locked = {one: None for one in self._locked if now - one.locked_at < BURST_S}
         self.window.show_presence(now)

@@ -30,6 +30,11 @@ _POLL_S: Final = 8.0
 _POLL_GROWTH: Final = 2
 
 
+def _has_exports(route: RouteNeeds) -> bool:
+    """Return whether a route's requests are known to be slow, but to end sooner than long polls do."""
+    return route.usual_s > QUICK_S and 0.0 < route.duration_s < _POLL_S
+
+
 class Harmless:
     def __init__(self, ledger: Ledger, bystanders: Bystanders, takes_places: Callable[[Ticket], bool]) -> None:
         self._ledger = ledger
@@ -57,26 +62,31 @@ class Harmless:
     def _is_poll(self, now: float, run: Run) -> bool:
         allowances = self._ledger.allowances
         route = run.route
-        is_export = route.usual_s > QUICK_S and 0.0 < route.duration_s < _POLL_S
         are_others_quick = not self._bystanders.are_slow and self._bystanders.steady < 2 * TOLERATED
-        if are_others_quick and not is_export and self._ledger.duration_s(now, run) > _POLL_S:
+        if are_others_quick and not _has_exports(route) and self._ledger.duration_s(now, run) > _POLL_S:
             allowances.find(now, run.customer.tag, route).polls_until = now + SLOWLY_S
         allowance = allowances.get((run.customer.tag, route))
         return allowance is not None and now < allowance.polls_until
 
-    def allow_lasting(self, now: float, runs: Sequence[Run], *, has_culprit: bool) -> None:
-        """Apply the rules 1 and 3 to some running requests. A flood that ``has_culprit`` explains a slowdown."""
+    def allow_lasting(self, now: float, runs: Sequence[Run], *, has_culprit: bool, is_explained: bool) -> None:
+        """Apply the rules 1 and 3 to some running requests.
+
+        ``has_culprit``: a flood has done harm. ``is_explained``: that flood still runs enough to slow the others down.
+        """
         allowances = self._ledger.allowances
         are_others_slow = self._bystanders.are_slow
+        # Beside a flood, an export of three seconds lasts for five.
+        are_exports_slowed = has_culprit and not self._ledger.sees_statements
         lasting = []
         for run in runs:
             if not (run.is_allowed or run.is_idle or now - run.ticket.granted_at > LASTING_S):
                 continue
-            is_suspect = are_others_slow and not has_culprit and self._takes_places(run.ticket)
+            is_suspect = are_others_slow and not is_explained and self._takes_places(run.ticket)
             is_harmful = now < run.route.harmful_until
+            is_slowed_export = are_exports_slowed and _has_exports(run.route)
             if is_suspect or (is_harmful and are_others_slow and run.customer.tag in self._ledger.flooders):
                 allowances.pop((run.customer.tag, run.route), None)
-            elif not is_harmful and self._is_lasting(now, run):
+            elif not is_harmful and not is_slowed_export and self._is_lasting(now, run):
                 lasting.append((run.customer, run.route))
         if not lasting:
             return

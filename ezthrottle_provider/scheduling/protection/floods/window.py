@@ -63,6 +63,10 @@ class Window:
         return self._harmful_use > 0.0
 
     @property
+    def is_smallest(self) -> bool:
+        return self.size <= _MARGIN
+
+    @property
     def is_blind(self) -> bool:
         """Whether the others were slow before the flood and still are, so that they show nothing of its effect."""
         return self._came_in_trouble and self.accepted > CLEARLY_SLOW
@@ -105,7 +109,7 @@ class Window:
 
         # The others' backlog may still be the flood's doing. But behind a slow upstream API it never ends.
         may_be_aftermath = load.others_burst > FREE_REQUESTS and (load.is_at_database or self.is_confirmed)
-        has_next_to_nothing = self.size <= _MARGIN and load.use <= FREE_REQUESTS and not may_be_aftermath
+        has_next_to_nothing = self.is_smallest and load.use <= FREE_REQUESTS and not may_be_aftermath
         self._starved_s = self._starved_s + elapsed_s if has_next_to_nothing else 0.0
         if self._starved_s > _SOON_S + 2 * slowdown.age_s and slowdown.mean > TOLERATED:
             self.accepted += slowdown.mean
