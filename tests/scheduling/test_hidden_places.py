@@ -50,6 +50,19 @@ def test_control_a_burst_that_slows_others_is_held_back():
     assert longest_wait_s(simulation.select(customer="batch")) > 5
 
 
+@pytest.mark.parametrize("seed", extended_except(range(20), 1, 3))
+def test_a_gap_between_the_answers_to_long_calls_does_not_let_a_flood_in(seed):
+    work = {"work_s": uniform(4.0, 7.0), "path": "/transcribe"}
+    others = Arrivals(customers=QUIET, per_s=1.25, until_s=ENDS_S, **work)
+    script = ClosedLoop(customer="batch", number=50, since_s=BEGINS_S, **work)
+
+    simulation = run(Service(capacity=24, is_fifo=True), others, script, seed=seed, until_s=BEGINS_S + 12)
+
+    # Twelve seconds are two rounds of calls, and the others leave 17 places.
+    started = [one for one in simulation.select(customer="batch") if one.began_s is not None]
+    assert 0 < len(started) <= 2 * 17
+
+
 @pytest.mark.parametrize("slow_from_s", [BEGINS_S - 5, BEGINS_S + 8], ids=["before", "after"])
 @pytest.mark.parametrize("path", ["/items", "/other"])
 def test_a_surge_is_not_blamed_for_a_slowdown_that_began_well_before_or_after_it(path, slow_from_s, caplog):

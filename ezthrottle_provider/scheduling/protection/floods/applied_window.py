@@ -17,7 +17,7 @@ from .customers import LONG_S, CustomerRequests, Run
 from .flooders import FREE_REQUESTS, WAVE_REQUESTS, Count
 from .ledger import Ledger
 from .routes import LASTING_S, QUICK_S, RouteNeeds
-from .slowdown import PRESENT_S
+from .slowdown import PRESENT_S, Slowdown
 from .window import SLOWLY_S, Load, Window
 
 
@@ -214,7 +214,7 @@ class AppliedWindow:
         sizes = [window.size, *(report.window for report in self._census.reports if report.window)]
         window.size += (fmean(sizes) - window.size) * elapsed_s
         load = self._load(now)
-        window.update(elapsed_s, load, self._bystanders.slowdown)
+        window.update(elapsed_s, load, self._slowdown())
         window.adopt(max((report.accepted for report in self._census.reports), default=0.0))
         for one in self.flooding:
             one.mean_use += (one.use - one.mean_use) * elapsed_s / PRESENT_S
@@ -232,6 +232,17 @@ class AppliedWindow:
         if culprit is not None and load.is_at_database:
             flooder = Flooder(culprit.account, culprit.main_route.name, is_slow_now=window.calm_s < SLOWLY_S)
         self.flooder = flooder
+
+    def _slowdown(self) -> Slowdown:
+        """Return the others' slowdown. Without a sample its age is zero, and the window grows as if nobody were there.
+
+        But if their requests take 5 s, some seconds may pass between two samples. The next one will be 5 s old.
+        """
+        bystanders = self._bystanders
+        are_requests_long = PRESENT_S < bystanders.usual_s < inf and not bystanders.answer_quickly
+        if bystanders.slowdown.error == inf and are_requests_long and self.others_use >= 1.0:
+            return Slowdown(age_s=bystanders.usual_s)
+        return bystanders.slowdown
 
     def _load(self, now: float) -> Load:
         routes = [one.main_route for one in self.flooding]
