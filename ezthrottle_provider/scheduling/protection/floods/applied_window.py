@@ -92,6 +92,10 @@ class AppliedWindow:
         return self.harm is not None and self._window is not None and not self._window.is_smallest
 
     @property
+    def had_false_alarm(self) -> bool:
+        return self._window is not None and self._window.had_false_alarm
+
+    @property
     def is_confirmed(self) -> bool:
         return self._window is not None and self._window.is_confirmed
 

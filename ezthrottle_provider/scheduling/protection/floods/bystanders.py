@@ -48,10 +48,11 @@ class Bystanders:
         """Whether most of their requests are usually quick, and so show at once what a flood does."""
         return self.samples.has_calm_past and self._quick_part > _QUICK_PART
 
-    def note_answer(self, now: float, timing: Timing, *, is_calm: bool, workers: int) -> None:
+    def note_answer(self, now: float, timing: Timing, *, is_calm: bool, workers: int, had_false_alarm: bool) -> None:
         # A flood that grows slowly is cleared step by step. Its effect must not become usual on the way.
         may_learn = is_calm and now - self._cleared_at > _PAST_S
-        self.samples.note_end(now, timing, None if may_learn else self.slowdown.mean, workers=workers)
+        flood_slowdown = None if may_learn else self.slowdown.mean
+        self.samples.note_end(now, timing, flood_slowdown, workers=workers, had_false_alarm=had_false_alarm)
         if timing.route.requests:
             self.usual_s = timing.route.usual_s
         if may_learn and timing.route.requests:

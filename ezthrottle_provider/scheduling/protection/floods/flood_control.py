@@ -285,7 +285,9 @@ class FloodControl:
         # An outage may begin before its cause has been counted.
         is_suspicious = self.bystanders.steady > CLEARLY_SLOW and self.flooders.quiet_at < self._ticked_at
         is_calm = self.flooders.is_calm and not is_suspicious
-        self.bystanders.note_answer(now, timing, is_calm=is_calm, workers=1 + len(self.census.reports))
+        workers = 1 + len(self.census.reports)
+        had_false_alarm = self.window.had_false_alarm
+        self.bystanders.note_answer(now, timing, is_calm=is_calm, workers=workers, had_false_alarm=had_false_alarm)
 
     # -- ticks ---------------------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ LASTING_S: Final = 5.0  # a request that takes this long is no part of a page, b
 _NOISE_S: Final = 0.01
 # A baseline begins with this many requests, and later remembers ten times as many.
 _BASELINE_REQUESTS: Final = 20
+_FULL_BASELINE_REQUESTS: Final = 10 * _BASELINE_REQUESTS
 # It then learns from one request in this time, so that a flood cannot become usual before it has been counted.
 _LEARNING_GAP_S: Final = 0.2
 # The weight of the latest request in the means that follow the present.
@@ -59,6 +60,10 @@ class RouteNeeds:
         return self.requests >= _BASELINE_REQUESTS
 
     @property
+    def has_full_baseline(self) -> bool:
+        return self.requests >= _FULL_BASELINE_REQUESTS
+
+    @property
     def sensitivity(self) -> float:
         """The part of a real slowdown that ``slowdown_of`` shows, beside the noise. It is taken as at least half."""
         return max(0.5, 1.0 - _NOISE_S / exp(self._baseline))
@@ -87,7 +92,7 @@ class RouteNeeds:
         if self.has_baseline and now - self._learnt_at < _LEARNING_GAP_S:
             return False
         self._learnt_at = now
-        self.requests = min(self.requests + 1, 10 * _BASELINE_REQUESTS)
+        self.requests = min(self.requests + 1, _FULL_BASELINE_REQUESTS)
         self._baseline += slowdown / self.requests
         self.usual_s = exp(self._baseline) - _NOISE_S
         if self.requests > 1:

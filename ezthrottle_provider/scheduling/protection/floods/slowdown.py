@@ -72,7 +72,9 @@ class Samples:
             return 0.0
         return CLEARLY_SLOW * (1.0 - (self._calm_s / _WARM_UP_S) ** 2)
 
-    def note_end(self, now: float, timing: Timing, flood_slowdown: float | None, *, workers: int) -> None:
+    def note_end(
+        self, now: float, timing: Timing, flood_slowdown: float | None, *, workers: int, had_false_alarm: bool = False
+    ) -> None:
         """Learn from a request of a customer that does not flood. ``flood_slowdown`` is None if nobody does."""
         tag, route, began_at, latency_s, has_failed = timing
         is_quick_failure = has_failed and latency_s < route.usual_s
@@ -101,6 +103,10 @@ class Samples:
             if route.learn(now, slowdown) and route.requests > _MIN_BASELINE_REQUESTS:
                 requests = min(requests + 1, route.requests)
                 usual += slowdown / route.sensitivity / requests
+        elif had_false_alarm and not route.has_full_baseline:
+            # The first 20 requests may all have been hits of a cache. Beside a customer that always counts as a
+            # flooder, that baseline would stay, and each miss of the cache would shrink the window again.
+            route.learn(now, slowdown)
         elif not route.has_baseline:
             # Without a calm past, a slowdown may only mean that the first requests were quick ones.
             route.learn(now, slowdown - (max(0.0, flood_slowdown) if self.has_calm_past else 0.0))

@@ -45,6 +45,7 @@ class Window:
         self.size = size
         self.accepted = earlier if earlier > TOLERATED else 0.0  # the slowdown that has another cause
         self.is_confirmed = False  # the harm is no coincidence
+        self.had_false_alarm = False  # the others have stayed slow while the flooders ran next to nothing
         self.calm_s = inf  # since the others were last slow
         self._slow_s = 0.0  # for how long they have been slow lately
         self._harmful_use = 0.0  # when they last were
@@ -75,6 +76,7 @@ class Window:
         """Follow a neighbour that has just found another cause. Its share of the window would hide that cause here."""
         if accepted > self.accepted + CLEARLY_SLOW and self.size <= 2 * _MARGIN:
             self.accepted = accepted
+            self.had_false_alarm = True
             self._slow_s = 0.0
             self._forget_harm()
 
@@ -113,6 +115,7 @@ class Window:
         self._starved_s = self._starved_s + elapsed_s if has_next_to_nothing else 0.0
         if self._starved_s > _SOON_S + 2 * slowdown.age_s and slowdown.mean > TOLERATED:
             self.accepted += slowdown.mean
+            self.had_false_alarm = True
             self._slow_s = self._starved_s = 0.0
             self._forget_harm()
             return True
