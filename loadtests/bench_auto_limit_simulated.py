@@ -1,14 +1,15 @@
 """The rules against overload in random services and traffic: no harm without a flood, and protection with one.
 
 All rows of ``testsupport/judge.py`` run in virtual time, so the results do not depend on the machine. Their seeds were
-not used for tuning, except for a few of the ``streams`` and ``one-url`` days.
+not used for tuning, except for a few of the ``streams``, ``one-url`` and ``two-flooders`` days, and of
+``timed/large``.
 
 On an ordinary ``day``, no request of an ordinary customer may fail, and none may be named as the culprit. Without a
 flood no action may stall. With one, 0.2 % may, and single calls should take at most 1.6 times as long. A ``fleet``
 passes if its outage is contained, or if its harmless heavy customer keeps its responses.
 
 The random scenarios run without statements (``hidden``) and with them (``timed``). They have capacities of 2 to 64,
-requests of 17 ms to 2 s and one to four processes.
+requests of 17 ms to 2 s and one to four processes. Both families have the same goals; only ``hidden`` has bounds.
 
 * Normal traffic and a harmless surge pass if at most 1 % more requests are lost than without the middleware, and the
   p95 is at most 1.5 times as long plus 0.1 s.
@@ -35,6 +36,7 @@ must win by more than that. ``--against COMMIT`` judges another commit, and comp
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf, sqrt
@@ -136,6 +138,9 @@ def measure(plan: Plan) -> Report:
             _check_days(report, row, judged)
         elif family == "hidden":
             _check_scenarios(report, plan, kind, judged)
+        elif family == "timed" and judged:
+            name = f"{_KINDS[kind].label}, with statements: share that passes"
+            report.goal_at_least(name, 1.0 - len(failed) / len(judged), _KINDS[kind].goal)
 
     if plan.against:
         compare(report, plan.against, {row: judge_row_at(plan.against, row, seeds) for row in rows}, found)
@@ -197,4 +202,5 @@ def _check_scenarios(report: Report, plan: Plan, kind: str, judged: Sequence[Jud
 
 
 if __name__ == "__main__":
+    logging.disable()  # the rejections in the controls would bury the report
     run(measure, FULL, QUICK)
