@@ -116,6 +116,7 @@ QUICK: Final = Plan(seeds=3)
 
 def measure(plan: Plan) -> Report:
     """Simulate the rows on all cores."""
+    logging.disable()  # the rejections in the controls would bury the report
     settings = "nothing set" if plan.reserve == "on" else "reserve = false"
     columns = ("Row", "Judged", "Passed", f"With up to {_FEW_PLACES} places", f"Failed seeds, less {FIRST_UNSEEN:,}")
     report = Report(f"Random services with {settings}", *columns, max_noise=ANY_NOISE)
@@ -202,5 +203,4 @@ def _check_scenarios(report: Report, plan: Plan, kind: str, judged: Sequence[Jud
 
 
 if __name__ == "__main__":
-    logging.disable()  # the rejections in the controls would bury the report
     run(measure, FULL, QUICK)
