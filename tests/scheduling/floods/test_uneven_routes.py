@@ -9,7 +9,9 @@ from testsupport.simulation.traffic import Summary
 
 pytestmark = pytest.mark.slow
 
-_STILL_HELD_BACK = pytest.mark.xfail(strict=True, reason="chance shrinks the window faster than the window grows")
+# The customer is there when the worker starts, so the adaptive limit applies too. The other customers alone run more
+# requests than its probes allow, so no probe measures anything.
+_STILL_HELD_BACK = pytest.mark.xfail(strict=True, reason="the adaptive limit keeps its baseline of cache hits")
 
 
 @pytest.mark.parametrize(
