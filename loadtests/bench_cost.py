@@ -12,7 +12,8 @@ quota of 1,200 a minute, the largest customer sends an eighth of all requests. W
 cut to two thirds of their quota. No request is rejected.
 
 A framework's five servers get their requests together, so that the machine's speed cancels out. Two slow cores cannot
-carry five servers of REST framework, so there each store is measured by itself, beside the app without a limiter.
+carry five servers of Django or REST framework, so there each store is measured by itself, beside the app without a
+limiter.
 
 The measurement begins after a minute, when the first windows have ended. CPU time is that of the whole server, with our
 background threads, minus that of the app without a limiter. A figure is the median of five periods. Redis's commands
@@ -44,7 +45,7 @@ _GOALS: Final[Mapping[Store, float]] = {"Redis": 0.6, "memory": 0.7}
 _MAX_RATIO: Final = 1.0
 # Django's peers only increment a number in a dictionary, which costs less than sending our headers.
 _COMPARED_IN_MEMORY: Final = ("FastAPI", "Flask")
-_MEASURED_BY_STORE: Final = ("REST framework",)
+_MEASURED_BY_STORE: Final = ("Django", "REST framework")
 _MIN_OF_RATE: Final = 0.9
 
 
