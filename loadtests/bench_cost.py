@@ -11,9 +11,8 @@ All use hiredis, and Django's peers use django-redis. The first run installs the
 quota of 1,200 a minute, the largest customer sends an eighth of all requests. With 60 a minute, the largest ones are
 cut to two thirds of their quota. No request is rejected.
 
-A framework's five servers get their requests together, so that the machine's speed cancels out. Two slow cores cannot
-carry five servers of Django or REST framework, so there each store is measured by itself, beside the app without a
-limiter.
+Three servers get their requests together, so that the machine's speed cancels out: ours, the peer's, and the app
+without a limiter. Two slow cores cannot carry five, so each store is measured by itself.
 
 The measurement begins after a minute, when the first windows have ended. CPU time is that of the whole server, with our
 background threads, minus that of the app without a limiter. A figure is the median of five periods. Redis's commands
@@ -45,7 +44,6 @@ _GOALS: Final[Mapping[Store, float]] = {"Redis": 0.6, "memory": 0.7}
 _MAX_RATIO: Final = 1.0
 # Django's peers only increment a number in a dictionary, which costs less than sending our headers.
 _COMPARED_IN_MEMORY: Final = ("FastAPI", "Flask")
-_MEASURED_BY_STORE: Final = ("Django", "REST framework")
 _MIN_OF_RATE: Final = 0.9
 
 
@@ -86,9 +84,7 @@ def measure(plan: Plan) -> Report:
 
 def _compare(report: Report, framework: Framework, traffic: Traffic, plan: Plan) -> None:
     unlimited, *limited = setups_of(framework)
-    groups = [limited]
-    if framework.name in _MEASURED_BY_STORE:
-        groups = [list(of_store) for _, of_store in groupby(limited, key=lambda setup: setup.store)]
+    groups = [list(of_store) for _, of_store in groupby(limited, key=lambda setup: setup.store)]
 
     costs: dict[Setup, Cost] = {}
     added_us: dict[Setup, list[float]] = {}
