@@ -9,9 +9,8 @@ from testsupport.simulation.traffic import Summary
 
 pytestmark = pytest.mark.slow
 
-# The customer is there when the worker starts, so the adaptive limit applies too. The other customers alone run more
-# requests than its probes allow, so no probe measures anything.
-_STILL_HELD_BACK = pytest.mark.xfail(strict=True, reason="the adaptive limit keeps its baseline of cache hits")
+# The customer is there when the worker starts, so the adaptive limit applies beside the window.
+_STILL_HELD_BACK = pytest.mark.xfail(strict=True, reason="the adaptive limit stays below what the other customers run")
 
 
 @pytest.mark.parametrize(
