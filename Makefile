@@ -73,7 +73,7 @@ soak-inbound: $(VENV)/.dev ## floods and changing customers (35 minutes); memory
 soak-jobs: $(VENV)/.dev ## 1,000 kills and 200 full disks of the outbound engine (20 minutes); no job may be lost
 	@$(BIN)/python -m loadtests.chaos_jobs --kills 1000 --disk-faults 200 $(ARGS)
 
-loadtest: $(VENV)/.test ## locust: a flood beside quiet customers on Starlette, Django and Flask (5 minutes); reports in build/
+loadtest: $(VENV)/.dev ## locust: a flood beside quiet customers on Starlette, Django and Flask (5 minutes); reports in build/
 	@$(BIN)/python -m loadtests.run_locust $(ARGS)
 
 clean: ## remove the environment and everything that was built
