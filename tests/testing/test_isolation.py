@@ -128,7 +128,7 @@ def python(folder, *arguments, **variables):
 def test_the_fixture_resets_every_provider(has_redis, store_server, tmp_path):
     (tmp_path / "test_app.py").write_text(TESTS)
     variables = {
-        "EZTHROTTLE_REDIS_URL": store_server.url + "?socket_timeout=30" if has_redis else "",
+        "EZTHROTTLE_REDIS_URL": store_server.url + "?socket_timeout=1" if has_redis else "",
         "EZTHROTTLE_NAMESPACE": store_server.fresh_namespace(),
         "EZTHROTTLE_SECRET": "s" * 32,
     }
