@@ -85,7 +85,7 @@ def test_old_and_new_workers_agree_after_random_changes(released, store_server, 
         provider.controls.send_changes()
         return {name: [one.weight, one.rps] for name, one in provider.config.customers.items()}
 
-    # The releases ignore a timeout above 1 s. They then wait only 50 ms, which a busy machine exceeds.
+    # Every version ignores a timeout above 1 s and then starts with 50 ms, which a busy machine exceeds.
     url = store_server.url + "?socket_timeout=1&socket_connect_timeout=1"
     options = {"redis_url": url, "namespace": store_server.fresh_namespace(), "secret": "s" * 32}
     old = programs.start(released, "-c", OBEYS, json.dumps(options), stdin=PIPE, stdout=PIPE, text=True).process

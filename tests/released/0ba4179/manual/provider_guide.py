@@ -60,7 +60,7 @@ def worker():
 
 
 with redis_server() as server:
-    os.environ.update(REDIS_URL=server.url + "?socket_timeout=30", EZTHROTTLE_SECRET="s" * 32)
+    os.environ.update(REDIS_URL=server.url + "?socket_timeout=1", EZTHROTTLE_SECRET="s" * 32)
     with worker() as first, worker() as second:
         for key in ("key-of-ben", "guessed"):
             response = first.get("/items", headers={"x-api-key": key})
