@@ -70,6 +70,12 @@ def test_head_route_takes_precedence_over_get_route() -> None:
     assert ["reports", "heads"] == [pool(routes, method) for method in ("GET", "HEAD")]
 
 
+def test_later_route_for_get_and_head_does_not_take_head_from_an_earlier_one_for_get() -> None:
+    reports = Route(path="/report", methods=["GET"], pool="reports")
+    reads = Route(path="*", methods=["GET", "HEAD"], pool="reads")
+    assert ["reports", "reports"] == [pool([reports, reads], method) for method in ("GET", "HEAD")]
+
+
 def test_routes_that_differ_in_a_trailing_slash_are_distinct() -> None:
     routes = [Route(path="/report", pool="one"), Route(path="/report/", pool="many")]
     assert ["one", "many"] == [pool(routes, "GET", path) for path in ("/report", "/report/")]

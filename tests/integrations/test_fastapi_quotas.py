@@ -7,7 +7,10 @@ from typing import Annotated
 
 import pytest
 from fastapi import APIRouter, Depends, FastAPI, Header, HTTPException, Request, WebSocket, WebSocketDisconnect
+from fastapi.responses import Response
+from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
+from starlette.routing import Match
 
 from ezthrottle_provider import Customer, set_customer, take_quota
 from starlette_ezthrottle import FairQueueMiddleware, policy
@@ -62,6 +65,59 @@ def test_each_route_has_one_counter_for_all_its_paths(caplog):
     assert 405 == TestClient(app).post("/b").status_code
     assert [200, 429, 200, 200, 429] == get(app, "/a/x", "/a/y", "/a/free", "/b", "/b")
     assert "no effect on" not in caplog.text
+
+
+def head(app, *paths):
+    client = TestClient(app, headers={"x-api-key": "free"})
+    return [client.head(path).status_code for path in paths]
+
+
+class MatchingRoute(APIRoute):
+    def matches(self, scope):
+        return super().matches(scope)
+
+
+@pytest.mark.parametrize("route_class", [APIRoute, MatchingRoute])
+@pytest.mark.parametrize("path", ["/a", "/included/nested/a", "/mounted/a"])
+def test_head_request_counts_for_the_quota_of_the_get_handler_that_it_runs(path, route_class):
+    app, mounted, included, nested = make_app(), FastAPI(), APIRouter(), APIRouter()
+    for router in (app.router, mounted.router, nested):
+        router.route_class = route_class
+        router.post("/a")(lambda: None)
+        add(router, "/a", limit("2/hour"))
+    included.include_router(nested, prefix="/nested")
+    app.include_router(included, prefix="/included")
+    app.mount("/mounted", mounted)
+
+    assert [200] == get(app, path)
+    assert [200, 429] == head(app, path, path)
+    assert [429] == get(app, path)
+
+
+def test_included_route_that_chooses_its_requests_has_the_quota_only_for_those():
+    class FreeRoute(APIRoute):
+        def matches(self, scope):
+            return super().matches(scope) if (b"x-api-key", b"free") in scope["headers"] else (Match.NONE, {})
+
+    app, free, others = make_app(), APIRouter(route_class=FreeRoute), APIRouter()
+    add(free, "/a", limit("2/hour"))
+    add(others, "/a", limit("1/hour"))
+    app.include_router(free, prefix="/v1")
+    app.include_router(others, prefix="/v1")
+
+    assert [200, 429] == get(app, "/v1/a", "/v1/a", key="pro")
+    assert [200, 200, 429] == get(app, *["/v1/a"] * 3)
+
+
+def test_head_request_that_has_a_route_of_its_own_does_not_count_for_get():
+    app = make_app()
+    add(app, "/a", limit("1/hour"))
+    add(app, "/files/a", limit("1/hour"))
+    app.head("/{name}")(lambda: None)
+    app.mount("/files", Response())
+
+    assert [200] * 4 == head(app, "/a", "/a", "/files/a", "/files/a")
+    assert [200, 200] == get(app, "/a", "/files/a")
 
 
 @pytest.mark.parametrize("place", ["router", "include_router"])

@@ -3,8 +3,8 @@
 A quota belongs to the endpoint or router that declares it, as one in Flask belongs to a view or blueprint.
 
 Only this module uses FastAPI's undocumented attributes: a route's ``dependant`` and
-``dependency_overrides_provider``, and an included router's ``original_router`` and ``include_context``. A dependency
-that is not found here reports that when it runs.
+``dependency_overrides_provider``, an included router's ``original_router`` and ``include_context``, and an included
+route's ``_route_context``. A dependency that is not found here reports that when it runs.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import Struct
 
 from ezthrottle_provider.inbound.routes import RouteQuota
+from ezthrottle_provider.inbound.scope import Scope
 
 QUOTA_ATTRIBUTE: Final = "ezthrottle_quota"  # of a dependency: its ``RouteQuota``
 
@@ -90,6 +91,15 @@ def app_of(router_or_route: Any) -> Any:
     """Return the FastAPI app that a router or a route belongs to, or None."""
     app = getattr(router_or_route, "dependency_overrides_provider", None)
     return app if hasattr(app, "openapi") else None
+
+
+def match_route(route: Any, scope: Scope) -> Any:
+    """Return the result of a route's ``matches``. The stand-in for an included route would skip that of a subclass."""
+    context = getattr(route, "_route_context", None)
+    if context is None or getattr(context, "starlette_route", None) is not None:
+        return route.matches(scope)
+    # The original route knows no prefix, and takes its whole path from here.
+    return route.original_route.matches({**scope, "fastapi": {"effective_route_context": context}})
 
 
 def _quotas_in(dependant: Any, parents: tuple[Any, ...] = ()) -> Iterator[DeclaredQuota]:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from ezthrottle_provider.inbound.route_names import mask_ids
 from ezthrottle_provider.inbound.scope import Scope
 
-from .fastapi_routes import QuotaNames, app_of, routes_with_quotas
+from .fastapi_routes import QuotaNames, app_of, match_route, routes_with_quotas
 from .routers import MatchedRoute, Router, app_path, django_or_flask_router
 from .starlette_support import find_app, find_router, is_mount, route_path
 
@@ -53,7 +53,7 @@ class _Entry:
     def enter(self, scope: Scope, path: str) -> Scope | None:
         """Return the scope with which this route handles a request; None if it does not match."""
         if self._scope_type is None:
-            match, child_scope = self._route.matches(scope)
+            match, child_scope = match_route(self._route, scope)
             return {**scope, **child_scope} if match.name == "FULL" else None
 
         # Unlike ``matches``, this runs none of the app's convertors.
@@ -145,16 +145,27 @@ class _StarletteRouter(Router):
         if self._root_path:
             scope = {**scope, "root_path": self._root_path}
 
+        found = self._first_entry(scope)
+        # FastAPI runs the handler of GET for a HEAD request that no route and no mount takes.
+        if found is None and scope.get("method") == "HEAD":
+            found = self._first_entry({**scope, "method": "GET"})
+        if found is None:
+            return None
+
+        entry, inner_scope = found
+        if entry.mounted is None:
+            return entry.endpoint
+        inner = entry.mounted.match(inner_scope)
+        return None if inner is None else inner._replace(template=entry.endpoint.template + inner.template)
+
+    def _first_entry(self, scope: Scope) -> tuple[_Entry, Scope] | None:
+        """Return the first route that matches a request, and the scope with which it handles that."""
         path = route_path(scope)
         for position in self._index.candidates(path):
             entry = self._entries[position]
             inner_scope = entry.enter(scope, path)
-            if inner_scope is None:
-                continue
-            if entry.mounted is None:
-                return entry.endpoint
-            inner = entry.mounted.match(inner_scope)
-            return None if inner is None else inner._replace(template=entry.endpoint.template + inner.template)
+            if inner_scope is not None:
+                return entry, inner_scope
         return None
 
 

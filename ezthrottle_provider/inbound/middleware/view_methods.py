@@ -16,6 +16,7 @@ from ezthrottle_provider.inbound.routes import Override
 # The methods that a handler hands its request to, in the generic views of REST framework and Django.
 _DELEGATES: Final = {
     "get": ("list", "retrieve"),
+    "head": ("get", "list", "retrieve"),
     "post": ("create",),
     "put": ("update", "post"),
     "patch": ("partial_update", "update"),
@@ -36,6 +37,10 @@ def decorated_handler(view_class: type, name: str) -> Any:
     for delegate in _DELEGATES.get(name, ()):
         if delegate in called and (found := decorated_handler(view_class, delegate)):
             return found
+
+    # Any dict has a ``get`` too, so it counts only in a handler that does nothing else, as those of ``RedirectView``.
+    if called == {"get"} and name != "get":
+        return decorated_handler(view_class, "get")
     return None
 
 
