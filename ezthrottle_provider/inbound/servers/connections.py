@@ -14,9 +14,11 @@ from asyncio import Queue
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from types import MethodType
 from typing import Any, Final
 
 from .sockets import call_with_socket, seconds_since_last_data, seconds_until_close
+from .wrapped_receive import wrapped_by
 
 # gunicorn's gevent_pywsgi workers use the second key.
 _SOCKET_KEYS: Final = ("gunicorn.socket", "gunicorn.sock", "werkzeug.socket")
@@ -29,21 +31,45 @@ def asgi_disconnect_check(receive: Callable[[], object]) -> Callable[[], bool] |
     """Return a function that checks whether the client has disconnected, or None if the server offers no way.
 
     ASGI only has ``receive`` for this, and calling it would consume a message meant for the app. But in several servers
-    ``receive`` is a bound method of an object that knows the connection's state. This does not work if another
-    middleware has wrapped ``receive``.
+    ``receive`` is a bound method of an object that knows the connection's state. Other middleware may have wrapped it.
     """
-    source = getattr(receive, "__self__", None)
+    check = _check_of_server(receive)
+    if check is not None:
+        return check
+
+    for inner in wrapped_by(receive):
+        check = _check_of_server(inner)
+        if check is not None:
+            # Middleware may respond at once, and then run the app. A server with a queue reports that as a disconnect.
+            may_have_responded = isinstance(inner.__self__, Queue) and check()
+            return None if may_have_responded else check
+    return None
+
+
+def _check_of_server(receive: object) -> Callable[[], bool] | None:
+    """Return the check of the server that ``receive`` is a method of; None if it is any other function."""
+    if type(receive) is not MethodType:
+        return None
+    source = receive.__self__
+    name = getattr(receive, "__name__", "")
     # Daphne, and hypercorn on asyncio, pass the ``get`` of a queue.
-    if isinstance(source, Queue):
+    if name == "get" and isinstance(source, Queue):
         return partial(_ends_with_disconnect, source)
+    if "receive" not in name:
+        return None
 
     # uvicorn (also as a gunicorn worker) has ``transport``; gunicorn's own ASGI worker has ``protocol.transport``.
     transport = getattr(source, "transport", None)
     if not transport:
         protocol = getattr(source, "protocol", None)
         transport = getattr(protocol, "transport", None)
-    is_closing: Callable[[], bool] | None = getattr(transport, "is_closing", None)
-    return is_closing
+    is_closing = getattr(transport, "is_closing", None)
+    return None if is_closing is None else partial(_has_left_without_response, source, is_closing)
+
+
+def _has_left_without_response(request: object, is_closing: Callable[[], bool]) -> bool:
+    # Middleware may respond at once, and then run the app. The client counts on that work, although it has left.
+    return is_closing() and not getattr(request, "response_started", False)
 
 
 def wsgi_disconnect_check(environ: Mapping[str, Any]) -> Callable[[], bool] | None:
@@ -102,8 +128,9 @@ def wsgi_seconds_since_arrival(environ: Mapping[str, Any]) -> float | None:
 
 def _ends_with_disconnect(messages: Queue[Mapping[str, Any]]) -> bool:
     # An ``asyncio.Queue`` has no public way to look at its items.
-    pending: Sequence[Mapping[str, Any]] = getattr(messages, "_queue", ())
-    return bool(pending) and pending[-1].get("type") in _DISCONNECT_MESSAGES
+    pending: Sequence[object] = getattr(messages, "_queue", ())
+    last = pending[-1] if pending else None
+    return isinstance(last, Mapping) and last.get("type") in _DISCONNECT_MESSAGES
 
 
 def _is_closed(fileno: Callable[[], int]) -> bool:
