@@ -6,7 +6,7 @@ gets one with its first wait or its rejection, so a request that runs at once ha
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from ezthrottle_provider.instrumentation import Wait
 from ezthrottle_provider.scheduling.causes import WaitCause
@@ -25,11 +25,14 @@ _MAX_WAITS: Final = 16
 class WaitRecord:
     """Waits of several tasks of the request may overlap. Such a time counts once, so the waits add up to the delay."""
 
-    __slots__ = ("_periods", "_seconds", "is_closed", "rejection", "trace_id")
+    __slots__ = ("_periods", "_seconds", "is_closed", "rejection", "reported", "trace_id", "trace_parent", "unreported")
 
     def __init__(self) -> None:
         self.rejection = ""  # the ``Refused.reason``, if the request was rejected
         self.trace_id = ""  # if OpenTelemetry has told it
+        self.trace_parent: Any = None  # the OpenTelemetry context of its latest span
+        self.reported = 0  # how many waits a tracer has got one by one
+        self.unreported: WaitRecord | None = None  # the further ones, which it gets as sums when the request ends
         self.is_closed = False  # the request has ended
         self._seconds: dict[tuple[str, WaitCause], float] = {}  # by place and cause
         self._periods: list[tuple[float, float]] = []  # the latest that are counted; they do not overlap

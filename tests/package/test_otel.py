@@ -21,6 +21,8 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from ezthrottle_provider import ASGIFairQueue, EZThrottle, Provider
+from ezthrottle_provider.inbound.middleware.admission import Admission
+from ezthrottle_provider.inbound.middleware.wait_reports import note_rejection, note_waits
 from ezthrottle_provider.otel import instrument
 from testsupport.helpers import soon
 
@@ -181,6 +183,28 @@ class Recorder(SpanProcessor):
 
     def on_end(self, span: Any) -> None:
         self._ended.append(span)
+
+
+@pytest.mark.parametrize("place", ["threads", "quota"])
+def test_a_request_with_many_waits_has_few_spans_that_add_up_to_its_delay(place: str) -> None:
+    traces = TracerProvider()
+    ended: list[Any] = []
+    traces.add_span_processor(Recorder(ended))
+    provider = Provider()
+    instrument(provider, tracer_provider=traces)
+    request = Admission(provider, {"type": "http", "method": "GET", "path": "/export", "headers": []})
+
+    with traces.get_tracer("server").start_as_current_span("GET /export") as server_span:
+        for chunk in range(1000):
+            note_waits(request, place, {"app pool": 0.5}, ended_at=provider.gate.clock() + chunk)
+        note_rejection(request, "quota")
+    request.release()
+
+    waits = [span for span in ended if span.name.startswith("wait")]
+    assert 18 == len(waits)
+    assert 500 * 10**9 == sum(span.end_time - span.start_time for span in waits)
+    assert {server_span.get_span_context().span_id} == {span.parent.span_id for span in waits}
+    assert ["quota"] == [span.attributes["error.type"] for span in waits if "error.type" in span.attributes]
 
 
 @pytest.mark.parametrize("is_outside", [True, False], ids=["the queue is outside", "the queue is inside"])

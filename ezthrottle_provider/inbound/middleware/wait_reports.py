@@ -26,6 +26,8 @@ _log = logging.getLogger("ezthrottle_provider.waits")
 
 # A request that is granted this soon has only passed through its queue, as a nested call does.
 _MIN_QUEUE_WAIT_S: Final = 0.001
+# A stream may wait for each of its chunks. A span for each would overflow the tracer's queue.
+_MAX_REPORTED_WAITS: Final = 16
 _MAX_ID_LENGTH: Final = 64
 _NOT_IN_ID: Final = re.compile(rb"[^A-Za-z0-9._:/=+-]")
 _TRACEPARENT: Final = re.compile(rb"[0-9a-f]{2}-([0-9a-f]{32})-")
@@ -50,14 +52,29 @@ def note_waits(
     """Record that a request has waited at one place, and perhaps that the wait has ended in its ``rejection``."""
     waits = tuple(Wait(place=place, cause=cause, wait_s=wait_s) for cause, wait_s in seconds.items())
     record = _record_of(request)
-    at = ended_at - sum(seconds.values())
+    _add_waits(record, waits, ended_at)
+    record.rejection = record.rejection or rejection
+    if request.provider.on_wait is None:
+        return
+
+    if rejection or record.reported < _MAX_REPORTED_WAITS:
+        record.reported += len(waits)
+        _report(request, record, waits, ended_at, rejection)
+    else:
+        record.unreported = record.unreported or WaitRecord()
+        _add_waits(record.unreported, waits, ended_at)
+
+
+def _add_waits(record: WaitRecord, waits: tuple[Wait, ...], ended_at: float) -> None:
+    at = ended_at - sum(wait.wait_s for wait in waits)
     for wait in waits:
         at += wait.wait_s
         record.add(wait, at)
-    record.rejection = record.rejection or rejection
 
+
+def _report(request: _Request, record: WaitRecord, waits: tuple[Wait, ...], ended_at: float, rejection: str) -> None:
     provider = request.provider
-    if provider.on_wait is None:
+    if provider.on_wait is None or not waits:
         return
     try:
         ended = EndedWaits(waits, ended_at, rejection, _caller_of(request), request.policy, request.ticket, record)
@@ -127,10 +144,12 @@ def server_timing(request: _Request) -> list[tuple[bytes, bytes]]:
 
 
 def close_record(request: _Request, record: WaitRecord) -> None:
-    """Log the record of a request that has ended. A second call does nothing."""
+    """Report the rest of the record of a request that has ended, and log it. A second call does nothing."""
     if record.is_closed:
         return
     record.is_closed = True
+    if record.unreported is not None:
+        _report(request, record, record.unreported.waits, request.provider.gate.clock(), "")
     if _log.isEnabledFor(logging.DEBUG):
         _log.debug("%s %s", _describe_request(request, record), _describe_waits(record))
 
