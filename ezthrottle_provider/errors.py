@@ -35,6 +35,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from .internal.escaping import escape_controls
 from .internal.records import positional_record
 
 __all__ = [
@@ -96,7 +97,7 @@ class Problem:
 
     def __str__(self) -> str:
         parts = (self.id, self.key, f"({self.place}):", self.message)
-        return _one_line(" ".join(part for part in parts if part))
+        return escape_controls(" ".join(part for part in parts if part))
 
 
 class ConfigError(EZThrottleError, ValueError):
@@ -286,12 +287,6 @@ def _quoted(name: str) -> str:
         return name
     short = name if len(name) <= _MAX_NAME_LENGTH else name[:_MAX_NAME_LENGTH] + "..."
     return json.dumps(short, ensure_ascii=not short.isprintable())
-
-
-def _one_line(text: str) -> str:
-    if text.isprintable():
-        return text
-    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
 def _short_line(text: str) -> str:

@@ -12,6 +12,7 @@ from http import HTTPMethod
 from typing import Final
 
 from ezthrottle_provider.config.path_patterns import PathSet, glob_of
+from ezthrottle_provider.customers import is_valid_name
 
 UNMATCHED: Final = "(unmatched)"
 """The template, and the name, of all requests that match none of a framework's routes."""
@@ -36,7 +37,7 @@ _WORD_WITH_DIGIT: Final = re.compile(
     ) (?![A-Za-z0-9])""",
     re.VERBOSE,
 )
-_SIGN_OF_ID: Final = re.compile(r"[\d@=\s\x00-\x1f]")
+_SIGN_OF_ID: Final = re.compile(r"[\d@=\s]")
 
 
 def route_name(method: str, prefix: str, template: str) -> str:
@@ -92,6 +93,9 @@ def _is_id(segment: str) -> bool:
     if len(segment) < _MIN_TOKEN_LENGTH and segment.isalpha() and segment.islower():
         return False
     if len(segment) > _MAX_SEGMENT_LENGTH or segment.isdigit() or _looks_random(segment):
+        return True
+    # No route has a control character in its name, and a name must not bring one into a log.
+    if not is_valid_name(segment):
         return True
     rest = _WORD_WITH_DIGIT.sub("", segment)
     return _SIGN_OF_ID.search(rest) is not None

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+from ezthrottle_provider.internal.escaping import escape_controls
 from ezthrottle_provider.internal.request_keys import Headers, key_extractor, public_hash, strip_padding
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.outbound.jobs.backends.tenant_jobs import Tenant
@@ -60,7 +61,7 @@ class Authenticator:
             _log.warning(
                 "rejected a request that a proxy has forwarded (%s): it may come from anywhere, and this server has no "
                 "API key. Create one with `ezthrottle keys create`, or set EZTHROTTLE_API_KEY",
-                sign,
+                escape_controls(sign),
             )
         return bool(sign)
 

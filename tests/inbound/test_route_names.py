@@ -29,6 +29,11 @@ def test_ids_are_masked(segment):
     assert "GET /v1/a/b/*/c" == PLAIN["GET", f"/v1/a/b/{segment}/c"].route
 
 
+@pytest.mark.parametrize("character", ["\x1b", "\x7f", "\x80", "\x85", "\x9b", "\u2028", "\u202e", "\udcff"])
+def test_segments_with_control_characters_are_masked(character):
+    assert "GET /*/a/*" == PLAIN["GET", f"/p{character}/a/b{character}c", f"/p{character}"].route
+
+
 def test_random_tokens_are_masked():
     seeded = random.Random(1)
     for _ in range(2_000):

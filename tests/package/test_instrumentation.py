@@ -256,6 +256,22 @@ def test_a_name_with_line_feeds_forges_no_line(caplog: pytest.LogCaptureFixture)
     assert not any("\n" in line for line in lines)
 
 
+@pytest.mark.parametrize("character", ["\n", "\x1b", "\x7f", "\x85", "\x9b", "\u2028", "\u2029", "\u202e", "\udcff"])
+def test_no_control_character_of_an_event_reaches_the_log(character: str, caplog: pytest.LogCaptureFixture):
+    text = f"a{character}b"
+    events = [
+        Hinted(at=0.0, id="W059", text=text),
+        LimiterFailed(at=0.0, where="cost", error=text),
+        ResolverFailed(at=0.0, error=text),
+        dataclasses.replace(rejected(), quota=text),
+    ]
+    lines_of(caplog, LoggingHook(), *events)
+    RejectionLog().count(dataclasses.replace(rejected(), quota=text))
+
+    assert 5 == len(caplog.messages)
+    assert all(line.isprintable() and ascii(text)[1:-1] in line for line in caplog.messages)
+
+
 def test_each_event_type_has_its_own_log_rate_limit(caplog: pytest.LogCaptureFixture):
     flood = [rejected(at=index / 100) for index in range(5_000)]
     lines = lines_of(

@@ -52,7 +52,7 @@ LAYERS = """
     scheduling.protection
     loops scheduling headers internal.process_hooks
     errors internal.extras
-    internal.records
+    internal.records internal.escaping
     internal
 """
 LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}

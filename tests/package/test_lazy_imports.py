@@ -60,7 +60,8 @@ def test_importing_the_package_loads_neither_direction():
     program = "import sys, ezthrottle_provider; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
     ours = {name.partition(".")[2] for name in modules if name.startswith("ezthrottle_provider.")}
-    assert ours <= {"customers", "errors", "internal", "internal.extras", "internal.quota_notation", "internal.records"}
+    internal = {"internal", "internal.escaping", "internal.extras", "internal.quota_notation", "internal.records"}
+    assert ours <= {"customers", "errors", *internal}
 
 
 def test_fastapi_is_not_imported_and_gets_its_429s_documented_if_the_app_imports_it_later():

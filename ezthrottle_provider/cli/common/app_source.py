@@ -20,8 +20,9 @@ from typing import Any, Final
 import click
 
 from ezthrottle_provider.config.sources import DEFAULT_FILE
+from ezthrottle_provider.internal.escaping import escape_controls
 
-from .output import CommandError, escape_controls
+from .output import CommandError
 
 _DJANGO_VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
 _SETTINGS_MODULE: Final = re.compile(rf"""(?m)^[^#\n]*setdefault\(\s*["']{_DJANGO_VARIABLE}["'],\s*["']([\w.]+)["']""")

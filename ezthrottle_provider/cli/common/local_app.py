@@ -9,13 +9,14 @@ from importlib import import_module
 from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.internal.escaping import escape_controls
 from ezthrottle_provider.internal.private_files import state_folder
 from ezthrottle_provider.sharing.local_app import Found, LocalApp
 from ezthrottle_provider.sharing.presence import Process
 from ezthrottle_provider.sharing.wakeups import wake_after_cleaner
 
 from .config import SharedRedis
-from .output import CommandError, escape_controls, pluralize
+from .output import CommandError, pluralize
 
 # A worker that is woken has written its files again after this time.
 _RESTORED_AFTER_S: Final = 1.5
