@@ -3,21 +3,26 @@
 An app that sets ``namespace``, ``state_dir`` or a Redis is known by these. Any other is known by its working directory,
 since a pause of "4" must not stop the user 4 of another app. The directories of its releases count as one app. Each has
 files of its own, because that is where workers of 0.7.0 look. So a change is written to all of them.
+
+Releases up to 0.8.0 have another scope for an app with a Redis, its *former* one. Apps that differ only in the database
+or the user, or that pass their own clients, have it in common. So there only its directory tells an app from another.
 """
 
 from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Sequence
 from itertools import takewhile
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ezthrottle_provider.config import InboundConfig, redacted_url
 from ezthrottle_provider.internal.private_files import configured_folder, current_user, state_folder
 
 from .app_identity import absolute, digest, home_of, is_project, local_app_id, releases_of
 from .presence import AppFiles, Process, read_processes
+from .redis_address import address_of_client, address_of_url
 
 ANY_DIRECTORY: Final = "all"
 
@@ -29,6 +34,7 @@ class Found(NamedTuple):
     files: list[AppFiles]  # where a change must be stored; none if several apps may be meant
     running: list[Process]
     others: list[Process]  # the running processes of other apps
+    former: Sequence[AppFiles] = ()  # its files under the former scope, unless only other apps use these now
 
     @property
     def followers(self) -> list[Process]:
@@ -37,12 +43,22 @@ class Found(NamedTuple):
 
 
 class LocalApp:
-    """The app that has this config, and the present working directory."""
+    """The app that has this config, and the present working directory. ``redis`` is its own client, if it has one."""
 
-    def __init__(self, config: InboundConfig, *, has_redis_client: bool = False) -> None:
-        # An app with another Redis must not read our switch, and pass it on to all its hosts.
-        redis = "client" if has_redis_client else redacted_url(config.redis_url or "")
-        self.scope = f"{config.namespace}-{digest(redis, size=4)}" if redis else config.namespace
+    def __init__(self, config: InboundConfig, *, redis: Any = None) -> None:
+        if redis is not None:
+            address, former_address = address_of_client(redis), "client"
+        elif config.redis_url:
+            address, former_address = address_of_url(config.redis_url), redacted_url(config.redis_url)
+        else:
+            address = former_address = ""
+
+        # An app with another Redis must not read our switch, and pass it on to all its hosts. The longer hash keeps
+        # each app out of the former scope, where workers of any of them may write.
+        self.scope = _scope_of(config.namespace, address, size=6)
+        self._former_scope = _scope_of(config.namespace, former_address, size=4)
+        # For most apps this is the former scope, so that their counters go on through an upgrade.
+        self._measured_scope = _scope_of(config.namespace, address, size=4)
         self.directory = absolute(".")
         self.home = home_of(self.directory)
         self.state_dir = configured_folder(config.state_dir)
@@ -54,10 +70,14 @@ class LocalApp:
         """Return the files of the present user, who is another one after a server has given up root."""
         return AppFiles(state_folder(self.state_dir), self.scope, self._place, current_user())
 
+    def former(self) -> AppFiles | None:
+        """Return the present user's files under the former scope; None for an app without a Redis."""
+        return None if self._former_scope == self.scope else self.own()._replace(scope=self._former_scope)
+
     def measurements(self, suffix: str) -> Path:
         """Return a file for what the workers measure. Without a namespace, each program of the app has its own."""
         program = f"-{local_app_id()}" if self._namespace == "default" else ""
-        return self.own().of_namespace(program + suffix)
+        return self.own()._replace(scope=self._measured_scope).of_namespace(program + suffix)
 
     def releases(self) -> list[AppFiles]:
         """Return the present user's files of all releases of the app."""
@@ -83,13 +103,33 @@ class LocalApp:
         if not places or home == self.home:
             places |= {own._replace(user=user) for user in {files.user for files in places} or self._likely_users()}
         members = [one for one in running if one.files in places]
-        return Found(self._name_of(home), sorted(places), members, [one for one in running if one not in members])
+        former: list[AppFiles] = []
+        if self._former_scope != self.scope:
+            older = [one for one in running if one.files.scope == self._former_scope]
+            own_older = self._own_among(older, known, ours, may_guess=may_guess)
+            members += own_older
+            if own_older or not older:
+                former = [files._replace(scope=self._former_scope) for files in sorted(places)]
+
+        others = [one for one in running if one not in members]
+        return Found(self._name_of(home), sorted(places), members, others, former)
+
+    def _own_among(
+        self, older: list[Process], known: list[Process], ours: list[Process], *, may_guess: bool
+    ) -> list[Process]:
+        """Return those of the ``older`` processes, which have the former scope, that run where this app does."""
+        homes = {one.record.home for one in ours}
+        nearby = [one for _, one in self._in_directory(known, older, may_guess=may_guess and not ours)]
+        return [one for one in older if one in nearby or one.record.home in homes]
 
     def _candidates(self, known: list[Process], ours: list[Process], *, may_guess: bool) -> list[tuple[str, Process]]:
         """Return the processes of the apps that may be meant, each with its app's home."""
         if self._is_named and (named := [one for one in ours if one.files.place == ANY_DIRECTORY]):
             return _with_homes(named)
+        return self._in_directory(known, ours, may_guess=may_guess)
 
+    def _in_directory(self, known: list[Process], ours: list[Process], *, may_guess: bool) -> list[tuple[str, Process]]:
+        """Like ``_candidates``, by the working directory alone."""
         directory = Path(self.directory)
         for folder in (directory, *takewhile(_is_private, directory.parents if _is_private(directory) else ())):
             home = home_of(str(folder))
@@ -113,6 +153,10 @@ class LocalApp:
         """Return who may start an app that has left no files. Root cannot tell, so it adds the folder's owner."""
         folder = self.own().folder if self._is_named else Path(self.directory)
         return {0, folder.stat().st_uid} if current_user() == 0 and folder.exists() else {current_user()}
+
+
+def _scope_of(namespace: str, redis_address: str, *, size: int) -> str:
+    return f"{namespace}-{digest(redis_address, size=size)}" if redis_address else namespace
 
 
 def _unless_named(files: AppFiles, home: str) -> str:

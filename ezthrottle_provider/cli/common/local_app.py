@@ -24,7 +24,7 @@ _RESTORED_AFTER_S: Final = 1.5
 
 def find_local_app(config: InboundConfig, shared: SharedRedis | None = None) -> Found:
     """Return the app of the working directory or, if that is no app's, the only app. Raises ``CommandError``."""
-    app = LocalApp(config, has_redis_client=shared is not None and shared.url is None)
+    app = LocalApp(config, redis=None if shared is None else shared.client)
     if shared is None and not app.find().followers and wake_after_cleaner(app.state_dir):
         time.sleep(_RESTORED_AFTER_S)
 

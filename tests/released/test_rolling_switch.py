@@ -1,0 +1,138 @@
+"""The off switch of an app with Redis passes between versions, whose file names differ, and stays in the app."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from ezthrottle_provider import Provider
+from ezthrottle_provider.testing import redis_server
+from testsupport.helpers import until
+
+from .programs import TIMEOUT_S, TODAY, Program, Programs
+
+# The workers of 0.8.0 say in which directory they run. Those of 0.7.0 cannot be told apart.
+LAST_WITHOUT_DIRECTORIES = "71340a4"
+LAST_WITH_FORMER_SCOPE = "64f175d6"
+with_known_directories = pytest.mark.parametrize("released", [LAST_WITH_FORMER_SCOPE], indirect=True)
+
+SECRET = "s" * 32
+WORKER = """
+import sys, time
+from ezthrottle_provider import Provider
+
+provider = Provider(redis_url=sys.argv[1], secret="s" * 32)
+provider.start_blocking()
+while True:
+    provider.gate.tick()
+    print("off" if provider.is_off else "on")
+    time.sleep(0.02)
+"""
+
+
+class App:
+    """An app with a directory and a database of its own."""
+
+    def __init__(self, programs: Programs, folder: Path, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._programs = programs
+        self._folder = folder
+        self._url = url
+        self._monkeypatch = monkeypatch
+
+    def start_worker(self, source: Path) -> Program:
+        worker = self._programs.start(source, "-c", WORKER, self._url)
+        until(lambda: worker.finds("(?m)^o"))
+        return worker
+
+    def run(self, source: Path, word: str) -> None:
+        self._programs.command(source, word, "--redis-url", self._url).process.wait(TIMEOUT_S)
+
+    def starts_off(self) -> bool:
+        """Return whether a worker of today's version that starts now is switched off by the files."""
+        self._monkeypatch.chdir(self._folder)
+        with closing(Provider(redis_url=self._url, secret=SECRET)) as provider:
+            provider.controls.poll(provider.gate.clock())
+            return provider.is_off
+
+
+@pytest.fixture
+def apps(tmp_path: Path, state_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], list[App]]]:
+    """Makes staging and production, which differ only in the ``db`` of a URL."""
+
+    def make(url: str) -> list[App]:
+        made = []
+        for db in (1, 2):
+            folder = tmp_path / f"app{db}"
+            folder.mkdir()
+            (folder / "pyproject.toml").touch()
+            made.append(App(stack.enter_context(Programs(folder)), folder, f"{url}?db={db}", monkeypatch))
+        return made
+
+    with ExitStack() as stack:
+        yield make
+
+
+def await_state(worker: Program, state: str) -> None:
+    until(lambda: worker.output.endswith(f"\n{state}\n"))
+
+
+@pytest.mark.parametrize("released", [LAST_WITHOUT_DIRECTORIES, LAST_WITH_FORMER_SCOPE], indirect=True)
+def test_the_switch_passes_both_ways_while_redis_is_down(apps, released: Path, free_port: int) -> None:
+    app, _ = apps(f"redis://127.0.0.1:{free_port}")
+    app.run(released, "off")
+    workers = [app.start_worker(source) for source in (TODAY, released)]
+    for worker in workers:
+        await_state(worker, "off")
+
+    for source, word in [(TODAY, "on"), (TODAY, "off"), (released, "on"), (released, "off")]:
+        app.run(source, word)
+        for worker in workers:
+            await_state(worker, word)
+
+
+@with_known_directories
+def test_off_in_staging_does_not_reach_production_of_the_old_version(apps, released: Path, free_port: int) -> None:
+    staging, production = apps(f"redis://127.0.0.1:{free_port}")
+    worker = production.start_worker(released)
+    staging.run(TODAY, "off")
+    worker.close()
+
+    assert staging.starts_off()
+    assert "off" not in production.start_worker(released).output.splitlines()
+
+
+@with_known_directories
+def test_off_in_staging_of_the_old_version_does_not_reach_production(apps, released: Path, free_port: int) -> None:
+    staging, production = apps(f"redis://127.0.0.1:{free_port}")
+    worker = staging.start_worker(released)
+    staging.run(released, "off")
+    await_state(worker, "off")
+
+    assert not production.starts_off()
+    worker.close()
+    assert not production.starts_off()
+    assert staging.starts_off()
+
+
+@with_known_directories
+def test_off_that_an_old_worker_has_copied_from_redis_stays_in_its_app(apps, released: Path, state_dir: Path) -> None:
+    with redis_server() as server:
+        staging, production = apps(server.url)
+        worker = staging.start_worker(released)
+        staging.run(TODAY, "off")
+        await_state(worker, "off")
+        until(lambda: len(list(state_dir.rglob("ezthrottle-default-*.json"))) == 2)
+        worker.close()
+        assert not production.starts_off()
+
+
+@with_known_directories
+def test_on_also_ends_the_off_that_the_old_version_has_stored(apps, released: Path) -> None:
+    with redis_server() as server:
+        staging, later_app = apps(server.url)
+        staging.run(released, "off")
+        staging.run(TODAY, "on")
+        assert not later_app.starts_off()
