@@ -13,6 +13,7 @@ from testsupport.frameworks.django_project import serving  # first: it configure
 from django.http import FileResponse, HttpResponse
 from django.test import RequestFactory
 from django.utils.log import log_response
+from fastapi import FastAPI
 from flask import Flask
 from flask_login import LoginManager, UserMixin
 from starlette.applications import Starlette
@@ -28,6 +29,19 @@ from ezthrottle_provider.inbound.middleware.starlette_support import app_classes
 from flask_ezthrottle.users import SessionUser
 
 pytestmark = pytest.mark.unit
+
+
+@pytest.mark.parametrize(("version", "warnings"), [("0.117.1", 0), ("0.118.0", 1), ("0.120.4", 1), ("1.0.0rc1", 1)])
+def test_fastapi_without_its_private_function_is_reported_once_if_that_is_needed(
+    version, warnings, monkeypatch, caplog
+):
+    monkeypatch.setattr("fastapi.__version__", version)
+    monkeypatch.delattr("fastapi.dependencies.utils._solve_generator")
+    for _ in range(2):
+        app = FastAPI()
+        app.get("/")(lambda: None)
+        assert 200 == TestClient(ASGIFairQueue(app)).get("/").status_code
+    assert warnings == caplog.text.count("W057")
 
 
 def test_django_reads_the_body_from_its_private_stream():

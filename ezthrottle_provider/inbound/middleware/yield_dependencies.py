@@ -5,11 +5,13 @@ message and their end, and those must hold no slot: a slow client, a background 
 the app. So the slot is kept only if the dependencies begin to end soon.
 
 FastAPI has no hook for this, so its private ``_solve_generator`` is wrapped, which costs other requests nothing. A
-version without it releases the slot with the body. Those before 0.118 end the dependencies earlier anyway.
+version without it releases the slot with the body, and the log says so.
 """
 
 from __future__ import annotations
 
+import logging
+import re
 import sys
 from collections.abc import Callable
 from functools import cache, partial, wraps
@@ -28,6 +30,14 @@ _STEP_S: Final = 0.002
 _STEPS: Final = 15
 # A small body seldom waits for its client. More likely, outer middleware is still busy with the response.
 _STEPS_TO_SEND_SMALL_BODY: Final = 50
+# Earlier versions end the dependencies before the response, so nothing needs to be wrapped.
+_FIRST_VERSION_TO_END_LATE: Final = (0, 118)
+_NOT_AS_EXPECTED: Final = (
+    "W057: this version of FastAPI (%s) is not known, so a request's slot is released before its dependencies with "
+    "yield have ended. The oldest known is 0.121. Upgrade FastAPI, or keep your limits below the size of your pools"
+)
+
+_log = logging.getLogger("ezthrottle_provider")
 
 
 class YieldDependencies:
@@ -90,6 +100,15 @@ def watch_yield_dependencies() -> None:
     module = sys.modules.get("fastapi.dependencies.utils")
     if hasattr(module, "_solve_generator"):
         _wrap_once(module)
+    elif module is not None:
+        _warn_once(getattr(sys.modules.get("fastapi"), "__version__", ""))
+
+
+@cache
+def _warn_once(version: str) -> None:
+    release = tuple(int(number) for number in re.findall(r"\d+", version))
+    if release >= _FIRST_VERSION_TO_END_LATE:
+        _log.warning(_NOT_AS_EXPECTED, version)
 
 
 @cache
