@@ -27,8 +27,9 @@ __all__ = ["Forecast", "Forecasts"]
 _PROOFS: Final = 2
 # Where middleware answers some of the requests, such as a cache's hits, all of them should go on to wait at the view.
 _PROOFS_AFTER_MISS: Final = 100
-# For this long at most, the rest of a first burst waits to see what becomes of its first requests.
-_MAX_SCOUTING_S: Final = 1.0
+# For this long at most, the rest of a first burst waits to see what becomes of its first requests. That is enough for
+# a lookup. Behind slower middleware, a longer wait would make an ordinary page take twice as long.
+_MAX_SCOUTING_S: Final = 0.1
 # The directory too trusts a caller for a minute.
 _MAX_IDLE_S: Final = 60.0
 _MAX_FORECASTS: Final = 4096

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from django_ezthrottle.forecasts import Forecast
 from django_ezthrottle.turnstile import Turnstile
+from testsupport.virtual_time import VirtualLoop
 
 
 async def waiting_at(turnstile, *visitors):
@@ -47,3 +49,14 @@ async def test_a_visitor_that_times_out_goes_on_without_a_permit():
     turnstile.leave("first")
     [next_one] = await waiting_at(turnstile, "next")
     assert next_one.done()
+
+
+def test_a_burst_waits_only_a_tenth_of_a_second_for_scouts_that_are_in_slow_middleware():
+    async def seconds_until_all_go_on():
+        scouts = Forecast(used_at=0.0).scouts
+        began_at = asyncio.get_running_loop().time()
+        await asyncio.gather(*(scouts.enter_async(request) for request in range(8)))
+        return asyncio.get_running_loop().time() - began_at
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert pytest.approx(0.1, abs=0.01) == runner.run(seconds_until_all_go_on())

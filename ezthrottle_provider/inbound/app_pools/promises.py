@@ -27,7 +27,7 @@ from .route_habits import SOON_S, RouteHabits
 
 _MAX_ROUTES: Final = 2048
 # While requests wait on a guess, one of them goes ahead this often, to show what its route needs.
-_SCOUT_EVERY_S: Final = 1.0
+_SCOUT_EVERY_S: Final = SOON_S
 # The last place is kept only while the others change hands at least this often.
 _MOVING_S: Final = 2.0
 

@@ -35,7 +35,7 @@ class RouteHabits:
 
     def __init__(self) -> None:
         self._is_guess = True
-        self.patience_s = _PATIENCE_S
+        self._patience_s = _PATIENCE_S
         self._errors = 0
         self._held_across_await = 0  # the most connections of one request
         self._steps: dict[int, _Step] = {}  # those that have been seen in the loop
@@ -49,6 +49,11 @@ class RouteHabits:
     def is_unknown(self) -> bool:
         """Whether no request has shown yet if they do."""
         return self._is_guess and not self._steps
+
+    @property
+    def patience_s(self) -> float:
+        """For how long a request's places may be idle. A mere guess must not hold up the rest of a burst."""
+        return SOON_S if self.is_unknown else self._patience_s
 
     def places_after(self, checkouts: int, *, is_crowded: bool) -> int:
         """Return how many places a request should have, that has made this many checkouts.
@@ -75,7 +80,7 @@ class RouteHabits:
     def note_return(self, number: int, idle_s: float, held_s: float) -> None:
         """Record that the connection of such a checkout has come back."""
         worth_s = held_s / _HELD_PER_IDLE
-        self.patience_s = max(_PATIENCE_S, worth_s)
+        self._patience_s = max(_PATIENCE_S, worth_s)
         if idle_s > SOON_S:
             _rate(self._steps[min(number, _LAST_STEP)], 1 if idle_s <= worth_s else -1)
 

@@ -164,3 +164,15 @@ def test_requests_that_poll_do_not_keep_the_places_that_they_have_returned(
         site.run(site.seconds_for(progress))
     pause_s = every_s
     assert site.run(longest_s()) < 10.6
+
+
+@pytest.mark.parametrize(("held", "max_wait_s"), [(0, 0.15), (SIZE, 0.3)], ids=["idle pool", "full pool"])
+def test_a_burst_on_a_new_route_without_connections_hardly_waits_for_the_first_to_show_that(site, held, max_wait_s):
+    async def thumbnail():
+        await asyncio.sleep(0.7)
+
+    async def burst_s():
+        with connections(site.primary, held):
+            return await site.seconds_for(thumbnail, SIZE + 5)
+
+    assert site.run(burst_s()) < 0.7 + max_wait_s
