@@ -375,6 +375,74 @@ def test_a_gather_does_not_get_the_reserve():
     assert 12 == granted(claims)
 
 
+def one_inside_the_other(places, request, number, **options):
+    """Let a request ask for each place once it has the one before. Return its claims."""
+    claims = []
+    while len(claims) < number and granted(claims) == len(claims):
+        claims.append(places.ask(HEAVY, borrower=request, **options))
+        if claims[-1].is_waiting:
+            places.now += 0.25
+            places.turns.dispatch(places.now)
+    return claims
+
+
+def side_by_side(places, request, number, **options):
+    claims = places.ask_many(HEAVY, number, borrower=request, **options)
+    places.now += 0.25
+    places.turns.dispatch(places.now)
+    return claims
+
+
+@pytest.mark.parametrize("size", [2, 3, 4, 5, 15, 40])
+@pytest.mark.parametrize("ask", [one_inside_the_other, side_by_side])
+@pytest.mark.parametrize("others_load", [0.01, 1.0])
+@pytest.mark.parametrize("keeps_last", [False, True])
+def test_a_lone_request_gets_the_whole_pool_after_one_short_wait(size, ask, others_load, keeps_last):
+    places = Places(size)
+    places.run_steadily([QUIET], load=others_load)
+    places.turns.keeps_last = lambda: keeps_last
+    for _ in range(3):
+        began_at = places.now
+        claims = ask(places, Borrower(), size)
+        assert size == granted(claims)
+        assert places.now - began_at < 0.3
+        for claim in claims:
+            places.end(claim)
+
+
+def test_a_lone_request_gets_the_whole_pool_before_a_very_short_timeout():
+    places = Places(4)
+    claims = places.ask_many(HEAVY, 4, borrower=Borrower(), overdue_s=0.0)
+    places.turns.dispatch(places.now)
+    assert 4 == granted(claims)
+
+
+def test_an_overdue_request_gets_the_last_place_that_it_needs_beside_a_stream_of_its_customer():
+    places = Places(5)
+    places.ask(HEAVY, route="GET /stream")
+    claims = places.ask_many(HEAVY, 4, borrower=Borrower(), overdue_s=10.0)
+    places.now += 1.0
+    places.turns.dispatch(places.now)
+    assert granted(claims) < 4
+
+    places.now += 10.0
+    places.turns.dispatch(places.now)
+    assert 4 == granted(claims)
+
+
+@pytest.mark.parametrize(("others", "held"), [([], 16), ([QUIET], 15)])
+def test_a_gather_beyond_the_pool_gets_all_of_it_only_when_it_is_overdue_and_nobody_else_has_come(others, held):
+    places = Places(16)
+    for other in others:
+        places.end(places.ask(other))
+    claims = side_by_side(places, Borrower(), 40, overdue_s=10.0)
+    assert 12 == granted(claims)
+
+    places.now += 10.0
+    places.turns.dispatch(places.now)
+    assert held == granted(claims)
+
+
 def test_a_place_of_another_pool_does_not_open_the_reserve():
     database, gpu = Places(16), Places(16)
     requests = [database.ask(HEAVY).borrower for _ in range(12)] * 2

@@ -85,7 +85,7 @@ class PlaceClaim(Holding):
         self.route = route
         self.is_limited = is_limited
         self.may_use_reserve = not is_limited
-        self.is_exception = False  # it has got a place of the reserve because it is nested
+        self.is_exception = False  # it has got a place of the reserve because its request holds others
         self.has_nested = False  # its request has asked for a further place while it held this one
         self.overdue_at = inf  # from then on, its wait is close to the pool's timeout
         self.wake: Callable[[], object] | None = None  # belongs to the code that waits

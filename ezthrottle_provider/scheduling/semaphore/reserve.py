@@ -8,13 +8,16 @@ nothing, or who has been alone for a minute.
 1. A heavy customer leaves what the others have needed lately. Its quick claims leave only what light customers need,
    since their places come back in a moment.
 2. Its long claims also leave some places for newcomers, until they are overdue. If all that it wants would have fitted
-   into the plain pool, an overdue claim leaves only one place.
+   into the plain pool, an overdue claim leaves only one place, and none if its request holds others meanwhile.
 3. Customers that each want several very long places together leave what light customers need. In a pool of two or
    three places, only this rule applies.
 4. So do several customers of whom no place has come back since they took theirs, up to a third of the pool. Their quick
    claims may have met locks, and would fill a small pool before that shows.
 5. A claim that its customer's other requests may be waiting for (``may_be_awaited``) leaves only the last place.
    The claim takes the last place too if most of these requests are in no timed statement.
+6. A request that holds all of its customer's places leaves nothing, if all that it wants fits into the pool. It may
+   return none before it has them all. If it wants more, it leaves nothing once it is overdue, unless light customers
+   use the pool.
 
 A group counts as one customer, unless it is alone. But one credential must not shut out the others of its address,
 which could then never be named. So a few credentials may take one place each. Invented keys gain no more than these.
@@ -46,6 +49,8 @@ _MAX_LIGHT: Final = 8
 _VERY_LONG_FACTOR: Final = 4.0
 # The weight of the latest duration in the mean of the light customers.
 _SMOOTHING: Final = 0.05
+# The claims of a ``gather`` come one by one. After this long, it has shown how many places their request wants.
+_GATHERING_S: Final = 0.1
 
 
 class SemaphoreReserve:
@@ -112,6 +117,21 @@ class SemaphoreReserve:
         is_very_long = use is None or not _is_quick(now, use, self._very_long_s)
         return not (long_places and is_very_long and self._is_filled_by_several(now, rival, size))
 
+    def admits_lone_request(self, now: float, claim: PlaceClaim, size: int) -> bool:
+        """Return whether rule 6 lets a claim take any free place."""
+        visit = claim.visit
+        if not visit.held or not visit.waiting or claim not in visit.waiting:
+            return False
+        rival = self.rival_of(now, claim.holder) or claim.holder
+        if rival.held > len(visit.held):
+            return False
+
+        is_overdue = now >= claim.overdue_at
+        if len(visit.held) + len(visit.waiting) > size:
+            return is_overdue and not self._has_light_customer(now)
+        # A request that takes its places one by one waits only for the first of the reserve.
+        return is_overdue or now - claim.waits_since >= _GATHERING_S or visit.held[-1].is_exception
+
     def _note_demand(self, now: float, claim: PlaceClaim, rival: Holder, size: int) -> None:
         if is_heavy(claim.holder, size):
             self._note_not_light(now, claim)
@@ -142,7 +162,9 @@ class SemaphoreReserve:
 
         oldest_at = min(next(iter(use.holdings)).taken_at for use in rival.steps.values() if use.holdings)
         has_fitted = rival.overfilled_at < oldest_at
-        return 1 if has_fitted else needed
+        if not has_fitted:
+            return needed
+        return 0 if claim.visit.held else 1
 
     def _is_filled_by_several(self, now: float, rival: Holder, size: int) -> bool:
         """Return whether rule 3 stops a very long claim."""

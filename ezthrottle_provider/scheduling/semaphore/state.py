@@ -186,6 +186,14 @@ class SemaphoreState:
         return next(ahead, in_turn)
 
     def _admits(self, now: float, claim: PlaceClaim) -> bool:
+        if self._leaves_enough(now, claim):
+            return True
+        if not self._reserve.admits_lone_request(now, claim, self.size):
+            return False
+        claim.is_exception = True
+        return True
+
+    def _leaves_enough(self, now: float, claim: PlaceClaim) -> bool:
         is_ahead = self._ahead.get(claim.visit) is claim
         if not is_ahead and self.in_use + 1 == self.size and self._is_last_place_kept(now, claim):
             return False

@@ -115,6 +115,25 @@ async def test_a_request_that_holds_a_connection_gets_a_second_one_from_the_rese
 
 
 @every_kind
+@pytest.mark.parametrize("is_gathered", [False, True], ids=["nested", "gathered"])
+async def test_a_lone_request_gets_all_connections_at_once(serve, is_gathered):
+    service = await serve(timeout_s=20.0, clock=time.monotonic)
+    pool = service.pool
+
+    async def import_rows(scope, receive, send):
+        if is_gathered:
+            connections = await asyncio.gather(*(pool.take() for _ in range(SIZE)))
+        else:
+            connections = [await pool.take() for _ in range(SIZE)]
+        for connection in connections:
+            await pool.give_back(connection)
+        await hello(scope, receive, send)
+
+    service.app.app = import_rows
+    assert 200 == await service.get("/import", b"heavy")
+
+
+@every_kind
 async def test_a_timeout_raises_the_pools_own_error(serve, kind):
     service = await serve(timeout_s=0.3)
     for _ in range(HEAVY_PLACES):

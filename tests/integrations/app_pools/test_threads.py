@@ -178,3 +178,16 @@ def test_threads_are_shared_on_trio_too():
 
     trio.run(main)
     assert ["/items", *["/hold"] * 20] == served
+
+
+@pytest.mark.parametrize("threads", [4, DEFAULT_THREADS])
+async def test_a_lone_request_gets_all_threads_at_once(threads):
+    anyio.to_thread.current_default_thread_limiter().total_tokens = threads
+    all_started = threading.Barrier(threads, timeout=20.0)
+
+    async def handle(scope, receive, send):
+        await asyncio.gather(*(anyio.to_thread.run_sync(all_started.wait) for _ in range(threads)))
+        await hello(scope, receive, send)
+
+    app = ASGIFairQueue(handle, trust_keys=True)
+    assert 200 == (await Exchange(key=b"heavy").through(app)).status
