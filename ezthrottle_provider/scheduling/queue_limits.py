@@ -1,6 +1,7 @@
 """What becomes of a request that cannot start at once: it waits in its queue, or one of the queue limits rejects it.
 
-The protection may exempt a request from some of these limits (``seam.py``).
+The protection may exempt a request from some of these limits (``seam.py``). None applies to a request that waits
+only for the cleanup of an earlier one (``cleanups.py``).
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from typing import Final
 
 from .backlog import Backlog, choose_victim, is_lifo, note_arrival, note_overflow, note_rejected
 from .causes import QueueWait, WaitCause
+from .cleanups import Cleanups
 from .flow_table import FlowTable, Protect, Unit
 from .flows import Flow, State, Ticket, demand_weights
 from .parking import cause_of
@@ -52,6 +54,7 @@ class QueueLimits(FlowTable):
         self.sees_disconnects = True
 
         self.backlog = Backlog()
+        self.cleanups = Cleanups(self.pools, self.parking)
         # The next ``dispatch`` returns these tickets, which were granted or rejected as a side effect.
         self.decided: list[Ticket] = []
 
@@ -95,10 +98,14 @@ class QueueLimits(FlowTable):
             self._reject_late(now, leaf)
 
         ticket.expected_s = 0.0 if customer.profile is None else customer.profile.held_s(ticket.request_class.route)
-        reason = self._rejection_reason(now, ticket, pool)
-        is_full = self.backlog.count >= self.max_queue_total - self.reserved_backlog
-        if is_full and not reason and not self._fits_full_backlog(now, ticket, pool):
-            reason = "max_queue_total"
+        may_await_cleanup = self.cleanups.answered and blocked_by != Parked.RATE
+        if may_await_cleanup and self.cleanups.add_successor(now, ticket):
+            reason = ""
+        else:
+            reason = self._rejection_reason(now, ticket, pool)
+            is_full = self.backlog.count >= self.max_queue_total - self.reserved_backlog
+            if is_full and not reason and not self._fits_full_backlog(now, ticket, pool):
+                reason = "max_queue_total"
 
         if reason:
             _begin_wait(now, ticket, blocked_by)

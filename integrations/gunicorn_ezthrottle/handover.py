@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from ezthrottle_provider import Customer, Provider
@@ -35,7 +35,16 @@ from .messages import (
 )
 from .reminders import Reminders
 
-__all__ = ["JobHandover", "plain_customer"]
+__all__ = ["ANSWERED", "JobHandover", "plain_customer"]
+
+ANSWERED: Final = "answered"
+"""``(ANSWERED, is_sending)``: the client may have the whole response, but the request still has its slot.
+
+It is not in ``messages.py``, because a running master cannot take over a change of that file (``builds.py``).
+"""
+
+# With this ``max_wait``, a request outlasts the cleanup of an earlier one anyway.
+_AMPLE_WAIT_S: Final = 10.0
 
 
 class JobHandover:
@@ -57,6 +66,7 @@ class JobHandover:
         self._join = join
         self._provider: Provider | None = None  # None unless the dispatcher has its config
         self._releases_early = False
+        self._is_answered = False
         self._ticket: Ticket | None = None
         self._cost: float | None = None
         self._status = 0
@@ -120,6 +130,16 @@ class JobHandover:
         self._end_statements()
         if self._releases_early:
             self._send(Released(cost))
+        else:
+            self.note_answered(ticket, is_sending=False)
+
+    def note_answered(self, ticket: Ticket, *, is_sending: bool) -> None:
+        """Tell the dispatcher, if it might reject the client's next request. Its slot lasts until the ``report``."""
+        if ticket is not self._ticket or self._is_answered or self._provider is None:
+            return
+        self._is_answered = not is_sending
+        if ticket.caller.limits.max_concurrent or self._provider.config.max_wait < _AMPLE_WAIT_S:
+            self._send((ANSWERED, is_sending))
 
     def note_customer(self, ticket: Ticket, account: str) -> None:
         """Tell the dispatcher at once, since other requests of the address may wait for this one."""

@@ -113,6 +113,10 @@ class ProviderLink:
         if (handover := self._handover) is not None:
             handover.rejection = event
 
+    def note_answered(self, ticket: Ticket, *, is_sending: bool) -> None:
+        if (handover := self._handover) is not None:
+            handover.note_answered(ticket, is_sending=is_sending)
+
     def on_finish(self, ticket: Ticket, cost: float | None) -> None:
         if (handover := self._handover) is not None:
             handover.on_finish(ticket, cost)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from math import inf
 from typing import Any, Final
@@ -41,7 +41,9 @@ _EXTENSION_TYPES: Final = frozenset({"http.response.pathsend", "http.response.ze
 class AsgiRequest(Admission):
     """An HTTP request to an ASGI app. Pass ``send`` to the app, and always call ``close`` afterwards."""
 
-    __slots__ = ("_is_rejecting", "app", "has_trailers", "hold", "is_replaced", "outer", "routes", "server_send")
+    __slots__ = (
+        "_headers", "_is_rejecting", "app", "has_trailers", "hold", "is_replaced", "outer", "routes", "server_send",
+    )  # fmt: skip
 
     receive: Receive
     hold: str  # the policy's, unless the handler overrides it; set by ``_start_streaming``, as is ``has_trailers``
@@ -71,6 +73,7 @@ class AsgiRequest(Admission):
         self.server_send = send
         self.is_replaced = False  # a refusal has been sent in place of the app's response
         self._is_rejecting = False
+        self._headers: Sequence[tuple[bytes, bytes]] = ()  # of the response
 
     def send(self, message: Message) -> Awaitable[None]:
         """Forward a message of the app. For speed, this returns the server's coroutine instead of being one."""
@@ -96,6 +99,8 @@ class AsgiRequest(Admission):
                 provider.finish(ticket, self.scope)
             else:
                 provider.gate.release(ticket)
+            if self._stream_counted or provider.streams.declared:
+                self._close_stream()
         elif kind in _EXTENSION_TYPES:
             return self._send_chunk(ticket, message)
         return self.server_send(message)
@@ -149,7 +154,7 @@ class AsgiRequest(Admission):
                 headers += server_timing(self)
             # The app may send the same message again, so it is copied.
             message = {**message}
-            message["headers"] = headers
+            message["headers"] = self._headers = headers
             copy_to_outer_scope(scope, self.outer)
             if COST in scope and not provider.has_custom_costs:
                 # This makes ``send`` call ``finish``, which reads the cost.
@@ -164,14 +169,17 @@ class AsgiRequest(Admission):
     def _send_chunk(self, ticket: Ticket, message: Message) -> Awaitable[None]:
         """Send a message of a large or streaming response."""
         download = self.download or self._start_streaming(ticket)
-        if ticket.state is not _GRANTED:
-            return self.server_send(message)
-
         kind = message["type"]
         if kind == "http.response.trailers":
             is_last = not message.get("more_trailers", False)
         else:
             is_last = not (message.get("more_body", False) or self.has_trailers)
+        self.bytes_sent += len(message.get("body", b""))
+        if is_last or self.bytes_sent >= self.content_length:
+            self.note_answered()
+        if ticket.state is not _GRANTED:
+            return self.server_send(message)
+
         has_bytes = message.get("body") or kind != "http.response.body"
         if has_bytes and ticket.first_byte_s == inf:
             self.note_first_byte()
@@ -191,6 +199,7 @@ class AsgiRequest(Admission):
 
     def _send_before_dependencies_end(self, ticket: Ticket, message: Message) -> Awaitable[None]:
         dependencies: YieldDependencies = self.dependencies
+        self.note_answered()
         release = partial(self.provider.finish, ticket, self.scope)
         return dependencies.send_last(self.server_send, message, release, is_small=self.download is None)
 
@@ -200,6 +209,11 @@ class AsgiRequest(Admission):
         hold = self.scope.get(HOLD)
         self.hold = hold if hold is not None else policy.hold
         self.has_trailers = False
+        for name, value in self._headers:
+            if name.lower() == b"content-length" and value.isdigit():
+                self.content_length = int(value)
+        if self.scope["method"] == "HEAD":
+            self.content_length = 0
 
         # Start the timer that reclaims slots from idle transfers.
         self.provider.gate.loops.start(running_loop())

@@ -76,6 +76,9 @@ class DispatcherLink(Protocol):
     def on_rejection(self, event: Refused) -> None:
         """Record that this process has rejected the current request."""
 
+    def note_answered(self, ticket: Ticket, *, is_sending: bool) -> None:
+        """Record that the client of the current request may have its whole response."""
+
     def on_finish(self, ticket: Ticket, cost: float | None) -> None:
         """Record that the current request has released its slot."""
 

@@ -28,7 +28,7 @@ from ezthrottle_provider.inbound.wait_record import DISPATCHER
 from ezthrottle_provider.instrumentation import Wait, WaitCause
 from ezthrottle_provider.scheduling import MIN_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
 from ezthrottle_provider.scheduling.protection.reserves.reserve import QUICK_S
-from gunicorn_ezthrottle import messages
+from gunicorn_ezthrottle import handover, messages
 from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Released, Report, Routed, Routes, Settings
 
 from .callers import AskWorker, Callers, identity_settings
@@ -353,8 +353,13 @@ class FairQueue:
 
     def grant_ahead(self) -> None:
         """Grant the next request before a slot is free, unless a limit of the config is what it waits for."""
+        scheduler = self.provider.gate.scheduler
+        # Only in the queue may a request wait beyond ``max_wait`` for the cleanup of an earlier one.
+        if scheduler.cleanups.successors:
+            return
+
         _, capacity = self._applied
-        pool = self.provider.gate.scheduler.pools["default"]
+        pool = scheduler.pools["default"]
         threads = capacity.threads - len(self._released) - self._threads_elsewhere
         if pool.peers.lease is None and pool.limit >= threads > 0:
             self.provider.gate.grant_ahead(pool)
@@ -432,6 +437,8 @@ class FairQueue:
                 self.provider.app_pool_notes.note_app_pool_wait(ticket)
             case PastPool() if ticket is not None:
                 self.provider.app_pool_notes.note_app_pool_pass(ticket)
+            case (handover.ANSWERED, bool(is_sending)) if ticket is not None:
+                self.provider.gate.note_answered(ticket, is_sending=is_sending)
             case Released(cost) if ticket is not None:
                 self._begin_stream(request, ticket)
                 self._release(request, cost)

@@ -7,8 +7,10 @@ writes the number of waiting requests to ``waiting``.
 import hashlib
 import json
 import os
+import socket
 import threading
 import time
+from contextlib import closing
 from enum import StrEnum
 from pathlib import Path
 from urllib.parse import parse_qs
@@ -159,6 +161,29 @@ def plain(provider=lambda: None):
 def wsgi():
     app = WSGIFairQueue(plain(lambda: app.provider), **OPTIONS)
     return app
+
+
+def with_cleanup(app):
+    """After the response to ``/cleanup``, the thread stays busy until the file ``release`` exists."""
+
+    def run(environ, start_response):
+        with closing(app(environ, start_response)) as body:
+            yield from body
+        if environ["PATH_INFO"] == "/cleanup":
+            # This ends the response, whatever its framing.
+            environ["gunicorn.socket"].shutdown(socket.SHUT_WR)
+            while not Path("release").exists():
+                time.sleep(0.01)
+
+    return run
+
+
+def flask_with_cleanup():
+    return with_cleanup(flask())
+
+
+def django_with_cleanup():
+    return with_cleanup(django())
 
 
 def own_redis():

@@ -1,6 +1,7 @@
 """The limits of the queue, the switches and the reports hold for requests that wait in the dispatcher."""
 
 import re
+import select
 import socket
 import subprocess
 
@@ -35,6 +36,23 @@ def test_max_queue_rejects_at_once_even_if_no_worker_is_free(gunicorn, arguments
     server.release()
     assert [200] * 3 == statuses(waiting)
     until(lambda: "rejected 1 request of customer 'key:" in server.log)
+
+
+@pytest.mark.parametrize("app", ["flask_with_cleanup", "django_with_cleanup"])
+@pytest.mark.parametrize(
+    ("threads", "limits"),
+    [(1, {}), (2, {"max_concurrent": 1}), (2, {"tiers": {"default": {"max_concurrent": 1}}})],
+    ids=["no limit", "fixed", "tier"],
+)
+def test_a_request_waits_for_the_cleanup_of_its_clients_last_one_and_a_further_one_is_rejected(
+    gunicorn, app, threads, limits
+):
+    server = gunicorn("--threads", threads, app=app, trust_keys=True, max_wait=0, **limits)
+    assert [200] * 4 == [server.get(path, "anna").status for path in ("/work", "/work", "/work", "/cleanup")]
+    both = [server.send(key="anna") for _ in range(2)]
+    until(lambda: select.select(both, [], [], 0)[0])
+    server.release()
+    assert [200, 429] == sorted(statuses(both))
 
 
 def test_a_free_worker_renders_the_rejection_with_the_apps_handler_and_cors_headers(gunicorn):
