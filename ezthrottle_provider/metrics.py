@@ -37,6 +37,7 @@ except ImportError as error:
 from . import instrumentation as events
 from .inbound.provider import Provider
 from .instrumentation import Event, Snapshot
+from .internal.lifetimes import WeakOwner
 from .internal.private_files import remove_abandoned
 from .loops import run_in_thread
 from .page.auth import Access
@@ -351,17 +352,18 @@ class MetricsApp:
         self._hook(event)
         # Only a request starts the thread, so that a server which loads the app before it forks has none.
         if isinstance(event, events.RequestEvent) and not (self._reporter and self._reporter.is_alive()):
-            thread = threading.Thread(target=self._report, name="ezthrottle-metrics", daemon=True)
+            thread = threading.Thread(target=self._run, args=(WeakOwner(self),), name="ezthrottle-metrics", daemon=True)
             self._reporter = thread
             thread.start()
 
-    def _report(self) -> None:
-        remove_abandoned(like=self._path)
-        while self._reporter is threading.current_thread():
+    @staticmethod
+    def _run(owner: WeakOwner[MetricsApp]) -> None:
+        owner.call(lambda app: remove_abandoned(like=app._path))
+        while owner.call(lambda app: app._reporter is threading.current_thread()):
             # A scrape reports this error. The counts are added once the file can be written.
             with suppress(OSError):
-                self._exchange()
-            time.sleep(_REPORT_INTERVAL_S)
+                owner.call(lambda app: app._exchange())
+            owner.wait(_REPORT_INTERVAL_S)
 
     def _stop(self) -> None:
         reporter = self._reporter

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 import time
 import weakref
 from contextlib import ExitStack, suppress
@@ -17,11 +18,18 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ezthrottle_provider.internal.private_files import current_user, open_own, read_own, remove_abandoned, try_lock
+from ezthrottle_provider.internal.process_hooks import register_at_fork
 
 _MAX_RECORDS: Final = 1_024  # of one app
 # This often the files are written again, or they would pass for abandoned.
 _RENEW_EVERY_S: Final = 3600.0
 _FILE_NAME: Final = re.compile(r"ezthrottle-(.+)\.(all|[0-9a-f]{12})\.(\d+)\.(readers|\d+\.worker|\d+\.process)")
+# Outside a server, only this many providers keep their descriptors. A test suite drops them faster than the garbage
+# collector finds them. One that is still in use takes its locks again with its next ``hold``.
+_MAX_OUTSIDE_SERVER: Final = 16
+
+_lock = threading.RLock()  # guards each ``Presence``, since one may release another
+_outside_server: Final[weakref.WeakKeyDictionary[Presence, None]] = weakref.WeakKeyDictionary()  # the oldest first
 
 
 class AppFiles(NamedTuple):
@@ -61,7 +69,7 @@ class Process(NamedTuple):
 
 
 class Presence:
-    """The record and the locks of one provider. They last until ``release``, or as long as it. Not thread-safe."""
+    """The record and the locks of one provider. They last until ``release``, or as long as it. Thread-safe."""
 
     def __init__(self) -> None:
         self._held = ExitStack()
@@ -71,6 +79,15 @@ class Presence:
 
     def hold(self, files: AppFiles, record: Record) -> None:
         """Show a process as running. Call this at times: it may fail, and a cleaner may delete the files."""
+        with _lock:
+            self._hold_locked(files, record)
+            _outside_server.pop(self, None)
+            if not record.workers:
+                _outside_server[self] = None
+            for oldest in list(_outside_server)[:-_MAX_OUTSIDE_SERVER]:
+                oldest.release()
+
+    def _hold_locked(self, files: AppFiles, record: Record) -> None:
         state = (files, record, time.time() // _RENEW_EVERY_S)
         with suppress(OSError):
             if state == self._state and all(path.lstat().st_ino == inode for path, inode in self._inodes.items()):
@@ -88,8 +105,10 @@ class Presence:
                 remove_abandoned(like=files.path(kind))
 
     def release(self) -> None:
-        self._state = None
-        self._held.close()
+        with _lock:
+            _outside_server.pop(self, None)
+            self._state = None
+            self._held.close()
 
     def _write(self, files: AppFiles, record: Record) -> None:
         # A script must not overwrite what is known of an app that is down.
@@ -114,6 +133,15 @@ def _close(descriptor: int, inode: int) -> None:
     with suppress(OSError):
         if os.fstat(descriptor).st_ino == inode:
             os.close(descriptor)
+
+
+def _renew_lock() -> None:
+    """The thread that has held it may not exist in a forked process."""
+    global _lock
+    _lock = threading.RLock()
+
+
+register_at_fork(after_in_child=_renew_lock)
 
 
 def read_processes(folder: Path) -> list[Process]:

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from limits.storage import RedisStorage
+
+from ezthrottle_provider.internal.lifetimes import WeakOwner
 
 from .connection.client import RedisClient, ScriptCall
 from .connection.errors import BadReplyError, RedisUnavailableError
@@ -54,7 +57,7 @@ class SharedWindows:
         self._clients: dict[int, RedisClient] = {}
         self._locks = [threading.Lock() for _ in range(_CONNECTIONS)]
         self._releases = [deque[ScriptCall](maxlen=_MAX_RELEASES) for _ in range(_CONNECTIONS)]
-        self._wake = threading.Event()
+        self._owner = WeakOwner(self)
         self._closed = threading.Event()
         self._started = threading.Lock()  # acquired once, by the call that starts the thread
 
@@ -87,7 +90,7 @@ class SharedWindows:
     def close(self) -> None:
         """Send the queued releases, close the connections and stop the thread."""
         self._closed.set()
-        self._wake.set()
+        self._owner.wake()
         self._send_releases()
         self.is_available = False
 
@@ -138,21 +141,26 @@ class SharedWindows:
                     self._send_locked(index)
 
     def _wake_thread(self) -> None:
-        self._wake.set()
+        self._owner.wake()
         if self._started.acquire(blocking=False):
-            threading.Thread(target=self._work, name="ezthrottle-windows", daemon=True).start()
+            threading.Thread(target=self._run, args=(self._owner,), name="ezthrottle-windows", daemon=True).start()
 
-    def _work(self) -> None:
-        # The probe writes, since a server that is full or read-only still answers reads.
+    @staticmethod
+    def _run(owner: WeakOwner[SharedWindows]) -> None:
+        while owner.call(lambda windows: not windows._closed.is_set()):
+            if owner.call(lambda windows: windows.is_available):
+                owner.wait()
+                owner.call(SharedWindows._send_releases)
+            else:
+                time.sleep(_PROBE_INTERVAL_S)
+                owner.call(SharedWindows._probe)
+
+    def _probe(self) -> None:
+        """Find out whether Redis is back. The probe writes, since a full or read-only server still answers reads."""
+        self._send_releases()
         key = self._names.key("probe")
         probe = (_SCRIPT, (key, key, key), ("hit", "moving-window", "100", "1"))
-        while not self._closed.is_set():
-            if self.is_available:
-                self._wake.wait()
-            self._wake.clear()
-            self._send_releases()
-
-            if not self.is_available and not self._closed.wait(_PROBE_INTERVAL_S):
-                with self._locks[0]:
-                    reply = self._send_locked(0, probe)
-                    self.is_available = reply is not None and not self._closed.is_set()
+        with self._locks[0]:
+            if not self._closed.is_set():
+                reply = self._send_locked(0, probe)
+                self.is_available = reply is not None and not self._closed.is_set()

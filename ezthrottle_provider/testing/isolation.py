@@ -7,17 +7,23 @@ import logging
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
+from weakref import WeakSet
 
 from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS, ON_NEW_PROVIDER, Provider
+from ezthrottle_provider.internal.lifetimes import Collector
 from ezthrottle_provider.internal.private_files import STAND_IN_FOLDERS
 from ezthrottle_provider.sharing.app_identity import absolute
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
 from ezthrottle_provider.sharing.presence import read_processes
+
+# Each block resets all providers, so those of earlier tests must not pile up.
+_COLLECTOR: Final = Collector()
+_OF_BLOCKS: Final[WeakSet[Provider]] = WeakSet()  # those that were created in a block
 
 _log = logging.getLogger("ezthrottle_provider")
 
@@ -32,33 +38,41 @@ def isolated_providers() -> Iterator[None]:
     In the block, a temporary folder stands in for ``state_dir``. No counts are taken from ``usage_db``, and one that a
     running app uses is not written to.
     """
-    providers = list(LIVE_PROVIDERS)
+    _COLLECTOR.collect_if_many(LIVE_PROVIDERS)
+    providers = WeakSet(LIVE_PROVIDERS)
+    # A provider that the block drops must live until its state in Redis and in files is reset. But one of an earlier
+    # block is most likely garbage, which would never be collected if each block kept it.
+    kept = [provider for provider in providers if provider not in _OF_BLOCKS]
 
     def adopt(provider: Provider) -> None:
-        # A provider that the block creates and drops must live until its state in Redis and in files is reset.
-        providers.append(provider)
+        providers.add(provider)
+        kept.append(provider)
+        _OF_BLOCKS.add(provider)
         _leave_usage_db(provider)
 
     with _other_state_dir(providers):
-        for provider in providers:
-            provider.controls.save_config()
-            _leave_usage_db(provider)
-        _reset(providers)
+        _prepare(providers)
+        _reset(list(providers), resting=())
 
         ON_NEW_PROVIDER.append(adopt)
         try:
             yield
         finally:
             ON_NEW_PROVIDER.remove(adopt)
-            _reset(providers)
+            _reset(list(providers), resting=_OF_BLOCKS)
+
+
+def _prepare(providers: Iterable[Provider]) -> None:
+    for provider in providers:
+        provider.controls.forget_files()
+        provider.controls.save_config()
+        _leave_usage_db(provider)
 
 
 @contextmanager
-def _other_state_dir(providers: list[Provider]) -> Iterator[None]:
+def _other_state_dir(providers: Iterable[Provider]) -> Iterator[None]:
     STAND_IN_FOLDERS.append(_stand_in_folder(os.getpid()))
     try:
-        for provider in providers:
-            provider.controls.forget_files()
         yield
     finally:
         for provider in providers:
@@ -108,10 +122,11 @@ def create_fixture() -> Any:
     return reset_ezthrottle
 
 
-def _reset(providers: list[Provider]) -> None:
+def _reset(providers: list[Provider], *, resting: Container[Provider]) -> None:
+    """The sync threads of the ``resting`` providers start again only with their next request, if there is one."""
     # A thread sends what it has left when it stops. If it ran on, it could write counts back after the reset.
-    threads = [one.sync_thread for one in providers if one.sync_thread is not None and one.sync_thread.is_started]
-    for thread in threads:
+    threads = {one: one.sync_thread for one in providers if one.sync_thread is not None and one.sync_thread.is_started}
+    for thread in threads.values():
         thread.stop()
 
     for provider in providers:
@@ -126,8 +141,9 @@ def _reset(providers: list[Provider]) -> None:
             # The provider may be left over from a test whose Redis has ended.
             _log.warning("%s: its counts are not reset", error)
 
-    for thread in threads:
-        thread.ensure_awake()
+    for provider, thread in threads.items():
+        if provider not in resting:
+            thread.ensure_awake()
 
 
 def _reset_shared_rates(provider: Provider) -> None:

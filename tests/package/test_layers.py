@@ -50,7 +50,7 @@ LAYERS = """
     internal.private_files
     scheduling.semaphore
     scheduling.protection
-    loops scheduling headers internal.process_hooks
+    loops scheduling headers internal.process_hooks internal.lifetimes
     errors internal.extras
     internal.records internal.escaping
     internal

@@ -9,6 +9,7 @@ from math import inf
 from threading import RLock, get_ident
 from typing import TYPE_CHECKING, Final, Protocol
 
+from ezthrottle_provider.internal.process_hooks import weak_callback
 from ezthrottle_provider.loops import running_loop
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Scheduler, Ticket
 
@@ -210,7 +211,10 @@ class LifespanEvent:
 class Ticker:
     """Calls ``Gate.tick`` in one event loop, only while there is something to do."""
 
-    __slots__ = ("_at", "_batches", "_gate", "_handle", "_loop", "_loops", "_thread", "lifespan_events", "serves_since")
+    __slots__ = (
+        "__weakref__", "_at", "_batches", "_gate", "_handle", "_loop", "_loops", "_on_timer", "_thread",
+        "lifespan_events", "serves_since",
+    )  # fmt: skip
 
     def __init__(self, gate: TickedGate, loops: EventLoops, loop: Loop) -> None:
         self._gate = gate
@@ -218,6 +222,7 @@ class Ticker:
         self._loop = loop
         self._thread = get_ident()
         self._handle: Timer | None = None
+        self._on_timer = weak_callback(self._tick)  # a loop may outlast many apps, as in a test suite
         self._at = 0.0  # when the next tick is scheduled
         self._batches = LoopBatches(loop, gate.clock, loops.allow_starts)
         self.lifespan_events = 0  # the startups and shutdowns that are under way in the loop
@@ -263,7 +268,7 @@ class Ticker:
         Context().run(self._tick_in, max(0.0, at - self._gate.clock()))
 
     def _tick_in(self, delay_s: float) -> None:
-        self._handle = self._loop.call_later(delay_s, self._tick)
+        self._handle = self._loop.call_later(delay_s, self._on_timer)
 
     def _tick(self) -> None:
         self._handle = None

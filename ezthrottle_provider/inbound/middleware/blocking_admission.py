@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
+from weakref import ref
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import UploadStream
 from ezthrottle_provider.inbound.concurrency.worker_cap import WorkerCap, names_of
@@ -45,13 +46,15 @@ class BlockingAdmission(Admission):
         self._has_left_server = False  # an ``EarlyAdmission`` has measured its wait there
         self._watched_since: float | None = None  # when it left the server's queue, if that queue is being watched
         self._in_table: tuple[WorkerCap, bytes] | None = None  # on a sync worker, with its names there
-        self._outer: Admission | None = None  # the request for which the thread ran before this one
+        # The request for which the thread ran before this one. If tests never close their responses, a strong reference
+        # would chain all their requests, and keep all their apps alive.
+        self._outer: ref[Admission] | None = None
 
     def make_current(self) -> None:
         """Count what this thread or task takes of the app's pools for this request, until ``release``."""
         outer = RUNNING_REQUEST.get()
         RUNNING_REQUEST.set(self)
-        if outer is None or outer is self:
+        if outer is None or outer is self or outer.has_ended:
             return
         # An admission that is not blocking and has no caller has stood for this request so far.
         is_stand_in = type(outer) is Admission and outer.caller is None
@@ -59,7 +62,7 @@ class BlockingAdmission(Admission):
             self.borrower = outer.borrower
             self.waits = outer.waits
         if is_stand_in or outer.is_running:
-            self._outer = outer
+            self._outer = ref(outer)
 
     def continue_from(self, early: EarlyAdmission) -> None:
         """Take over what an early admission knows of the server. The wait in our queue must not count as one there."""
@@ -232,7 +235,7 @@ class BlockingAdmission(Admission):
 
     def release(self) -> None:
         if RUNNING_REQUEST.get() is self:
-            RUNNING_REQUEST.set(self._outer)
+            RUNNING_REQUEST.set(None if self._outer is None else self._outer())
         super().release()
 
 
