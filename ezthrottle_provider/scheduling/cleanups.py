@@ -18,7 +18,7 @@ from .pools import Pool
 
 # A cleanup that takes longer is taken to hang.
 _MAX_CLEANUP_S: Final = 60.0
-# A large last part may reach its client before its thread runs again. If sending it takes longer, it is a download.
+# A last part may reach its client before its thread runs again. If sending it takes longer, the client is slow.
 _MAX_SENDING_S: Final = 0.5
 
 
@@ -33,7 +33,7 @@ class Cleanups:
         self.successors: dict[Ticket, None] = {}  # the oldest first
 
     def note_answered(self, ticket: Ticket, *, is_sending: bool = False) -> None:
-        """Record that the client of a running request has its whole response, or that a large last part is on its way.
+        """Record that the client of a running request has its whole response, or that the last part is on its way.
 
         This needs no lock.
         """

@@ -186,6 +186,32 @@ def test_control_a_request_in_the_middle_of_a_response_is_rejected(limit):
     assert 429 == status_of_next_request(*flask_site(lambda: iter(["row", "row"]), limit))
 
 
+def test_a_request_waits_for_a_generator_that_cleans_up_for_long_after_its_last_byte():
+    def rows():
+        yield "row"
+        if not successors:
+            successors.append(threads.submit(start, app))
+            until(lambda: provider.snapshot().pools[0].waiting)
+            provider.gate.clock.advance(CLEANUP_S)
+            provider.gate.poll()
+            provider.gate.poll()
+
+    successors = []
+    app, provider = flask_site(lambda: (rows(), {"content-length": "3"}), "tier")
+    with ThreadPoolExecutor() as threads, closing(start(app)[1]) as body:
+        assert [b"row"] == list(body)
+    status, body = successors[0].result()
+    body.close()
+    assert 200 == status
+
+
+def test_a_response_that_a_test_keeps_open_makes_its_next_request_a_rejection():
+    app, _ = flask_site(lambda: "row", "tier")
+    client = app.test_client()
+    with client.get("/", headers={"x-api-key": "anna"}):
+        assert 429 == client.get("/", headers={"x-api-key": "anna"}).status_code
+
+
 def test_a_download_counts_as_a_stream_while_it_is_sent():
     assert 429 == status_of_next_request(*flask_site(lambda: "x" * 100_000, "streams"))
 

@@ -61,6 +61,9 @@ class BlockingAdmission(Admission):
         if is_stand_in:
             self.borrower = outer.borrower
             self.waits = outer.waits
+        elif outer.ticket is not None:
+            # A test client has kept that response open. It cannot close it while its thread waits here.
+            outer.provider.gate.scheduler.cleanups.answered.pop(outer.ticket, None)
         if is_stand_in or outer.is_running:
             self._outer = ref(outer)
 
