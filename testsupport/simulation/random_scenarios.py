@@ -16,6 +16,7 @@ from functools import partial
 from math import ceil
 from random import Random
 
+from testsupport.simulation.ample_services import draw_ample_service, judge_ample_limit, judge_ample_service
 from testsupport.simulation.random_services import (
     NOTHING_SET,
     SLOWDOWNS,
@@ -362,6 +363,8 @@ KINDS = {
     "night": (draw_night, judge_protection),
     "ramp": (draw_ramp, judge_protection),
     "large": (draw_large, judge_large_customer),
+    "ample": (draw_ample_service, judge_ample_service),
+    "ample-limit": (draw_ample_service, judge_ample_limit),
     "exports": (partial(draw_slow_flood, is_stuck=False), judge_containment),
     "stuck": (partial(draw_slow_flood, is_stuck=True), judge_containment),
     "pool-exports": (partial(draw_slow_flood, is_stuck=False, has_pool=True), judge_containment),

@@ -12,6 +12,7 @@ from random import Random
 from typing import Final, NamedTuple, TypeAlias
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
+from ezthrottle_provider.instrumentation import CapacityFound, Hinted
 from ezthrottle_provider.replay import simulation
 from ezthrottle_provider.replay.simulation import Outcome, SimulatedRequest, model
 from ezthrottle_provider.scheduling.protection.rules import protection_of
@@ -23,6 +24,7 @@ Draw = Callable[[Random], float]
 WORKERS_SECRET: Final = "the workers of one server hash keys alike"
 
 _REFUSAL_S: Final = 0.002
+_ACCUSING_HINTS: Final = ("W049", "W060", "W062")
 
 
 class SentRequest(NamedTuple):
@@ -100,10 +102,17 @@ class Process(model.Process):
         self._statements = {}  # of the requests that are at work
         self._cores = 0.0  # current CPU demand of the running requests
         self._cpu_s = self._counted_at = 0.0
+        self.accusations = []  # the events in its log that name a customer as a culprit
         if self.provider is not None:
+            self.provider.reporter._log = partial(self._log, self.provider.reporter._log)
             self.provider.cpu_s = self._cpu_time
             if not self.is_monitored:
                 self.provider.monitor.on_tick = lambda now: None
+
+    def _log(self, log, event):
+        log(event)
+        if type(event) is CapacityFound or (type(event) is Hinted and event.id in _ACCUSING_HINTS):
+            self.accusations.append(event)
 
     def _work(self, request):
         admission = request.admission
@@ -372,6 +381,11 @@ class Simulation(simulation.Simulation):
             self._loop.at(at_s, self._service.change, changed)
         for place, source in enumerate(traffic):
             self._add(source, Random(f"{seed} {place}"))
+
+    @property
+    def accusations(self) -> list[CapacityFound | Hinted]:
+        """The events of the present workers that have named a customer as a culprit."""
+        return [event for process in self._processes for event in process.accusations]
 
     def select(
         self, *, customer: str | None = None, path: str | None = None, since_s: float = 0.0, until_s: float = inf
