@@ -103,7 +103,8 @@ class ProxyProtocol(HttpToolsProtocol):
     _head_without_offer = b""
     _complete_scope: object = None  # that of the last request that was read to its end
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
+        data = bytes(data)
         starts_request = self.scope is self._complete_scope
         if starts_request and not data.isascii():
             data = _escape_url(data)
@@ -175,7 +176,7 @@ class BoundedProtocol(ProxyProtocol):
         super().connection_made(transport)
         self.data_received(b"")
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if not self.discards_input:
             self._head_bytes += len(data)
         super().data_received(data)
