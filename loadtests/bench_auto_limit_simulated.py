@@ -13,6 +13,8 @@ requests of 17 ms to 2 s and one to four processes. Both families have the same 
 
 * Normal traffic and a harmless surge pass if at most 1 % more requests are lost than without the middleware, and the
   p95 is at most 1.5 times as long plus 0.1 s.
+* A service without a bottleneck passes if no request fails, nobody is named, each customer keeps 0.95 of its responses,
+  and at most 1 % of the requests wait for over a second. Its workers start in full traffic.
 * A flood passes if, compared with the right fixed limit, small customers lose at most 2 % more requests and take at
   most twice as long, and the throughput is at least 0.8. The control is the same floods without the middleware.
 * An overload by equal customers passes with a goodput of at least 0.7.
@@ -80,6 +82,8 @@ _KINDS: Final = {
     "rolling": Group("rolling deploy during a flood", goal=0.72, bound=0.72),
     "recycled": Group("flood with recycled workers", goal=0.72, bound=0.675),
     "large": Group("large harmless customer", goal=0.99, bound=0.99),
+    "ample": Group("no bottleneck", goal=1.0, bound=0.98),
+    "ample-limit": Group("no bottleneck, and an ample fixed limit", goal=1.0, bound=0.98),
     "night": Group("flood that began at night", goal=0.75, bound=0.695),
     "ramp": Group("flood that grew slowly", goal=0.75, bound=0.71),
     # These two bounds lie below the shares of 100 seeds by at most two standard errors.

@@ -9,9 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.scheduling.protection.adaptive.experiments import Experiment, ExperimentResult, Measurement
 from ezthrottle_provider.scheduling.protection.adaptive.flood_reports import FloodReport, RouteBaseline
-from ezthrottle_provider.scheduling.protection.adaptive.latency_baseline import LogMean, RouteLatency
+from ezthrottle_provider.scheduling.protection.adaptive.latency_baseline import LogMean
 from ezthrottle_provider.scheduling.protection.adaptive.window import Slowdown
 from ezthrottle_provider.scheduling.protection.floods.customers import LOOK_S
 from ezthrottle_provider.scheduling.protection.rules import protection_of
@@ -144,7 +143,7 @@ def test_a_customer_that_was_cleared_is_not_spared_while_it_grows_into_a_flood()
     assert quiet_slowdown(ours, 90.0, work_s=1.5) < 2.0 < 3.0 < quiet_slowdown(bare, 90.0, work_s=1.5)
 
 
-def test_futile_experiments_delay_only_their_suspect_and_only_briefly():
+def test_futile_holds_delay_only_their_suspect_and_only_briefly():
     ever_slower = {30.0 + 10 * step: Service(speed=0.9 ** (step + 1)) for step in range(12)}
     growing = [flood(1, since_s=20.0 + 4 * number) for number in range(30)]
     simulation = Simulation(Service(), [quiet(), *growing], queue=NOTHING_SET, changes=ever_slower)
@@ -178,22 +177,3 @@ def test_a_slow_flood_is_found_beside_harmless_calls_that_outnumber_it():
     simulation = Simulation(DATABASE, [*USUAL_FLOODS["slowly"], calls], queue=NOTHING_SET)
     assert quiet_slowdown(simulation, 280.0) < 2.5
     assert {} == Summary.of(simulation.select(customer="caller")).rejected
-
-
-@pytest.mark.parametrize(("later_s", "expected"), [(0.2, ExperimentResult.FLOOD), (1.0, ExperimentResult.FUTILE)])
-def test_an_experiment_finds_a_flood_only_if_later_requests_are_faster_too(later_s, expected):
-    route = RouteLatency(0.0)
-
-    def requests(at_s, latency_s):
-        return [Measurement(customer, route, at_s, log(latency_s)) for customer in ["suspect", "other"] * 8]
-
-    experiment = Experiment(10.0, {"suspect": 20}, 24, requests(9.0, 1.0))
-    experiment.holds_back(10.0, "suspect", 0)
-    for request in requests(10.5, 0.2):
-        experiment.record(request)
-    experiment.judge(11.0, [])
-    for request in requests(11.5, later_s):
-        experiment.record(request)
-    experiment.stop()
-
-    assert expected is experiment.result

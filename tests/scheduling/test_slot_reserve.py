@@ -325,7 +325,7 @@ def test_whatever_happens_every_request_is_decided_and_every_slot_comes_back(see
         if action < 0.45 or ticket is None:
             tickets.append(queue.submit(random.choice(callers), route=random.choice([EXPORT, ITEMS])))
         elif action < 0.5:
-            protection_of(queue.pool).update_limit(queue.now, 1)
+            protection_of(queue.pool).update_limit(queue.now)
             tick(queue)
         elif action < 0.52:
             protection_of(queue.pool).keep_reserve(is_kept=random.random() < 0.7, is_fixed=False)
@@ -346,7 +346,7 @@ def test_whatever_happens_every_request_is_decided_and_every_slot_comes_back(see
     for _ in range(2 * len(tickets) + 30):
         for ticket in running(tickets):
             queue.finish(ticket)
-        protection_of(queue.pool).update_limit(queue.now, 1)
+        protection_of(queue.pool).update_limit(queue.now)
         tick(queue)
     assert (0, 0, False) == (
         queue.pool.in_flight,

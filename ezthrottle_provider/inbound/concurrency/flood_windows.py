@@ -133,7 +133,8 @@ class FloodWindows:
             return
 
         try:
-            path = rows_path(config.state_dir, f"{local_app_id()} {config.namespace}", ".counts")
+            # The suffix changes with the format, since workers of two versions run side by side during a reload.
+            path = rows_path(config.state_dir, f"{local_app_id()} {config.namespace}", ".counts2")
             rows = SharedRows(path, rows=Neighbours.ROWS, size=Neighbours.MEMORY_SIZE)
         except OSError as error:
             self._warn("W052", _NO_NEIGHBOURS.format(error.strerror))

@@ -11,6 +11,7 @@ adaptive/       no limit is set                           the routes' latencies 
 shedding/       requests queue inside a WSGI server       the wait there                  a flooder, by rejecting it
 
 With no limit set, ``hidden_places/`` and ``adaptive/`` hold back only flooders, except in an overload (``promise``).
+These two and ``floods/`` infer, so they reject and name nobody until ``proof/`` has seen their hold help.
 Under a fixed limit, floods are counted from the first statement on. ``long_requests/`` has what the thread cap and
 ``hidden_places/`` share. ``app_pool_waits`` keeps a customer's route in the queue while it is stalled at one of the
 app's pools. The reserve of those pools is in ``scheduling/semaphore/``.

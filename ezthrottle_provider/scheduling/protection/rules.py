@@ -10,7 +10,7 @@ A request for which a slot is free is *blocked* if
 It is *throttled* if the adaptive limit does not admit it (``adaptive/``). That limit is the fallback: it leaves
 alone the requests that one of the rules above is in charge of.
 
-Rule 2 and the adaptive limit may only suspect a customer. A suspicion delays requests, but rejects none.
+The rules that infer only suspect a customer. A suspicion delays requests, but rejects none without ``proof/``.
 
 The rules that infer hold back only customers that flood, by the count of rule 2 (``promise.py``).
 
@@ -20,7 +20,7 @@ module keeps the rules informed: of running requests, of settings, and of time.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from math import ceil, inf
 from typing import Final
@@ -30,15 +30,17 @@ from ezthrottle_provider.scheduling.flows import Flow, PoolState, State, Ticket
 from ezthrottle_provider.scheduling.seam import MIN_TICK_S, EndedRequest
 
 from .adaptive.adaptive_limit import AdaptiveLimit, RunningRequest
-from .adaptive.applied_limit import MAX_INSPECTED, NO_LIMIT, AppliedLimit
+from .adaptive.applied_limit import NO_LIMIT, AppliedLimit
 from .floods.flood_control import FloodControl, Suspicions
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.spans import Source, Span, is_among
 from .promise import Promise
+from .proof.proof import Hold
 from .reserves.shared_reserve import SharedReserve
 from .status import ProtectionStatus
 from .wait_rules import WaitRules
 
+_MAX_INSPECTED: Final = 1_000  # running requests, in a tick
 _IDLE_TICK_S: Final = 1.0  # while waits at the app's pools are remembered
 
 
@@ -189,7 +191,7 @@ class PoolProtection(WaitRules):
         if bounds is None:
             self.limit = None
         else:
-            self.limit = self.limit or AppliedLimit(self._pool, now, epoch_s)
+            self.limit = self.limit or AppliedLimit(self._pool, AdaptiveLimit(now, self.proof, self.warm_up, epoch_s))
             self.limit.set_bounds(*bounds)
         self._update_flags()
 
@@ -243,7 +245,8 @@ class PoolProtection(WaitRules):
         if self.floods is not None:
             return self.floods
         self._pool.close_fast_path()
-        self.floods = FloodControl(now, self.app_pool_waits, Suspicions(self._has_grown, self.containment.suspects))
+        suspicions = Suspicions(self._has_grown, self.containment.suspects)
+        self.floods = FloodControl(now, self.app_pool_waits, suspicions, self.proof, self.warm_up)
         self._update_flags()
         for running in self._pool.running:
             self.floods.note_start(running)
@@ -266,11 +269,8 @@ class PoolProtection(WaitRules):
 
     # -- time ----------------------------------------------------------------------------------------------------
 
-    def update_limit(self, now: float, processes: int) -> bool:
-        """Update the adaptive limit; return whether a waiting request may be able to start.
-
-        ``processes`` is the number of workers on this machine. The count from Redis is used if it is higher.
-        """
+    def update_limit(self, now: float) -> bool:
+        """Update the adaptive limit; return whether a waiting request may be able to start."""
         limit = self.limit
         pool = self._pool
         if limit is None or now - limit.adaptive.ticked_at <= MIN_TICK_S / 2:
@@ -279,21 +279,37 @@ class PoolProtection(WaitRules):
         pool.charge_pending()
         # A flood's first requests began before it was counted.
         if self.floods is not None and self.floods.is_busy:
-            for ticket in islice(pool.running, MAX_INSPECTED):
+            for ticket in islice(pool.running, _MAX_INSPECTED):
                 if ticket in limit.runs and self._is_left_to_other_rule(now, ticket):
                     limit.forget(ticket)
 
-        if pool.peers.cluster is not None:
-            processes = max(processes, pool.peers.cluster.processes)
         limit.window_capacity = None if self.floods is None else self.floods.window.capacity
         limit.adaptive.are_others_well = self.floods is not None and self.floods.is_nobody_harmed
         limit.adaptive.is_flood_held = self.floods is not None and self.floods.holds_back
         is_blocked = bool(self.containment.bulkheads) or (self.floods is not None and self.floods.window.is_open)
-        limit.tick(now, processes, has_backlog=pool.root.active_count > 0 or (is_blocked and pool.waiting > 0))
+        limit.tick(now, has_backlog=pool.root.active_count > 0 or (is_blocked and pool.waiting > 0))
         return pool.root.active_count > 0
+
+    def test_holds(self, now: float, others: Sequence[Span], cap: Hold) -> bool:
+        """Test the holds of the rules that infer, by the ``others`` that have ended. End them if they are futile."""
+        floods = self.floods
+        adaptive = self.adaptive
+        holds = [cap, *(rule.hold for rule in (floods, adaptive) if rule is not None)]
+        if not self._pool.waiting:
+            holds = [hold._replace(is_on=False) for hold in holds]
+
+        neighbours = set() if floods is None else {report.observation for report in floods.census.reports}
+        is_calm = floods is None or floods.flooders.is_calm
+        is_futile = self.proof.update(now, others, holds, neighbours, is_calm=is_calm)
+        if is_futile and floods is not None:
+            floods.window.accept_slowdown()
+        if is_futile and adaptive is not None and not self.proof.is_confirmed:
+            adaptive.accept_slowdown()
+        return is_futile
 
     def review_blocked(self, now: float) -> bool:
         """Let time pass for the rules 2 to 4; return whether a waiting request may be able to start."""
+        self.warm_up.tick(now, self._pool.running)
         if not self.is_reserving:
             return False
 

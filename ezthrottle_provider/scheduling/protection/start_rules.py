@@ -20,7 +20,10 @@ from .app_pool_waits import AppPoolWaits
 from .floods.flood_control import FloodControl
 from .long_requests.bulkheads import Bulkhead
 from .long_requests.containment import Containment
+from .long_requests.spans import is_among
 from .promise import Promise
+from .proof.proof import Proof
+from .proof.warm_up import WarmUp
 from .reserves.slot_reserve import SlotReserve
 from .status import FoundLimit
 
@@ -37,6 +40,8 @@ class StartRules(Protection[Ticket, Flow]):
         self.containment = Containment(self._is_exempt_from)
         self.floods: FloodControl | None = None  # None: they are not counted
         self.promise: Promise | None = None  # None: a limit is set
+        self.proof = Proof()
+        self.warm_up = WarmUp()
         self.app_pool_waits = AppPoolWaits()
         self.reserve = SlotReserve()
         self.limit: AppliedLimit | None = None  # None: the pool has a fixed limit
@@ -170,6 +175,12 @@ class StartRules(Protection[Ticket, Flow]):
         """Return whether a request is a flooder's at the database. The other rules learn nothing from it."""
         floods = self.floods
         return floods is not None and floods.floods(caller) and caller.verified and floods.is_at_database(route)
+
+    def is_suspect(self, caller: Caller, route: str) -> bool:
+        """Return whether a rule that infers has singled a request's customer out. Its latency is then no evidence."""
+        if self.floods is not None and self.floods.floods(caller):
+            return True
+        return any(one.is_inferred and is_among(one.sources, caller, route) for one in self.containment.bulkheads)
 
     def _is_promised(self, caller: Caller) -> bool:
         return self.promise is not None and self.promise.covers(caller)

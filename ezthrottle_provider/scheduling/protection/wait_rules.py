@@ -9,7 +9,6 @@ from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.seam import Parked, Patience
 
-from .adaptive.applied_limit import AppliedLimit
 from .start_rules import StartRules
 
 
@@ -26,8 +25,7 @@ class WaitRules(StartRules):
 
         # While no lasting overload has been found, more requests may be allowed to run soon.
         pool = self._pool
-        limit = self.limit
-        may_run_soon = limit is not None and not self._may_limit_reject(limit, ticket) and pool.in_flight < pool.limit
+        may_run_soon = self.limit is not None and not self._may_limit_reject(ticket) and pool.in_flight < pool.limit
         if may_run_soon and (not self.is_reserving or self._has_room(now, ticket)):
             return Patience.UNLIMITED
         is_victim = ticket.submitted_at < self.outage_until and self.is_victim(ticket)
@@ -61,19 +59,25 @@ class WaitRules(StartRules):
         return bool(self.containment.bulkheads and self.containment.bulkheads_of(ticket))
 
     def may_reject(self, now: float, ticket: Ticket) -> bool:
-        return not self.is_victim(ticket) and not self._has_unproven_window(now, ticket)
+        is_unproven = self.proof.is_open(now) and self._pool.in_flight < self._pool.limit
+        return not is_unproven and not self._is_innocent(now, ticket)
+
+    def _is_innocent(self, now: float, ticket: Ticket) -> bool:
+        return self.is_victim(ticket) or self._has_unproven_window(now, ticket)
 
     def extends_wait(self, now: float, ticket: Ticket) -> bool:
         # An unproven bulkhead would show nothing if requests started in spite of it.
         if ticket.flow.customer.parked == Parked.BULKHEAD and self._has_unproven_bulkhead(ticket):
             return True
         if self.promise is not None and self.promise.awaits_proof(ticket.caller, self.adaptive):
-            return not ticket.flow.customer.parked or not self.may_reject(now, ticket)
-        return self._is_behind_unproven_window(now, ticket) or not self.may_reject(now, ticket)
+            return not ticket.flow.customer.parked or self._is_innocent(now, ticket)
+        return self._is_behind_unproven_window(now, ticket) or self._is_innocent(now, ticket)
 
     def delays_without_evidence(self, now: float, ticket: Ticket) -> bool:
         customer = ticket.flow.customer
         pool = self._pool
+        if self.floods is not None and self.floods.is_locked_wave(now, ticket):
+            return False
         if self.is_reserving and not self._has_room(now, ticket):
             if not self._has_unproven_window(now, ticket):
                 return False
@@ -86,7 +90,7 @@ class WaitRules(StartRules):
             blocked_by = self._parking.blocking_limit(now, customer, pool, ticket)
             return blocked_by in (Parked.NONE, Parked.BULKHEAD) and self._has_unproven_bulkhead(ticket)
 
-        if self.limit is None or (self._may_limit_reject(self.limit, ticket) and not self.is_victim(ticket)):
+        if self.limit is None or (self._may_limit_reject(ticket) and not self.is_victim(ticket)):
             return False
         return not customer.parked and not self._parking.is_blocked(now, customer, pool)
 
@@ -121,5 +125,5 @@ class WaitRules(StartRules):
     def is_doubtful(self, ticket: Ticket) -> bool:
         return self.promise is not None and self.promise.forbids_rejection(ticket.caller)
 
-    def _may_limit_reject(self, limit: AppliedLimit, ticket: Ticket) -> bool:
-        return limit.adaptive.may_reject and not self.is_doubtful(ticket)
+    def _may_limit_reject(self, ticket: Ticket) -> bool:
+        return self.limit is not None and self.limit.adaptive.is_confirmed and not self.is_doubtful(ticket)

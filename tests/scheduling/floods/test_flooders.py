@@ -13,15 +13,18 @@ LARGE_CUSTOMERS = dict.fromkeys((2, 3, 4), Count(30))
 
 
 class Service:
-    def __init__(self):
+    def __init__(self, *, has_others=False):
+        self.has_others = has_others
         self.now = 0.0
         self.flooders = Flooders()
 
-    def run(self, seconds, counts, *, is_slow=False):
+    def run(self, seconds, counts, *, is_slow=False, is_sure=False):
         """Return whether acme floods in the end."""
         for _ in range(round(10 * seconds)):
             self.now += 0.1
-            self.flooders.update(self.now, 0.1, counts, are_others_slow=is_slow)
+            if self.has_others:
+                self.flooders.raise_levels(self.now, counts, are_others_quick=not is_slow)
+            self.flooders.update(self.now, 0.1, counts, are_others_slow=is_slow, is_sure=is_sure)
         return ACME in self.flooders
 
     def burst(self, requests):
@@ -119,3 +122,24 @@ def test_a_small_flood_is_remembered_for_as_long_as_it_was_held_back(pause_s, fl
     service.burst(24)
     service.run(10, {ACME: Count(2, held=15)})
     assert floods == service.run(pause_s, {})
+
+
+@pytest.mark.parametrize(("is_slow", "floods"), [(False, False), (True, True)])
+def test_a_flood_beside_quick_others_becomes_its_customers_level(is_slow, floods):
+    service = Service(has_others=True)
+    assert service.run(5, {ACME: Count(100)}, is_slow=is_slow)
+    assert floods == service.run(15, {ACME: Count(100)}, is_slow=is_slow)
+    assert floods != service.flooders.is_calm
+
+
+def test_a_flood_that_is_held_back_does_not_become_its_customers_level():
+    assert Service(has_others=True).run(60, {ACME: Count(20, held=80)})
+
+
+@pytest.mark.parametrize(
+    ("running", "is_sure", "floods"), [(120, True, False), (180, False, False), (180, True, True), (250, False, True)]
+)
+def test_a_customer_that_came_with_the_worker_floods_only_beyond_that_level(running, is_sure, floods):
+    service = Service(has_others=True)
+    assert not service.run(10, {ACME: Count(100, is_filling=True)})
+    assert floods == service.run(10, {ACME: Count(running)}, is_slow=True, is_sure=is_sure)

@@ -9,9 +9,6 @@ from testsupport.simulation.traffic import Summary
 
 pytestmark = pytest.mark.slow
 
-# The customer is there when the worker starts, so the adaptive limit applies beside the window.
-_STILL_HELD_BACK = pytest.mark.xfail(strict=True, reason="the adaptive limit stays below what the other customers run")
-
 
 @pytest.mark.parametrize(
     "seed",
@@ -19,7 +16,7 @@ _STILL_HELD_BACK = pytest.mark.xfail(strict=True, reason="the adaptive limit sta
         pytest.param(300_021, id="the customer is there when the worker starts"),
         pytest.param(300_020, id="two workers", marks=pytest.mark.extended),
         pytest.param(300_036, id="the customer comes after 30 s", marks=pytest.mark.extended),
-        pytest.param(300_008, id="misses of 6 s", marks=[pytest.mark.extended, _STILL_HELD_BACK]),
+        pytest.param(300_008, id="misses of 6 s", marks=pytest.mark.extended),
     ],
 )
 def test_a_baseline_of_cache_hits_does_not_hold_a_large_customer_back_for_good(seed):

@@ -1,6 +1,7 @@
 """The rules at the database, one by one, in a real scheduler. The test says how long each statement takes."""
 
 from itertools import count
+from math import inf
 
 import pytest
 from hypothesis import given
@@ -13,6 +14,7 @@ from ezthrottle_provider.scheduling.protection.floods.locks import Unanswered
 from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours, Report
 from ezthrottle_provider.scheduling.protection.floods.slowdown import Sample, Slowdown, measure
 from ezthrottle_provider.scheduling.protection.floods.window import Load, Window
+from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupancy
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 
@@ -37,6 +39,7 @@ class Worker:
         self.scheduler = Scheduler(slots=10_000, max_queue=1_000, max_wait=1_000, protect=PoolProtection)
         self.rules = protection_of(self.scheduler.pools["default"])
         self.rules.count_floods(self.now).ledger.sees_statements = True
+        self._occupancy = Occupancy(self.scheduler.pools["default"], self.now, lambda caller, route: caller)
         self.acme = caller("acme")
         self.running = []
         self._numbers = count()
@@ -75,6 +78,7 @@ class Worker:
             if quiet_s is not None and self.send(ROUTES[number % 3], who=caller(f"quiet-{number % 5}")):
                 self.end(-1, quiet_s(len(self.running) - 1))
             self.now += TICK_S
+            self._occupancy.update(self.now, threads=inf, may_cap=False, may_shed=False)
             self.rules.review_blocked(self.now)
             self.dispatch()
         return len(self.running)
@@ -184,7 +188,8 @@ def test_idle_streams_count_as_nothing():
 @pytest.mark.parametrize(("calm_s", "sizes"), [(12.0, range(7, 12)), (8.0, range(7, 15))], ids=["warm", "new worker"])
 def test_the_window_settles_where_the_others_become_slow(calm_s, sizes):
     worker = Worker(calm_s=calm_s)
-    worker.export(10, quiet_s=shared_by(8))
+    # The window hardly overshoots, so only a cut shows that it helps.
+    worker.export(15, quiet_s=shared_by(8))
     assert set(worker.export(30, quiet_s=shared_by(8))) <= set(sizes)
     assert ("acme", "/export") == worker.floods.window.flooder[:2]
 
@@ -354,7 +359,7 @@ def test_a_wave_gets_no_more_than_a_page_through_the_fast_path_and_closes_it():
 
 def test_a_baseline_from_the_fast_path_shows_a_floods_harm():
     worker = Worker(QUICK_S)
-    worker.export(10, quiet_s=lambda running: QUICK_S * (1 if running < 8 else 10))
+    worker.export(25, quiet_s=lambda running: QUICK_S * (1 if running < 8 else 10))
     assert ("acme", "/export") == worker.floods.window.flooder[:2]
 
 

@@ -4,9 +4,9 @@
    (``surges``). Excess requests are let in gradually (``slow_start``).
 2. If a route is then slower than its *baseline* (``latency_baseline``), it and related routes share a limit, the
    ``window``. Excess requests get the part of it that usual requests leave free. While one customer stands out, this
-   waits until its ``harm`` has been shown. On a slow route, one that does harm or keeps growing loses its usual rate.
+   waits until its ``harm`` has been shown.
 3. The window is adjusted in steps, and ``probes`` keep the baselines true.
-4. A flood that has become usual is found by ``experiments``, or from another worker's report (``flood_reports``).
+4. A new worker learns of a running flood from another worker's report (``flood_reports``).
 
 State    A usual request starts               An excess one starts    Next state
 OPEN     always                               within slow start       LIMITED if a route is slow during a surge
@@ -22,13 +22,15 @@ its own latency is no evidence either.
 from __future__ import annotations
 
 import enum
-from collections import Counter
 from dataclasses import dataclass, replace
+from functools import partial
 from math import exp, inf, log
 from statistics import fmean
 from typing import Final
 
-from .experiments import Experiment, ExperimentResult, Measurement, Suspicion, may_be_flooded
+from ezthrottle_provider.scheduling.protection.proof.proof import Hold, Proof
+from ezthrottle_provider.scheduling.protection.proof.warm_up import WarmUp
+
 from .harm import Harm
 from .latency_baseline import BASELINE_REQUESTS, LogMean, RouteLatency
 from .probes import DEEP_PROBE_FRACTION, PROBE_FRACTION, ProbeSchedule
@@ -77,7 +79,7 @@ class RunningRequest:
 class AdaptiveLimit:
     """The limit of one pool. A request calls ``admits``, ``begin`` and ``end``; on the fast path only ``observe``."""
 
-    def __init__(self, now: float, epoch_s: float = 0.0) -> None:
+    def __init__(self, now: float, proof: Proof, warm_up: WarmUp, epoch_s: float = 0.0) -> None:
         self.minimum = 1
         self.maximum = inf
         self.state = _OPEN
@@ -89,12 +91,12 @@ class AdaptiveLimit:
         self.usual = UsualConcurrency()
         self.window = ConcurrencyWindow(-inf, Slowdown(LogMean(), LogMean()))
         self.probes = ProbeSchedule()
-        self.suspicion = Suspicion()
         self.harm = Harm.NO_SUSPECT
         self.are_others_well = False  # then a surge is only slow by itself
         self.is_flood_held = False  # requests wait for the flooders' window
+        self._proof = proof
+        self._warm_up = warm_up
         self._slow_start = SlowStart()
-        self._experiment: Experiment | None = None
 
         self._is_flooded_by_one = False
         self._imposed_at = -inf
@@ -112,17 +114,22 @@ class AdaptiveLimit:
     @property
     def holds_back(self) -> bool:
         """Whether a surge may be running fewer requests than it wants to."""
-        return self.state is not _OPEN or self._slow_start.is_holding or self._experiment is not None
+        return self.state is not _OPEN or self._slow_start.is_holding
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether the window has lasted CONFIRM_AFTER_S."""
-        return self.state is not _OPEN and self.ticked_at - self.window.since >= CONFIRM_AFTER_S
+        """Whether the window has helped, and has lasted CONFIRM_AFTER_S."""
+        return self.is_limited and self._proof.is_confirmed and self.ticked_at - self.window.since >= CONFIRM_AFTER_S
 
     @property
-    def may_reject(self) -> bool:
-        """Whether a long wait is evidence of overload. If not, only ``max_queue_total`` rejects requests."""
-        return self.is_confirmed and self._experiment is None
+    def hold(self) -> Hold:
+        """Once a window is confirmed, its probes keep the baselines true."""
+        if not self.is_limited:
+            return Hold(self.loads.unlimited.excess if self.holds_back else 0, self.holds_back)
+        running = self.loads.limited.running
+        smallest = GAIN * max(self.minimum, self.usual.peak * self.usual.limited_part)
+        is_smallest = self.window.size <= smallest and not self.window.is_draining(running)
+        return Hold(running, True, self.loads.is_slow and not self._proof.is_confirmed, is_smallest)
 
     @property
     def capacity(self) -> float:
@@ -137,7 +144,7 @@ class AdaptiveLimit:
     @property
     def fast_path_budget(self) -> float:
         """How many more requests may take the fast path. They skip ``admits``, so each must be assumed to be excess."""
-        if self.state is not _OPEN or self._experiment is not None:
+        if self.state is not _OPEN:
             return 0.0
         return max(0.0, self._slow_start.allowed - self.loads.unlimited.excess)
 
@@ -148,24 +155,12 @@ class AdaptiveLimit:
 
     def suspects(self, run: RunningRequest) -> bool:
         """Return whether the limit would hold back the customer of a request, for what that customer has sent."""
-        if self._experiment is not None:
-            return run.customer in self._experiment.caps
         return run.route.is_limited and self.surges.is_surging(self.ticked_at, run.customer)
 
     def note_app_pool(self) -> None:
         """A new worker cannot tell a flood from a busy customer. If the app has a counted pool, leave both to that."""
         if self.state is _OPEN:
             self.surges.stop_guessing()
-
-    def note_likely_flood(self, run: RunningRequest) -> None:
-        """Record that a request's customer may be a flooder. If others are slower on its route, its next are excess.
-
-        Once the service is full, more connections get no more responses. So a slow flood has no excess by its rate.
-        """
-        route = run.route
-        is_overlooked = not route.is_limited and route.excess < MIN_SURGE
-        if is_overlooked and self._experiment is None and route.is_slower(for_bystanders=True):
-            run.bucket.mark_as_flood()
 
     # -- requests ------------------------------------------------------------------------------------------------
 
@@ -179,10 +174,6 @@ class AdaptiveLimit:
         """Return whether a request may start. ``own_running`` counts the running requests of its customer."""
         limited = self.loads.limited
         unlimited = self.loads.unlimited
-        experiment = self._experiment
-        if experiment is not None and experiment.holds_back(now, customer, own_running):
-            return limited.running + unlimited.running < self.minimum
-
         bucket = self.surges.bucket(now, customer)
         is_excess = self.surges.is_excess(bucket)
         if not self.loads.find(now, route_name).is_limited:
@@ -211,10 +202,6 @@ class AdaptiveLimit:
         is_excess = self.surges.is_excess(bucket)
         running = self._concurrency()
 
-        if self._experiment is not None and customer in self._experiment.caps:
-            # What an experiment has held back is no surge when it is let go, so it takes no tokens.
-            return RunningRequest(customer, now, route, bucket, running + 1, None, is_excess)
-
         # Neither throttled requests nor a flood raise their customer's usual rate.
         is_overloaded = self.loads.is_slow or self.state is not _OPEN
         is_throttled = has_backlog and is_overloaded
@@ -222,9 +209,8 @@ class AdaptiveLimit:
         learn = not (is_throttled or is_flood)
         self.surges.take(bucket, 1.0, learn=learn, is_slow=self.loads.is_slow)
 
-        own_excess = 1 if is_excess else 0
         phase = None
-        if self.state is _OPEN and self.loads.unlimited.excess + own_excess < MIN_SURGE:
+        if self.state is _OPEN and self.loads.unlimited.excess + int(is_excess) < MIN_SURGE:
             phase = _OPEN
         elif self.state is _PROBING and route.is_limited:
             has_drained = running <= GAIN * self.window.size * self.window.open_fraction + 0.5
@@ -252,7 +238,6 @@ class AdaptiveLimit:
             return
 
         self.usual.busy_s += latency_s
-        run.route.finished += 1.0
         # A surge that waits for its turns at a pool is held back already. If it does harm, other requests will show it.
         if is_bound_by_pool and now - run.bucket.surged_at <= WARM_UP_S:
             return
@@ -277,7 +262,6 @@ class AdaptiveLimit:
         if latency_s is None:
             return
         self.usual.busy_s += latency_s * requests
-        route.finished += requests
 
         if now - route.seen_at >= _SAMPLE_EVERY_S or not route.samples:
             concurrency = max(0, running - self.loads.long_polls) + 1
@@ -295,19 +279,16 @@ class AdaptiveLimit:
         route = run.route
         latency = log(latency_s if latency_s > _MIN_LATENCY_S else _MIN_LATENCY_S)
         concurrency = log(running)
-        if self._experiment is not None:
-            self._experiment.record(Measurement(run.customer, route, run.began_at, latency))
-            return
-        if self.suspicion.has_reason:
-            self.suspicion.latest.append(Measurement(run.customer, route, run.began_at, latency))
-
         # Before a window was imposed, the flood was taken for the usual load.
         phase = run.phase if run.began_at >= self._imposed_at else None
         if phase is _PROBING:
             route.baseline.add(latency, concurrency, _PROBE_SPAN)
             return
         route.record(latency, concurrency, is_bystander=now - latency_s - run.bucket.surged_at > WARM_UP_S)
-        if phase is _OPEN and (self.state is _OPEN or route.baseline.weight < BASELINE_REQUESTS):
+        if phase is _OPEN and route.baseline.weight < BASELINE_REQUESTS:
+            lesson = partial(route.learn, now, latency, concurrency, is_slow=False)
+            self._warm_up.learn(run.began_at, route.name, lesson)
+        elif phase is _OPEN and self.state is _OPEN:
             route.learn(now, latency, concurrency, is_slow=self.loads.is_slow)
 
     # -- ticks ---------------------------------------------------------------------------------------------------
@@ -316,13 +297,7 @@ class AdaptiveLimit:
         """Update the limits. The caller has passed all running requests to ``count``; ``has_backlog``: some wait."""
         elapsed_s = min(now - self.ticked_at, _MAX_TICK_S)
         self.ticked_at = now
-        # During an experiment, nothing else may change the load, and nothing is learned from it.
-        self.surges.tick(elapsed_s, is_frozen=self._experiment is not None)
-        if self._experiment is None:
-            self._update(now, elapsed_s, has_backlog=has_backlog)
-        self.usual.end_tick()
-
-    def _update(self, now: float, elapsed_s: float, *, has_backlog: bool) -> None:
+        self.surges.tick(elapsed_s)
         self.loads.evict_idle(now)
         slow = self.loads.update()
         short = [route for route in self.routes.values() if route.is_short]
@@ -330,21 +305,13 @@ class AdaptiveLimit:
         is_surge = self.loads.unlimited.excess >= MIN_SURGE
         self._is_flooded_by_one = self.surges.single_tenant and self.loads.is_slow and is_surge
 
-        self._update_suspicion(elapsed_s)
         self._learn_usual_concurrency(elapsed_s, short)
         self._grow_slow_start(now, elapsed_s, short)
         self._update_limited_routes(now, slow)
         if self.probes.is_step_over(now + self.epoch_s):
             self._end_step(now)
             self._begin_step(now, short, has_backlog=has_backlog)
-
-    def _update_suspicion(self, elapsed_s: float) -> None:
-        surges = self.surges
-        for route in self.routes.values():
-            route.update_rate(elapsed_s, surges.history_s)
-        # Earlier baselines are too low, because the quickest requests finish first.
-        if surges.age_s > WARM_UP_S:
-            self.suspicion.update(elapsed_s, self.routes.values())
+        self.usual.end_tick()
 
     def _learn_usual_concurrency(self, elapsed_s: float, short: list[RouteLatency]) -> None:
         if self.state is not _OPEN or self.loads.unlimited.excess >= MIN_SURGE:
@@ -420,6 +387,13 @@ class AdaptiveLimit:
         """Stop limiting, because the slowdown has turned out to have another cause. A flood brings the window back."""
         self._limit_routes(set())
 
+    def accept_slowdown(self) -> None:
+        """Record that a hold has not helped. The present latencies become the baselines."""
+        for route in self.routes.values():
+            if route.is_slower():
+                route.baseline = replace(route.recent, weight=min(route.baseline.weight, BASELINE_REQUESTS))
+        self.remove_window()
+
     def _limit_routes(self, limited: set[RouteLatency]) -> None:
         """Apply the window to exactly these routes. An empty set removes the window."""
         self.loads.limit(limited)
@@ -441,7 +415,7 @@ class AdaptiveLimit:
             if not self.window.has_delayed and self.loads.limited.running < self.window.size:
                 self._limit_routes(set())
             elif measured:
-                self._resize_window(self.window.next_size(now, measured, self.usual_in_window))
+                self._resize_window(self.window.next_size(measured))
 
         for route in self.routes.values():
             route.end_step()
@@ -457,57 +431,12 @@ class AdaptiveLimit:
 
         if self.state is _OPEN:
             return
-        if probes.is_probe:
+        if probes.is_probe or self._proof.wants_cut(now):
             self.state = _PROBING
             window.open_fraction = DEEP_PROBE_FRACTION if self.lacks_calm_past else PROBE_FRACTION
         else:
             self.state = _LIMITED
             window.open_fraction = 1.0
-
-    # -- floods that have become usual ---------------------------------------------------------------------------
-
-    def run_experiment(self, now: float, processes: int, runs: list[RunningRequest], waiting: int) -> None:
-        """Begin, judge or end an experiment. Call this before ``tick``, while ``suspicion.has_reason``."""
-        experiment = self._experiment
-        if experiment is None:
-            elapsed_s = min(now - self.ticked_at, _MAX_TICK_S)
-            # A window that holds a long queue back must stay free to reject. Its probes are experiments enough.
-            has_long_queue = waiting > len(runs) / 2
-            is_contained = self.is_limited and (has_long_queue or self.window.is_draining(len(runs)))
-            if self.suspicion.is_due(now, elapsed_s, self.epoch_s) and not is_contained:
-                running = Counter(run.customer for run in runs if may_be_flooded(run.route))
-                self._experiment = self.suspicion.begin(now, running, processes)
-            return
-        if experiment.result is ExperimentResult.FUTILE:
-            # It has stayed for one more tick, in which the requests that it held back have started.
-            self._experiment = None
-            return
-
-        experiment.judge(now, [run.began_at for run in runs if run.route in experiment.routes])
-        # Waiting requests occupy threads, which the other customers must not run out of.
-        if experiment.running_before < self.maximum - 1 <= len(runs) + waiting:
-            experiment.stop()
-        if experiment.result is not ExperimentResult.UNDECIDED:
-            self.suspicion.end(now, experiment)
-        if experiment.result is ExperimentResult.FLOOD:
-            self._limit_suspects(now, experiment, runs)
-
-    def _limit_suspects(self, now: float, experiment: Experiment, runs: list[RunningRequest]) -> None:
-        concurrency = log(max(1, len(runs)))
-        size = GAIN * min(experiment.running_before / exp(experiment.gain), len(runs))
-        flood = [run for run in runs if run.customer in experiment.caps]
-        flooded = {run.route for run in flood}
-        baselines = {
-            route: baseline
-            for route, baseline in experiment.baselines(concurrency).items()
-            if route in flooded or fits_window(route, size)
-        }
-        for route, baseline in baselines.items():
-            route.baseline = baseline
-
-        loaded = LogMean(1.0, experiment.latency_before, log(experiment.running_before))
-        unloaded = LogMean(1.0, loaded.latency - experiment.gain, concurrency)
-        self.impose(now, flood, set(baselines), size=size, usual_running=0.0, evidence=Slowdown(loaded, unloaded))
 
     def impose(
         self,
@@ -519,7 +448,7 @@ class AdaptiveLimit:
         usual_running: float,
         evidence: Slowdown,
     ) -> None:
-        """Set a window that is already confirmed. The requests in ``flood``, and their customers' next, are excess."""
+        """Set the window of a lasting flood. The requests in ``flood``, and their customers' next, are excess."""
         for run in flood:
             self.count(run, -1)
             run.is_excess = True
@@ -527,9 +456,8 @@ class AdaptiveLimit:
             run.bucket.mark_as_flood()
 
         self._imposed_at = now
-        self._experiment = None
         self.usual = UsualConcurrency(usual_running)
-        since = self.window.since if self.is_confirmed else now - CONFIRM_AFTER_S
+        since = min(self.window.since if self.is_limited else now, now - CONFIRM_AFTER_S)
         self._start_limiting(since, routes, size, evidence)
 
 

@@ -14,8 +14,6 @@ from .announced_window import INITIAL_WINDOW, AnnouncedWindow
 from .slow_start import MIN_SURGE
 
 NO_LIMIT: Final = 2**30
-MAX_INSPECTED: Final = 1_000
-"""A tick looks at this many of the running requests."""
 
 # Shares and credit need a number, so ``slots`` is at least this until a capacity is found.
 _NOMINAL_SLOTS: Final = 32
@@ -25,14 +23,14 @@ _NEWCOMER_SAMPLE_SIZE: Final = 64  # the latest running requests
 
 
 class AppliedLimit:
-    """The adaptive limit of one pool. ``epoch_s`` is the wall clock minus ``now``."""
+    """The adaptive limit of one pool."""
 
-    def __init__(self, pool: Pool, now: float, epoch_s: float) -> None:
-        self.adaptive = AdaptiveLimit(now, epoch_s)
+    def __init__(self, pool: Pool, adaptive: AdaptiveLimit) -> None:
+        self.adaptive = adaptive
         # The limit's record of each request that it counts. Requests that another rule is in charge of have none.
         self.runs: dict[Ticket, RunningRequest] = {}
         self.window_capacity: float | None = None  # what the flooders' window has found
-        self._announced = AnnouncedWindow(now)
+        self._announced = AnnouncedWindow(adaptive.ticked_at)
         self._pool = pool
 
     def set_bounds(self, minimum: int, maximum: float) -> None:
@@ -86,16 +84,12 @@ class AppliedLimit:
         if (run := self.runs.pop(ticket, None)) is not None:
             self.adaptive.count(run, -1)
 
-    def tick(self, now: float, processes: int, *, has_backlog: bool) -> None:
-        """Adjust the limit. This many ``processes`` have a limit like this one."""
+    def tick(self, now: float, *, has_backlog: bool) -> None:
+        """Adjust the limit."""
         adaptive = self.adaptive
-        pool = self._pool
-        if adaptive.suspicion.has_reason:
-            runs = [self.runs[ticket] for ticket in islice(pool.running, MAX_INSPECTED) if ticket in self.runs]
-            adaptive.run_experiment(now, processes, runs, pool.waiting)
         adaptive.tick(now, has_backlog=has_backlog)
 
-        for ticket in islice(reversed(pool.running), _WINDOW_SAMPLE_SIZE):
+        for ticket in islice(reversed(self._pool.running), _WINDOW_SAMPLE_SIZE):
             contender = ticket.flow.customer.contender
             self._announced.observe(contender.in_flight, contender.limits.weight)
         self._announced.update(now, adaptive.probes.step_s, adaptive.routes.values())

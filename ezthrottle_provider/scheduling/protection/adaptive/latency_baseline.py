@@ -6,7 +6,7 @@ limit), its *steps* (adjustments) and *probes* (brief cuts that remeasure the ba
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from math import exp, log, sqrt
 from typing import Final
 
@@ -61,6 +61,7 @@ class LogMean:
 class RouteLatency:
     """The latencies of one method and path, and its running requests."""
 
+    name: str
     seen_at: float  # when the baseline last got a sample
     running: int = 0
     excess: int = 0  # running requests that are excess
@@ -69,10 +70,6 @@ class RouteLatency:
     baseline: LogMean = field(default_factory=LogMean)
     recent: LogMean = field(default_factory=LogMean)  # of all requests outside probes
     bystanders: LogMean = field(default_factory=LogMean)  # the same for customers without a surge
-    best: LogMean | None = None  # the baseline when its latency was lowest
-    finished: float = 0.0  # a request count that decays with MEMORY_S
-    rate: float = 0.0  # finished requests per second
-    rate_at_best: float = 0.0
     # It is taken from successive differences, so that a change of level does not count as noise.
     variance: float = _PRIOR_VARIANCE
     samples: int = 0  # recorded requests, counted up to _VARIANCE_SPAN
@@ -106,16 +103,6 @@ class RouteLatency:
         """Halve the history, so that the next step's requests dominate."""
         self.recent.weight /= 2.0
         self.bystanders.weight /= 2.0
-
-    def update_rate(self, elapsed_s: float, history_s: float) -> None:
-        self.finished *= exp(-elapsed_s / MEMORY_S)
-        self.rate = self.finished / history_s
-
-    def remember_best(self) -> None:
-        is_established = self.baseline.weight >= BASELINE_REQUESTS / 2
-        if is_established and (self.best is None or self.baseline.latency < self.best.latency):
-            self.best = replace(self.baseline)
-            self.rate_at_best = self.rate
 
     @property
     def is_measured(self) -> bool:

@@ -36,7 +36,7 @@ class RouteLoads:
             return route
         if len(self.routes) >= _MAX_ROUTES:
             name = _SHARED_ROUTE
-        return self.routes.setdefault(name, RouteLatency(now))
+        return self.routes.setdefault(name, RouteLatency(name, now))
 
     def evict_idle(self, now: float) -> None:
         """Make room if the table is full."""

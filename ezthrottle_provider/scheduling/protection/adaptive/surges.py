@@ -62,7 +62,6 @@ class SurgeDetector:
     def __init__(self) -> None:
         self.age_s = 0.0  # seconds of traffic, as of the last tick
         self.history_s = _HEAD_START_S  # the time that ``TokenBucket.sent`` covers
-        self.is_frozen = False  # the usual rates neither decay nor grow
         self._single_tenant_at_s = WARM_UP_S / 2  # the age at which ``single_tenant`` becomes true
         self._guesses = True  # in the warm-up, that a dominant customer floods
         self._total = TokenBucket(0.0)
@@ -76,9 +75,8 @@ class SurgeDetector:
         """Whether only one customer (the "tenant") has used the pool for a long time, so that no limit is needed."""
         return self.age_s > self._single_tenant_at_s
 
-    def tick(self, elapsed_s: float, *, is_frozen: bool) -> None:
+    def tick(self, elapsed_s: float) -> None:
         self.age_s += elapsed_s
-        self.is_frozen = is_frozen
         self.history_s = MEMORY_S * (1.0 - exp(-(self.age_s + _HEAD_START_S) / MEMORY_S))
         self._unchanged_since = -inf
 
@@ -131,7 +129,7 @@ class SurgeDetector:
     def take(self, bucket: TokenBucket, requests: float, *, learn: bool, is_slow: bool) -> None:
         """Take tokens for starting requests; ``learn`` adds them to the usual rates. ``is_slow``: a route is slow."""
         self._unchanged_since = -inf
-        learned = requests if learn and not self.is_frozen else 0.0
+        learned = requests if learn else 0.0
         bucket.sent += learned
 
         if bucket.tokens < 1.0:
@@ -152,8 +150,7 @@ class SurgeDetector:
         # The fast path reports out of order, so ``now`` may be in the past.
         elapsed_s = now - bucket.filled_at if now > bucket.filled_at else 0.0
         bucket.filled_at += elapsed_s
-        if not self.is_frozen:
-            bucket.sent *= exp(-elapsed_s / MEMORY_S)
+        bucket.sent *= exp(-elapsed_s / MEMORY_S)
 
         rate = headroom * bucket.sent / self.history_s + _IDLE_RATE
         tokens = bucket.tokens + rate * elapsed_s

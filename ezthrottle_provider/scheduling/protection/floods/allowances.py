@@ -1,4 +1,8 @@
-"""An *allowance*: how many requests of a customer on one route count as nothing. ``harmless.py`` grants it."""
+"""An *allowance*: how many requests of a customer are known to do no harm.
+
+``harmless.py`` grants it for one route, where these requests then count as nothing. That for all routes is the
+customer's *level* (``flooders.py``).
+"""
 
 from __future__ import annotations
 
@@ -18,17 +22,18 @@ class Allowance:
     used_at: float
     size: int = 0
     polls_until: float = -inf  # until then, the requests are taken for long polls unless there is an outage
-    _level: int = 0
+    looked_at: float = -inf  # when a burst last had to wait
+    _level: float = 0.0
     _steady_since: float = inf
 
-    def raise_to(self, requests: int) -> None:
+    def raise_to(self, requests: float) -> None:
         self.size = max(self.size, int(_MARGIN * requests))
 
     def interrupt(self) -> None:
         """Record that the present proves nothing, since the others are slow or the customer is held back."""
-        self._level = 0
+        self._level = 0.0
 
-    def note_harmless(self, now: float, running: int) -> float:
+    def note_harmless(self, now: float, running: float) -> float:
         """Record that the others are quick beside this many requests. Return for how many seconds that has been so."""
         if running > _MARGIN * self._level:
             self._level = running
@@ -36,17 +41,17 @@ class Allowance:
         return now - self._steady_since
 
 
-class Allowances(dict[tuple[int, RouteNeeds], Allowance]):
+class Allowances(dict[tuple[int, RouteNeeds | None], Allowance]):
     """By the tag of the customer, and the route."""
 
-    def size_of(self, now: float, tag: int, route: RouteNeeds) -> int:
+    def size_of(self, now: float, tag: int, route: RouteNeeds | None = None) -> int:
         allowance = self.get((tag, route))
         if allowance is None or now - allowance.used_at > _UNUSED_S:
             return 0
         allowance.used_at = now
         return allowance.size
 
-    def find(self, now: float, tag: int, route: RouteNeeds) -> Allowance:
+    def find(self, now: float, tag: int, route: RouteNeeds | None = None) -> Allowance:
         """Create a missing allowance, in place of the oldest if there are too many."""
         allowance = self.pop((tag, route), None)
         if allowance is None or now - allowance.used_at > _UNUSED_S:

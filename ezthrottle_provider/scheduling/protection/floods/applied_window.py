@@ -8,6 +8,7 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
+from ezthrottle_provider.scheduling.protection.proof.proof import Proof
 from ezthrottle_provider.scheduling.protection.reserves.reserve import ALONE_S
 from ezthrottle_provider.scheduling.protection.status import Flooder
 
@@ -38,7 +39,7 @@ def _is_export(route: RouteNeeds) -> bool:
 class AppliedWindow:
     """It gets only the requests of flooders."""
 
-    def __init__(self, ledger: Ledger, census: Census, bystanders: Bystanders) -> None:
+    def __init__(self, ledger: Ledger, census: Census, bystanders: Bystanders, proof: Proof) -> None:
         self.flooding: dict[CustomerRequests, None] = {}  # the flooders that have requests in this worker
         self.harm: Harm | None = None
         self.culprit: CustomerRequests | None = None  # the largest flooder, once its harm is certain
@@ -46,6 +47,7 @@ class AppliedWindow:
         self._ledger = ledger
         self._flooders = ledger.flooders
         self._census = census
+        self._proof = proof
         self._bystanders = bystanders
         self._window: Window | None = None  # None while nobody floods
         self._turn_at = -inf  # when this worker last started a request in the window
@@ -72,6 +74,13 @@ class AppliedWindow:
         return self._window is not None and self._window.is_blind
 
     @property
+    def is_smallest(self) -> bool:
+        """Whether the flooders run next to nothing, and the others have no backlog that the flood may have left."""
+        has_backlog = self._others_burst > FREE_REQUESTS and (self._ledger.sees_statements or self._proof.is_confirmed)
+        is_drained = self.flooders_use <= FREE_REQUESTS and not has_backlog
+        return self._window is not None and self._window.is_smallest and is_drained
+
+    @property
     def size(self) -> float:
         """0.0 while there is no window."""
         return 0.0 if self._window is None else self._window.size
@@ -91,13 +100,11 @@ class AppliedWindow:
         """Whether a flood without statements has done harm, and may still run more than one request."""
         return self.harm is not None and self._window is not None and not self._window.is_smallest
 
-    @property
-    def had_false_alarm(self) -> bool:
-        return self._window is not None and self._window.had_false_alarm
-
-    @property
-    def is_confirmed(self) -> bool:
-        return self._window is not None and self._window.is_confirmed
+    def accept_slowdown(self) -> None:
+        """Record that a hold has not helped. The window doubles again."""
+        if self._window is not None:
+            self._window.accept(self._bystanders.steady)
+            self._bystanders.steady = 0.0
 
     # -- who may start -------------------------------------------------------------------------------------------
 
@@ -141,6 +148,10 @@ class AppliedWindow:
         if self._window is None:
             self._window = self._first_window(customer, route, use)
         size = max(self._window.size, self._first_wave(customer, route))
+        if self._window.has_found_harm and self._proof.wants_cut(now):
+            size /= 2
+        if not self._proof.is_confirmed:
+            size = max(size, self._flooders.levels.size_of(now, customer.tag) / self._census.scale)
         return use + (ahead + 1) * route.use <= max(1.0, size - self._others_burst)
 
     def _first_window(self, customer: CustomerRequests, route: RouteNeeds, flooders_use: float) -> Window:
@@ -177,7 +188,7 @@ class AppliedWindow:
         return max(0.0, self.others_use - self._bystanders.usual_use - 1.0)
 
     def does_harm(self, customer: CustomerRequests) -> bool:
-        if not self.is_confirmed or not self._flooders.is_certain(customer.tag):
+        if not self._proof.is_confirmed or not self._flooders.is_certain(customer.tag):
             return False
         # Requests that have come after the harm, and have not ended yet, may be long polls.
         route = self._census.counts.get(customer.tag, Count()).route
@@ -219,7 +230,6 @@ class AppliedWindow:
         window.size += (fmean(sizes) - window.size) * elapsed_s
         load = self._load(now)
         window.update(elapsed_s, load, self._slowdown())
-        window.adopt(max((report.accepted for report in self._census.reports), default=0.0))
         for one in self.flooding:
             one.mean_use += (one.use - one.mean_use) * elapsed_s / PRESENT_S
 
@@ -229,7 +239,7 @@ class AppliedWindow:
             route = max(self.flooding, key=lambda one: one.use + one.waiting_count).main_route
             self.harm = Harm(now, route, self._ledger.use, self._bystanders.usual_s, self._bystanders.slowdown.mean)
         if self.harm is not None:
-            self.harm.route.harmful_until = now + (ALONE_S if window.is_confirmed else SLOWLY_S)
+            self.harm.route.harmful_until = now + (ALONE_S if window.has_recurred else SLOWLY_S)
         largest = (one for one in self.flooding if one.tag == self._flooders.largest)
         culprit = self.culprit = next(filter(self.does_harm, largest), None)
         flooder = None

@@ -78,4 +78,5 @@ class Census:
                 weight=part.weight,
                 route=part.route or before.route,
                 has_grown=part.has_grown or before.has_grown,
+                is_filling=part.is_filling or before.is_filling,
             )

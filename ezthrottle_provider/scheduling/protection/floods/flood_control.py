@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from heapq import nlargest
 from itertools import chain, islice
 from math import ceil, inf
@@ -12,6 +13,8 @@ from ezthrottle_provider.scheduling.callers import NO_KEY, Caller
 from ezthrottle_provider.scheduling.causes import WaitCause
 from ezthrottle_provider.scheduling.flows import Flow, Ticket
 from ezthrottle_provider.scheduling.protection.app_pool_waits import AppPoolWaits
+from ezthrottle_provider.scheduling.protection.proof.proof import Hold, Proof
+from ezthrottle_provider.scheduling.protection.proof.warm_up import WarmUp
 from ezthrottle_provider.scheduling.protection.reserves.reserve import ALONE_S
 from ezthrottle_provider.scheduling.seam import EndedRequest
 
@@ -36,11 +39,9 @@ from .ledger import Ledger, name_of
 from .locks import is_locked, unanswered_of
 from .neighbours import Report
 from .routes import LASTING_S, QUICK_S, RouteNeeds, tag_of
-from .slowdown import CLEARLY_SLOW, SAMPLES_PER_CUSTOMER, measure
+from .slowdown import CLEARLY_SLOW, PRESENT_S, SAMPLES_PER_CUSTOMER, TOLERATED, measure
 from .window import SLOWLY_S
 
-# The adaptive limit cannot measure a route whose requests usually take this long.
-_VERY_SLOW_S: Final = 4.0
 # In an overload, one of many equal customers may count as a flooder by chance. It wants less than this many times
 # as much as the others do.
 _LARGE_FLOOD_FACTOR: Final = 3.0
@@ -56,7 +57,7 @@ class Suspicions(NamedTuple):
 class FloodControl:
     """``waits`` are those of the same requests at the app's pools."""
 
-    def __init__(self, now: float, waits: AppPoolWaits, suspicions: Suspicions) -> None:
+    def __init__(self, now: float, waits: AppPoolWaits, suspicions: Suspicions, proof: Proof, warm_up: WarmUp) -> None:
         self.may_hold = True  # otherwise floods are only counted
         self.has_app_pool = False
         # Such a crowd is a flood that no count shows. The window would hold a customer back for its sake.
@@ -66,7 +67,9 @@ class FloodControl:
         self.bystanders = Bystanders(now)
         self.ledger = Ledger(self.flooders, waits)
         self.census = Census()
-        self.window = AppliedWindow(self.ledger, self.census, self.bystanders)
+        self.window = AppliedWindow(self.ledger, self.census, self.bystanders, proof)
+        self._proof = proof
+        self._warm_up = warm_up
         self._suspicions = suspicions
         self._harmless = Harmless(self.ledger, self.bystanders, suspicions.takes_places)
         self._locked: dict[CustomerRequests, None] = {}
@@ -118,10 +121,9 @@ class FloodControl:
         return has_slow_start or self._is_windowed(route)
 
     def _is_windowed(self, route: RouteNeeds) -> bool:
-        """Return whether the window applies to a route. Where its signal comes late, the adaptive limit does better."""
-        is_very_slow = _VERY_SLOW_S <= route.usual_s < inf and self.bystanders.usual_s >= _VERY_SLOW_S
-        has_signal = self.bystanders.answer_quickly and not self.window.is_blind
-        return self.ledger.may_be_at_database(route) or ((has_signal or is_very_slow) and not self.has_unverified_crowd)
+        """Return whether the window applies to a route. Without statements, it needs the others' calm past."""
+        has_signal = self.bystanders.samples.has_calm_past and not self.window.is_blind
+        return self.ledger.may_be_at_database(route) or (has_signal and not self.has_unverified_crowd)
 
     def note_held_back(self, now: float, ticket: Ticket) -> None:
         """Record that another rule holds a request back. A flooder then stays one."""
@@ -144,14 +146,23 @@ class FloodControl:
             return False
         arriving = 0.0 if ticket in self.ledger.waiting else route.use
         key_tag = customer.tag if ticket.caller.key == NO_KEY else tag_of(ticket.caller.key)
-        burst = self.census.count_burst(now, customer.tag, key_tag, customer.burst(now) + arriving)
+        burst = customer.burst(now)
+        if burst and (usual := self.flooders.levels.size_of(now, customer.tag)):
+            own_level = usual / self.census.scale / (1 + len(self.census.reports))
+            burst = min(burst, max(0.0, customer.use + customer.waiting_count - own_level))
+        burst = self.census.count_burst(now, customer.tag, key_tag, burst + arriving)
         self.flooders.note_burst(now, customer.tag, burst, customer.weight)
 
         free = max(PAGE_REQUESTS if is_quick else FREE_REQUESTS, self.flooders.usual_level * customer.weight)
         if burst <= free or customer.tag in self.flooders:
             return False
+        # A script on a few connections makes one small burst after the other.
+        level = self.flooders.levels.find(now, customer.tag)
+        if burst <= PAGE_REQUESTS and level.looked_at + LOOK_S < now < level.looked_at + PRESENT_S:
+            return False
         # A sync that keeps eight requests running is one burst, and is looked at once.
         if now - customer.burst_at > BURST_S:
+            level.looked_at = now
             customer.looked_at_until = ticket.submitted_at + LOOK_S
         customer.burst_at = now
         return now < customer.looked_at_until and (customer.use + route.use) * self.census.processes > free
@@ -173,22 +184,27 @@ class FloodControl:
         """Return whether a request that is not admitted is part of a flood that does harm."""
         customer = self.ledger.customer_of(ticket)
         if now - customer.locked_at < BURST_S:
-            # All of these would wait for the lock without this queue too.
-            return self.census.in_all_workers(customer.waiting_count) >= WAVE_REQUESTS
+            return False
         route = self.ledger.routes[ticket.request_class.route]
         return self.window.does_harm(customer) and not self.window.may_pass_flood(customer, route)
+
+    def is_locked_wave(self, now: float, ticket: Ticket) -> bool:
+        """Return whether too many requests wait behind a lock to start them. They would hang without this queue too."""
+        customer = self.ledger.customer_of(ticket)
+        is_locked = now - customer.locked_at < BURST_S
+        return is_locked and self.census.in_all_workers(customer.waiting_count) >= WAVE_REQUESTS
 
     def floods(self, caller: Caller) -> bool:
         return bool(self.flooders) and tag_of(name_of(caller)) in self.flooders
 
     @property
-    def has_met_others(self) -> bool:
-        """Whether another customer has had a request during the present flood."""
-        return self._were_others_answered or any(tag not in self.flooders for tag in self.census.counts)
-
-    @property
     def holds_back(self) -> bool:
         return any(one.is_held_back(self._ticked_at) for one in self.window.flooding)
+
+    @property
+    def hold(self) -> Hold:
+        seem_slow = self.bystanders.steady > TOLERATED
+        return Hold(self.window.flooders_use, self.holds_back, seem_slow, self.window.is_smallest)
 
     @property
     def rules_out_outage(self) -> bool:
@@ -206,8 +222,8 @@ class FloodControl:
     @property
     def is_nobody_harmed(self) -> bool:
         """Whether the other customers are as quick as ever, or have sent nothing since a flood began."""
-        lacks_bystanders = self.may_hold and self.bystanders.samples.has_calm_past and not self.has_met_others
-        return self.bystanders.are_well or (bool(self.flooders) and lacks_bystanders)
+        has_met_others = self._were_others_answered or any(tag not in self.flooders for tag in self.census.counts)
+        return self.bystanders.are_well or (bool(self.flooders) and self.may_hold and not has_met_others)
 
     def waits_for_window(self, now: float, ticket: Ticket) -> bool:
         """Return whether the window holds back any request of the same customer."""
@@ -215,8 +231,9 @@ class FloodControl:
         return bool(customer.waiting) and now - customer.windowed_at < BURST_S
 
     def is_doubtful(self, caller: Caller) -> bool:
-        """Return whether a flood may yet be a few bursts, or has met no other customer."""
-        return self.floods(caller) and not (self.has_met_others and self.flooders.is_certain(tag_of(name_of(caller))))
+        """Return whether a customer's flood may yet be a few bursts, or the flood is another customer's."""
+        is_customer = caller.verified or self.floods(caller)
+        return bool(self.flooders) and is_customer and not self.flooders.is_certain(tag_of(name_of(caller)))
 
     def note_reported(self, now: float, caller: Caller) -> None:
         """Record that another worker has counted a caller's flood."""
@@ -286,8 +303,11 @@ class FloodControl:
         is_suspicious = self.bystanders.steady > CLEARLY_SLOW and self.flooders.quiet_at < self._ticked_at
         is_calm = self.flooders.is_calm and not is_suspicious
         workers = 1 + len(self.census.reports)
-        had_false_alarm = self.window.had_false_alarm
-        self.bystanders.note_answer(now, timing, is_calm=is_calm, workers=workers, had_false_alarm=had_false_alarm)
+        note = partial(self.bystanders.note_answer, timing=timing, is_calm=is_calm, workers=workers)
+        if timing.route.has_baseline:
+            note(now)
+        else:
+            self._warm_up.learn(timing.began_at, timing.route.name, lambda: note(max(now, self._ticked_at)))
 
     # -- ticks ---------------------------------------------------------------------------------------------------
 
@@ -309,7 +329,14 @@ class FloodControl:
         of_bystanders = (one for one in samples if self.flooders.is_bystander(one.tag))
         slowdown = measure(now, of_bystanders, accepted)
         self.bystanders.follow(now, elapsed_s, slowdown, has_culprit=self.window.was_harmful)
-        self.flooders.update(now, elapsed_s, self.census.counts, are_others_slow=self.bystanders.are_slow)
+        if self.flooders.raise_levels(now, self.census.counts, are_others_quick=self.bystanders.are_quick):
+            self.bystanders.note_cleared(now)
+            # The slowdown that a hold has not ended is usual from now on.
+            if accepted > TOLERATED:
+                self.bystanders.samples.forget_baselines(self.ledger.routes.values())
+        is_sure = not self.flooders.is_calm and self._proof.are_others_slower(now)
+        are_slow = self.bystanders.are_slow
+        self.flooders.update(now, elapsed_s, self.census.counts, are_others_slow=are_slow, is_sure=is_sure)
         self.window.find_flooding(largest)
         if self.rules_out_outage:
             runs = self._harmless.allow_polls(now, runs)
@@ -334,7 +361,8 @@ class FloodControl:
     def _count(self, now: float, customer: CustomerRequests) -> Count:
         some = islice(customer.runs, int(PAGE_REQUESTS) if customer.use > 1.0 else 0)
         has_grown = not self.bystanders.are_well and any(self._suspicions.has_grown(run.ticket) for run in some)
-        return self.ledger.count(now, customer, has_grown=has_grown)
+        is_filling = any(self._warm_up.is_filling(now, run.ticket.granted_at) for run in islice(customer.runs, 1))
+        return self.ledger.count(now, customer)._replace(has_grown=has_grown, is_filling=is_filling)
 
     def _report(self, now: float, largest: list[CustomerRequests], accepted: float) -> Report:
         newest = (run for one in largest for run in islice(reversed(one.runs), SAMPLES_PER_CUSTOMER))
@@ -347,8 +375,8 @@ class FloodControl:
             counts={one.tag: self._count(now, one) for one in largest},
             samples=self.bystanders.samples.latest(now, timings, accepted=accepted),
             unanswered=list(islice(unanswered, MAX_REPORTED)),
-            accepted=accepted,
             is_sending=any(one.batch_at == inf for one in self.window.flooding),
+            observation=self._proof.own,
         )
 
     def _follow_others(self, now: float, elapsed_s: float) -> None:

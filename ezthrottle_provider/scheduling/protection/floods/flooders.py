@@ -10,6 +10,9 @@ Both numbers are relative to the other customers, by weight. Where three custome
 of the same weight may run 90. In a slowdown everybody's requests pile up, and a customer keeps its usual part of them.
 But a customer that has grown by itself is not compared with the piles of its victims.
 
+Both numbers also count from the customer's own *level*: what it has run for a while beside others that were quick, or
+has brought to a new worker. A tenant that always runs 100 requests is no flooder, so baselines are learnt beside it.
+
 A customer *stays* a flooder while a rule holds it back. But requests that have piled up in a queue never make one.
 """
 
@@ -21,6 +24,7 @@ from heapq import nlargest
 from math import exp, inf, sqrt
 from typing import Final, NamedTuple
 
+from .allowances import Allowances
 from .usual_parts import UsualParts
 
 FREE_REQUESTS: Final = 3.0
@@ -38,6 +42,9 @@ _MEMORY_S: Final = 2.0
 _LASTING_S: Final = 30.0
 # In a slowdown, a customer may have this many times its usual part of the running requests.
 _PART_MARGIN: Final = 1.75
+# Up to this many times its level, a customer floods only if the others have surely become slower.
+_LEVEL_MARGIN: Final = 1.6
+_HARMLESS_S: Final = 15.0  # then a level rises
 
 
 class Count(NamedTuple):
@@ -48,6 +55,7 @@ class Count(NamedTuple):
     weight: float = 1.0
     route: int = 0  # the tag of its main route, if it floods
     has_grown: bool = False  # far beyond its own past, and not as a victim
+    is_filling: bool = False  # it was there when a new worker started
 
     @property
     def demand(self) -> float:
@@ -70,6 +78,7 @@ class Flooders:
         self.usual_level = 0.0  # what the third largest customer runs beyond one request, for a weight of one
         self.is_calm = True  # nobody floods or is about to, so the present may be taken as usual
         self.quiet_at = -inf  # when nobody last had a debt or a flood
+        self.levels = Allowances()
         self._parts = UsualParts()
         self._debts_s: dict[int, float] = {}
         self._floods: dict[int, _Flood] = {}
@@ -112,8 +121,26 @@ class Flooders:
         if old in self._debts_s:
             self._debts_s[new] = max(self._debts_s.pop(old), self._debts_s.get(new, 0.0))
 
-    def update(self, now: float, elapsed_s: float, counts: Mapping[int, Count], *, are_others_slow: bool) -> None:
-        """Let time pass. ``counts`` has the customers with the most requests."""
+    def raise_levels(self, now: float, counts: Mapping[int, Count], *, are_others_quick: bool) -> bool:
+        """Return whether a customer's growth has proved harmless."""
+        is_harmless = False
+        for tag, count in counts.items():
+            if count.is_filling and count.running > FREE_REQUESTS and not count.held and tag not in self._floods:
+                self.levels.find(now, tag).raise_to(count.running)
+            elif tag in self._debts_s:
+                level = self.levels.find(now, tag)
+                if count.held or self.is_calm or not are_others_quick:
+                    level.interrupt()
+                elif level.note_harmless(now, count.running) > _HARMLESS_S:
+                    level.raise_to(count.running)
+                    self.forgive(tag)
+                    is_harmless = True
+        return is_harmless
+
+    def update(
+        self, now: float, elapsed_s: float, counts: Mapping[int, Count], *, are_others_slow: bool, is_sure: bool
+    ) -> None:
+        """Let time pass. ``counts`` has the largest customers. ``is_sure``: the others are slow beyond chance."""
         fading = exp(-elapsed_s / _MEMORY_S)
         levels = nlargest(_SEVERAL, ((count.running - 1.0) / count.weight for count in counts.values()))
         level = max(0.0, levels[-1]) if len(levels) == _SEVERAL else 0.0
@@ -134,7 +161,8 @@ class Flooders:
             count = counts.get(tag, Count())
             if is_explained and not self.is_certain(tag):
                 count = count._replace(has_grown=False)
-            excess = count.running - FREE_REQUESTS - self._ordinary_level(tag, count, counts)
+            own = self.levels.size_of(now, tag)
+            excess = count.running - FREE_REQUESTS - own - self._ordinary_level(tag, count, counts)
             debt_s = self._debts_s.pop(tag, 0.0)
             if excess > 0.0:
                 speedup = self._speedup_of(tag, count) if are_others_slow else 1.0
@@ -142,8 +170,11 @@ class Flooders:
             elif debt_s > 1.0:
                 debt_s = self._debts_s[tag] = debt_s * fading
 
-            goes_on = (count.held > 0.0 and count.demand > FREE_REQUESTS) or (excess > 0.0 and tag in self._floods)
-            if goes_on or debt_s >= _CREDIT_S:
+            goes_on = (count.held > 0.0 and count.demand > FREE_REQUESTS + own) or (
+                excess > 0.0 and tag in self._floods
+            )
+            is_within_margin = count.running < _LEVEL_MARGIN * own + FREE_REQUESTS and not is_sure
+            if goes_on or (debt_s >= _CREDIT_S and not is_within_margin):
                 self.note_flood(now, tag)
             if tag in self._floods:
                 self._review(now, elapsed_s, tag, count)

@@ -193,7 +193,7 @@ class Ledger:
         latency_s = min(now - ticket.granted_at, ticket.first_byte_s) - self._waits.waited_s(now, ticket)
         return Timing(run.customer.tag, run.route, ticket.granted_at, max(0.0, latency_s), ticket.has_failed)
 
-    def count(self, now: float, customer: CustomerRequests, *, has_grown: bool) -> Count:
+    def count(self, now: float, customer: CustomerRequests) -> Count:
         """A request that waits at one of the app's pools does not count, and one of a burst only in part."""
         running = customer.use
         for run in islice(reversed(customer.runs), MAX_INSPECTED):
@@ -205,7 +205,7 @@ class Ledger:
                 running -= (1.0 - BURST_PART) * run.use
         held = customer.waiting_count if customer.is_held_back(now) else 0
         route = customer.main_route.tag if customer.tag in self.flooders else 0
-        return Count(running, held, customer.weight, route, has_grown)
+        return Count(running, held, customer.weight, route)
 
     def waiting_at_pools(self, customer: CustomerRequests) -> list[Run]:
         latest = islice(reversed(customer.runs), MAX_INSPECTED if self._waits.waiting else 0)

@@ -15,6 +15,8 @@ from zlib import crc32
 
 from msgspec import msgpack
 
+from ezthrottle_provider.scheduling.protection.proof.proof import Observation
+
 from .flooders import Count
 from .locks import Unanswered
 from .slowdown import Sample
@@ -41,8 +43,8 @@ class Report(NamedTuple):
     counts: dict[int, Count]
     samples: list[Sample]
     unanswered: list[Unanswered]
-    accepted: float = 0.0  # the slowdown that has another cause
     is_sending: bool = False  # a flooder goes on sending as its responses arrive
+    observation: Observation = Observation()
 
 
 class Neighbours:

@@ -60,10 +60,6 @@ class RouteNeeds:
         return self.requests >= _BASELINE_REQUESTS
 
     @property
-    def has_full_baseline(self) -> bool:
-        return self.requests >= _FULL_BASELINE_REQUESTS
-
-    @property
     def sensitivity(self) -> float:
         """The part of a real slowdown that ``slowdown_of`` shows, beside the noise. It is taken as at least half."""
         return max(0.5, 1.0 - _NOISE_S / exp(self._baseline))

@@ -2,7 +2,7 @@
 
 1. It begins small, and doubles until the other customers are slow, as in TCP's slow start.
 2. From then on it follows their slowdown steadily, which averages the noise.
-3. A slowdown has another cause if the flooders run no more than has been harmless. That slowdown is *accepted*.
+3. A slowdown is *accepted* if the flooders run no more than has been harmless, or if holding them back is futile.
 4. Requests without statements may need nothing of what the others need. So it takes a larger slowdown to stop their
    doubling, and the first one may be a coincidence: once it is over, the window grows quickly again.
 """
@@ -44,12 +44,10 @@ class Window:
     def __init__(self, size: float, earlier: float = 0.0) -> None:
         self.size = size
         self.accepted = earlier if earlier > TOLERATED else 0.0  # the slowdown that has another cause
-        self.is_confirmed = False  # the harm is no coincidence
-        self.had_false_alarm = False  # the others have stayed slow while the flooders ran next to nothing
+        self.has_recurred = False  # the harm is no coincidence
         self.calm_s = inf  # since the others were last slow
         self._slow_s = 0.0  # for how long they have been slow lately
         self._harmful_use = 0.0  # when they last were
-        self._starved_s = 0.0  # for how long the flooders have had next to nothing
         self._not_held_back_s = 0.0  # for how long the flooders have had all that they want
         self._harmless_use = 0.0  # meanwhile
         self._came_in_trouble = earlier > CLEARLY_SLOW
@@ -72,17 +70,20 @@ class Window:
         """Whether the others were slow before the flood and still are, so that they show nothing of its effect."""
         return self._came_in_trouble and self.accepted > CLEARLY_SLOW
 
-    def adopt(self, accepted: float) -> None:
-        """Follow a neighbour that has just found another cause. Its share of the window would hide that cause here."""
-        if accepted > self.accepted + CLEARLY_SLOW and self.size <= 2 * _MARGIN:
-            self.accepted = accepted
-            self.had_false_alarm = True
-            self._slow_s = 0.0
-            self._forget_harm()
+    def accept(self, slowdown: float) -> None:
+        self.accepted += slowdown
+        self._slow_s = 0.0
+        self._forget_harm()
+
+    def _forget_harm(self) -> None:
+        self._harmful_use = 0.0
+        self.has_recurred = self._is_retrying = False
 
     def update(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
         self._learn_harmless_use(elapsed_s, load, slowdown)
-        if self._accept_other_cause(elapsed_s, load, slowdown):
+        if slowdown.mean > TOLERATED and load.use < _MARGIN * self._harmless_use:
+            self.accepted += elapsed_s / _SOON_S * slowdown.mean
+            self.size = max(self.size, _MARGIN * self._harmless_use)
             return
         self._fade_accepted(elapsed_s, slowdown)
         self._note_outage(elapsed_s, load, slowdown)
@@ -101,25 +102,6 @@ class Window:
         self._not_held_back_s = 0.0 if load.is_held_back else self._not_held_back_s + elapsed_s
         if is_quick and self._not_held_back_s > slowdown.age_s and self.calm_s > SLOWLY_S and load.is_at_database:
             self._harmless_use += (load.use - self._harmless_use) * 2 * elapsed_s / max(_SOON_S, slowdown.age_s)
-
-    def _accept_other_cause(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> bool:
-        """Apply rule 3, and return whether a slowdown has been accepted."""
-        if slowdown.mean > TOLERATED and load.use < _MARGIN * self._harmless_use:
-            self.accepted += elapsed_s / _SOON_S * slowdown.mean
-            self.size = max(self.size, _MARGIN * self._harmless_use)
-            return True
-
-        # The others' backlog may still be the flood's doing. But behind a slow upstream API it never ends.
-        may_be_aftermath = load.others_burst > FREE_REQUESTS and (load.is_at_database or self.is_confirmed)
-        has_next_to_nothing = self.is_smallest and load.use <= FREE_REQUESTS and not may_be_aftermath
-        self._starved_s = self._starved_s + elapsed_s if has_next_to_nothing else 0.0
-        if self._starved_s > _SOON_S + 2 * slowdown.age_s and slowdown.mean > TOLERATED:
-            self.accepted += slowdown.mean
-            self.had_false_alarm = True
-            self._slow_s = self._starved_s = 0.0
-            self._forget_harm()
-            return True
-        return False
 
     def _fade_accepted(self, elapsed_s: float, slowdown: Slowdown) -> None:
         if slowdown.mean < 0.0:
@@ -145,23 +127,19 @@ class Window:
         change_s = elapsed_s if slowdown.is_slow else -elapsed_s / 2
         self._slow_s = min(max(0.0, self._slow_s + change_s), _DOUBLING_S)
         if self._slow_s >= _DOUBLING_S:
-            self.is_confirmed = self.is_confirmed or self._is_retrying or load.is_at_database
-            is_new_slowdown = self.is_confirmed and self.calm_s > _DOUBLING_S
+            self.has_recurred = self.has_recurred or self._is_retrying or load.is_at_database
+            is_new_slowdown = self.has_recurred and self.calm_s > _DOUBLING_S
             if is_new_slowdown or load.is_at_database or not self.has_found_harm:
                 self._harmful_use = max(load.use, self.size)
             self._is_retrying = False
             self.calm_s = self._harmless_use = 0.0
         elif self.size > _MARGIN * self._harmful_use + FREE_REQUESTS:
             self._forget_harm()
-        elif self.has_found_harm and not (self.is_confirmed or self._is_retrying or self._slow_s):
+        elif self.has_found_harm and not (self.has_recurred or self._is_retrying or self._slow_s):
             # An outage that has ended as long requests drained is not worth repeating.
-            self.is_confirmed = load.request_s > _LONG_S and FREE_REQUESTS < self._draining_use < self._full_use
-            self._is_retrying = not self.is_confirmed
+            self.has_recurred = load.request_s > _LONG_S and FREE_REQUESTS < self._draining_use < self._full_use
+            self._is_retrying = not self.has_recurred
             self.size = max(self.size, load.use)
-
-    def _forget_harm(self) -> None:
-        self._harmful_use = 0.0
-        self.is_confirmed = self._is_retrying = False
 
     def _note_outage(self, elapsed_s: float, load: Load, slowdown: Slowdown) -> None:
         self._since_outage_s += elapsed_s

@@ -3,9 +3,7 @@
 1. A request cannot be taken back, so after harm the culprits *drain* to a lower cap. If the others recover sooner,
    the cap is what runs then.
 2. The cap rises by a step whenever the others are well, but only rarely to a number that has done harm.
-3. It is *futile* if its floor brings the others no relief, and *disproved* if they recover before anything drains.
-4. A slowdown may end by itself during a drain. So the cap is *confirmed* only by a long outage, by a first place that
-   came free as the culprits drained, or by harm that has twice returned as the cap rose.
+3. It is *disproved* if the others recover before anything drains.
 """
 
 from __future__ import annotations
@@ -25,33 +23,28 @@ _LOSS_SURPRISE: Final = 4.0
 # A step is judged by this many samples, and by more near a harmful number: a queue in the app takes a while to build.
 _SAMPLES_PER_STEP: Final = 4
 _SAMPLES_PER_LAST_STEP: Final = 12
-_CONFIRMING_CUTS: Final = 2
 _KEPT: Final = 0.75  # of a cap that is too high
 # A harmful number is tried again after this time. Each failure doubles it.
 _RETRY_S: Final = 60.0
 _MAX_RETRY_S: Final = 600.0
 # The others' own backlog must shrink within this time.
 _PATIENCE_S: Final = 5.0
-_PATIENCE_IF_CONFIRMED_S: Final = 30.0
-# No sample is answered for this long in an outage. Failovers and pauses of the garbage collector are shorter.
-_OUTAGE_S: Final = 5.0
 
 
 class CapSearch:
     """One period of capping. It begins at the ``floor``, after ``harmful`` running requests have done harm."""
 
-    def __init__(self, now: float, running: int, *, floor: int, harmful: int, is_confirmed: bool) -> None:
+    def __init__(self, now: float, running: int, *, floor: int, harmful: int) -> None:
         self.size = floor
-        self.is_confirmed = is_confirmed
-        self.is_futile = False
+        self.is_confirmed = False  # by ``proof/``
         self.is_disproved = False
         self.is_draining = True
         self.relieved_at = inf  # when the others first recovered
         self.drained_at = now  # when the culprits last ran more requests than they may
         self.used_at = now  # when the culprits last ran as many requests as they may
 
-        self._floor = floor
-        self._cuts = 0
+        self.floor = floor
+        self._was_cut = False
         self._awaits_first_place = True
         self._harmful = max(floor + 1, harmful)
         self._running_at_harm = running
@@ -91,7 +84,6 @@ class CapSearch:
         # Those that came after the sample were still waiting behind it, and had no place.
         ahead = sum(span.began_at <= first.began_at for span in unfinished)
         self._harmful = max(self.size + 1, min(self._harmful, ahead + 1))
-        self.is_confirmed = self.is_confirmed or len(unfinished) < self._running_at_harm
 
     def _drain(self, now: float, running: int, samples: Samples) -> None:
         since_harm = samples.since(self._harmed_at)
@@ -103,11 +95,8 @@ class CapSearch:
 
         if latest.answered >= _SAMPLES_PER_STEP and _are_well(latest.latest(_SAMPLES_PER_LAST_STEP)):
             self._end_drain(now, running)
-        elif now - self._harmed_at > _OUTAGE_S and since_harm.backlog_s and not since_harm.answered:
-            self.is_confirmed = True
         elif running <= self.size and _are_harmed(latest) and not self._is_recovering(now, samples, latest):
-            self.is_futile = self.size <= self._floor
-            self.size = max(self._floor, self.size // 2)
+            self.size = max(self.floor, self.size // 2)
             self._judged_from = now
             self._least_backlog = (inf, now)
 
@@ -128,25 +117,21 @@ class CapSearch:
         if samples.backlog_s < _KEPT * least_s:
             self._least_backlog = (samples.backlog_s, now)
             return True
-        is_at_floor = self.size <= self._floor
-        return now - least_at < (_PATIENCE_IF_CONFIRMED_S if self.is_confirmed and is_at_floor else _PATIENCE_S)
+        return now - least_at < _PATIENCE_S
 
     def _cut(self, now: float, running: int) -> None:
-        if self.size > self._floor:
-            self._cuts += 1
-        if self._cuts >= _CONFIRMING_CUTS:
-            self.is_confirmed = True
+        self._was_cut = self._was_cut or self.size > self.floor
         if self.size >= self._harmful:
             self._retry_s = min(2.0 * self._retry_s, _MAX_RETRY_S)
         self._harmful = max(2, min(self.size, running + 1))
-        self.size = max(self._floor, int(_KEPT * self._harmful))
+        self.size = max(self.floor, int(_KEPT * self._harmful))
         self.is_draining = True
         self._running_at_harm = running
         self._harmed_at = self._judged_from = now
         self._least_backlog = (inf, now)
 
     def _raise(self, now: float, latest: Samples) -> None:
-        is_wary = self.is_confirmed or self._cuts > 0
+        is_wary = self.is_confirmed or self._was_cut
         is_near = is_wary and 2 * self.size >= self._harmful
         if latest.answered < (_SAMPLES_PER_LAST_STEP if is_near else _SAMPLES_PER_STEP):
             return

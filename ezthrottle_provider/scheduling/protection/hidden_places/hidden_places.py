@@ -15,11 +15,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Sequence
+from functools import partial
 from math import ceil, inf
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.scheduling.protection.adaptive.harm import Harm
 from ezthrottle_provider.scheduling.protection.long_requests.spans import PRESENCE_S, RECENT_S, Source, Span
+from ezthrottle_provider.scheduling.protection.proof.proof import Hold, Proof
+from ezthrottle_provider.scheduling.protection.proof.warm_up import WarmUp
 
 from .cap_search import CapSearch
 from .cleared import Cleared
@@ -59,12 +62,14 @@ class PoolTick(NamedTuple):
 class HiddenPlaces:
     """Watches the requests of a pool, and sets ``cap`` for the ``capped`` suspects."""
 
-    def __init__(self) -> None:
+    def __init__(self, proof: Proof, warm_up: WarmUp) -> None:
         self.check: HarmCheck | None = None
         self.cap: CapSearch | None = None
         self.are_errors = False  # the cap began because samples failed
         self.has_long_requests = False  # the capped requests have proved to be long by themselves
 
+        self._proof = proof
+        self._warm_up = warm_up
         self._levels = UsualLevels()
         self._usual: deque[Span] = deque(maxlen=_PAST_REQUESTS)
         self._baseline = Baseline(())
@@ -83,12 +88,11 @@ class HiddenPlaces:
         return check.harm
 
     @property
-    def likely_flooders(self) -> frozenset[Source]:
-        """Those who go on growing or whose harm is confirmed, unless a cap is in charge."""
-        if self.cap is not None:
-            return frozenset()
-        check = self.check
-        return self._cleared.growing.union(check.suspects if check is not None and check.is_harm_confirmed else ())
+    def hold(self) -> Hold:
+        if self.check is None or self.cap is None:
+            return Hold(0, is_on=False)
+        running = len(self.check.running)
+        return Hold(running, running > 0, self.cap.is_draining, running <= self.cap.size == self.cap.floor)
 
     @property
     def capped(self) -> frozenset[Source]:
@@ -113,13 +117,17 @@ class HiddenPlaces:
         is_review = now - self._reviewed_at > _REVIEW_EVERY_S
         if is_review:
             self._reviewed_at = now
+        filling = {span.customer for span in tick.running if self._warm_up.is_filling(now, span.began_at)}
+        if filling and self.check is None:
+            self._levels.accept([span for span in tick.running if span.customer in filling])
         if self._levels.age_s > _WARM_UP_S and len(present) > 1 and (is_review or self.harm is not Harm.SHOWN):
             self._find_suspects(tick, present)
 
         check = self.check
         if check is None:
             self._levels.learn(tick.elapsed_s, present)
-            self._usual.extend(tick.ended[:: ceil(len(tick.ended) / _LEARNT_PER_UPDATE) or 1])
+            for span in tick.ended[:: ceil(len(tick.ended) / _LEARNT_PER_UPDATE) or 1]:
+                self._warm_up.learn(span.began_at, span.route, partial(self._usual.append, span))
         else:
             self._run_check(tick, check, present, is_review=is_review, may_cap=may_cap)
 
@@ -212,6 +220,13 @@ class HiddenPlaces:
         tested_s = now - max(check.free_since, self._without_samples_at)
         return tested_s > _UNDECIDED_S and check.samples.since(now - RECENT_S).answered > 0
 
+    def accept_slowdown(self) -> None:
+        """Record that a hold has not helped. As the suspects return, they are judged by how the others fare now."""
+        if (check := self.check) is not None and (cap := self.cap) is not None:
+            self._close(check)
+            self._usual.clear()
+            self._usual.extend(span for span in check.ended_samples if span.began_at >= cap.drained_at)
+
     def _accept(self, check: HarmCheck, present: Sequence[Span]) -> None:
         """Take the suspects' present level as usual."""
         self._levels.accept([span for span in present if span.source_in(check.suspects)])
@@ -255,20 +270,14 @@ class HiddenPlaces:
         self.are_errors = are_errors
         floor = max(1, round(_FLOOR * self._level_of(culprits)))
         harmful = ahead if 2 * ahead > own and not are_errors else len(check.running)
-        # Long requests on a route that is usually quick are no coincidence.
-        is_confirmed = not are_errors and all(route in check.baseline.ordinary for _, route in culprits)
-        self.cap = CapSearch(now, len(check.running), floor=floor, harmful=harmful, is_confirmed=is_confirmed)
+        self.cap = CapSearch(now, len(check.running), floor=floor, harmful=harmful)
 
     def _update_cap(self, tick: PoolTick, check: HarmCheck, cap: CapSearch) -> None:
         now = tick.now
+        cap.is_confirmed = self._proof.is_confirmed
         cap.update(now, [*check.running, *check.just_ended], check.samples.on(self._harmed_routes))
         is_unused = now - cap.used_at > RECENT_S or not check.samples.since(now - _UNDECIDED_S)
-        if cap.is_futile:
-            # The harm has another cause. As the suspects return, they are judged against how the others fare now.
-            self._close(check)
-            self._usual.clear()
-            self._usual.extend(span for span in check.ended_samples if span.began_at >= cap.drained_at)
-        elif cap.is_disproved:
+        if cap.is_disproved:
             self._close(check)
         elif is_unused:
             self._lift_cap()

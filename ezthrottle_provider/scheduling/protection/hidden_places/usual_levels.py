@@ -13,7 +13,7 @@ from math import exp, sqrt
 from statistics import median
 from typing import Final
 
-from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S, WARM_UP_S
+from ezthrottle_provider.scheduling.protection.adaptive.surges import MEMORY_S
 from ezthrottle_provider.scheduling.protection.long_requests.hogs import find_oversized, find_stuck
 from ezthrottle_provider.scheduling.protection.long_requests.spans import MIN_LONG_S, Source, Span
 
@@ -94,8 +94,7 @@ class UsualLevels:
         for source, count in _count(running).items():
             level = self.level_of(source)
             # Requests that pile up slowly must not become usual on the way.
-            learnt = count if self.age_s < WARM_UP_S else min(count, 1.5 * level + 1.0)
-            self._set(source, level + weight * learnt)
+            self._set(source, level + weight * min(count, 1.5 * level + 1.0))
 
     def accept(self, running: Sequence[Span]) -> None:
         """Take these requests as usual at once."""

@@ -65,7 +65,7 @@ class Occupancy:
         self._occupations: Sequence[Occupation] = ()
         self._pool = pool
         self._rules = protection_of(pool)
-        self._hidden = HiddenPlaces()
+        self._hidden = HiddenPlaces(self._rules.proof, self._rules.warm_up)
         self._history: deque[Span] = deque(maxlen=_HISTORY)
         self._updated_at = now
         self._ended = pool.ended
@@ -106,7 +106,6 @@ class Occupancy:
         by_ticket = self._sample_running(now)
         running = list(by_ticket.values())
         self._judge(now, elapsed_s, running, threads=threads, may_cap=may_cap)
-        self._report_flooders(by_ticket)
 
         has_long = any(span.seconds > MIN_LONG_S for span in running[:1])
         spans = [*running, *self._history]
@@ -166,7 +165,11 @@ class Occupancy:
         adaptive = self._rules.adaptive
         had_long_requests = hidden.has_long_requests
         is_full = self._pool.in_flight + 1 >= min(threads, self._pool.limit)
-        ended, stride = self._take_ended(now)
+        self._rules.proof.lacks_threads = self._pool.in_flight + self._pool.waiting + 1 >= threads
+        ended, others, stride = self._take_ended(now)
+        if self._rules.test_holds(now, others, hidden.hold):
+            hidden.accept_slowdown()
+
         is_limited = adaptive is not None and adaptive.is_limited
         floods = self._rules.floods
         is_held_back = (
@@ -183,15 +186,6 @@ class Occupancy:
         # The adaptive limit may have taken the first long requests for a flood, and would now hold back only victims.
         if hidden.has_long_requests and not had_long_requests:
             adaptive.remove_window()
-
-    def _report_flooders(self, running: Mapping[Ticket, Span]) -> None:
-        limit = self._rules.limit
-        flooders = self._hidden.likely_flooders
-        if limit is None or not flooders:
-            return
-        for ticket, span in running.items():
-            if ticket in limit.runs and span.source_in(flooders):
-                limit.adaptive.note_likely_flood(limit.runs[ticket])
 
     def _sample_running(self, now: float) -> dict[Ticket, Span]:
         pool = self._pool
@@ -220,8 +214,8 @@ class Occupancy:
         headers_s = min(headers_s, first_byte_s)
         return Span(customer, group, route, began_at, seconds, is_running, headers_s, first_byte_s, has_failed)
 
-    def _take_ended(self, now: float) -> tuple[list[Span], int]:
-        """Return a sample of the requests that have ended since the last call, and for how many each stands."""
+    def _take_ended(self, now: float) -> tuple[list[Span], list[Span], int]:
+        """Return a sample of the requests that have just ended, those of no suspect, and for how many each stands."""
         pool = self._pool
         elapsed_s = now - self._updated_at
         count = pool.ended - self._ended
@@ -233,7 +227,8 @@ class Occupancy:
         self._rules.just_ended.clear()
         ended = [self._span_of(*record, is_running=False) for record in records]
         self._history.extend(ended[:: ceil(len(ended) / _NEW_PER_UPDATE) or 1])
-        return ended, max(1, round(count / max(1, len(ended))))
+        others = [span for span, one in zip(ended, records, strict=True) if not self._rules.is_suspect(*one[:2])]
+        return ended, others, max(1, round(count / max(1, len(ended))))
 
     def _hidden_bulkhead(self, now: float, spans: Sequence[Span], threads: float) -> Bulkhead | None:
         cap = self._hidden.cap
@@ -241,13 +236,13 @@ class Occupancy:
             return None
         # A wait at a counted pool of the app proves nothing about hidden places, unless it holds one of few threads.
         is_explained = self._rules.app_pool_waits.is_active and threads == inf
-        floods = self._rules.floods
-        is_confirmed_by_window = floods is not None and floods.window.harm is not None and floods.window.is_confirmed
+        # A hold shows nothing if requests start in spite of it, for lack of threads.
+        is_tested = cap.relieved_at == inf and not cap.is_confirmed
         return Bulkhead(
             sources=self._hidden.capped,
             cap=cap.size,
-            max_present=_max_present(cap.size, threads),
-            may_reject=(cap.is_confirmed or is_confirmed_by_window) and not is_explained,
+            max_present=inf if is_tested else _max_present(cap.size, threads),
+            may_reject=self._rules.proof.is_confirmed and not is_explained,
             request_s=_mean_s(now, spans, self._hidden.capped),
             is_inferred=True,
         )
