@@ -48,7 +48,8 @@ def test_an_adaptive_limit_is_logged_within_seconds_with_customers_and_evidence(
     _, [event] = flooded(8.0, seconds=20.0)
     assert isinstance(event, CapacityFound)
     assert ("default", ("id:scraper-7",), 0) == (event.pool, event.customers, event.more)
-    assert event.limited_s < 5.0
+    # This flood hardly overshoots, so only the cut after ten seconds shows that the limit helps.
+    assert event.limited_s < 15.0
     took, takes = (int(time) for time in re.findall(r"(\d+) ms", event.reason))
     assert 1.4 < took / takes < 4.0  # the whole flood would take 7.5 times as long
     [line] = [message for message in caplog.messages if "is queued" in message]

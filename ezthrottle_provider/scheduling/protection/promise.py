@@ -53,15 +53,10 @@ class Promise:
         unverified = min(len(floods.ledger.active), pool.unverified_flow.in_flight + pool.unverified_flow.waiting)
         floods.has_unverified_crowd = bool(pool.root.demand) and unverified >= WAVE_REQUESTS
 
-        is_limited = adaptive is not None and adaptive.is_limited
-        begins = floods.bystanders.is_overloaded and not self.is_overloaded and not floods.flooders
-        if begins and adaptive is not None and is_limited:
-            # It has held nobody back so far, so it has not been tested either.
-            adaptive.window.since = adaptive.ticked_at
-
         # Further requests wait inside the server, where they cannot be counted.
         lacks_threads = pool.in_flight + pool.waiting + 1 >= self.threads
         # A limit ends the slowdown, but not the overload.
         is_left_to_window = floods.has_large_flood and floods.may_hold
+        is_limited = adaptive is not None and adaptive.is_limited
         goes_on = self.is_overloaded and (is_limited or has_bulkhead) and not is_left_to_window
         self.is_overloaded = goes_on or lacks_threads or floods.bystanders.is_overloaded

@@ -302,7 +302,7 @@ class PoolProtection(WaitRules):
         is_calm = floods is None or floods.flooders.is_calm
         is_futile = self.proof.update(now, others, holds, neighbours, is_calm=is_calm)
         if is_futile and floods is not None:
-            floods.window.accept_slowdown()
+            floods.accept_slowdown()
         if is_futile and adaptive is not None and not self.proof.is_confirmed:
             adaptive.accept_slowdown()
         return is_futile

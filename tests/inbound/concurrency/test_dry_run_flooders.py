@@ -41,7 +41,10 @@ class Service:
 @pytest.mark.parametrize(("requests", "after_s"), [(40, 3), (20, 25)], ids=["a wave", "many for long"])
 def test_a_flooder_is_named_once_and_all_its_requests_run(requests: int, after_s: int) -> None:
     service = Service(enforce=False)
-    tickets = service.send("anna", 2) + service.send("acme", requests)
+    tickets = service.send("anna", 2)
+    # What a customer runs when the worker starts is its usual level.
+    service.pass_time(60)
+    tickets += service.send("acme", requests)
     assert {State.GRANTED} == {ticket.state for ticket in tickets}
 
     service.pass_time(after_s)

@@ -531,7 +531,9 @@ def test_uwsgi_and_mod_wsgi_thread_counts_are_detected(name, module, server, mon
 def limited(harness, window):
     """Set the adaptive limit to ``window``, and return the scheduler."""
     scheduler = harness.provider.gate.scheduler
-    adaptive = protection_of(scheduler.pools["default"]).adaptive
+    rules = protection_of(scheduler.pools["default"])
+    rules.proof.is_confirmed = True
+    adaptive = rules.adaptive
     adaptive.state = LimitState.LIMITED
     adaptive.window.size = float(window)
     harness.provider.update(max_wait=5.0)  # a reload recomputes the queue's size

@@ -66,6 +66,14 @@ def test_a_slowdown_that_ends_while_the_suspects_run_as_much_confirms_nothing():
     assert not server.run(20, running=40)
 
 
+def test_what_the_suspects_ran_long_before_the_hold_does_not_count():
+    server = Server()
+    server.run(5, running=40, is_on=False)
+    server.run(10, running=3, is_on=False)
+    server.run(5, running=3, slowdown=4.0)
+    assert not server.run(5, running=3)
+
+
 def test_a_slowdown_that_ends_without_a_hold_confirms_nothing():
     server = Server()
     server.run(5, running=40, slowdown=4.0, is_on=False)

@@ -127,19 +127,14 @@ class AdaptiveLimit:
         if not self.is_limited:
             return Hold(self.loads.unlimited.excess if self.holds_back else 0, self.holds_back)
         running = self.loads.limited.running
-        smallest = GAIN * max(self.minimum, self.usual.peak * self.usual.limited_part)
-        is_smallest = self.window.size <= smallest and not self.window.is_draining(running)
+        is_halved = 2 * running <= exp(self.window.evidence.loaded.concurrency)
+        is_smallest = is_halved and self.window.size <= GAIN * max(self.minimum, self.usual.peak)
         return Hold(running, True, self.loads.is_slow and not self._proof.is_confirmed, is_smallest)
 
     @property
     def capacity(self) -> float:
         """The number of requests that the service can work on; infinite without a window."""
         return max(1.0, self.window.size / GAIN)
-
-    @property
-    def usual_in_window(self) -> float:
-        """How many requests usually run on the routes that the window applies to."""
-        return self.usual.running * self.usual.limited_part
 
     @property
     def fast_path_budget(self) -> float:

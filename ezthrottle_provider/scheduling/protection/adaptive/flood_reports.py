@@ -79,7 +79,7 @@ def describe_flood(pool: Pool) -> FloodReport | None:
         flooders=[name for name, _ in flooders.most_common(MAX_FLOODERS)],
         routes={_digest(name): _baseline_of(adaptive.routes[name]) for name in limited[:MAX_ROUTES]},
         window=adaptive.window.size if adaptive.is_limited else GAIN * found.capacity,
-        usual_running=adaptive.usual_in_window,
+        usual_running=adaptive.usual.running * adaptive.usual.limited_part,
         evidence=found.evidence,
     )
 

@@ -100,11 +100,9 @@ class AppliedWindow:
         """Whether a flood without statements has done harm, and may still run more than one request."""
         return self.harm is not None and self._window is not None and not self._window.is_smallest
 
-    def accept_slowdown(self) -> None:
-        """Record that a hold has not helped. The window doubles again."""
+    def accept(self, slowdown: float) -> None:
         if self._window is not None:
-            self._window.accept(self._bystanders.steady)
-            self._bystanders.steady = 0.0
+            self._window.accept(slowdown)
 
     # -- who may start -------------------------------------------------------------------------------------------
 
@@ -148,7 +146,7 @@ class AppliedWindow:
         if self._window is None:
             self._window = self._first_window(customer, route, use)
         size = max(self._window.size, self._first_wave(customer, route))
-        if self._window.has_found_harm and self._proof.wants_cut(now):
+        if self._window.has_recurred and self._proof.wants_cut(now):
             size /= 2
         if not self._proof.is_confirmed:
             size = max(size, self._flooders.levels.size_of(now, customer.tag) / self._census.scale)

@@ -48,11 +48,6 @@ class Bystanders:
         """Whether most of their requests are usually quick, and so show at once what a flood does."""
         return self.samples.has_calm_past and self._quick_part > _QUICK_PART
 
-    @property
-    def are_quick(self) -> bool:
-        """Whether they are there, and no slower than is tolerated."""
-        return self.steady < TOLERATED and self.slowdown.error < inf
-
     def note_answer(self, now: float, timing: Timing, *, is_calm: bool, workers: int) -> None:
         # A flood that grows slowly is cleared step by step. Its effect must not become usual on the way.
         may_learn = is_calm and now - self._cleared_at > _PAST_S

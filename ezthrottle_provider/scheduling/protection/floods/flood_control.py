@@ -42,6 +42,8 @@ from .routes import LASTING_S, QUICK_S, RouteNeeds, tag_of
 from .slowdown import CLEARLY_SLOW, PRESENT_S, SAMPLES_PER_CUSTOMER, TOLERATED, measure
 from .window import SLOWLY_S
 
+# The adaptive limit cannot measure a route whose requests usually take this long.
+_VERY_SLOW_S: Final = 4.0
 # In an overload, one of many equal customers may count as a flooder by chance. It wants less than this many times
 # as much as the others do.
 _LARGE_FLOOD_FACTOR: Final = 3.0
@@ -74,6 +76,7 @@ class FloodControl:
         self._harmless = Harmless(self.ledger, self.bystanders, suspicions.takes_places)
         self._locked: dict[CustomerRequests, None] = {}
         self._were_others_answered = False  # during the present flood
+        self._is_overlooked = False  # a flood that the adaptive limit cannot measure
         self._may_be_locked = False  # any customer
         self._first_at = inf  # of any request
         self._ticked_at = now
@@ -121,9 +124,13 @@ class FloodControl:
         return has_slow_start or self._is_windowed(route)
 
     def _is_windowed(self, route: RouteNeeds) -> bool:
-        """Return whether the window applies to a route. Without statements, it needs the others' calm past."""
-        has_signal = self.bystanders.samples.has_calm_past and not self.window.is_blind
-        return self.ledger.may_be_at_database(route) or (has_signal and not self.has_unverified_crowd)
+        """Return whether the window applies to a route. Where its signal comes late, the adaptive limit does better."""
+        has_signal = self.bystanders.answer_quickly and not self.window.is_blind
+        is_suitable = has_signal or self._is_overlooked or self._is_very_slow(route)
+        return self.ledger.may_be_at_database(route) or (is_suitable and not self.has_unverified_crowd)
+
+    def _is_very_slow(self, route: RouteNeeds) -> bool:
+        return route.duration_s >= _VERY_SLOW_S and _VERY_SLOW_S / 4 <= self.bystanders.usual_s < inf
 
     def note_held_back(self, now: float, ticket: Ticket) -> None:
         """Record that another rule holds a request back. A flooder then stays one."""
@@ -231,9 +238,8 @@ class FloodControl:
         return bool(customer.waiting) and now - customer.windowed_at < BURST_S
 
     def is_doubtful(self, caller: Caller) -> bool:
-        """Return whether a customer's flood may yet be a few bursts, or the flood is another customer's."""
-        is_customer = caller.verified or self.floods(caller)
-        return bool(self.flooders) and is_customer and not self.flooders.is_certain(tag_of(name_of(caller)))
+        """Return whether a flood may yet be a few bursts."""
+        return self.floods(caller) and not self.flooders.is_certain(tag_of(name_of(caller)))
 
     def note_reported(self, now: float, caller: Caller) -> None:
         """Record that another worker has counted a caller's flood."""
@@ -309,6 +315,12 @@ class FloodControl:
         else:
             self._warm_up.learn(timing.began_at, timing.route.name, lambda: note(max(now, self._ticked_at)))
 
+    def accept_slowdown(self) -> None:
+        """Record that a hold has not helped."""
+        self._is_overlooked = False
+        self.window.accept(self.bystanders.steady)
+        self.bystanders.steady = 0.0
+
     # -- ticks ---------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
@@ -329,11 +341,12 @@ class FloodControl:
         of_bystanders = (one for one in samples if self.flooders.is_bystander(one.tag))
         slowdown = measure(now, of_bystanders, accepted)
         self.bystanders.follow(now, elapsed_s, slowdown, has_culprit=self.window.was_harmful)
-        if self.flooders.raise_levels(now, self.census.counts, are_others_quick=self.bystanders.are_quick):
+        are_quick = self.bystanders.steady < TOLERATED and slowdown.error < inf
+        if self.flooders.raise_levels(now, self.census.counts, are_others_quick=are_quick):
             self.bystanders.note_cleared(now)
             # The slowdown that a hold has not ended is usual from now on.
-            if accepted > TOLERATED:
-                self.bystanders.samples.forget_baselines(self.ledger.routes.values())
+            for route in self.ledger.routes.values() if accepted > TOLERATED else ():
+                route.requests = 0
         is_sure = not self.flooders.is_calm and self._proof.are_others_slower(now)
         are_slow = self.bystanders.are_slow
         self.flooders.update(now, elapsed_s, self.census.counts, are_others_slow=are_slow, is_sure=is_sure)
@@ -345,6 +358,12 @@ class FloodControl:
         self._harmless.clear_flooders(now, self.window.flooding)
         self._locked = {one: None for one in self._locked if now - one.locked_at < BURST_S}
         self.window.show_presence(now)
+
+        # A flood that has grown slowly has no excess by its rate, so the adaptive limit overlooks it.
+        is_unheld = now - self.flooders.quiet_at > SLOWLY_S and not self.holds_back
+        is_found = is_unheld and self.bystanders.steady > CLEARLY_SLOW
+        is_found = is_found or any(self._is_very_slow(one.main_route) for one in self.window.flooding)
+        self._is_overlooked = bool(self.flooders) and (self._is_overlooked or is_found)
 
         self._follow_others(now, elapsed_s)
         self.window.tick(now, elapsed_s)

@@ -23,6 +23,7 @@ SAMPLES_PER_CUSTOMER: Final = 3
 _ENOUGH_ERROR: Final = 0.12
 _MIN_BASELINE_REQUESTS: Final = 3  # of a route, before it gives samples
 _CALM_REQUESTS: Final = 10  # of all routes, before the baselines are trusted
+_WARM_UP_S: Final = 10.0  # of calm traffic, before the baselines are trusted fully
 _MAX_CUSTOMERS: Final = 2048
 
 
@@ -50,6 +51,8 @@ class Samples:
 
     def __init__(self) -> None:
         self._calm_requests = 0  # in all workers, at a guess
+        self._calm_s = 0.0  # for how long such requests have come
+        self._calm_at = inf  # when the latest one ended
         self._ended: deque[Sample] = deque(maxlen=MAX_REPORTED)  # the newest first
         # By tag: a customer's usual slowdown, and the number of requests that have shown it.
         self._customers: dict[int, tuple[float, int]] = {}
@@ -58,10 +61,16 @@ class Samples:
     def has_calm_past(self) -> bool:
         return self._calm_requests >= _CALM_REQUESTS
 
-    def forget_baselines(self, routes: Iterable[RouteNeeds]) -> None:
-        self._ended.clear()
-        for route in routes:
-            route.requests = 0
+    @property
+    def _margin(self) -> float:
+        """The slowdown that young baselines may show by chance: up to twice the latency, and none after the warm-up.
+
+        A new worker's first requests may all be the pages of one small customer. If long polls then reconnect in a
+        wave, the baselines stay that low, and everybody else would seem slow for as long as the wave is held back.
+        """
+        if not self.has_calm_past or self._calm_s >= _WARM_UP_S:
+            return 0.0
+        return CLEARLY_SLOW * (1.0 - (self._calm_s / _WARM_UP_S) ** 2)
 
     def note_end(self, now: float, timing: Timing, flood_slowdown: float | None, *, workers: int) -> None:
         """Learn from a request of a customer that does not flood. ``flood_slowdown`` is None if nobody does."""
@@ -87,6 +96,8 @@ class Samples:
         slowdown = route.slowdown_of(latency_s) - usual * route.sensitivity
         if flood_slowdown is None:
             self._calm_requests += workers
+            self._calm_s += min(max(0.0, now - self._calm_at), PRESENT_S)
+            self._calm_at = now
             if route.learn(now, slowdown) and route.requests > _MIN_BASELINE_REQUESTS:
                 requests = min(requests + 1, route.requests)
                 usual += slowdown / route.sensitivity / requests
@@ -107,7 +118,7 @@ class Samples:
     def _sample_of(self, now: float, timing: Timing) -> Sample:
         route = timing.route
         usual, _ = self._customers.get(timing.tag, (0.0, 1))
-        slowdown = route.slowdown_of(timing.latency_s) / route.sensitivity - usual
+        slowdown = route.slowdown_of(timing.latency_s) / route.sensitivity - usual - self._margin
         # A long request says less about the present.
         variance = route.variance / route.sensitivity**2 * (1.0 + route.usual_s)
         return Sample(now, timing.began_at, slowdown, variance, timing.tag)

@@ -236,6 +236,9 @@ class Occupancy:
             return None
         # A wait at a counted pool of the app proves nothing about hidden places, unless it holds one of few threads.
         is_explained = self._rules.app_pool_waits.is_active and threads == inf
+        # Beside another customer's flood, the proof is about that.
+        culprit = None if self._rules.floods is None else self._rules.floods.window.culprit
+        is_explained = is_explained or (culprit is not None and culprit.account not in dict(self._hidden.capped))
         # A hold shows nothing if requests start in spite of it, for lack of threads.
         is_tested = cap.relieved_at == inf and not cap.is_confirmed
         return Bulkhead(

@@ -72,7 +72,7 @@ class Proof:
         self._opened_at = self._held_at = self._futile_at = -inf
         self._learnt_at = -inf  # earlier requests were compared with other expectations
         self._well_at = -inf  # when the others last seemed quick
-        self._uncut_at = -inf  # when the suspects last ran more than the least
+        self._uncut_at = -inf  # when the hold was last looser than it can be
 
     def is_open(self, now: float) -> bool:
         """Return whether requests are held back on a suspicion that is not confirmed."""
@@ -105,10 +105,10 @@ class Proof:
             self.is_confirmed = False
         elif self.is_open(now):
             self.is_confirmed = any(one.is_confirmed for one in neighbours) or self._has_helped(now)
-        if not self._is_futile(now, [hold for hold in holds if hold.is_on and hold.seem_slow]):
-            return False
-        self._futile_at = self._uncut_at = now
-        return True
+        is_futile = self._is_futile(now, [hold for hold in holds if hold.is_on and hold.seem_slow])
+        if is_futile:
+            self._futile_at = self._uncut_at = now
+        return is_futile
 
     def _add_moment(self, now: float, neighbours: set[Observation]) -> None:
         first, second = self._moments[-1].others
@@ -124,9 +124,10 @@ class Proof:
         # Less evidence must do once a hold has taken all threads, or has lasted: a harmless load would have got in.
         is_urgent = self.lacks_threads or now - self._opened_at > 2 * _TURN_S
         slack = _SURE - _LIKELY if is_urgent else 0.0
+        opened = self._index_of(self._opened_at - _A_WHILE_S)
         for split, gains in self._gains(now, self._learnt_at):
-            if _is_sure([gain + slack for gain in gains]):
-                peak = max(one.running for one in self._moments[: split + 1])
+            if split >= opened and _is_sure([gain + slack for gain in gains]):
+                peak = max(one.running for one in self._moments[opened : split + 1])
                 if fmean(one.running for one in self._moments[split + 1 :]) < _LESS * peak:
                     return True
         return False
