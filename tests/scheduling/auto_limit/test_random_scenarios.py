@@ -29,12 +29,7 @@ def test_small_scenarios_meet_their_targets(kind, caplog):
         pytest.param("flood", 132, id="slow requests, whose harm shows before they end"),
         pytest.param("flood", 29, id="a flood of a route that nobody used before"),
         pytest.param("flood", 96, id="a flood that the threads keep small"),
-        pytest.param(
-            "flood",
-            2,
-            id="two flooders of two places that are busy anyway",
-            marks=pytest.mark.xfail(strict=True, reason="small customers take 2.4 times as long, where 2 is allowed"),
-        ),
+        pytest.param("flood", 2, id="two flooders of two places that are busy anyway"),
         pytest.param("small", 5, id="few places, a drifting speed and pauses"),
         pytest.param("surge", 247, id="quick calls beside a slow upstream"),
         pytest.param("surge", 157, id="quick calls after a slow deploy"),
