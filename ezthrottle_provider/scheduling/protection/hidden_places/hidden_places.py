@@ -276,7 +276,8 @@ class HiddenPlaces:
         now = tick.now
         cap.is_confirmed = self._proof.is_confirmed
         cap.update(now, [*check.running, *check.just_ended], check.samples.on(self._harmed_routes))
-        is_unused = now - cap.used_at > RECENT_S or not check.samples.since(now - _UNDECIDED_S)
+        has_others = bool(check.samples.since(now - (_UNDECIDED_S if cap.is_confirmed else RECENT_S)))
+        is_unused = now - cap.used_at > RECENT_S or not has_others
         if cap.is_disproved:
             self._close(check)
         elif is_unused:
