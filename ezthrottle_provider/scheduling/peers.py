@@ -30,7 +30,10 @@ class Peers(Generic[F]):
     is_dispatched: bool = False
 
     cluster: ClusterTotals | None = None  # None: Redis is not configured, or unavailable
-    lease: Lease | None = None  # this process's part of ``max_concurrent_total``
+    total: int | None = None  # ``max_concurrent_total``, if it concerns other processes too
+    lease: Lease | None = None  # this process's slots of that, with Redis
+    # Requests may have begun to wait that do not stand in the line of a shared limit yet.
+    has_news: bool = False
     # Flows with charges that are not yet sent to Redis. None if limits are not shared.
     unsynced: dict[F, None] | None = None
 
@@ -47,4 +50,4 @@ class Peers(Generic[F]):
             # Redis learns of a worker at its first request, which may not come until clients are told of its slots.
             in_all = self.cluster.slots + own * (self.processes_in_all - self.cluster.processes)
         slots = max(own, in_all)
-        return slots if self.lease is None else min(slots, self.lease.limit)
+        return min(slots, self.total or slots)

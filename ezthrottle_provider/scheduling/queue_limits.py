@@ -118,6 +118,8 @@ class QueueLimits(FlowTable):
             self._enqueue(now, ticket, pool, blocked_by)
             if customer.contender is not customer:
                 self.parking.park_queue_if_blocked(now, customer.contender, pool)
+            if pool.needs_checks and self.shared is not None and pool.in_flight >= pool.capacity(now):
+                self.shared.note_no_slot(pool)
             _begin_wait(now, ticket, blocked_by)
 
     def review_causes(self, now: float) -> None:
@@ -146,8 +148,8 @@ class QueueLimits(FlowTable):
             customer.parent.add_demand(customer, customer.limits.weight, now)
         if customer.contender is not customer:
             note_waiting(now, customer.contender)
-        if pool.needs_checks and self.shared is not None:
-            self.shared.note_pool_demand(pool, pool.in_flight + self.backlog.count)
+        if leaf.waiting == 1 or (customer.waiting_by_route or {})[ticket.request_class.route] == 1:
+            pool.peers.has_news = True
 
         if customer.waiting > 1:
             return

@@ -25,6 +25,9 @@ Flow = TypeVar("Flow")
 MIN_TICK_S: Final = 0.1
 """A protection never needs ticks more often than this."""
 
+QUICK_S: Final = 0.5
+"""A place that is held for longer is held *long*. Behind shorter ones, a turn comes soon enough."""
+
 Answer = tuple[float, float, bool]
 """A ticket's ``headers_s``, ``first_byte_s`` and ``has_failed``. Records hold no ticket, which may hold its request."""
 
@@ -70,8 +73,6 @@ class Protection(Generic[Ticket, Flow]):
     may_throttle: bool = False  # if False, the queue calls none of the methods under "throttling"
     # Until this time, one customer's outage holds the others up. Their cost estimates are guesses meanwhile.
     outage_until: float = -inf
-    # The protection asks for this process's part of a shared limit, see ``needs_sync``.
-    manages_lease: bool = False
     quick_routes: Container[str] | None = None  # only these may take the fast path; None: all routes
 
     # -- blocking ------------------------------------------------------------------------------------------------
@@ -104,9 +105,9 @@ class Protection(Generic[Ticket, Flow]):
     def note_slot_freed(self) -> None:
         """Unpark the flows that may be able to start now."""
 
-    def needs_sync(self) -> bool:
-        """Return whether a sync with the other processes would unblock requests, here or there."""
-        return False
+    def expects_quick(self, now: float, caller: Caller, route: str) -> bool:
+        """Return whether a request would give its slot back soon. The reserve of a shared limit goes by this."""
+        return True
 
     # -- throttling ----------------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """A pool whose slots are those of several servers, as in a gateway.
 
 Each granted request is *placed* on one server, where it may occupy several slots. It starts as soon as one of them is
-free, and the server queues the rest. With Redis each server has its own lease, so processes compete only for the
+free, and the server queues the rest. With Redis each server has its own line, so processes compete only for the
 servers that they have in common.
 """
 
@@ -79,16 +79,3 @@ class Servers:
         occupied = self.occupied_by.pop(placement.customer, 0) + change
         if occupied:
             self.occupied_by[placement.customer] = occupied
-
-    def needs_sync(self, waiting: int) -> bool:
-        """Return whether Redis must be asked for more slots, or other processes wait for some that are free here."""
-        for server in self.members:
-            lease = server.lease
-            if lease is None:
-                continue
-            needed = min(server.occupied + waiting, server.slots)
-            has_surplus = lease.held > max(lease.target, server.occupied)
-            is_unused = lease.is_scarce and lease.held > 0 and not needed
-            if lease.requested < needed or has_surplus or is_unused:
-                return True
-        return False

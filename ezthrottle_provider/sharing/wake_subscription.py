@@ -1,4 +1,4 @@
-"""The subscription that wakes a sync thread: for changed leases, and while it sleeps for operators and dashboards.
+"""The subscription that wakes a sync thread: for a turn in a line, and while it sleeps for operators and dashboards.
 
 Sharing works without it. The process then never sleeps, and learns of a change in its next periodic sync.
 """
@@ -12,8 +12,7 @@ from typing import Final
 from .connection.errors import RedisUnavailableError
 from .connection.server_connection import Listener
 
-LEASE_CHANGED: Final = b"lease"  # the message of ``lua/lease.lua``
-
+_CONNECTION_LOST: Final = b"lost"
 _RETRY_AFTER_DENIAL_S: Final = 60.0
 
 _log = logging.getLogger("ezthrottle_provider")
@@ -55,14 +54,14 @@ class WakeSubscription:
             _log.warning("%s", self.hint)
 
     def drain(self) -> list[bytes]:
-        """Return all messages. A lost connection counts as a changed lease, because one may have been missed."""
+        """Return all messages. A lost connection counts as one, so that the thread subscribes again."""
         if self._listener is None:
             return []
         try:
             return self._listener.messages()
         except RedisUnavailableError:
             self.close()
-            return [LEASE_CHANGED]
+            return [_CONNECTION_LOST]
 
     def keep_alive(self) -> None:
         """Send something, so that the connection stays open, or turns out to be lost."""

@@ -36,7 +36,6 @@ from .long_requests.bulkheads import Bulkhead
 from .long_requests.spans import Source, Span, is_among
 from .promise import Promise
 from .proof.proof import Hold
-from .reserves.shared_reserve import SharedReserve
 from .status import ProtectionStatus
 from .wait_rules import WaitRules
 
@@ -195,30 +194,16 @@ class PoolProtection(WaitRules):
             self.limit.set_bounds(*bounds)
         self._update_flags()
 
-    def keep_reserve(self, *, is_kept: bool, is_fixed: bool) -> None:
-        """Keep a reserve of the slots, or not. Call this again after a change of the pool's limit."""
+    def keep_reserve(self, *, is_kept: bool, is_fixed: bool, total: int = 0, unshared_workers: int = 1) -> None:
+        """Keep a reserve of the slots, or not; see ``SlotReserve``. Call this again after a change of the limit."""
         pool = self._pool
         size = pool.limit if is_kept and pool.limit < NO_LIMIT else 0
-        if self.reserve.resize(size, is_fixed=is_fixed):
+        self.reserve.unshared_workers = unshared_workers if total else 1
+        if self.reserve.resize(size, is_fixed=is_fixed, total=total):
             for ticket in pool.running:
                 self.reserve.note_start(ticket.granted_at, ticket, ticket.caller, ticket.request_class.route)
         self._update_flags()
         pool.update_fast_path()
-
-    def keep_shared_reserve(self, reserve: SharedReserve | None) -> None:
-        """Keep the reserve of a limit that the pool shares with other processes; None: keep none."""
-        pool = self._pool
-        self.reserve.shared = reserve
-        self._update_flags()
-        if (shared_limits := self._parking.shared) is not None:
-            shared_limits.set_open_leases(pool.name, () if reserve is None else (reserve.for_one, reserve.for_all))
-        if reserve is None:
-            return
-
-        for ticket in pool.running:
-            reserve.note_start(ticket.granted_at, ticket, ticket.caller, ticket.request_class.route)
-        for ticket in self._waiting_tickets():
-            reserve.note_queued(ticket.submitted_at, ticket, ticket.caller)
 
     def _waiting_tickets(self) -> list[Ticket]:
         customers = [customer for level in self._pool.levels for customer in level.children.values()]
@@ -320,8 +305,6 @@ class PoolProtection(WaitRules):
             self.floods.tick(now)
         if self.promise is not None:
             self.promise.review(self.adaptive, has_bulkhead=bool(self.containment.bulkheads))
-        if self.reserve.shared is not None:
-            self.reserve.shared.tick(now)
         self._update_flags()
 
         self.unpark_reserved()

@@ -70,11 +70,9 @@ class StartRules(Protection[Ticket, Flow]):
         return None if adaptive is None else find_limit(adaptive, self.floods)
 
     def _update_flags(self) -> None:
-        reserve = self.reserve
-        self.is_reserving = bool(reserve.size or reserve.shared or self.app_pool_waits.is_active or self.floods)
+        self.is_reserving = bool(self.reserve.is_counting or self.app_pool_waits.is_active or self.floods)
         self.may_block = self.is_reserving or bool(self.containment.bulkheads)
         self.may_throttle = self.limit is not None
-        self.manages_lease = reserve.shared is not None
         self.quick_routes = None if self.floods is None else self.floods.ledger.routes.quick
         self._may_spare = bool(self.containment.spared or self.floods)
 
@@ -108,14 +106,10 @@ class StartRules(Protection[Ticket, Flow]):
     def note_queued(self, ticket: Ticket) -> None:
         if self.floods is not None:
             self.floods.ledger.add_waiting(ticket)
-        if self.reserve.shared is not None:
-            self.reserve.shared.note_queued(ticket.submitted_at, ticket, ticket.caller)
 
     def note_unqueued(self, ticket: Ticket) -> None:
         if self.floods is not None:
             self.floods.ledger.remove_waiting(ticket)
-        if self.reserve.shared is not None:
-            self.reserve.shared.note_unqueued(ticket)
 
     def note_reassigned(self, now: float, ticket: Ticket) -> None:
         if self.floods is not None:
@@ -136,8 +130,8 @@ class StartRules(Protection[Ticket, Flow]):
         """Unpark the flows that the rules 2 to 4 have blocked longest; all of them if these rules are off."""
         self._parking.unpark_oldest(self._pool, Parked.RESERVED, _MAX_UNPARKED if self.is_reserving else inf)
 
-    def needs_sync(self) -> bool:
-        return self.reserve.shared is not None and self.reserve.shared.needs_sync
+    def expects_quick(self, now: float, caller: Caller, route: str) -> bool:
+        return self.reserve.expects_quick(now, caller, route)
 
     # -- throttling ----------------------------------------------------------------------------------------------
 

@@ -33,12 +33,12 @@ from ezthrottle_provider.scheduling.protection.reserves.holders import Holder, H
 from ezthrottle_provider.scheduling.protection.reserves.reserve import (
     ALONE_S,
     MIN_PLACES,
-    QUICK_S,
     competing,
     least_reserve,
     may_be_awaited,
     waits_outside_database,
 )
+from ezthrottle_provider.scheduling.seam import QUICK_S
 
 from .claims import PlaceClaim
 

@@ -1,15 +1,16 @@
-"""The deadlines of a process that cannot reach Redis, and is therefore in *degraded mode*. No I/O.
+"""The stages of *degraded mode*, in which a process cannot reach Redis. No I/O.
 
-In degraded mode the process keeps its fair queue, uses an equal share of every shared limit, and reports its charges
-(the costs of its requests) later. If other processes had leased the rest of a limit, then for the first half of the
-config's ``max_wait`` it uses no more slots than it had leased, because the requests of those processes may still run.
+The process keeps its fair queue, applies each rate limit whole, and reports its charges later. Its concurrency limits
+go through three stages (``scheduling/line.py``):
 
-*Data loss.* An emptied Redis knows no leases, and would grant slots that are in use. So no process takes new slots
-until all have reported their running requests: leases are frozen for half a second, and a degraded process stays
-degraded until the others have had time to reconnect.
+1. One reply may have been lost, so Redis still counts its slots. Of a limit for which requests waited, it uses only
+   those. Of any other, it uses an equal part.
+2. Redis is down, and all of a customer's requests may reach this process. So each limit applies whole. But the
+   customers that had a backlog keep the slots of stage 1, because their requests in other processes may still run.
+3. After half of ``max_wait``, those customers get an equal part.
 
-*Rejoining.* A process that reconnects later also leaves degraded mode later, and meanwhile uses its equal share without
-a lease. So a process that has waited for the others leases at most its own equal share for another ``_REJOIN_DELAY_S``.
+*Rejoining.* Redis may have forgotten the slots of the other processes, and would grant them again. So a process stays
+degraded until the others have had time to reconnect, and to report their running requests.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
+_DOWN_AFTER_S: Final = 0.5  # a second attempt has failed by then
 # Redis keeps the leases of an unreachable process at least this long.
 _LEASES_KEPT_S: Final = 1.0
 # All processes reconnect and report their running requests within this time.
@@ -28,26 +30,31 @@ class Outage:
 
     def __init__(self, began_at: float, *, max_wait: float) -> None:
         self.began_at = began_at
-        self._full_share_at = began_at + max_wait / 2.0
+        self._opens_at = began_at + min(_DOWN_AFTER_S, max_wait / 2.0)
+        self._equal_parts_at = began_at + max_wait / 2.0
         self._rejoin_at: float | None = None  # None while Redis does not answer
-        self.others_degraded_until = -inf  # the latest time at which another process rejoins
 
     def note_failure(self) -> None:
         self._rejoin_at = None
 
     def note_reply(self, now: float, *, lost_data: bool, processes: int) -> float:
-        """Return from when the process may take leases again, because Redis knows the others' running requests."""
+        """Return from when the process may take slots again, because Redis knows the others' running requests."""
         if self._rejoin_at is None:
             has_no_leases = lost_data or now - self.began_at > _LEASES_KEPT_S
             must_wait_for_others = has_no_leases and processes > 1
-            delay_s = _REJOIN_DELAY_S if must_wait_for_others else 0.0
-            self._rejoin_at = now + delay_s
-            self.others_degraded_until = self._rejoin_at + delay_s
+            self._rejoin_at = now + (_REJOIN_DELAY_S if must_wait_for_others else 0.0)
         return self._rejoin_at
 
-    def is_full_share_due(self, now: float) -> bool:
-        """Return True, once, when the process may begin to use its full share of each limit."""
-        if now < self._full_share_at:
+    def begins_stage_2(self, now: float) -> bool:
+        """Return True, once, when that is due."""
+        if now < self._opens_at:
             return False
-        self._full_share_at = inf
+        self._opens_at = inf
+        return True
+
+    def begins_stage_3(self, now: float) -> bool:
+        """Return True, once, when that is due."""
+        if now < self._equal_parts_at:
+            return False
+        self._equal_parts_at = inf
         return True

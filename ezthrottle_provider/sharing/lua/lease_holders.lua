@@ -1,6 +1,6 @@
 --[[ lease_holders: returns which processes hold leases on a limit. Read-only.
 
-KEYS    the hash of a concurrency limit (lease.lua): process -> "held want expires_ms number assigned".
+KEYS    the hash of a concurrency limit (line_rows.lua): process -> "held want expires_ms number assigned".
         Fields that start with "=" record configured amounts, and are no processes.
 Returns for each row that has not expired: process held assigned (its fair share)
 --]]

@@ -27,7 +27,7 @@ from ezthrottle_provider.inbound.servers.dispatcher import MIN_DISPATCHER_WAIT_S
 from ezthrottle_provider.inbound.wait_record import DISPATCHER
 from ezthrottle_provider.instrumentation import Wait, WaitCause
 from ezthrottle_provider.scheduling import MIN_TICK_S, UNENFORCED_POOL, Caller, State, Ticket
-from ezthrottle_provider.scheduling.protection.reserves.reserve import QUICK_S
+from ezthrottle_provider.scheduling.seam import QUICK_S
 from gunicorn_ezthrottle import handover, messages
 from gunicorn_ezthrottle.messages import AtPool, Missed, Mounted, PastPool, Released, Report, Routed, Routes, Settings
 
@@ -361,7 +361,7 @@ class FairQueue:
         _, capacity = self._applied
         pool = scheduler.pools["default"]
         threads = capacity.threads - len(self._released) - self._threads_elsewhere
-        if pool.peers.lease is None and pool.limit >= threads > 0:
+        if pool.peers.total is None and pool.limit >= threads > 0:
             self.provider.gate.grant_ahead(pool)
 
     def reject_if_overdue(self, now: float, request: Request) -> bool:

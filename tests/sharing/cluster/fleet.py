@@ -1,70 +1,104 @@
-"""Workers that share ``max_concurrent_total``, in virtual time, with the real scripts on a real server."""
+"""Workers that share their limits, in virtual time, with the real scripts on a real server. Also their oracle.
+
+The oracle is one server: a single queue with the same limits, which needs no Redis.
+"""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
 from random import Random
+from typing import Any
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State
-from ezthrottle_provider.scheduling.protection.reserves.shared_reserve import SharedReserve
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection, protection_of
-from ezthrottle_provider.sharing.connection.scripts import CHARGE, LEASE, PASSES
-from ezthrottle_provider.sharing.exchange.messages import ChargeReply, LeaseReply, SyncReply
-from ezthrottle_provider.sharing.exchange.pass_messages import PassReply
-from ezthrottle_provider.sharing.exchange.state import ProcessState
+from ezthrottle_provider.sharing.connection.scripts import CHARGE, LINE, RESERVE
+from ezthrottle_provider.sharing.exchange.line_messages import LineReply
+from ezthrottle_provider.sharing.exchange.messages import ChargeReply, ReserveReply, SyncReply
+from ezthrottle_provider.sharing.exchange.state import REPLY_TIMEOUT_S, ProcessState
 
 from .script_replay import START_US, Replay
 
-ONE_WAY_S = 0.001  # of a message
 TICK_S = 0.1
-PROBE_S = 0.5  # between two attempts to reach a Redis that is down
+CLIENT_S = 0.001  # between a response and the connection's next request
+FIRST_PROBE_S = 0.25  # after a failed sync
+PROBE_S = 0.5  # between two further attempts
 LIMITS = Limits()
+BALANCERS = ("in turn", "at random", "with affinity")
 
 
-def named(name):
-    return lambda worker: Caller(f"id:{name}", f"key-{name}", True, LIMITS)
+def named(name, limits=LIMITS, **more):
+    return lambda worker: Caller(f"id:{name}", f"key-{name}", True, limits, **more)
 
 
 def unnamed(name, address="192.0.2.1"):
     return lambda worker: Caller(f"ip:{address}", f"key-{name}", False, LIMITS)
 
 
+@dataclass(eq=False)
+class Source:
+    """Requests of one kind. Their lengths are drawn from ``random``, so that the oracle gets the same ones."""
+
+    name: str
+    caller: Any
+    route: str
+    seconds: Any  # a number, or a function of the time
+    workers: list
+    random: Random
+    is_connection: bool = False  # it sends its next request when the last has ended
+    turns: count = field(default_factory=count)
+
+
 class Worker:
-    def __init__(self, name, total, *, keeps_reserve):
+    def __init__(self, name, total, *, slots, keeps_reserve, has_redis):
         self.name = name
-        self.scheduler = Scheduler(protect=PoolProtection, slots=total, max_wait=10.0, max_queue=1_000)
-        self.state = ProcessState(self.scheduler, process=name, totals={"default": total})
+        self.scheduler = Scheduler(protect=PoolProtection, slots=slots, max_wait=10.0, max_queue=1_000)
         self.pool = self.scheduler.pools["default"]
-        if keeps_reserve:
-            protection_of(self.pool).keep_shared_reserve(SharedReserve(self.pool.peers.lease))
+        self.state = None
+        if has_redis:
+            self.state = ProcessState(self.scheduler, process=name, totals={"default": total} if total else {})
+        if keeps_reserve and total:
+            protection_of(self.pool).keep_reserve(is_kept=True, is_fixed=True, total=total if has_redis else 0)
+            if has_redis:
+                self.pool.peers.lease.has_reserve = True
         self.polls_at = inf
         self.probes_at = -inf
+        self.frozen_until = -inf
         self.is_syncing = self.is_woken = self.is_dead = False
+        self.running = Counter()
 
 
 class Fleet:
-    """``keeps_reserve`` is a flag for all workers, or one for each."""
+    """Without a ``client`` of Redis, this is the oracle. A ``total`` of 0 is none."""
 
-    def __init__(self, client, workers, total, *, keeps_reserve=True, passes=PASSES, seed=0):
+    def __init__(self, client, workers, total, *, keeps_reserve=True, line=LINE, seed=0, one_way_s=0.001, slots=None):
         self.now = 0.0
         self.is_redis_down = False
+        self.lost_replies = self.lost_wakeups = 0.0  # the chance of each
+        self.balancer = "with affinity"  # of a connection to a worker
         self.running = Counter()  # by client name
         self.most = 0  # requests that have run at once
         self.most_of = Counter()
+        self.served = Counter()
         self.served_s = Counter()
         self.syncs = 0
         self._waits_s = defaultdict(list)
         self._waiting = {}
-        self._passes = passes
-        self._replay = Replay(client, CHARGE, LEASE, passes)
+        self._line = line
+        self._one_way_s = one_way_s
+        self._replay = None if client is None else Replay(client, CHARGE, line, RESERVE)
+        self._seed = seed
+        self._sources = count()
         self._random = Random(seed)
         self._events = []
         self._order = count()
-        flags = [keeps_reserve] * workers if isinstance(keeps_reserve, bool) else keeps_reserve
-        self.workers = [Worker(f"w{index}", total, keeps_reserve=flag) for index, flag in enumerate(flags)]
+
+        options = {"slots": slots or total or 1_000, "keeps_reserve": keeps_reserve, "has_redis": client is not None}
+        self.workers = [Worker(f"w{index}", total, **options) for index in range(1 if client is None else workers)]
+        self._by_name = {worker.name: worker for worker in self.workers}
         for worker in self.workers:
             self._at(self._random.uniform(0.0, TICK_S), self._tick, worker)
 
@@ -73,22 +107,43 @@ class Fleet:
     def flood(self, name, connections, seconds, *, at=None, caller=None, route="/export"):
         """Open connections to some workers, each of which sends its next request when the last has ended."""
         workers = self._chosen(at)
+        turns = count()
         for index in range(connections):
-            request = (name, caller or named(name), route, seconds, True)
-            self._at(self.now + self._random.uniform(0.0, 0.002), self._submit, workers[index % len(workers)], request)
+            own = [workers[index % len(workers)]] if self.balancer == "with affinity" else workers
+            source = Source(name, caller or named(name), route, seconds, own, self._new_random(), True, turns)
+            self._at(self.now + source.random.uniform(0.0, 0.002), self._send, None, source)
 
     def stream(self, name, per_s, seconds, *, at=None, callers=None, route="/items"):
-        """Send requests at random times. ``seconds`` may be a function of the time."""
-        request = (name, self._random.choice(callers or [named(name)]), route, seconds, False)
-        self._at(self.now, self._submit, self._random.choice(self._chosen(at)), request)
-        again = lambda _: self.stream(name, per_s, seconds, at=at, callers=callers, route=route)  # noqa: E731
-        self._at(self.now + self._random.expovariate(per_s), again, None)
+        """Send requests at random times, each from one of the ``callers``."""
+        random = self._new_random()
+        turns = count()
+        workers = self._chosen(at)
+
+        def send(_):
+            caller = random.choice(callers or [named(name)])
+            self._send(None, Source(name, caller, route, seconds, workers, Random(random.random()), False, turns))
+            self._at(self.now + random.expovariate(per_s), send, None)
+
+        send(None)
 
     def quiet_customers(self, per_s=10, *, at=None, caller=named):
         self.stream("quiet", per_s, 0.05, at=at, callers=[caller(f"quiet-{number}") for number in range(8)])
 
     def _chosen(self, at):
-        return self.workers if at is None else [self.workers[index] for index in at]
+        return self.workers if at is None else [self.workers[index % len(self.workers)] for index in at]
+
+    def _new_random(self):
+        return Random(f"{self._seed} {next(self._sources)}")
+
+    # -- faults
+
+    def kill(self, worker):
+        worker.is_dead = True
+        self.running -= worker.running
+        self._waiting = {ticket: source for ticket, source in self._waiting.items() if ticket.pool is not worker.pool}
+
+    def freeze(self, worker, seconds):
+        worker.frozen_until = self.now + seconds
 
     # -- results
 
@@ -96,12 +151,13 @@ class Fleet:
         return max(self.waits_s(name))
 
     def waits_s(self, name="quiet"):
-        """Return the waits in ascending order, with those that have not ended."""
-        unended = [self.now - ticket.submitted_at for ticket, request in self._waiting.items() if request[0] == name]
+        """Return the waits in ascending order, with those that have not ended. That of a rejection is infinite."""
+        unended = [self.now - ticket.submitted_at for ticket, source in self._waiting.items() if source.name == name]
         return sorted(self._waits_s[name] + unended)
 
     def forget_results(self):
         self._waits_s.clear()
+        self.served.clear()
         self.served_s.clear()
         self.most_of.clear()
         self.most = self.syncs = 0
@@ -113,7 +169,9 @@ class Fleet:
         while self._events and self._events[0][0] < end:
             self.now, _, act, worker, arguments = heappop(self._events)
             if worker is None:
-                act(worker)
+                act(worker, *arguments)
+            elif worker.frozen_until > self.now:
+                self._at(worker.frozen_until, act, worker, *arguments)
             elif not worker.is_dead:
                 act(worker, *arguments)
                 self._poll(worker)
@@ -129,78 +187,99 @@ class Fleet:
     def _poll(self, worker):
         for ticket in worker.scheduler.dispatch(self.now):
             self._decided(worker, ticket, self._waiting.pop(ticket))
-        if worker.is_syncing:
-            return
 
-        due_at = max(worker.probes_at, self.now if worker.is_woken else worker.state.due_at())
-        if due_at <= self.now:
-            worker.is_syncing = True
-            worker.is_woken = False
-            self._at(self.now + ONE_WAY_S, self._call_redis, worker, worker.state.build_request(self.now))
-        elif not self.now < worker.polls_at <= due_at:
+        due_at = worker.scheduler.timers[0][0] if worker.scheduler.timers else inf
+        if worker.state is not None and not worker.is_syncing:
+            sync_at = self.now if worker.is_woken else worker.state.due_at()
+            sync_at = worker.probes_at if worker.probes_at > -inf else sync_at
+            if sync_at <= self.now:
+                worker.is_syncing = True
+                worker.is_woken = False
+                self._at(
+                    self.now + self._one_way_s, self._call_redis, None, worker, worker.state.build_request(self.now)
+                )
+            else:
+                due_at = min(due_at, sync_at)
+        if due_at < inf and not self.now < worker.polls_at <= due_at:
             worker.polls_at = due_at
             self._at(due_at, lambda _: None, worker)
 
     # -- requests
 
-    def _submit(self, worker, request):
-        _, caller, route, _, _ = request
-        ticket = worker.scheduler.submit(self.now, caller(worker), RequestClass(route))
-        if ticket.state is State.WAITING:
-            self._waiting[ticket] = request
-        else:
-            self._decided(worker, ticket, request)
+    def _send(self, _, source):
+        workers = [worker for worker in source.workers if not worker.is_dead]
+        if not workers:
+            return
+        in_turn = self.balancer == "in turn"
+        worker = workers[next(source.turns) % len(workers)] if in_turn else self._random.choice(workers)
+        self._at(self.now, self._submit, worker, source)
 
-    def _decided(self, worker, ticket, request):
-        name, _, _, seconds, repeats = request
+    def _submit(self, worker, source):
+        ticket = worker.scheduler.submit(self.now, source.caller(worker), RequestClass(source.route))
+        if ticket.state is State.WAITING:
+            self._waiting[ticket] = source
+        else:
+            self._decided(worker, ticket, source)
+
+    def _decided(self, worker, ticket, source):
+        name = source.name
         if ticket.state is not State.GRANTED:
             self._waits_s[name].append(inf)
-            if repeats:
-                self._at(self.now + 1.0, self._submit, worker, request)
+            if source.is_connection:
+                self._at(self.now + 1.0, self._send, None, source)
             return
 
         self._waits_s[name].append(self.now - ticket.submitted_at)
         self.running[name] += 1
+        worker.running[name] += 1
         self.most_of[name] = max(self.most_of[name], self.running[name])
         self.most = max(self.most, self.running.total())
-        seconds = seconds(self.now) if callable(seconds) else seconds
-        self._at(self.now + seconds * self._random.uniform(0.7, 1.3), self._end, worker, ticket, request)
+        seconds = source.seconds(self.now) if callable(source.seconds) else source.seconds
+        self._at(self.now + seconds * source.random.uniform(0.7, 1.3), self._end, worker, ticket, source)
 
-    def _end(self, worker, ticket, request):
-        name, _, _, _, repeats = request
-        self.running[name] -= 1
-        self.served_s[name] += self.now - ticket.granted_at
+    def _end(self, worker, ticket, source):
+        self.running[source.name] -= 1
+        worker.running[source.name] -= 1
+        self.served[source.name] += 1
+        self.served_s[source.name] += self.now - ticket.granted_at
         worker.scheduler.finish(self.now, ticket)
-        if repeats:
-            self._at(self.now + ONE_WAY_S, self._submit, worker, request)
+        if source.is_connection:
+            self._at(self.now + CLIENT_S, self._send, None, source)
 
     # -- syncs
 
-    def _call_redis(self, worker, request):
+    def _call_redis(self, _, worker, request):
         if self.is_redis_down:
-            worker.is_syncing = False
-            worker.probes_at = self.now + PROBE_S
-            worker.state.record_failure(self.now)
+            self._at(self.now, self._fail, worker)
             return
 
-        self.syncs += 1
-        calls = [(CHARGE, one) for one in request.charges] + [(self._passes, one) for one in request.passes]
-        calls += [(LEASE, request.lease)] if request.lease else []
-        replies, woken = self._replay.run_all(START_US + round(self.now * 1e6), calls)
+        calls = [(CHARGE, one) for one in request.charges]
+        calls += [(script, one) for script, one in ((self._line, request.line), (RESERVE, request.reserve)) if one]
+        self.syncs += bool(calls)
+        replies, wakeups = self._replay.run_all(START_US + round(self.now * 1e6), calls) if calls else ([], [])
         replies = iter(replies)
         reply = SyncReply(
             charged=tuple(ChargeReply.parse(next(replies), one) for one in request.charges),
-            passed=tuple(PassReply.parse(next(replies), one) for one in request.passes),
-            leased=LeaseReply.parse(next(replies), request.lease) if request.lease else None,
+            granted=LineReply.parse(next(replies), request.line) if request.line else None,
+            reserved=ReserveReply.parse(next(replies), request.reserve) if request.reserve else None,
         )
-        self._at(self.now + ONE_WAY_S, self._receive, worker, request, reply)
-        for other in self.workers:
-            if other.name in woken:
-                self._at(self.now + ONE_WAY_S, self._wake, other)
+        if self._random.random() < self.lost_replies:
+            self._at(request.built_at + REPLY_TIMEOUT_S, self._fail, worker)
+        else:
+            self._at(self.now + self._one_way_s, self._receive, worker, request, reply)
+        for name, message in wakeups:
+            if self._random.random() >= self.lost_wakeups:
+                self._at(self.now + self._one_way_s, self._wake, self._by_name[name], message)
+
+    def _fail(self, worker):
+        worker.is_syncing = False
+        worker.probes_at = self.now + (PROBE_S if worker.probes_at > -inf else FIRST_PROBE_S)
+        worker.state.record_failure(self.now)
 
     def _receive(self, worker, request, reply):
         worker.is_syncing = False
+        worker.probes_at = -inf
         worker.state.apply_reply(self.now, request, reply)
 
-    def _wake(self, worker):
-        worker.is_woken = True
+    def _wake(self, worker, message):
+        worker.is_woken |= worker.state.lines.note_wakeups([message])

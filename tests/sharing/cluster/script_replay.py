@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
-from ezthrottle_provider.sharing.exchange.messages import LeaseRequest
-from ezthrottle_provider.sharing.exchange.pass_messages import PassRequest
+from ezthrottle_provider.sharing.exchange.line_messages import LineRequest
 
 NAMES = KeyNames("ns")
 WAKE = NAMES.key("wake:")
@@ -31,10 +30,10 @@ local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', cha
 """
 # What is replaced, and how often each script must have it: a script that reads another clock is not under test.
 SEAMS = {
-    "redis.call('TIME')": ("test_clock", {"charge": 1, "lease": 1, "reserve": 1, "count": 0, "passes": 1}),
-    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "lease": 1, "reserve": 2, "count": 2, "passes": 1}),
-    "redis.call('PTTL', ": ("test_left(", {"charge": 0, "lease": 0, "reserve": 0, "count": 1, "passes": 0}),
-    "redis.pcall('PUBLISH', ": ("test_wake(", {"charge": 0, "lease": 1, "reserve": 0, "count": 0, "passes": 1}),
+    "redis.call('TIME')": ("test_clock", {"charge": 1, "line": 1, "reserve": 1, "count": 0}),
+    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "line": 2, "reserve": 2, "count": 2}),
+    "redis.call('PTTL', ": ("test_left(", {"charge": 0, "line": 0, "reserve": 0, "count": 1}),
+    "redis.pcall('PUBLISH', ": ("test_wake(", {"charge": 0, "line": 1, "reserve": 0, "count": 0}),
 }
 
 
@@ -45,7 +44,7 @@ def changed(script, old, new):
 
 
 def parts(message):
-    arguments = message.arguments(NAMES) if isinstance(message, LeaseRequest | PassRequest) else message.arguments()
+    arguments = message.arguments(NAMES) if isinstance(message, LineRequest) else message.arguments()
     return message.keys(NAMES), arguments
 
 
@@ -65,7 +64,7 @@ class Replay:
             self._shas[script.name] = client.script_load(PRELUDE + source)
 
     def run(self, now_us, script, message):
-        """Return the script's reply at that time, and the processes that it wakes."""
+        """Return the script's reply at that time, and its wake-ups as (process, message)."""
         [reply], woken = self.run_all(now_us, [(script, message)])
         return reply, woken
 
@@ -78,4 +77,4 @@ class Replay:
                 pipe.evalsha(self._shas[script.name], len(keys), *keys, *arguments)
             pipe.lpop("test:wakes", 100_000)
             _, *replies, wakes = pipe.execute()
-        return replies, [wake.removeprefix(WAKE).removesuffix(" lease") for wake in wakes or ()]
+        return replies, [tuple(wake.removeprefix(WAKE).split(" ", 1)) for wake in wakes or ()]

@@ -259,7 +259,7 @@ class Occupancy:
         victims of a first wave would be rejected at ``max_wait``.
         """
         pool = self._pool
-        places = pool.limit if pool.peers.lease is None else min(pool.limit, pool.peers.lease.limit)
+        places = min(pool.limit, pool.peers.total or pool.limit)
         # Far below the limit, a bulkhead would only close the fast path.
         if 2 * (pool.in_flight + 1) < places and not self._capped:
             return None

@@ -1,5 +1,5 @@
 """Keeps the last slots of a limit free for other customers than those who hold many.
 
-Start with ``reserve``, which has the rules for one process. ``shared_reserve`` has those for ``max_concurrent_total``,
-and ``slot_reserve`` applies both to a pool. ``holders`` counts who holds what, also for ``scheduling/semaphore/``.
+Start with ``reserve``, which has the rules. ``slot_reserve`` applies them to a pool, and ``holders`` counts who holds
+what, also for ``scheduling/semaphore/``. Over several processes, Redis applies them (``sharing/lua/line_reserve.lua``).
 """

@@ -133,9 +133,7 @@ class Holders:
         self.load = RecentLoad()  # of all holders
         self.usual_held_s: dict[Hashable, float] = {}  # by step: the mean of its latest places, whoever has held them
         self.first_seen_at = inf
-        # When a caller here last followed another one; and one of another customer or group at the top of the tree.
-        self.caller_changed_at = -inf
-        self.group_changed_at = -inf
+        self.caller_changed_at = -inf  # when a caller last followed another one
         self.trusts_first = trusts_first
         self._table: OrderedDict[_Name, Holder] = OrderedDict()  # the most recently seen last
         self._of_credentials: dict[str, dict[Holding, None]] = {}  # by key
@@ -188,8 +186,6 @@ class Holders:
             # A customer's first requests come under its address, which makes it no second customer.
             if key != parent.last_key or key == NO_KEY:
                 parent.member_changed_at = self.caller_changed_at = now
-                if parent is self.root:
-                    self.group_changed_at = now
         elif parent is self.root:
             self.first_seen_at = now
             if not self.trusts_first:
@@ -260,10 +256,6 @@ class Holders:
             del self._of_credentials[key][holding]
         else:
             del self._of_credentials[key]
-
-    def note_rival_elsewhere(self, at: float) -> None:
-        """Record when other processes last saw a change of the customer or group at the top of the tree."""
-        self.root.member_changed_at = max(self.root.member_changed_at, at)
 
     def load_beside(self, now: float, holder: Holder) -> float:
         """Return the mean number of places that all other holders have had in use lately."""

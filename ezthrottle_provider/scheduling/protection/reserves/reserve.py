@@ -25,10 +25,9 @@ from collections.abc import Hashable
 from math import ceil, inf, sqrt
 from typing import Final
 
-from .holders import LOAD_MEMORY_S, Holder, Holders, Holding, StepUse
+from ezthrottle_provider.scheduling.seam import QUICK_S
 
-QUICK_S: Final = 0.5
-"""A place that is held for longer is held *long*. Behind shorter ones, a turn comes soon enough."""
+from .holders import LOAD_MEMORY_S, Holder, Holders, Holding, StepUse
 
 MIN_PLACES: Final = 4
 """A smaller pool has no reserve, since that would take a third of it or more."""

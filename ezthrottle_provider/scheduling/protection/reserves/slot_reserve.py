@@ -1,17 +1,22 @@
 """The reserve of a pool's slots: the last ones are kept for other customers than those who hold many.
 
-The limit of one process has a ``Reserve``. A limit that several processes share has a ``SharedReserve``. A request
-needs room in both.
+Without Redis, ``max_concurrent_total`` applies to each worker. But beside others, one customer gets only its worker's
+part of it, less a reserve.
 """
 
 from __future__ import annotations
 
+from math import inf
+from typing import Final
+
 from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.flows import Ticket
+from ezthrottle_provider.scheduling.seam import QUICK_S
 
-from .holders import Holders, Holding
-from .reserve import MIN_PLACES, Reserve
-from .shared_reserve import SharedReserve
+from .holders import Holder, Holders, Holding
+from .reserve import ALONE_S, MIN_PLACES, Reserve, competing, is_quick, least_reserve
+
+_MIN_RESERVE_OF_TOTAL: Final = 2  # without Redis
 
 
 class _Slot(Holding):
@@ -28,36 +33,60 @@ class SlotReserve:
 
     def __init__(self) -> None:
         self.size = 0  # the slots of which a reserve is kept; 0: none is
-        self.shared: SharedReserve | None = None  # the reserve of a limit that several processes share
+        self.total = 0  # ``max_concurrent_total``, if it has a reserve over several processes
+        self.unshared_workers = 1  # without Redis, the workers to each of which that applies
         self._holders = Holders()
         self._reserve = Reserve(self._holders)
         self._holdings: dict[Ticket, _Slot] = {}
 
-    def resize(self, size: int, *, is_fixed: bool) -> bool:
+    @property
+    def is_counting(self) -> bool:
+        return bool(self.size or self.total)
+
+    def resize(self, size: int, *, is_fixed: bool, total: int = 0) -> bool:
         """Keep a reserve of this many slots; 0: none. Under a limit that ``is_fixed``, the first customer gets all.
 
         Return whether the count begins anew, so that ``note_start`` must be called for the running requests.
         """
-        size = size if size >= MIN_PLACES else 0
-        is_new = bool(size) != bool(self.size) or is_fixed != self._holders.trusts_first
+        was_counting = self.is_counting
+        self.size = size if size >= MIN_PLACES else 0
+        self.total = total
+        is_new = self.is_counting != was_counting or is_fixed != self._holders.trusts_first
         if is_new:
             self._holders = Holders(trusts_first=is_fixed)
             self._reserve = Reserve(self._holders)
             self._holdings = {}
-        self.size = size
         return is_new
 
     def admits(self, now: float, caller: Caller, route: str) -> bool:
         """Return whether a request may take a slot."""
-        if self.shared is not None and not self.shared.admits(now, caller, route):
+        if not self.is_counting:
+            return True
+        leaf = self._holders.find(now, caller)
+        if self.unshared_workers > 1 and self._has_its_part(now, leaf):
             return False
-        return not self.size or self._reserve.admits(now, self._holders.find(now, caller), route, self.size)
+        return not self.size or self._reserve.admits(now, leaf, route, self.size)
+
+    def _has_its_part(self, now: float, leaf: Holder) -> bool:
+        """The credentials of an address may be as many customers, so each has a part."""
+        for_one = self.total - max(_MIN_RESERVE_OF_TOTAL, least_reserve(now, self._holders, self.total))
+        return competing(now, leaf) is not None and leaf.held >= max(1, for_one // self.unshared_workers)
+
+    def has_rivals(self, now: float) -> bool:
+        """Return whether this process has seen a second customer lately."""
+        return now - self._holders.caller_changed_at < ALONE_S
+
+    def expects_quick(self, now: float, caller: Caller, route: str) -> bool:
+        """Judge a request by its customer's last one on that route. If this process has seen none, by anybody's."""
+        use = self._holders.find(now, caller).steps.get(route)
+        if use is not None and use.last_held_s is not None:
+            return is_quick(now, use)
+        has_long = use is not None and any(now - one.taken_at > QUICK_S for one in use.holdings)
+        return not has_long and self._holders.usual_held_s.get(route, inf) <= QUICK_S
 
     def note_start(self, now: float, request: Ticket, caller: Caller, route: str) -> None:
         """Record that a request holds a slot."""
-        if self.shared is not None:
-            self.shared.note_start(now, request, caller, route)
-        if self.size:
+        if self.is_counting:
             holding = self._holdings[request] = _Slot()
             holding.request = request
             holding.caller = caller
@@ -69,16 +98,12 @@ class SlotReserve:
 
     def note_release(self, now: float, request: Ticket) -> None:
         """Record that a request holds its slot no longer."""
-        if self.shared is not None:
-            self.shared.note_release(now, request)
         if (holding := self._holdings.pop(request, None)) is not None:
             self._holders.give_back(holding)
             self._reserve.note_given_back(holding)
 
     def note_duration(self, now: float, caller: Caller, route: str, held_s: float, *, requests: int) -> None:
         """Record how long a request took. For its customer's load it stands for this many ``requests``, perhaps 0."""
-        if self.shared is not None:
-            self.shared.note_end(now, caller, route, held_s, requests=requests)
-        if self.size:
+        if self.is_counting:
             self._holders.measure(now, self._holders.find(now, caller), route, held_s, places=requests)
             self._reserve.note_duration(now, held_s)

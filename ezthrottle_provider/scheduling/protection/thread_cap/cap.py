@@ -16,8 +16,9 @@ from ezthrottle_provider.scheduling.protection.long_requests.spans import (
     Span,
     typical_s,
 )
-from ezthrottle_provider.scheduling.protection.reserves.reserve import QUICK_S, places_for
+from ezthrottle_provider.scheduling.protection.reserves.reserve import places_for
 from ezthrottle_provider.scheduling.protection.status import UNVERIFIED
+from ezthrottle_provider.scheduling.seam import QUICK_S
 
 # Hogs with only this part of the places are not why the others lack them.
 _MIN_PLACES: Final = 1 / 3

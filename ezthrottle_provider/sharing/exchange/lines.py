@@ -1,0 +1,202 @@
+"""Takes and returns the slots of shared concurrency limits for one process (``scheduling/line.py``). No I/O.
+
+A process gives up a slot before it reports that, and uses a new one only after the reply. Its lease expires earlier
+than in Redis, because it runs from the time at which the message was built.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from math import inf
+from typing import Final
+
+from ezthrottle_provider.scheduling import Flow, Pool, Scheduler
+from ezthrottle_provider.scheduling.line import TURN_S, Length, Line, Turn
+from ezthrottle_provider.scheduling.ready_requests import ready_in_pool, ready_in_queue
+from ezthrottle_provider.scheduling.shared_limits import SharedLimits
+from ezthrottle_provider.scheduling.upstream_slots import Server
+
+from .line_messages import Grant, LineReply, LineRequest, Report
+from .line_reports import Demand, build_report
+
+# A lease expires this much earlier locally, to allow for clock drift.
+DRIFT_MARGIN_S: Final = 0.1
+_MAX_CUSTOMERS: Final = 200  # whose limits are in one message; the others follow in the next one
+# ``line.lua`` keeps its history for twice this time. One that has expired is no loss of data.
+_HISTORY_S: Final = 300.0
+
+
+class LineSync:
+    """Builds the requests to the lines, and applies the replies."""
+
+    def __init__(self, scheduler: Scheduler, shares: SharedLimits, process: str) -> None:
+        self._scheduler = scheduler
+        self._shares = shares
+        self._process = process
+        self._sequence = 0
+        self._history = (0, 0)  # the epoch and the calls of the last reply
+        self._history_at = -inf
+        self._pending: list[tuple[Demand, dict[str, Flow]]] = []  # for each report, with the flows of its entries
+        self.leaving = False  # the process is exiting: it keeps the slots in use, and asks for none
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether there are leases to renew."""
+        return bool(self._shares.customer_leases) or any(one.is_registered for one in self._shares.pool_leases.values())
+
+    def note_wakeups(self, messages: Iterable[str]) -> bool:
+        """Return whether a message names a line: it has a turn for this process, or recalls its spare slots."""
+        lines = [line for line in map(self._shares.find_line, messages) if line is not None]
+        for line in lines:
+            line.keep = 0
+            self._shares.ask(line)
+        return bool(lines)
+
+    def build_request(self, now: float, ttl_ms: int, *, renews: bool = True) -> LineRequest | None:
+        """Return a message on the limits that are due, or if it ``renews``, on all. None: there is nothing to tell."""
+        due = self._shares.due
+        self._pending = []
+        reports = []
+        for demand in self._demands(now, None if renews else due):
+            due.pop(demand.line, None)
+            report, flows = self._report_on(now, demand)
+            is_needed = bool(report.kept or report.wish or report.entries)
+            if is_needed or demand.line.is_registered:
+                reports.append(report)
+                self._pending.append((demand, flows))
+            demand.line.is_registered = is_needed
+            if not is_needed and demand.owner is not None and not demand.waiting:
+                self._shares.drop_lease(demand.line)
+                # No reply would unpark it any more.
+                self._scheduler.parking.unpark_for_slot(demand.owner)
+        if not reports:
+            return None
+
+        self._sequence += 1
+        history = self._history if now - self._history_at < _HISTORY_S else (0, 0)
+        return LineRequest(self._process, self._sequence, ttl_ms, tuple(reports), *history)
+
+    def _report_on(self, now: float, demand: Demand) -> tuple[Report, dict[str, Flow]]:
+        line = demand.line
+        running = demand.count_running()
+        line.note_need(now, running + demand.waiting)
+        wish = line.wish(now)
+        if self.leaving or line.degraded_limit is not None:
+            wish = demand.room = 0
+
+        line.turns.clear()
+        line.keep = min(line.keep, wish)
+        line.trim(running if demand.is_last else running + demand.wanted)
+        # Requests may run without a slot of the lease: after its expiry, or because they must not wait.
+        line.held = max(line.held if now < line.expires_at else 0, running)
+        kept = max(line.held, line.backlog_limit) if line.degraded_limit is not None and line.backlogged else line.held
+        return build_report(now, demand, kept=kept, wish=wish, unused=line.held - running)
+
+    def note_history(self, now: float, reply: LineReply) -> None:
+        self._history = (reply.epoch, reply.calls)
+        self._history_at = now
+
+    def apply_reply(self, now: float, built_at: float, message: LineRequest, reply: LineReply) -> None:
+        """Update the leases from a reply. The next dispatch starts the requests whose turn it is."""
+        for (demand, flows), report, grant in zip(self._pending, message.reports, reply.grants, strict=True):
+            line = demand.line
+            running = demand.count_running()
+            # Redis may have given the unused slots of an expired lease to others.
+            if now >= line.expires_at:
+                line.held = min(line.held, running)
+            line.expires_at = built_at + message.ttl_ms / 1000.0 - DRIFT_MARGIN_S
+            line.held += grant.spare
+            line.keep = grant.keep
+            self._add_turns(now, demand, grant, flows)
+            if line.trim(running if demand.is_last else running + demand.wanted):
+                self._shares.ask(line)
+
+            is_served = [
+                sum(grant.turns.get(one.path, ())) == sum(one.waiting) for one in report.entries if any(one.waiting)
+            ]
+            line.is_denied = not all(is_served)
+            line.is_contended = grant.is_contended
+            line.is_reserving = grant.is_reserving and line.is_denied
+            line.is_short_beside_rivals = grant.has_rivals and line.is_denied
+            line.workers = max(1, grant.workers)
+            line.backlogged = {flows[path].customer.id: flows[path].customer for path in grant.backlogged}
+
+            if demand.owner is not None and line.held > running:
+                self._scheduler.parking.unpark_for_slot(demand.owner)
+            elif any(is_served):
+                # More requests may wait behind those that were in the line.
+                for flow in flows.values():
+                    flow.customer.pool.peers.has_news = True
+        self._pending = []
+
+    def _add_turns(self, now: float, demand: Demand, grant: Grant, flows: dict[str, Flow]) -> None:
+        line = demand.line
+        for path, by_length in grant.turns.items():
+            if demand.is_last:
+                line.turns += [Turn(flows[path], one, now + TURN_S) for one in Length for _ in range(by_length[one])]
+            else:
+                line.held += sum(by_length)
+                line.turn_ends_at = now + TURN_S
+
+    # -- what this process wants of each limit -------------------------------------------------------------------
+
+    def _demands(self, now: float, only: Container[Line] | None) -> Iterator[Demand]:
+        shares = self._shares
+        for pool in self._scheduler.pools.values():
+            if any(only is None or line in only for line in shares.lines_of_pool(pool)):
+                yield from self._demands_on_pool(now, pool)
+
+        # The search for ready requests has just made the limits due that they wait for.
+        leases = shares.customer_leases
+        names = [line.name[2:] for line in shares.due if line.name.startswith("c/")]
+        if only is None:
+            names += islice(leases, _MAX_CUSTOMERS)
+        for name in islice(dict.fromkeys(names), _MAX_CUSTOMERS):
+            # Move the customer to the end, so that every lease is renewed.
+            line, customer = leases[name] = leases.pop(name)
+            yield self._demand_of_customer(now, line, customer)
+        for pool in self._scheduler.pools.values():
+            pool.peers.has_news = False
+
+    def _demands_on_pool(self, now: float, pool: Pool) -> Iterator[Demand]:
+        room = 0 if pool.is_paused else max(0, pool.limit - pool.in_flight)
+        ready = ready_in_pool(now, pool, self._scheduler.parking) if room else []
+        servers = pool.servers
+        total = self._shares.pool_leases.get(pool.name)
+        if total is not None:
+            running = [(ticket, 1) for ticket in pool.running]
+            yield Demand(total, lambda: pool.in_flight, pool.waiting, running, ready, room, is_last=servers is None)
+            room = min(room, total.held - pool.in_flight)
+        if servers is None:
+            return
+
+        # A waiting request stands in the line of each server, as any may be free first.
+        for server in servers.members:
+            line = self._shares.pool_leases.get(f"{pool.name}@{server.name}")
+            if line is not None:
+                placed = ((ticket, servers.placements.get(ticket)) for ticket in pool.running)
+                running = [(ticket, one.slots) for ticket, one in placed if one is not None and one.server is server]
+                its_room = max(0, min(room, server.slots - server.occupied))
+                waiting = min(its_room, sum(one.requests for one in ready))
+                yield Demand(line, partial(_occupied, server), waiting, running, ready, its_room, is_last=True)
+
+    def _demand_of_customer(self, now: float, line: Line, customer: Flow) -> Demand:
+        parking = self._scheduler.parking
+        flows = parking.limited_flows_of(customer)
+        waiting = sum(flow.waiting for _, flow in flows)
+        demand = Demand(line, partial(parking.in_flight, customer), waiting, room=line.limit, owner=customer)
+        if customer.is_group:
+            demand.ready = [one for pool, queue in flows for one in ready_in_queue(now, pool, parking, queue)]
+            demand.running = [
+                (ticket, 1)
+                for pool, queue in flows
+                for ticket in pool.running
+                if ticket.flow.customer.contender is queue
+            ]
+        return demand
+
+
+def _occupied(server: Server) -> int:
+    return server.occupied

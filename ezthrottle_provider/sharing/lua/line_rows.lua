@@ -1,0 +1,65 @@
+--[[ A part of line.lua: each process's slots in the format of releases up to 0.8.0, which may run beside this one.
+
+Their script divides a limit among the rows of a hash, and takes only slots that are in no row. So the line writes a
+row for each of its processes, and leaves their rows the share that they have been assigned. ``ezthrottle status`` reads
+the rows too (lease_holders.lua).
+
+rows     process   -> "held want expires_ms number assigned"
+         "=amount" -> "0 0 expires_ms 0 0": a live process is configured with this amount
+         ""        -> "round ends_ms ...": sums that their script keeps for a quarter of a second, among many processes
+--]]
+
+local OWN_NUMBER = MAX_INT -- marks the line's rows
+-- The first release sends lower numbers, and tells its amount only in its status.
+local MIN_LATER_NUMBER = MAX_INT / 2
+
+local function write_row(line, id, worker)
+  local want = worker.held
+  for _, entry in pairs(worker.entries) do want = want + sum(entry.waiting) end
+  local expires = line.root.server_ms + worker.expires - line.now
+  local row = format('%d %d %.0f %.0f %d', worker.held, math.min(want, line.amount), expires, OWN_NUMBER, worker.held)
+  redis.call('HSET', line.rows_key, id, row)
+end
+
+local function amount_in_status(line, statuses_key, id)
+  local status = redis.call('HGET', statuses_key, id) or ''
+  local _, last = find(status, '"limit":"' .. line.name .. '","amount":', 1, true)
+  return last and tonumber(status:match('^%d+', last + 1))
+end
+
+-- Return the slots that older processes hold or are due. Sets ``older_workers``, and ``amount`` if theirs applies.
+local function read_older_rows(line, statuses_key, ttl, wake)
+  local now = line.root.server_ms
+  redis.call('HSET', line.rows_key, format('=%d', line.amount), format('0 0 %.0f 0 0', now + ttl))
+  if redis.call('HLEN', line.rows_key) == line.root.workers + 1 then return 0 end
+
+  local held = 0
+  local due = {}
+  local missing = 0
+  local amount_of_first
+  local fields = redis.call('HGETALL', line.rows_key)
+  for at = 1, #fields, 2 do
+    local id = fields[at]
+    local its_held, want, expires, number, assigned = fields[at + 1]:match('^(%d+) (%d+) (%d+) (%d+) (%d+)$')
+    if id == '' and line.root.workers + 2 < #fields / 2 then
+      -- End the round, so that their next call counts the rows again.
+      redis.call('HSET', line.rows_key, id, (fields[at + 1]:gsub('^round %d+', 'round 0')))
+    elseif not expires or tonumber(expires) <= now then
+      redis.call('HDEL', line.rows_key, id)
+    elseif id:sub(1, 1) == '=' then
+      line.amount = math.min(line.amount, tonumber(id:sub(2)))
+    elseif tonumber(number) ~= OWN_NUMBER then
+      local lacking = math.max(0, math.min(want, assigned) - its_held)
+      held = held + its_held
+      missing = missing + lacking
+      if lacking > 0 then due[#due + 1] = id end
+      if tonumber(number) < MIN_LATER_NUMBER then amount_of_first = amount_of_first or amount_in_status(line, statuses_key, id) end
+      line.older_workers = line.older_workers + 1
+    end
+  end
+
+  line.amount = amount_of_first or line.amount
+  for at = 1, math.min(#due, line.amount - held - line.root.slots) do wake(due[at], 'lease') end
+  return held + missing
+end
+
