@@ -66,8 +66,6 @@ class Line(Lease):
 
     # From the last reply:
     is_denied: bool = False  # requests of this process stand in the line
-    is_contended: bool = False  # requests of any process do
-    workers: int = 1
     backlogged: dict[str, Flow] = field(default_factory=dict)  # the customers that have been waiting for a while
 
     backlog_limit: int = 0  # in degraded mode, the slots for all ``backlogged`` customers together
@@ -118,6 +116,7 @@ class Line(Lease):
         else:
             self.degraded_limit = max(held, self.limit // processes, 1)
         self.backlog_limit = self.degraded_limit
+        self.is_contended = False
 
     def open_up(self) -> None:
         """Use the whole limit, except for the ``backlogged`` customers."""
@@ -133,5 +132,5 @@ class Line(Lease):
         self.degraded_limit = None
         self.held = self.keep = 0
         self.expires_at = -inf
-        self.is_denied = self.is_contended = False
+        self.is_denied = False
         self.backlogged.clear()

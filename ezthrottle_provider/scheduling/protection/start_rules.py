@@ -143,6 +143,10 @@ class StartRules(Protection[Ticket, Flow]):
         limit.adaptive.note_arrival(now, customer.contender.id, customer.contender.in_flight)
         if self._is_promised(ticket.caller):
             return True
+        # A slot of the total that is not used here would be used in another process, so the load would not fall.
+        lease = self._pool.peers.lease
+        if lease is not None and lease.is_contended and lease.workers > 1:
+            return True
 
         # Where customers take turns at one of the app's pools, they need no slow start.
         waits = self.app_pool_waits

@@ -28,7 +28,6 @@ local MAX_TTL_MS = 60000
 local KEY_TTL_MS = 10000
 local HISTORY_TTL_MS = 600000
 local FREEZE_MS = 600 -- a process with slots syncs at least twice a second
-local BACKLOG_MS = 500 -- a customer that has waited this long without a break has a backlog
 local MAX_GRANTS = 200 -- bounds the time of one call; the rest is left to the next
 
 -- Read and check the arguments
@@ -138,6 +137,8 @@ end
 local function apply_report(line, worker, report)
   add_slots(line, worker, report.kept - worker.held, report.long - worker.long)
   set_loose(line, worker, 0)
+  -- An offer may date from before a loss of data, a lower limit, or the return of a process that had expired.
+  local keeps_offers = not is_frozen and not line.root.is_overdrawn
   local before = worker.entries
   worker.entries = {}
   for _, entry in ipairs(report.entries) do
@@ -145,7 +146,7 @@ local function apply_report(line, worker, report)
     before[entry.path] = nil
     entry.offers = {0, 0}
     for length = QUICK, LONG do
-      local offers = math.min(old and old.offers[length] or 0, entry.waiting[length])
+      local offers = math.min(keeps_offers and old and old.offers[length] or 0, entry.waiting[length])
       move_to_offers(entry, length, offers)
       add_slots(line, worker, offers, length == QUICK and 0 or offers)
     end
@@ -196,7 +197,7 @@ local function describe(line, worker, keep, spare, free)
   for path, entry in pairs(worker.entries) do
     if sum(entry.offers) > 0 then turns[path] = entry.offers end
     entry.offers = {0, 0}
-    if is_contended and waited_ms(line, path) >= BACKLOG_MS then backlogged[path] = true end
+    if is_contended and has_backlog(line, get_record(line, 'n' .. path)) then backlogged[path] = true end
   end
   return cjson.encode({
     keep = keep, spare = spare, turns = turns, backlogged = backlogged, is_contended = is_contended,
@@ -233,6 +234,7 @@ local function update(line, report)
     grant(line, line.amount - held_by_older - line.root.slots)
     keep = share_spare(line, worker, report.wish, held_by_older)
   end
+  line.root.is_overdrawn = line.root.slots > line.amount
   local spare = math.max(0, keep - worker.held)
   add_slots(line, worker, spare, 0)
   set_loose(line, worker, keep)

@@ -18,6 +18,7 @@ local RANK_FORMAT = '%025.6f'
 local RANK_CHARS = 25
 local NODE_TTL_MS = 10000 -- after its last entry, so that a pause does not clear a debt
 local MAX_EXPIRED = 100 -- in one call; more than a report can add
+local BACKLOG_MS = 500 -- a customer that has waited this long without a break has a backlog
 local CREDIT_REQUESTS = 3 -- as in scheduling/pools.py
 -- A search for the next turn passes this many members of the root that the reserve holds back, and of any other node.
 local MAX_PASSED = 16
@@ -109,6 +110,7 @@ local function open_line(rows_key, records_key, order_key, report, server_ms)
     root.slots = 0
     root.long = 0
     root.loose = 0
+    root.held_by_waiting = 0
     root.workers = 0
     root.turns = 0
   end
@@ -172,6 +174,12 @@ local function count(line, entry, sign)
   end
 end
 
+local function count_held_by_waiting(line, node)
+  local held = is_waiting(node) and node.held or 0
+  line.root.held_by_waiting = line.root.held_by_waiting + held - (node.held_while_waiting or 0)
+  node.held_while_waiting = held
+end
+
 -- Charge the ended requests of an entry, and move the nodes above it to their new places.
 local function settle(line, entry, charged)
   local parent = line.root
@@ -189,6 +197,7 @@ local function settle(line, entry, charged)
       parent.clock = math.max(parent.clock, node.tag)
     end
     relist_node(line, path, node)
+    if depth == 1 then count_held_by_waiting(line, node) end
     parent = node
   end
   parent.key = entry.key
@@ -290,9 +299,7 @@ local function find_next(line, admits)
   return best.id, best.path, best.length
 end
 
--- Return for how long a customer has had waiting requests without a break.
-local function waited_ms(line, path)
-  local node = get_record(line, 'n' .. path)
-  return is_waiting(node) and line.now - node.waits_since or 0
+local function has_backlog(line, node)
+  return is_waiting(node) and line.now - node.waits_since >= BACKLOG_MS
 end
 

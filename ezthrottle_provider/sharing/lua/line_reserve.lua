@@ -1,7 +1,7 @@
 --[[ A part of line.lua: the reserve of ``max_concurrent_total``, by the counts of all processes.
 
 The rules and the numbers are those of one process (scheduling/protection/reserves/reserve.py), with two differences.
-A heavy customer's quick requests leave what the others usually need, because Redis learns late that they have met a
+Heavy customers' quick requests leave what the others usually need, because Redis learns late that they have met a
 lock. And an API key's slots count under whatever name they were taken, since each process learns its owner by itself.
 --]]
 
@@ -67,7 +67,7 @@ local function note_use(line, report, ttl)
 end
 
 local function places_for(line, load, safety)
-  return math.max(1, math.min(math.floor(load + safety * math.sqrt(load) + 0.5), math.floor(line.amount / 2)))
+  return math.min(math.floor(load + safety * math.sqrt(load) + 0.5), math.floor(line.amount / 2))
 end
 
 local function reserve_for(line, load)
@@ -98,7 +98,8 @@ local function reserve_admits(line, path, length)
   local held = math.max(rival.held, own_held)
   local load = math.max(0, load_of(line, root) - load_of(line, rival))
 
-  local reserve = length == QUICK and places_for(line, load, QUICK_SAFETY) or reserve_for(line, load)
+  local needed = places_for(line, load, QUICK_SAFETY)
+  local reserve = length == QUICK and math.max(1, needed) or reserve_for(line, load)
   local headroom = math.min(reserve, math.ceil(line.amount * INITIAL_PART), math.ceil(math.sqrt(line.amount)))
   -- One credential must not shut out the others of its address, which could then never be named.
   if customer.is_credential and rival ~= customer then
@@ -108,7 +109,10 @@ local function reserve_admits(line, path, length)
 
   -- The customer may have taken the loose slots too. If it has to wait for that reason, they are recalled and counted.
   local most_held = math.min(held + root.loose, root.slots)
-  if length == QUICK then return held == 0 or most_held < line.amount - reserve end
+  if length == QUICK then
+    local leaves_room = not has_backlog(line, rival) or root.held_by_waiting < line.amount - needed
+    return held == 0 or (most_held < line.amount - reserve and leaves_room)
+  end
   if most_held == 0 and not is_known_slow(line, customer) then return true end
   return most_held < line.amount - reserve and root.long < line.amount - headroom
 end

@@ -12,6 +12,7 @@ rows     process   -> "held want expires_ms number assigned"
 local OWN_NUMBER = MAX_INT -- marks the line's rows
 -- The first release sends lower numbers, and tells its amount only in its status.
 local MIN_LATER_NUMBER = MAX_INT / 2
+local MAX_OLDER_TTL_MS = 60000
 
 local function write_row(line, id, worker)
   local want = worker.held
@@ -19,6 +20,11 @@ local function write_row(line, id, worker)
   local expires = line.root.server_ms + worker.expires - line.now
   local row = format('%d %d %.0f %.0f %d', worker.held, math.min(want, line.amount), expires, OWN_NUMBER, worker.held)
   redis.call('HSET', line.rows_key, id, row)
+end
+
+-- If the server's clock is set back, the row of a dead process would stay for that much longer.
+local function end_row_at(line, id, row, expires)
+  redis.call('HSET', line.rows_key, id, (row:gsub('^(%d+ %d+) %d+', format('%%1 %.0f', expires))))
 end
 
 local function amount_in_status(line, statuses_key, id)
@@ -48,8 +54,10 @@ local function read_older_rows(line, statuses_key, ttl, wake)
       redis.call('HDEL', line.rows_key, id)
     elseif id:sub(1, 1) == '=' then
       line.amount = math.min(line.amount, tonumber(id:sub(2)))
+      if tonumber(expires) > now + ttl then end_row_at(line, id, fields[at + 1], now + ttl) end
     elseif tonumber(number) ~= OWN_NUMBER then
       local lacking = math.max(0, math.min(want, assigned) - its_held)
+      if tonumber(expires) > now + MAX_OLDER_TTL_MS then end_row_at(line, id, fields[at + 1], now + MAX_OLDER_TTL_MS) end
       held = held + its_held
       missing = missing + lacking
       if lacking > 0 then due[#due + 1] = id end

@@ -1,6 +1,6 @@
 """The judge of shared limits: random traffic must fare on many servers with Redis as it does on one server.
 
-Each seed draws a limit, 2 to 32 servers, a load balancer, quiet customers, and heavy ones of one ``KINDS``. It passes if
+A seed draws a limit, 2 to 32 servers, a load balancer, quiet customers, and the heavy ones of a kind. It passes if
 
 * no limit is ever exceeded,
 * the quiet customers lose at most 1 % more requests than on one server,

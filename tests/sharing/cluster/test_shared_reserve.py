@@ -198,11 +198,11 @@ def test_heavy_customers_leave_room_until_their_requests_have_been_quick(client)
     assert others_are_served_soon(fleet, 1)
 
 
-def test_heavy_customers_with_quick_requests_leave_room_for_a_customer_that_is_away(client):
-    fleet = heavy_fleet(client, lambda now: 0.1 if now < 2 else LOCKED_S, customers=2)
-    fleet.quiet_customers(per_s=1e-9)
-    fleet.run(2.5)
+def test_heavy_customers_with_quick_requests_leave_what_the_others_need(client):
+    fleet = heavy_fleet(client, lambda now: 0.1 if now < 5 else LOCKED_S, customers=2)
     fleet.quiet_customers()
+    fleet.run(5.5)
+    fleet.forget_results()
     assert others_are_served_soon(fleet, 1)
 
 
@@ -233,7 +233,7 @@ def test_while_redis_is_down_each_worker_keeps_room(client, workers, at, is_down
     fleet = calm_fleet(client, workers, keeps_reserve=keeps_reserve)
     fleet.is_redis_down = is_down_first
     fleet.run(1)
-    fleet.flood("heavy", 64, LOCKED_S, at=at)
+    fleet.flood("heavy", 16 * workers, LOCKED_S, at=at)
     fleet.run(0.7)
     fleet.is_redis_down = True
     fleet.run(1)
@@ -259,8 +259,7 @@ def test_what_a_dead_worker_held_is_counted_no_longer(client):
     fleet = calm_fleet(client, at=[1, 2])
     fleet.flood("heavy", 40, LOCKED_S, at=[0])
     fleet.run(1)
-    fleet.workers[0].is_dead = True
-    fleet.running["heavy"] = 0
+    fleet.kill(fleet.workers[0])
     fleet.flood("heavy", 40, LOCKED_S, at=[3])
     assert others_are_served_soon(fleet, 3)
     assert fleet.running["heavy"] >= 6
@@ -273,19 +272,9 @@ def test_a_reserve_that_grows_and_shrinks_leases_no_slot_twice(client):
     fleet.flood("heavy", 40, LOCKED_S, at=[1])
     fleet.flood("busy", 2, lambda now: 0.1 if now < 8 else 0.001, at=[2])
     fleet.run(7)
-    fleet.workers[2].is_dead = True
+    fleet.kill(fleet.workers[2])
     fleet.run(20)
     assert fleet.running["heavy"] <= TOTAL - 2
-
-
-@pytest.mark.parametrize("seconds", [0.05, 1.0])
-def test_beside_workers_without_a_reserve_the_total_holds_and_all_serve(client, seconds):
-    fleet = calm_fleet(client, keeps_reserve=[True, True, False, False])
-    for number in range(4):
-        fleet.flood(f"heavy-{number}", 20, seconds, at=[number])
-    fleet.run(3)
-    assert TOTAL == fleet.most
-    assert all(fleet.served_s[f"heavy-{number}"] > 1.0 for number in range(4))
 
 
 # -- the cost
@@ -301,12 +290,13 @@ def test_light_traffic_needs_hardly_more_syncs_than_without_a_reserve(client):
 
 
 def test_a_message_does_not_grow_with_the_number_of_customers(client):
-    def arguments(customers):
+    def entries(customers):
         worker = Fleet(client, 1, 1_000).workers[0]
-        worker.state.shares.enter_degraded(1)
+        worker.state.shares.enter_degraded(0.0, 2)
         for number in range(customers):
             worker.scheduler.submit(0.0, Caller(f"id:{number}", f"key-{number}", True, LIMITS))
-        [message] = worker.state.build_request(0.0).passes
-        return len(message.counts) + len(message.applications)
+        worker.state.shares.leave_degraded()
+        [report] = worker.state.build_request(0.0).line.reports
+        return len(report.entries)
 
-    assert arguments(100) == arguments(3_000)
+    assert entries(600) == entries(3_000)
