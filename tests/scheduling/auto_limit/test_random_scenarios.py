@@ -35,15 +35,7 @@ def test_small_scenarios_meet_their_targets(kind, caplog):
         pytest.param("surge", 157, id="quick calls after a slow deploy"),
         pytest.param("calm", 25, id="a cleared customer whose requests pile up with everybody's"),
         pytest.param("crowd", 300_004, id="an overload in which one of the equal customers counts as a flooder"),
-        pytest.param(
-            "ramp",
-            15,
-            id="a slow flood whose rate shows no excess",
-            marks=[
-                pytest.mark.extended,
-                pytest.mark.xfail(strict=True, reason="small customers take 2.1 times as long, where 2 is allowed"),
-            ],
-        ),
+        pytest.param("ramp", 15, id="a slow flood whose rate shows no excess", marks=pytest.mark.extended),
     ],
 )
 def test_hard_scenarios_meet_their_targets(kind, seed):
