@@ -116,7 +116,6 @@ class Line(Lease):
         else:
             self.degraded_limit = max(held, self.limit // processes, 1)
         self.backlog_limit = self.degraded_limit
-        self.is_contended = False
 
     def open_up(self) -> None:
         """Use the whole limit, except for the ``backlogged`` customers."""
@@ -128,9 +127,8 @@ class Line(Lease):
         self.backlog_limit = max(1, self.limit // self.workers)
 
     def leave_degraded(self) -> None:
-        """Use the line again, starting without slots."""
+        """Use the line again, starting without slots. Who waited stays known, in case the next sync fails too."""
         self.degraded_limit = None
         self.held = self.keep = 0
         self.expires_at = -inf
         self.is_denied = False
-        self.backlogged.clear()

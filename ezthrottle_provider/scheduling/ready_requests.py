@@ -7,6 +7,7 @@ two requests wait for each other, and none takes a slot of the total that its ow
 from __future__ import annotations
 
 from collections.abc import Iterator
+from heapq import nlargest
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -21,7 +22,7 @@ from .seam import Parked
 # This many customers of a process stand in a line: those whose turns are next here. The others follow them.
 MAX_READY: Final = 8
 _MAX_READY_IN_GROUP: Final = 4
-# So do as many with quick requests, among this many customers. The reserve may hold back all who are before them.
+# So do as many that may use the reserve, among this many customers. It may hold back all who are before them.
 _MAX_SCANNED: Final = 128
 
 
@@ -38,9 +39,9 @@ def ready_in_pool(now: float, pool: Pool, parking: Parking) -> list[Ready]:
     ready = _ready_in(now, pool, parking, pool.root)
     found = list(islice(ready, MAX_READY))
     if pool.peers.lease is not None and pool.peers.lease.is_reserving:
-        expects_quick = pool.protection.expects_quick
-        quick = (one for one in ready if expects_quick(now, one.ticket.caller, one.ticket.request_class.route))
-        found += islice(quick, MAX_READY)
+        # Those whom the reserve holds back have waited longest.
+        passing = (one for one in islice(ready, _MAX_SCANNED) if _may_use_reserve(now, one))
+        found += nlargest(MAX_READY, passing, key=lambda one: one.ticket.submitted_at)
     if pool.waiting and pool.protection.may_block:
         flows = {one.flow for one in found}
         for ticket in islice(pool.protection.passing_candidates(), MAX_READY):
@@ -56,23 +57,40 @@ def ready_in_queue(now: float, pool: Pool, parking: Parking, queue: Flow) -> lis
     return list(islice(_ready_in(now, pool, parking, queue.sublevel), MAX_READY))
 
 
+def _may_use_reserve(now: float, ready: Ready) -> bool:
+    ticket = ready.ticket
+    return not ready.flow.in_flight or ticket.pool.protection.expects_quick(
+        now, ticket.caller, ticket.request_class.route
+    )
+
+
 def _ready_in(now: float, pool: Pool, parking: Parking, level: RoundRobin[Flow]) -> Iterator[Ready]:
+    """Yield a few of each group first, so that a large one hides no customer."""
+    groups = []
     for flow in tuple(islice(level.upcoming(_MAX_SCANNED), _MAX_SCANNED)):
-        if flow.is_group:
-            assert flow.sublevel is not None
-            if flow is pool.unverified_flow or not parking.park_queue_if_blocked(now, flow, pool):
-                yield from islice(_ready_in(now, pool, parking, flow.sublevel), _MAX_READY_IN_GROUP)
-        elif not (blocked_by := parking.blocking_limit(now, flow, pool)):
-            yield from _ready_of(now, pool, parking, flow)
-        # The penalty of an unverified caller applies to its whole group, which the scheduler parks.
-        elif flow.verified or blocked_by != Parked.PENALTY:
-            pool.deactivate(flow)
-            parking.park(now, flow, pool, blocked_by)
+        members = _ready_below(now, pool, parking, flow)
+        yield from islice(members, _MAX_READY_IN_GROUP)
+        groups.append(members)
+    for members in groups:
+        yield from members
+
+
+def _ready_below(now: float, pool: Pool, parking: Parking, flow: Flow) -> Iterator[Ready]:
+    if flow.is_group:
+        assert flow.sublevel is not None
+        if flow is pool.unverified_flow or not parking.park_queue_if_blocked(now, flow, pool):
+            yield from _ready_in(now, pool, parking, flow.sublevel)
+    elif not (blocked_by := parking.blocking_limit(now, flow, pool)):
+        yield from _ready_of(now, pool, parking, flow)
+    # The penalty of an unverified caller applies to its whole group, which the scheduler parks.
+    elif flow.verified or blocked_by != Parked.PENALTY:
+        pool.deactivate(flow)
+        parking.park(now, flow, pool, blocked_by)
 
 
 def _ready_of(now: float, pool: Pool, parking: Parking, customer: Flow) -> Iterator[Ready]:
-    keys = (customer,) if customer.sublevel is None else customer.sublevel.upcoming(_MAX_READY_IN_GROUP)
-    for leaf in tuple(islice(keys, _MAX_READY_IN_GROUP)):
+    keys = (customer,) if customer.sublevel is None else customer.sublevel.upcoming(_MAX_SCANNED)
+    for leaf in tuple(islice(keys, _MAX_SCANNED)):
         ticket = next_ticket(now, leaf)
         # The keys of an address may be different customers. Those of a named customer take turns in this process.
         flow = leaf if ticket.caller.is_unnamed else customer

@@ -61,7 +61,7 @@ def is_capped(flow: Flow) -> bool:
 
 
 def count_ready(flow: Flow) -> int:
-    """Return how many waiting requests could use a flow's limit, and so are worth a lease or a reservation.
+    """Return how many waiting requests could use a flow's limit, and so are worth a reservation.
 
     In a shared queue, requests that a member's own limit holds back must not take the tier's from other processes.
     """

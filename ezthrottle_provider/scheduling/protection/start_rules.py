@@ -145,7 +145,7 @@ class StartRules(Protection[Ticket, Flow]):
             return True
         # A slot of the total that is not used here would be used in another process, so the load would not fall.
         lease = self._pool.peers.lease
-        if lease is not None and lease.is_contended and lease.workers > 1:
+        if lease is not None and lease.is_contended and lease.workers > 1 and lease.degraded_limit is None:
             return True
 
         # Where customers take turns at one of the app's pools, they need no slow start.

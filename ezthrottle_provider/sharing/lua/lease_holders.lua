@@ -2,7 +2,7 @@
 
 KEYS    the hash of a concurrency limit (line_rows.lua): process -> "held want expires_ms number assigned".
         Fields that start with "=" record configured amounts, and are no processes.
-Returns for each row that has not expired: process held assigned (its fair share)
+Returns for each row that has not expired: process held assigned (under a release up to 0.8.0, its share)
 --]]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)

@@ -47,19 +47,29 @@ if not ttl then return invalid('ttl_ms') end
 if wake_prefix == '' or #wake_prefix > 512 then return invalid('wake_prefix') end
 if not known_epoch or not known_calls then return invalid('history') end
 
-local function check_amounts(...)
-  for _, value in ipairs({...}) do assert(value >= 0 and value < 1e18) end
+local function check_numbers(record, names, are_whole)
+  for _, name in ipairs(names) do
+    local value = record[name]
+    assert(value >= 0 and value < MAX_INT and (not are_whole or value % 1 == 0))
+  end
 end
 
--- Raises an error if a field is missing, or out of range.
+-- Raises an error if a field is missing, of another type, or out of range.
 local function parse_report(text)
   local report = cjson.decode(text)
-  assert(#report.name > 0)
-  check_amounts(report.amount + 0, report.kept + 0, report.wish + 0, report.long + 0, report.longest_ms + 0, report.used_s + 0)
+  assert(report.name > '')
+  check_numbers(report, {'amount', 'kept', 'wish', 'long'}, true)
+  check_numbers(report, {'longest_ms', 'used_s'})
+
+  local is_named = {}
   for _, entry in ipairs(report.entries) do
-    assert(#entry.path == NAME_CHARS * #entry.weights and find(entry.path, '^%x+$') and find(entry.key, '^%x*$'))
-    assert(math.min(unpack(entry.weights)) > 0 and #entry.waiting == LONG)
-    check_amounts(entry.running + 0, entry.pending + 0, entry.charged + 0, entry.used_s + 0, entry.last_s + 0, entry.cost + 0, unpack(entry.waiting))
+    assert(#entry.path == NAME_CHARS * #entry.weights and entry.path:find('^%x+$') and entry.key:find('^%x*$'))
+    assert(not is_named[entry.path] and #entry.waiting == LONG)
+    is_named[entry.path] = true
+    for _, weight in ipairs(entry.weights) do assert(weight > 0) end
+    check_numbers(entry.waiting, {QUICK, LONG}, true)
+    check_numbers(entry, {'running'}, true)
+    check_numbers(entry, {'pending', 'charged', 'used_s', 'last_s', 'cost'})
   end
   return report
 end
@@ -112,7 +122,10 @@ local function remove_worker(line, id, worker)
 end
 
 local function remove_expired(line)
-  for _, id in ipairs(take_expired(line, 'e')) do
+  local expired = take_expired(line, 'e')
+  -- Those that are left are still counted, although an older script may have removed their rows.
+  line.has_more_expired = #expired == MAX_EXPIRED
+  for _, id in ipairs(expired) do
     local worker = get_record(line, 'w' .. id)
     if worker then remove_worker(line, id, worker) end
   end
@@ -156,11 +169,21 @@ local function apply_report(line, worker, report)
   for path, old in pairs(before) do replace_entry(line, process, path, old, nil) end
 end
 
+-- A search passes only so many customers that the reserve holds back. Those behind them are found in their own calls.
+local function find_own(line, report)
+  for _, entry in ipairs(report.entries) do
+    for length = LONG, QUICK, -1 do
+      if entry.waiting[length] > 0 and reserve_admits(line, entry.path, length) then return process, entry.path, length end
+    end
+  end
+end
+
 -- Offer the free slots to the customers whose turn it is (invariant 1).
-local function grant(line, free)
+local function grant(line, report, free)
   local offered = {}
   for _ = 1, math.min(free, MAX_GRANTS) do
     local id, path, length = find_next(line, reserve_admits)
+    if not id then id, path, length = find_own(line, report) end
     if not id then break end
     local worker = get_record(line, 'w' .. id)
     take_turn(line, id, worker.entries[path], length)
@@ -231,7 +254,7 @@ local function update(line, report)
 
   local keep = report.kept
   if not is_frozen then
-    grant(line, line.amount - held_by_older - line.root.slots)
+    grant(line, report, line.amount - held_by_older - line.root.slots)
     keep = share_spare(line, worker, report.wish, held_by_older)
   end
   line.root.is_overdrawn = line.root.slots > line.amount

@@ -16,6 +16,7 @@ local QUICK, LONG = 1, 2 -- the ``Length`` of a request (scheduling/line.py)
 local NAME_CHARS = 12
 local RANK_FORMAT = '%025.6f'
 local RANK_CHARS = 25
+local MAX_SERVICE = 1e9 -- of one report, so that tags fit into a rank and keep their precision
 local NODE_TTL_MS = 10000 -- after its last entry, so that a pause does not clear a debt
 local MAX_EXPIRED = 100 -- in one call; more than a report can add
 local BACKLOG_MS = 500 -- a customer that has waited this long without a break has a backlog
@@ -26,6 +27,10 @@ local MAX_PASSED_IN_GROUP = 4
 
 local function sum(by_length)
   return by_length[QUICK] + by_length[LONG]
+end
+
+local function service_of(cost, weight)
+  return math.min(cost / weight, MAX_SERVICE)
 end
 
 local function is_waiting(node_or_entry)
@@ -165,7 +170,7 @@ local function count(line, entry, sign)
     node.entries = node.entries + sign
     node.held = node.held + held
     for length = QUICK, LONG do node.waiting[length] = node.waiting[length] + sign * entry.waiting[length] end
-    if depth > 0 then node.tag = node.tag + sign * entry.pending / entry.weights[depth] end
+    if depth > 0 then node.tag = node.tag + sign * service_of(entry.pending, entry.weights[depth]) end
   end
   if entry.key ~= '' and held ~= 0 then
     local of_key = get_record(line, 'k' .. entry.key) or {held = 0}
@@ -186,7 +191,7 @@ local function settle(line, entry, charged)
   for depth, weight in ipairs(entry.weights) do
     local path = entry.path:sub(1, depth * NAME_CHARS)
     local node = edit_node(line, path)
-    node.tag = math.max(0, node.tag + charged / weight + (node.is_new and parent.clock or 0))
+    node.tag = math.max(0, node.tag + service_of(charged, weight) + (node.is_new and parent.clock or 0))
     node.is_new = nil
     if is_waiting(node) and not node.listed then
       -- A node may not claim the service that it has left unused.

@@ -18,7 +18,10 @@ local function write_row(line, id, worker)
   local want = worker.held
   for _, entry in pairs(worker.entries) do want = want + sum(entry.waiting) end
   local expires = line.root.server_ms + worker.expires - line.now
-  local row = format('%d %d %.0f %.0f %d', worker.held, math.min(want, line.amount), expires, OWN_NUMBER, worker.held)
+  -- Among many processes, their script frees a slot for a row only while that stays assigned to it.
+  local old_row = line.root.keeps_assigned and redis.call('HGET', line.rows_key, id)
+  local assigned = math.max(worker.held, math.min(want, old_row and old_row:match('%d+$') or 0))
+  local row = format('%d %d %.0f %.0f %d', worker.held, math.min(want, line.amount), expires, OWN_NUMBER, assigned)
   redis.call('HSET', line.rows_key, id, row)
 end
 
@@ -37,7 +40,8 @@ end
 local function read_older_rows(line, statuses_key, ttl, wake)
   local now = line.root.server_ms
   redis.call('HSET', line.rows_key, format('=%d', line.amount), format('0 0 %.0f 0 0', now + ttl))
-  if redis.call('HLEN', line.rows_key) == line.root.workers + 1 then return 0 end
+  line.root.keeps_assigned = false
+  if not line.has_more_expired and redis.call('HLEN', line.rows_key) == line.root.workers + 1 then return 0 end
 
   local held = 0
   local due = {}
@@ -67,6 +71,9 @@ local function read_older_rows(line, statuses_key, ttl, wake)
   end
 
   line.amount = amount_of_first or line.amount
+  -- Halfway from its part to the whole limit, the line gives way: its turns may wait long in the row of a heavy customer.
+  local part = line.amount * line.root.workers / (line.root.workers + line.older_workers)
+  line.root.keeps_assigned = line.older_workers > 0 and line.root.slots < (part + line.amount) / 2
   for at = 1, math.min(#due, line.amount - held - line.root.slots) do wake(due[at], 'lease') end
   return held + missing
 end

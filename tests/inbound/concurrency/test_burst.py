@@ -41,10 +41,10 @@ def test_no_span_has_more_than_the_burst_and_the_rate(rps, burst, pauses):
     assert all(len(starts) - index <= burst + rps * (now - at) + 1.001 for index, at in enumerate(starts))
 
 
-def test_without_redis_each_process_has_its_part_of_the_burst():
+def test_without_redis_each_process_has_the_whole_burst():
     limit = SharedRateLimit()
-    limit.enter_degraded(4)
-    assert 5 == starts_at(limit, 100.0, 1.0, 20)
+    limit.enter_degraded()
+    assert 20 == starts_at(limit, 100.0, 1.0, 20)
 
 
 async def served_of(queues, requests, expected):
