@@ -9,6 +9,10 @@ import argparse
 import sys
 from collections.abc import Sequence
 
+from redis import Redis
+
+from ezthrottle_provider.testing import OwnServer, find_server
+
 from .mutants import MUTANTS
 from .seeds import SeedError, replay
 
@@ -24,7 +28,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--last-events", type=int, default=50, metavar="N", help="how many events to print")
     options = parser.parse_args(argv)
     try:
-        simulation = replay(options.seed, options.steps, options.mutant, last_events=options.last_events)
+        with OwnServer(find_server()) as server, Redis.from_url(server.url, protocol=2, decode_responses=True) as redis:
+            simulation = replay(redis, options.seed, options.steps, options.mutant, last_events=options.last_events)
     except SeedError as failure:
         print(failure)
         return 1

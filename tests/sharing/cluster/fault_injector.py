@@ -7,12 +7,15 @@ from copy import deepcopy
 from math import inf
 from typing import TYPE_CHECKING
 
+from .scenarios import ONLY_FLUSHES
 from .store import Store
 
 if TYPE_CHECKING:
     from .hosts import Host
 
 __all__ = ["FaultInjector"]
+
+_MET_S = 1.5  # by then, each process that starts with the simulation has heard of the others
 
 
 class FaultInjector:
@@ -98,19 +101,22 @@ class FaultInjector:
         cluster = self._cluster
         cluster.log_event("the store is emptied")
         cluster.store.flush()
+        cluster.lines.flush()
         cluster.measurements.applied.clear()
-        cluster.measurements.store_lost_data(cluster.now)
+        is_noticed = cluster.scenario.faults == ONLY_FLUSHES and cluster.now > _MET_S
+        cluster.measurements.store_lost_data(cluster.now, is_noticed=is_noticed)
 
     def _fail_over(self) -> None:
         """Take a snapshot of the store, and roll back to it in 100 ms."""
         cluster = self._cluster
-        kept = deepcopy(cluster.store), dict(cluster.measurements.applied)
+        kept = deepcopy(cluster.store), cluster.lines.snapshot(), dict(cluster.measurements.applied)
         cluster.at(cluster.now + 0.1, None, self._promote, kept)
 
-    def _promote(self, kept: tuple[Store, dict[tuple[str, str], int]]) -> None:
+    def _promote(self, kept: tuple[Store, dict[str, bytes], dict[tuple[str, str], int]]) -> None:
         cluster = self._cluster
         cluster.log_event("the store fails over and loses 100 ms")
-        cluster.store, cluster.measurements.applied = kept
+        cluster.store, lines, cluster.measurements.applied = kept
+        cluster.lines.restore(lines)
         cluster.measurements.store_lost_data(cluster.now)
 
     def _step_clock(self) -> None:

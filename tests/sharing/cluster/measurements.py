@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from dataclasses import dataclass
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from . import invariants
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from ezthrottle_provider.sharing.exchange.messages import ChargeReply, ChargeRequest, SyncReply, SyncRequest
 
     from .hosts import Host, Request
@@ -22,13 +26,22 @@ _QUIET_US = 1_999_000
 _TOLERATED_STEP_S = 0.05
 
 
+@dataclass(slots=True)
+class Granted:
+    """What its messages and their replies have left a process of one limit."""
+
+    slots: int = 0
+    ends_at: float = -inf  # on the clock of the process
+    is_contended: bool = False  # requests waited, and other processes used the limit too
+
+
 class Measurements:
     """Records waiting and served requests, reported charges, leases, and the store's data losses."""
 
     def __init__(self) -> None:
         self.starts = self.syncs = self.calls = 0
         self.starts_degraded = 0
-        self.starts_excused = 0  # under a lease that the store had lost
+        self.starts_excused = 0  # above a limit, because the store had lost leases
         self.largest = 0.001  # the largest charge of a request
         self.widest = 0.0  # spread between two customers, as a part of its bound
         self.served: dict[str, float] = defaultdict(float)  # by customer, normalised
@@ -38,9 +51,14 @@ class Measurements:
         self.applied: dict[tuple[str, str], int] = {}  # of the last message that the store took in
         # When each account was last reported, by pool and account, on the store's clock.
         self.reported_us: dict[tuple[str, str], int] = {}
-        self.lease_ends: dict[tuple[str, str], float] = {}  # by process and limit, on the clock of the process
+        self.granted: dict[tuple[str, str], Granted] = defaultdict(Granted)  # by process and limit
+        # The running requests under each limit, and whether the store must have known of each all the time.
+        self.running: dict[str, dict[Request, bool]] = defaultdict(dict)
+        self.full_at: dict[str | tuple[str, str], float] = defaultdict(float)  # by limit, or by process and pool
+        self.line_anchors: dict[tuple[str, str], tuple[int, int, float]] = {}
+        self.backlogs: dict[str, int] = defaultdict(int)  # how often each customer has begun to wait anywhere
         # Each customer's leaky bucket: the starts above its rate, and the time of the last one.
-        self.levels: dict[str, tuple[float, float]] = {}
+        self.levels: dict[str | tuple[str, str], tuple[float, float]] = {}
         # The shortest and the longest delay of each customer's reserved send times.
         self.delays: dict[str, tuple[float, float]] = {}
         self.waiting: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))  # by customer and process
@@ -62,6 +80,8 @@ class Measurements:
         """Note that a request waits."""
         id_ = request.client.customer.id
         places = self.waiting[id_]
+        if not places:
+            self.backlogs[id_] += 1
         places[request.host.name] += 1
         if places[request.host.name] == 1:
             self.epochs[id_] += 1
@@ -75,8 +95,10 @@ class Measurements:
             del places[request.host.name]
             self.epochs[id_] += 1
 
-    def started(self, request: Request, now: float) -> None:
-        """Note a start."""
+    def started(self, request: Request, now: float, limits: Iterable[str]) -> None:
+        """Note a start under these limits."""
+        for limit in limits:
+            self.running[limit][request] = now >= self.excused_until
         client = request.client
         place = request.host.name, client.pool
         self.starts += 1
@@ -87,6 +109,8 @@ class Measurements:
 
     def ended(self, request: Request, now: float, charged: float) -> None:
         """Note what a request was charged in the end."""
+        for running in self.running.values():
+            running.pop(request, None)
         client = request.client
         customer = client.customer
         if charged > self.largest:
@@ -94,10 +118,14 @@ class Measurements:
         amount = charged / customer.limits.weight
         self.served[customer.id] += amount
         account = ("c/" if customer.verified else "u/") + customer.id
-        self.served_by[request.host.name, client.pool, account] += amount
+        if customer.tier is None:
+            self.served_by[request.host.name, client.pool, account] += amount
 
     def died(self, host: Host, now: float) -> None:
-        """Note that a process is gone, with all that waited there."""
+        """Note that a process is gone, with all that ran and waited there."""
+        for running in self.running.values():
+            for request in host.requests:
+                running.pop(request, None)
         for id_, places in self.waiting.items():
             if places.pop(host.name, 0):
                 self.epochs[id_] += 1
@@ -105,9 +133,17 @@ class Measurements:
     # -- syncs --------------------------------------------------------------------------------------------------------
 
     def sync_built(self, host: Host, sync: SyncRequest) -> None:
-        """Note the charges that a process reports, once for each message."""
+        """Note the charges that a process reports, once for each message, and the slots that it keeps."""
         self.syncs += 1
         self.calls += len(sync)
+        # Redis may have seen any of the messages since the last reply.
+        for report in sync.line.reports if sync.line else ():
+            granted = self.granted[host.name, report.name]
+            granted.slots = min(granted.slots, report.kept)
+        for (process, limit), granted in self.granted.items():
+            # A process drops what it knows of a limit that it does not use.
+            if process == host.name and host.state.shares.find_line(limit) is None:
+                granted.is_contended = False
         for charge in sync.charges:
             invariants.accounts_are_unique(charge)
             if self.numbers.get((host.name, charge.pool)) != charge.sequence:
@@ -138,11 +174,27 @@ class Measurements:
         return reply
 
     def leases_applied(self, host: Host, sync: SyncRequest, replies: SyncReply) -> None:
-        """Note which leases a process has now."""
-        if sync.lease is not None and replies.leased is not None:
-            ends_at = sync.built_at + sync.lease.ttl_ms / 1000.0
-            for want in sync.lease.demands:
-                self.lease_ends[host.name, want.limit] = ends_at
+        """Note which leases a reply gives a process. A degraded one takes none."""
+        if sync.line is None or replies.granted is None or host.state.alone:
+            return
+        for report, grant in zip(sync.line.reports, replies.granted.grants, strict=True):
+            self.granted[host.name, report.name] = Granted(
+                slots=report.kept + grant.spare + sum(map(sum, grant.turns.values())),
+                ends_at=sync.built_at + sync.line.ttl_ms / 1000.0,
+                is_contended=grant.is_contended and grant.workers > 1,
+            )
+
+    def line_called(self, limit: str, now: float) -> None:
+        """Note that the store may have given away the slots of requests whose lease has ended."""
+        running = self.running[limit]
+        for request in running:
+            host = request.host
+            if host.clock(now) >= self.granted[host.name, limit].ends_at - _TOLERATED_STEP_S:
+                running[request] = False
+
+    def running_in(self, host: Host, limit: str) -> int:
+        """Return how many requests run under a limit in one process."""
+        return sum(request.host is host for request in self.running[limit])
 
     def reply_received(self, host: Host, now: float) -> None:
         """Note that a process received a reply."""
@@ -164,10 +216,11 @@ class Measurements:
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
-    def store_lost_data(self, now: float) -> None:
-        """Note that the store was emptied, or lost its last writes."""
+    def store_lost_data(self, now: float, *, is_noticed: bool = False) -> None:
+        """Note that the store was emptied, or lost its last writes. If that ``is_noticed``, limits must hold."""
         self.reported_us.clear()
-        self.excused_until = max(self.excused_until, now + EXCUSED_S)
+        if not is_noticed:
+            self.excused_until = max(self.excused_until, now + EXCUSED_S)
         self.rate_excused_until = max(self.rate_excused_until, now + EXCUSED_S)
 
     def store_clock_stepped(self, now: float, step_s: float) -> None:

@@ -6,12 +6,14 @@ Each seed has only some kinds of faults and limits, because faults that always o
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from ezthrottle_provider.scheduling import Caller, Limits
 
-__all__ = ["NO_FAULTS", "Client", "Customer", "Faults", "Scenario", "draw_scenario", "make_customer"]
+__all__ = ["NO_FAULTS", "ONLY_FLUSHES", "Client", "Customer", "Faults", "Scenario", "draw_scenario", "make_customer"]
+
+_TIER = "free"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +35,7 @@ class Faults:
 
 
 NO_FAULTS = Faults()
+ONLY_FLUSHES = Faults(flush_every_s=1.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +46,7 @@ class Customer:
     limits: Limits
     verified: bool
     callers: tuple[Caller, ...]
+    tier: Limits | None = None  # of the shared queue in which it waits
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +82,7 @@ class Scenario:
     max_wait_s: float = 3.0
     pools: Mapping[str, int] = field(default_factory=dict)
     totals: Mapping[str, int] = field(default_factory=dict)
+    has_reserve: bool = False  # under the total of the default pool
     drift: float = 1e-4
 
     @property
@@ -85,18 +90,33 @@ class Scenario:
         """Whether nothing goes wrong."""
         return self.faults == NO_FAULTS
 
+    def limits_of(self, client: Client) -> dict[str, int]:
+        """Return the shared concurrency limits that apply to a client's requests, by their names in Redis."""
+        customer = client.customer
+        amounts = {
+            "c/" + customer.id: customer.limits.max_concurrent,
+            "c/tier:" + _TIER: customer.tier and customer.tier.max_concurrent,
+            "t/" + client.pool: self.totals.get(client.pool),
+        }
+        return {name: amount for name, amount in amounts.items() if amount}
 
-def make_customer(id_: str, limits: Limits, *, verified: bool = True, keys: int = 1) -> Customer:
-    """Make a customer with this many keys."""
-    callers = tuple(Caller(id_, f"{id_}#{number}", verified, limits) for number in range(keys))
-    return Customer(id_, limits, verified, callers)
+
+def make_customer(
+    id_: str, limits: Limits, *, verified: bool = True, keys: int = 1, tier: Limits | None = None
+) -> Customer:
+    """Make a customer with this many keys. With the limits of a ``tier``, it waits in that tier's shared queue."""
+    in_tier = {} if tier is None else {"tier": _TIER, "account_queue": False, "tier_limits": tier}
+    callers = tuple(Caller(id_, f"{id_}#{number}", verified, limits, **in_tier) for number in range(keys))
+    return Customer(id_, limits, verified, callers, tier)
 
 
 def draw_scenario(seed: int) -> Scenario:
-    """Draw a scenario. Every fourth has no faults, and in some of these a customer moves between processes."""
+    """Draw a scenario. Every fourth has no faults, and some of these are about fairness between processes."""
     random = Random(f"world {seed}")
     if seed % 16 == 8:
         return _moved_scenario(seed, random)
+    if seed % 16 == 12:
+        return _apart_scenario(seed, random)
     processes = random.randint(2, 4) if random.random() < 0.7 else random.randint(5, 8)
     slots = tuple(random.randint(1, 8) for _ in range(processes))
     clients: list[Client] = []
@@ -104,14 +124,53 @@ def draw_scenario(seed: int) -> Scenario:
     for number in range(random.randint(2, 6)):
         clients += _clients(random, _customer(random, number), processes, mean_s)
     total = sum(slots)
-    return Scenario(
+    scenario = Scenario(
         seed=seed,
         slots=slots,
         clients=tuple(clients),
-        faults=NO_FAULTS if seed % 4 == 0 else _faults(random),
+        faults=NO_FAULTS if seed % 4 == 0 else ONLY_FLUSHES if seed % 16 == 14 else _faults(random),
         max_wait_s=random.choice((1.0, 2.0, 4.0)),
         pools={"exports": 2} if any(client.pool == "exports" for client in clients) else {},
-        totals={"default": random.randint(1, total)} if random.random() < 0.25 else {},
+        totals={"default": random.randint(1, total)} if random.random() < 0.5 else {},
+    )
+    if random.random() < 0.25:
+        scenario = _with_tier(scenario, random, mean_s)
+    if scenario.totals.get("default", 0) >= 4 and random.random() < 0.3:
+        scenario = _with_reserve(scenario, random)
+    return scenario
+
+
+def _with_tier(scenario: Scenario, random: Random, mean_s: float) -> Scenario:
+    """Add customers that have one queue and one limit together; sometimes more of them than a report names."""
+    tier = Limits(max_concurrent=random.randint(1, 6))
+    clients = list(scenario.clients)
+    for number in range(random.choice((2, 3, 12))):
+        member = make_customer(f"m{number}", Limits(max_concurrent=random.choice((None, None, 2))), tier=tier)
+        clients += _clients(random, member, len(scenario.slots), mean_s)
+    return replace(scenario, clients=tuple(clients), pools={"exports": 2})
+
+
+def _with_reserve(scenario: Scenario, random: Random) -> Scenario:
+    """Keep a reserve, and add a customer whose long requests it holds back."""
+    homes = tuple(range(len(scenario.slots)))
+    slow = Client(
+        customer=make_customer("slow", Limits()), homes=homes, threads=random.randint(2, 12), mean_s=0.6, sigma=0.0
+    )
+    return replace(scenario, clients=(*scenario.clients, slow), has_reserve=True)
+
+
+def _apart_scenario(seed: int, random: Random) -> Scenario:
+    """A light customer waits in all processes but one, and a heavy one in that. Only their total holds them back."""
+    processes = random.randint(2, 5)
+    total = random.randint(2, 6)
+    light = make_customer("light", Limits(weight=1.0))
+    heavy = make_customer("heavy", Limits(weight=float(random.randint(3, 10))))
+    clients = [
+        Client(customer=light if home else heavy, homes=(home,), threads=3 * total, mean_s=0.05, sigma=0.0)
+        for home in range(processes)
+    ]
+    return Scenario(
+        seed=seed, slots=(total,) * processes, clients=tuple(clients), totals={"default": total}, max_wait_s=30.0
     )
 
 

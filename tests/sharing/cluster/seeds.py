@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 
+from redis import Redis
+
 from . import mutants
 from .scenarios import draw_scenario
 from .simulation import Simulation
@@ -20,15 +22,15 @@ def command(seed: int, steps: int, mutant: str | None = None) -> str:
     return f"python -m tests.sharing.cluster --seed {seed} --steps {steps}" + (f" --mutant {mutant}" if mutant else "")
 
 
-def replay(seed: int, steps: int, mutant: str | None = None, *, last_events: int = 0) -> Simulation:
-    """Run a seed. Raises ``SeedError`` when an invariant does not hold, or the logic itself fails.
+def replay(redis: Redis, seed: int, steps: int, mutant: str | None = None, *, last_events: int = 0) -> Simulation:
+    """Run a seed, with its lines on a server that it empties.
 
-    The error's message lists the ``last_events``.
+    Raises ``SeedError`` when an invariant does not hold, or the logic itself fails. It lists the ``last_events``.
     """
     simulation = None
     with mutants.applied(mutant) if mutant else nullcontext():
         try:
-            simulation = Simulation(draw_scenario(seed))
+            simulation = Simulation(draw_scenario(seed), redis)
             simulation.run(steps)
         except Exception as error:  # whatever the logic raises is a finding, as is a broken invariant
             recent_events = [] if simulation is None or not last_events else simulation.recent_events(last_events)

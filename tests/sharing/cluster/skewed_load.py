@@ -10,6 +10,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
+from redis import Redis
+
 from ezthrottle_provider.scheduling import Limits
 
 from .scenarios import Client, Scenario, make_customer
@@ -26,6 +28,7 @@ __all__ = [
     "served_between",
     "served_in_bursts",
     "skewed_scenario",
+    "under_a_total",
 ]
 
 BURST_S = 5.0
@@ -67,15 +70,20 @@ def skewed_scenario(*, processes: int, slots: int, customers: int, seed: int) ->
     return Scenario(seed=seed, slots=(slots,) * processes, clients=tuple(clients), max_wait_s=1e6)
 
 
+def under_a_total(scenario: Scenario) -> Scenario:
+    """Return the same load under a total that each process could use up by itself."""
+    return replace(scenario, totals={"default": min(scenario.slots)})
+
+
 def one_scheduler(scenario: Scenario) -> Scenario:
     """Return the same load in one process that has all slots."""
     clients = tuple(replace(client, homes=(0,)) for client in scenario.clients)
     return replace(scenario, slots=(sum(scenario.slots),), clients=clients)
 
 
-def measured(scenario: Scenario, times_s: Sequence[float], *, alone: bool = False) -> Iterator[Spread]:
+def measured(redis: Redis, scenario: Scenario, times_s: Sequence[float], *, alone: bool = False) -> Iterator[Spread]:
     """Run a scenario and yield the spread at each of the times. With ``alone``, the processes never sync."""
-    simulation = Simulation(scenario, alone=alone, checks_shares=False)
+    simulation = Simulation(scenario, redis, alone=alone, checks_shares=False)
     customers = {client.customer.id for client in scenario.clients}
     for at_s in times_s:
         simulation.run_until(at_s)
@@ -107,12 +115,12 @@ def intermittent_scenario(*, seed: int) -> Scenario:
     return Scenario(seed=seed, slots=(slots,) * processes, clients=tuple(clients), max_wait_s=10.0)
 
 
-def served_in_bursts(scenario: Scenario, *, bursts: int) -> dict[str, float]:
+def served_in_bursts(redis: Redis, scenario: Scenario, *, bursts: int) -> dict[str, float]:
     """Return what each customer of a intermittent scenario was served, per weight, while all were there.
 
     The half second after a burst, in which what still waits is served, belongs to it.
     """
-    simulation = Simulation(scenario, checks_shares=False)
+    simulation = Simulation(scenario, redis, checks_shares=False)
     served = dict.fromkeys((client.customer.id for client in scenario.clients), 0.0)
     for burst in range(bursts):
         simulation.run_until(2.0 * BURST_S * burst)
@@ -151,9 +159,9 @@ def _apart(*clients: Client) -> Scenario:
     return Scenario(seed=1, slots=(8, 8), clients=clients, max_wait_s=10.0)
 
 
-def served_between(scenario: Scenario, since_s: float, until_s: float) -> dict[tuple[int, str], float]:
+def served_between(redis: Redis, scenario: Scenario, since_s: float, until_s: float) -> dict[tuple[int, str], float]:
     """Return the slots that each customer had on average at each process, by the number of that."""
-    simulation = Simulation(scenario, checks_shares=False)
+    simulation = Simulation(scenario, redis, checks_shares=False)
     simulation.run_until(since_s)
     before = dict(simulation.measurements.served_by)
     simulation.run_until(until_s)

@@ -13,6 +13,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+import redis
 
 from .__main__ import main
 from .mutants import MUTANTS
@@ -21,25 +22,49 @@ from .seeds import SeedError, command, replay
 
 STEPS = 1000
 QUICK_SEEDS = 4
-# How many seeds a mutant may go unnoticed for; the rarest needs a pause at just the wrong moment.
+# How many seeds a mutant may go unnoticed for.
 WITHIN = 256
 # Where the search begins for those that the quick seeds miss. A number that is out of date only makes it longer.
 RARE = {
-    "times_start_at_once": 6,
+    "keeps_released_slots": 4,
+    "spare_slots_are_not_counted": 4,
+    "late_replies_are_applied": 5,
+    "late_times_are_used": 6,
+    "rate_timers_are_lost": 6,
+    "send_times_do_not_unpark": 6,
+    "leases_never_expire": 7,
+    "leases_start_at_the_reply": 7,
     "no_starvation_relief": 8,
-    "keeps_released_slots": 10,
-    "leases_start_at_the_reply": 14,
-    "leases_never_expire": 37,
-    "late_times_are_used": 45,
+    "line_ignores_weights": 12,
+    "dead_processes_keep_their_slots": 15,
 }
 # Those that the first seed notices.
-PLAIN = {"deadlines_are_not_due", "joins_always_lift", "nothing_is_unparked", "weights_do_not_count"}
+PLAIN = {
+    "deadlines_are_not_due",
+    "joins_always_lift",
+    "line_grants_a_slot_too_many",
+    "nothing_is_unparked",
+    "weights_do_not_count",
+}
+# Those that need a set order of messages. They are the controls of test_process_state and test_deploys.
+ELSEWHERE = {
+    "data_loss_goes_unnoticed",
+    "overtaken_messages_count",
+    "own_amount_applies",
+    "spare_slots_are_not_recalled",
+}
+
+
+@pytest.fixture(scope="module")
+def client(server):
+    with redis.Redis.from_url(server.url, protocol=2, decode_responses=True) as connected:
+        yield connected
 
 
 @cache
-def starts_in(seed: int) -> tuple[int, int]:
+def starts_in(client: redis.Redis, seed: int) -> tuple[int, int]:
     """Run a seed that must hold; return how many requests started, and how many of them without Redis."""
-    measurements = replay(seed, STEPS).measurements
+    measurements = replay(client, seed, STEPS).measurements
     return measurements.starts, measurements.starts_degraded
 
 
@@ -47,8 +72,8 @@ def starts_in(seed: int) -> tuple[int, int]:
 @pytest.mark.parametrize(
     "seeds", [range(QUICK_SEEDS), pytest.param(range(QUICK_SEEDS, 50), marks=pytest.mark.extended)], ids=str
 )
-def test_invariants_hold_under_random_faults(seeds: range) -> None:
-    starts, alone = zip(*map(starts_in, seeds), strict=True)
+def test_invariants_hold_under_random_faults(client: redis.Redis, seeds: range) -> None:
+    starts, alone = zip(*(starts_in(client, seed) for seed in seeds), strict=True)
     assert sum(starts) > 200 * len(seeds)
     assert any(alone)  # the faults do happen
 
@@ -57,19 +82,19 @@ def test_invariants_hold_under_random_faults(seeds: range) -> None:
     "mutant",
     [
         pytest.param(name, marks=[] if name in PLAIN else pytest.mark.extended)
-        for name in sorted(MUTANTS.keys() - {"drops_lease_without_release"})  # for that see test_process_state
+        for name in sorted(MUTANTS.keys() - ELSEWHERE)
     ],
 )
-def test_simulation_detects_each_mutant(mutant: str) -> None:
-    seed = next((seed for seed in range(RARE.get(mutant, 0), WITHIN) if _fails(seed, mutant)), None)
+def test_simulation_detects_each_mutant(client: redis.Redis, mutant: str) -> None:
+    seed = next((seed for seed in range(RARE.get(mutant, 0), WITHIN) if _fails(client, seed, mutant)), None)
     assert seed is not None, f"{WITHIN} seeds do not notice {mutant}"
-    starts_in(seed)  # the control: it is not the seed
+    starts_in(client, seed)  # the control: it is not the seed
 
 
 @pytest.mark.extended
 def test_a_seed_replays_exactly_in_another_process() -> None:
     # Another hash of every string, and another address of every object: whatever is done in the order of a set shows.
-    # In this seed a process dies with hundreds of requests that arrived at the same moment.
+    # In this seed processes die with requests that arrived at the same moment.
     once, again = (
         subprocess.run(
             [sys.executable, *command(131, 2000).split()[1:]],
@@ -84,9 +109,9 @@ def test_a_seed_replays_exactly_in_another_process() -> None:
     assert once == again
 
 
-def test_failing_seed_prints_its_replay_command(capsys: pytest.CaptureFixture[str]) -> None:
-    mutant = "store_trusts_expired_leases"
-    seed = next(seed for seed in count(1) if _fails(seed, mutant))
+def test_failing_seed_prints_its_replay_command(client: redis.Redis, capsys: pytest.CaptureFixture[str]) -> None:
+    mutant = "line_grants_a_slot_too_many"
+    seed = next(seed for seed in count() if _fails(client, seed, mutant))
     assert 1 == main(["--seed", str(seed), "--steps", str(STEPS), "--mutant", mutant])
     lines = capsys.readouterr().out.splitlines()
     assert command(seed, STEPS, mutant) == lines[-1]
@@ -105,11 +130,13 @@ def test_scenarios_cover_all_faults_and_cluster_sizes() -> None:
     assert 50 == sum(scenario.is_fault_free for scenario in scenarios)
     for kind in ("pause", "crash", "down", "flush", "failover", "step"):
         assert any(getattr(scenario.faults, kind + "_every_s") for scenario in scenarios), kind
+    assert any(scenario.has_reserve for scenario in scenarios)
+    assert any(client.customer.tier for scenario in scenarios for client in scenario.clients)
 
 
-def _fails(seed: int, mutant: str) -> bool:
+def _fails(client: redis.Redis, seed: int, mutant: str) -> bool:
     try:
-        replay(seed, STEPS, mutant)
+        replay(client, seed, STEPS, mutant)
     except SeedError:
         return True
     return False
