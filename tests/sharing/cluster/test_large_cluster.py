@@ -1,22 +1,21 @@
-"""More processes than slots, and more than a thousand: each gets its turn, and Redis has time for all."""
+"""More processes than slots, and a hundred: each customer gets its turn, and Redis has time for all."""
 
 from __future__ import annotations
 
 from functools import cache
-from statistics import median
 
 import pytest
 import redis
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection
-from ezthrottle_provider.sharing.connection.scripts import LEASE
+from ezthrottle_provider.sharing.connection.scripts import LINE
 from ezthrottle_provider.sharing.exchange import redis_load
-from ezthrottle_provider.sharing.exchange.messages import LeaseReply, LeaseRequest, LimitDemand, SyncReply
+from ezthrottle_provider.sharing.exchange.messages import SyncReply
 from ezthrottle_provider.sharing.exchange.state import ProcessState
 
-from .large_cluster import LargeCluster, three_customers
-from .script_replay import START_US, Replay, changed
+from .fleet import Fleet, named
+from .script_replay import changed
 from .store import Store
 
 
@@ -26,69 +25,76 @@ def client(own_server):
         yield connected
 
 
-def own_customer(index):
-    return [(f"c{index}", 1.0)] * 2
+def with_own_customers(client, processes, total, request_s, line=LINE):
+    """Return a fleet in which each process has a customer of its own, with two connections."""
+    fleet = Fleet(client, processes, total, keeps_reserve=False, slots=2, line=line)
+    for index in range(processes):
+        fleet.flood(f"c{index}", 2, request_s, at=[index])
+    return fleet
 
 
-def served(cluster, seconds):
-    cluster.run(2)
-    cluster.reset_counters()
-    cluster.run(seconds)
-    return sorted(process.served_s for process in cluster.processes.values())
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(("service_s", "seconds"), [(0.1, 2), (0.6, 6)])
-def test_with_more_processes_than_slots_each_gets_its_turn(client, service_s, seconds):
-    cluster = LargeCluster(client, 48, 8, customers=own_customer, service_s=service_s)
-    each = served(cluster, seconds)
-    assert each[0] > 0
-    assert 8 == cluster.most
-    assert sum(each) > 0.9 * 8 * seconds
+def measure(fleet, seconds):
+    fleet.run(2)
+    fleet.forget_results()
+    fleet.run(seconds)
 
 
 @pytest.mark.extended
-def test_control_processes_starve_without_rotation(client):
-    stuck = changed(LEASE, "local MAX_MOVES = 50", "local MAX_MOVES = 0")
-    assert 0 == served(LargeCluster(client, 48, 8, customers=own_customer, service_s=0.1, lease=stuck), 2)[0]
+@pytest.mark.parametrize(("request_s", "seconds"), [(0.1, 2), (0.6, 6)])
+def test_with_more_processes_than_slots_each_gets_its_turn(client, request_s, seconds):
+    fleet = with_own_customers(client, 48, 8, request_s)
+    fleet.run(2)
+    before_s = fleet.served_s.total()
+    fleet.run(seconds)
+    assert 48 == len(fleet.served)
+    assert max(fleet.served_s.values()) - min(fleet.served_s.values()) < 3 * request_s
+    assert 8 == fleet.most
+    assert fleet.served_s.total() - before_s > 0.9 * 8 * seconds
+
+
+@pytest.mark.extended
+def test_control_processes_starve_if_the_order_ignores_what_they_have_used(client):
+    by_name = changed(LINE, "format(RANK_FORMAT, node.tag)", "format(RANK_FORMAT, 0)")
+    fleet = with_own_customers(client, 48, 8, 0.1, by_name)
+    measure(fleet, 2)
+    assert len(fleet.served) < 24
 
 
 @pytest.mark.extended
 def test_idle_processes_release_scarce_slots(client):
-    cluster = LargeCluster(client, 60, 10, customers=lambda index: [(f"c{index}", 1.0)], service_s=0.05, pause_s=1.0)
-    served(cluster, 4)
-    waits_s = sorted(cluster.waits_s)
+    fleet = Fleet(client, 60, 10, keeps_reserve=False, slots=2)
+    for index in range(60):
+        fleet.stream("quiet", 1, 0.05, at=[index], callers=[named(f"c{index}")])
+    measure(fleet, 4)
+    waits_s = fleet.waits_s()
     assert len(waits_s) > 180
     assert waits_s[len(waits_s) * 95 // 100] < 0.05
 
 
 @pytest.mark.slow
 def test_the_total_holds_while_processes_die_until_few_are_left(client):
-    cluster = LargeCluster(client, 40, 12, customers=own_customer)
-    cluster.run(2)
-    for process in list(cluster.processes.values())[:20]:
-        cluster.kill(process)
-        cluster.run(0.05)
-    assert 12 == cluster.most
-    assert sum(served(cluster, 2)) > 0.9 * 12 * 2
-    assert 12 == cluster.most
-
-
-def test_more_than_a_thousand_processes_get_their_slots(client):
-    replay = Replay(client, LEASE)
-    messages = [LeaseRequest(f"p{i}", 2**52, 1500, (LimitDemand("t/a", 3000, 0, 2),)) for i in range(1100)]
-    replies, _ = replay.run_all(START_US, [(LEASE, message) for message in messages])
-    assert {(2,)} == {one.held for one in map(LeaseReply.parse, replies, messages)}
+    fleet = with_own_customers(client, 40, 12, 0.25)
+    fleet.run(2)
+    for worker in fleet.workers[:20]:
+        fleet.kill(worker)
+        fleet.run(0.05)
+    assert 12 == fleet.most
+    measure(fleet, 2)
+    assert fleet.served_s.total() > 0.9 * 12 * 2
+    assert 12 == fleet.most
 
 
 @pytest.mark.extended
 def test_a_hundred_processes_keep_the_total_and_the_shares(client):
-    cluster = LargeCluster(client, 100, 133, customers=three_customers, service_s=0.5)
-    each = served(cluster, 12)
-    assert cluster.most <= 133
-    assert each[0] > median(each) / 2
-    for name, served_s in cluster.served_s.items():
-        assert served_s * 7 / sum(each) / int(name[1]) == pytest.approx(1.0, abs=0.2)
+    weights = {"light": 1, "middle": 2, "heavy": 4}
+    fleet = Fleet(client, 100, 133, keeps_reserve=False, slots=2)
+    for name, weight in weights.items():
+        fleet.flood(name, 200, 0.5, caller=named(name, Limits(weight=weight)))
+    measure(fleet, 12)
+    assert fleet.most <= 133
+    assert fleet.served_s.total() > 0.9 * 133 * 12
+    for name, weight in weights.items():
+        assert pytest.approx(1.0, abs=0.2) == fleet.served_s[name] * 7 / fleet.served_s.total() / weight
 
 
 @cache
