@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from ezthrottle_provider.sharing.exchange.fair_share import _MAX_CALM_ACCOUNTS
+
 from . import invariants
 
 if TYPE_CHECKING:
@@ -31,6 +33,7 @@ class Granted:
     """What its messages and their replies have left a process of one limit."""
 
     slots: int = 0
+    own: int = 0  # of these, the ones that the store has granted; the others were taken in degraded mode
     ends_at: float = -inf  # on the clock of the process
     is_contended: bool = False  # requests waited, and other processes used the limit too
 
@@ -69,7 +72,7 @@ class Measurements:
         self.starts_at: dict[tuple[str, str], deque[float]] = defaultdict(lambda: deque(maxlen=200))
         # When each process received its last two replies.
         self.replied_at: dict[str, tuple[float, float]] = {}
-        self.unsure: set[str] = set()  # processes that were cut off for so long that they may have forgotten charges
+        self.unsure: set[str] = set()  # processes that may have dropped charges, as after a long time without a reply
         self.excused_until = 0.0
         self.set_back_s = 0.0  # the store's clock, by steps that others have not made up for
         self.rate_excused_until = 0.0
@@ -132,6 +135,13 @@ class Measurements:
 
     # -- syncs --------------------------------------------------------------------------------------------------------
 
+    def sync_begins(self, host: Host) -> None:
+        """Note if a process has charged more flows than it reports while it is calm. It drops the lightest then."""
+        pools = host.scheduler.pools.values()
+        charged = max(len(pool.peers.unsynced) for pool in pools)
+        if charged > _MAX_CALM_ACCOUNTS:
+            self.unsure.add(host.name)
+
     def sync_built(self, host: Host, sync: SyncRequest) -> None:
         """Note the charges that a process reports, once for each message, and the slots that it keeps."""
         self.syncs += 1
@@ -140,6 +150,7 @@ class Measurements:
         for report in sync.line.reports if sync.line else ():
             granted = self.granted[host.name, report.name]
             granted.slots = min(granted.slots, report.kept)
+            granted.own = min(granted.own, report.kept) if sync.built_at < granted.ends_at else 0
         for (process, limit), granted in self.granted.items():
             # A process drops what it knows of a limit that it does not use.
             if process == host.name and host.state.shares.find_line(limit) is None:
@@ -178,8 +189,10 @@ class Measurements:
         if sync.line is None or replies.granted is None or host.state.alone:
             return
         for report, grant in zip(sync.line.reports, replies.granted.grants, strict=True):
+            more = grant.spare + sum(map(sum, grant.turns.values()))
             self.granted[host.name, report.name] = Granted(
-                slots=report.kept + grant.spare + sum(map(sum, grant.turns.values())),
+                slots=report.kept + more,
+                own=self.granted[host.name, report.name].own + more,
                 ends_at=sync.built_at + sync.line.ttl_ms / 1000.0,
                 is_contended=grant.is_contended and grant.workers > 1,
             )

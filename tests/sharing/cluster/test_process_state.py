@@ -6,6 +6,7 @@ import pytest
 import redis
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, announced_slots_of, share_of
+from ezthrottle_provider.scheduling.line import HANDOVER_S
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 from ezthrottle_provider.scheduling.round_robin import DEMAND_WINDOW_S
 from ezthrottle_provider.sharing.exchange.contention import MIN_QUEUED, Contention
@@ -544,6 +545,64 @@ def test_freed_slot_goes_to_the_customer_that_has_used_least_for_its_weight(clie
 def test_control_weight_gains_nothing_if_the_line_ignores_it(client):
     with applied("line_ignores_weights"):
         assert ["far"] == first_to_start(client, weight=4.0)
+
+
+def test_slot_of_a_total_follows_the_slot_of_a_customers_limit_to_another_process(client):
+    cluster = Cluster(client, 2, totals={"default": 2})
+    capped = Limits(weight=10.0, max_concurrent=1)
+    heavy = cluster.submit(0, "heavy")
+    first = cluster.submit(0, limits=capped)
+    cluster.deliver()
+    later = cluster.submit(0, "heavy")
+    cluster.submit(0, "heavy")
+    cluster.deliver()
+    pass_time(cluster, 0.3)
+    cluster.finish(0, heavy)
+    cluster.deliver()
+    assert {State.GRANTED} == {later.state, first.state}
+    second = cluster.submit(1, limits=capped)
+    cluster.deliver()
+    pass_time(cluster, 0.3)
+
+    cluster.finish(0, first)
+    cluster.deliver()
+    cluster.now += HANDOVER_S
+    assert cluster.states[0].due_at() <= cluster.now
+    cluster.sync(0)
+    cluster.deliver()
+    assert State.GRANTED is second.state
+
+
+def starts_of_a_paced_customer(client, processes, total, heavy_waits_in):
+    """Return how many requests start when a full total comes free. Each other process has had one waiting for 4 s."""
+    cluster = Cluster(client, 1 + processes, slots=total, totals={"default": total})
+    heavy = [cluster.submit(0, "heavy") for _ in range(total)]
+    cluster.deliver()
+    for number in heavy_waits_in:
+        cluster.submit(number, "heavy")
+    paced = Limits(weight=10.0, rps=5.0)
+    tickets = [cluster.submit(1 + number, limits=paced) for number in range(processes)]
+    for _ in range(100):
+        cluster.now += 0.041
+        cluster.sync()
+        cluster.deliver()
+
+    for ticket in heavy:
+        cluster.finish(0, ticket)
+    cluster.deliver()
+    cluster.now += HANDOVER_S
+    cluster.sync()
+    cluster.deliver()
+    return sum(ticket.state is State.GRANTED for ticket in tickets)
+
+
+@pytest.mark.parametrize("heavy_waits_in", [[0], [1]], ids=["elsewhere", "beside it"])
+def test_request_whose_send_time_has_passed_in_the_line_of_a_total_takes_its_turn(client, heavy_waits_in):
+    assert 1 == starts_of_a_paced_customer(client, processes=1, total=1, heavy_waits_in=heavy_waits_in)
+
+
+def test_requests_whose_send_times_have_passed_in_the_line_of_a_total_do_not_start_all_at_once(client):
+    assert 1 <= starts_of_a_paced_customer(client, processes=8, total=8, heavy_waits_in=range(9)) <= 3
 
 
 def test_weights_hold_in_a_process_that_runs_the_whole_total(client):
