@@ -21,6 +21,7 @@ from .line_calls import NAME_CHARS, TTL_MS, Calls, Stored, entry, path_of, paths
 
 FREEZE_MS = 600
 NODE_TTL_MS = 10_000
+QUICK_MEMORY_MS = 10_000
 CREDIT_REQUESTS = 3
 ROUNDING = 1e-5
 
@@ -334,7 +335,8 @@ class Cluster:
 
     def drain(self):
         """Without further faults, every request runs, and then only the root is left."""
-        for _ in range(4 * TTL_MS // 250 + sum(len(one.waiting) for one in self.workers)):
+        # The reserve may hold back a slow customer until it has forgotten the last quick request.
+        for _ in range((4 * TTL_MS + QUICK_MEMORY_MS) // 250 + sum(len(one.waiting) for one in self.workers)):
             self.pass_time(250)
             for worker in self.workers:
                 while worker.running:

@@ -202,6 +202,15 @@ def test_an_offer_is_withdrawn_if_an_expired_process_returns_with_its_requests(c
     assert 0 == turns_of(calls.send("waiting", entry("b", 2)))
 
 
+def test_an_offer_is_withdrawn_if_its_process_runs_more_requests_than_were_counted(client):
+    calls = Calls(client, 1)
+    calls.send("other", entry("a", running=1))
+    calls.send("p", entry("b", 2))
+    calls.send("other")
+    assert ["p"] == calls.woken
+    assert 0 == turns_of(calls.send("p", entry("b", 1, running=1)))
+
+
 def test_nothing_is_granted_for_a_while_after_a_flush(client):
     calls = Calls(client, 4)
     reply = calls.deliver(calls.message("p", entry("a", running=1)))
