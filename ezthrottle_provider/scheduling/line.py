@@ -21,6 +21,9 @@ from .round_robin import DEMAND_WINDOW_S
 
 # A slot is unused for about two round trips when it moves to another process, so it must not move too often.
 TURN_S: Final = 0.1
+MAX_EXTENSION_S: Final = 0.9  # of a turn, in a process that has used up its part of Redis's time
+# In this time, a request in another process gets the freed slot of its own limit, and joins the line of the total.
+HANDOVER_S: Final = 0.01
 
 
 class Length(enum.IntEnum):
@@ -57,6 +60,7 @@ class Line(Lease):
     turns: list[Turn] = field(default_factory=list)  # not among ``held`` until a request has taken them
     # A customer's own limit has no ``turns``. Its slots are ``held``, and stay while requests wait, until this time.
     turn_ends_at: float = -inf
+    handovers: list[float] = field(default_factory=list)  # until when each freed slot is kept out of the line
 
     usage: dict[tuple[str, str], Usage] = field(default_factory=dict)  # by customer and key
     is_registered: bool = False  # Redis may count something for this process
@@ -64,10 +68,7 @@ class Line(Lease):
     _peak_at: float = -inf
     _needed_at: float = -inf
 
-    # From the last reply:
-    is_denied: bool = False  # requests of this process stand in the line
-    backlogged: dict[str, Flow] = field(default_factory=dict)  # the customers that have been waiting for a while
-
+    backlogged: dict[str, Flow] = field(default_factory=dict)  # the customers that had been waiting for a while
     backlog_limit: int = 0  # in degraded mode, the slots for all ``backlogged`` customers together
 
     def note_need(self, now: float, slots: int) -> None:
@@ -110,7 +111,8 @@ class Line(Lease):
         """Use the slots that are held. If nobody waited for one, use at least an equal part of the limit."""
         held = self.allowed(now) + len(self.turns)
         self.turns.clear()
-        self.is_reserving = self.is_short_beside_rivals = False
+        self.handovers.clear()
+        self.is_denied = self.is_reserving = False
         if self.is_contended and self.workers > 1:
             self.degraded_limit = held
         else:
@@ -131,4 +133,3 @@ class Line(Lease):
         self.degraded_limit = None
         self.held = self.keep = 0
         self.expires_at = -inf
-        self.is_denied = False

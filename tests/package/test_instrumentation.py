@@ -230,7 +230,8 @@ def test_a_rejection_is_logged_with_customer_reason_and_retry_delay(caplog: pyte
 
 def test_a_redis_outage_and_its_end_are_logged(caplog: pytest.LogCaptureFixture):
     assert [
-        "sharing lost: Redis is unavailable (timeout); until it is back, this process uses 1/4 of the shared limits",
+        "sharing lost: Redis is unavailable (timeout); "
+        "until it is back, this process applies the shared limits by itself",
         "sharing resumed after 12.3 s, with 3 processes",
     ] == lines_of(caplog, LoggingHook(), *EVENTS[-2:])
 

@@ -14,18 +14,22 @@ from typing import Final
 
 from ezthrottle_provider.scheduling import Flow, Pool, Scheduler
 from ezthrottle_provider.scheduling.line import TURN_S, Length, Line, Turn
-from ezthrottle_provider.scheduling.ready_requests import ready_in_pool, ready_in_queue
+from ezthrottle_provider.scheduling.ready_requests import MAX_READY, ready_in_pool, ready_in_queue
 from ezthrottle_provider.scheduling.shared_limits import SharedLimits
 from ezthrottle_provider.scheduling.upstream_slots import Server
 
 from .line_messages import Grant, LineReply, LineRequest, Report
 from .line_reports import Demand, build_report
+from .redis_load import MAX_INTERVAL_S
 
 # A lease expires this much earlier locally, to allow for clock drift.
 DRIFT_MARGIN_S: Final = 0.1
 _MAX_CUSTOMERS: Final = 200  # whose limits are in one message; the others follow in the next one
 # ``line.lua`` keeps its history for twice this time. One that has expired is no loss of data.
 _HISTORY_S: Final = 300.0
+_MAX_POLLS_PER_S: Final = 400  # of all processes in a line
+_LOST_EPOCH: Final = 1  # Redis has another one
+_REPORTED_WITHIN_S: Final = 1.0  # after a loss of data, by all processes that hold slots
 
 
 class LineSync:
@@ -37,7 +41,7 @@ class LineSync:
         self._process = process
         self._sequence = 0
         self._history = (0, 0)  # the epoch and the calls of the last reply
-        self._history_at = -inf
+        self._history_until = -inf
         self._pending: list[tuple[Demand, dict[str, Flow]]] = []  # for each report, with the flows of its entries
         self.leaving = False  # the process is exiting: it keeps the slots in use, and asks for none
 
@@ -45,6 +49,21 @@ class LineSync:
     def has_leases(self) -> bool:
         """Whether there are leases to renew."""
         return bool(self._shares.customer_leases) or any(one.is_registered for one in self._shares.pool_leases.values())
+
+    @property
+    def poll_interval_s(self) -> float:
+        """The least time between periodic syncs. In a line, they only make up for lost wake-ups."""
+        workers = max((line.workers for line in self._shares.pool_leases.values() if line.is_denied), default=0)
+        return min(workers / _MAX_POLLS_PER_S, MAX_INTERVAL_S)
+
+    def handover_ends_at(self) -> float:
+        return min((line.handovers[0] for line in self._shares.pool_leases.values() if line.handovers), default=inf)
+
+    def end_handovers(self, now: float) -> None:
+        for line in self._shares.pool_leases.values():
+            if line.handovers and line.handovers[0] <= now:
+                line.handovers = [ends_at for ends_at in line.handovers if ends_at > now]
+                self._shares.ask(line)
 
     def note_wakeups(self, messages: Iterable[str]) -> bool:
         """Return whether a message names a line: it has a turn for this process, or recalls its spare slots."""
@@ -75,7 +94,7 @@ class LineSync:
             return None
 
         self._sequence += 1
-        history = self._history if now - self._history_at < _HISTORY_S else (0, 0)
+        history = self._history if self.knows_history(now) else (0, 0)
         return LineRequest(self._process, self._sequence, ttl_ms, tuple(reports), *history)
 
     def _report_on(self, now: float, demand: Demand) -> tuple[Report, dict[str, Flow]]:
@@ -92,11 +111,23 @@ class LineSync:
         # Requests may run without a slot of the lease: after its expiry, or because they must not wait.
         line.held = max(line.held if now < line.expires_at else 0, running)
         kept = max(line.held, line.backlog_limit) if line.degraded_limit is not None and line.backlogged else line.held
+        kept += len(line.handovers)
         return build_report(now, demand, kept=kept, wish=wish, unused=line.held - running)
 
     def note_history(self, now: float, reply: LineReply) -> None:
         self._history = (reply.epoch, reply.calls)
-        self._history_at = now
+        self._history_until = now + _HISTORY_S
+
+    def note_lost_data(self, now: float) -> None:
+        """Drop the pending message, which named no history. Another reply has shown that Redis has lost its data."""
+        self._history = (_LOST_EPOCH, 0)
+        self._history_until = now + _REPORTED_WITHIN_S
+        for demand, _ in self._pending:
+            self._shares.ask(demand.line)
+        self._pending = []
+
+    def knows_history(self, now: float) -> bool:
+        return now < self._history_until
 
     def apply_reply(self, now: float, built_at: float, message: LineRequest, reply: LineReply) -> None:
         """Update the leases from a reply. The next dispatch starts the requests whose turn it is."""
@@ -109,31 +140,20 @@ class LineSync:
             line.expires_at = built_at + message.ttl_ms / 1000.0 - DRIFT_MARGIN_S
             line.held += grant.spare
             line.keep = grant.keep
-            self._add_turns(now, demand, grant, flows)
+            self._add_turns(now, demand, report, grant, flows)
             if line.trim(running if demand.is_last else running + demand.wanted):
                 self._shares.ask(line)
 
-            is_served = [
-                sum(grant.turns.get(one.path, ())) == sum(one.waiting) for one in report.entries if any(one.waiting)
-            ]
-            line.is_denied = not all(is_served)
-            line.is_contended = grant.is_contended
-            line.is_reserving = grant.is_reserving and line.is_denied
-            line.is_short_beside_rivals = grant.has_rivals and line.is_denied
-            line.workers = max(1, grant.workers)
-            line.backlogged = {flows[path].customer.id: flows[path].customer for path in grant.backlogged}
-
+            _note_state(demand, report, grant, flows)
             if demand.owner is not None and line.held > running:
                 self._scheduler.parking.unpark_for_slot(demand.owner)
-            elif any(is_served):
-                # More requests may wait behind those that were in the line.
-                for flow in flows.values():
-                    flow.customer.pool.peers.has_news = True
         self._pending = []
 
-    def _add_turns(self, now: float, demand: Demand, grant: Grant, flows: dict[str, Flow]) -> None:
+    def _add_turns(self, now: float, demand: Demand, report: Report, grant: Grant, flows: dict[str, Flow]) -> None:
         line = demand.line
-        for path, by_length in grant.turns.items():
+        # The entries are in this process's own order, which decides if a tier has a slot for only one of them.
+        for path in (entry.path for entry in report.entries if entry.path in grant.turns):
+            by_length = grant.turns[path]
             if demand.is_last:
                 line.turns += [Turn(flows[path], one, now + TURN_S) for one in Length for _ in range(by_length[one])]
             else:
@@ -161,10 +181,15 @@ class LineSync:
             pool.peers.has_news = False
 
     def _demands_on_pool(self, now: float, pool: Pool) -> Iterator[Demand]:
-        room = 0 if pool.is_paused else max(0, pool.limit - pool.in_flight)
+        total = self._shares.pool_leases.get(pool.name)
+        room = max(0, pool.limit - pool.in_flight)
+        # No turn can come while this process has the whole total. But leaving the line would clear debts.
+        if total is not None and pool.in_flight >= total.limit:
+            room = max(room, 1)
+        if pool.is_paused:
+            room = 0
         ready = ready_in_pool(now, pool, self._scheduler.parking) if room else []
         servers = pool.servers
-        total = self._shares.pool_leases.get(pool.name)
         if total is not None:
             running = [(ticket, 1) for ticket in pool.running]
             yield Demand(total, lambda: pool.in_flight, pool.waiting, running, ready, room, is_last=servers is None)
@@ -196,6 +221,25 @@ class LineSync:
                 if ticket.flow.customer.contender is queue
             ]
         return demand
+
+
+def _note_state(demand: Demand, report: Report, grant: Grant, flows: dict[str, Flow]) -> None:
+    """Record who is left in the line, and whether requests wait that have yet to join it."""
+    line = demand.line
+    line.is_denied = False
+    for entry in report.entries:
+        turns = sum(grant.turns.get(entry.path, ()))
+        flow = flows[entry.path]
+        if turns < sum(entry.waiting):
+            line.is_denied = True
+        elif turns and (flow.waiting > turns or len(demand.ready) >= MAX_READY or not demand.is_last):
+            flow.customer.pool.peers.has_news = True
+
+    line.is_contended = grant.is_contended
+    line.is_reserving = grant.is_reserving and line.is_denied
+    line.has_rivals = grant.has_rivals
+    line.workers = max(1, grant.workers)
+    line.backlogged = {flows[path].customer.id: flows[path].customer for path in grant.backlogged}
 
 
 def _occupied(server: Server) -> int:

@@ -148,10 +148,12 @@ end
 
 -- Replace what is known of the calling process by its report. Its offers stay, as far as their requests still wait.
 local function apply_report(line, worker, report)
+  local unoffered = worker.held
+  for _, entry in pairs(worker.entries) do unoffered = unoffered - sum(entry.offers) end
   add_slots(line, worker, report.kept - worker.held, report.long - worker.long)
   set_loose(line, worker, 0)
   -- An offer may date from before a loss of data, a lower limit, or the return of a process that had expired.
-  local keeps_offers = not is_frozen and not line.root.is_overdrawn
+  local keeps_offers = not is_frozen and not line.root.is_overdrawn and report.kept <= unoffered
   local before = worker.entries
   worker.entries = {}
   for _, entry in ipairs(report.entries) do
@@ -250,7 +252,7 @@ local function update(line, report)
   note_use(line, report, ttl)
   apply_report(line, worker, report)
   write_row(line, process, worker)
-  local held_by_older = read_older_rows(line, KEYS[2], ttl, wake)
+  local held_by_older = read_older_rows(line, report.amount, KEYS[2], ttl, wake)
 
   local keep = report.kept
   if not is_frozen then

@@ -219,7 +219,7 @@ local function is_unchanged(old, new)
     if old.waiting[length] ~= new.waiting[length] then return false end
   end
   local holds_same = old.running == new.running and old.turns == new.turns and old.key == new.key
-  return holds_same and old.pending == new.pending and old.pending + new.charged == 0
+  return holds_same and old.pending == new.pending and new.charged == 0
 end
 
 -- Replace a process's entry for a customer. Either may be nil.

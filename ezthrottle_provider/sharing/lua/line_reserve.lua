@@ -109,11 +109,9 @@ local function reserve_admits(line, path, length)
 
   -- The customer may have taken the loose slots too. If it has to wait for that reason, they are recalled and counted.
   local most_held = math.min(held + root.loose, root.slots)
-  if length == QUICK then
-    local leaves_room = not has_backlog(line, rival) or root.held_by_waiting < line.amount - needed
-    return held == 0 or (most_held < line.amount - reserve and leaves_room)
-  end
+  if length == QUICK and held == 0 then return true end
   if most_held == 0 and not is_known_slow(line, customer) then return true end
-  return most_held < line.amount - reserve and root.long < line.amount - headroom
+  if has_backlog(line, rival) and root.held_by_waiting >= line.amount - needed then return false end
+  return most_held < line.amount - reserve and (length == QUICK or root.long < line.amount - headroom)
 end
 

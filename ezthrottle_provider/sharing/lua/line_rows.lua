@@ -37,9 +37,9 @@ local function amount_in_status(line, statuses_key, id)
 end
 
 -- Return the slots that older processes hold or are due. Sets ``older_workers``, and ``amount`` if theirs applies.
-local function read_older_rows(line, statuses_key, ttl, wake)
+local function read_older_rows(line, own_amount, statuses_key, ttl, wake)
   local now = line.root.server_ms
-  redis.call('HSET', line.rows_key, format('=%d', line.amount), format('0 0 %.0f 0 0', now + ttl))
+  redis.call('HSET', line.rows_key, format('=%d', own_amount), format('0 0 %.0f 0 0', now + ttl))
   line.root.keeps_assigned = false
   if not line.has_more_expired and redis.call('HLEN', line.rows_key) == line.root.workers + 1 then return 0 end
 

@@ -226,8 +226,11 @@ def test_a_heavy_customer_beside_others_gets_all_but_the_reserve(client):
 # -- faults and deploys
 
 
-@WITH_CONTROL
-@pytest.mark.parametrize("is_down_first", [True, False], ids=["before the wave", "after it"])
+@pytest.mark.parametrize(
+    ("is_down_first", "keeps_reserve"),
+    [(True, True), (False, True), (True, False)],
+    ids=["before the wave", "after it", "control"],
+)
 @pytest.mark.parametrize(("workers", "at"), [(2, None), (4, None), (4, [0]), (16, None)])
 def test_while_redis_is_down_each_worker_keeps_room(client, workers, at, is_down_first, keeps_reserve):
     fleet = calm_fleet(client, workers, keeps_reserve=keeps_reserve)

@@ -131,7 +131,7 @@ class Reserve:
         if use is None or not is_quick(now, use):
             return False
         holds_little = 2 * rival.held < self._holders.root.held and free > 1
-        return holds_little or _is_moving(now, use)
+        return holds_little or is_moving(now, use)
 
     def _reserve(self, now: float, size: int, beside: Holder, *, is_stuck: bool = False) -> int:
         load = self._holders.load_beside(now, beside)
@@ -206,7 +206,7 @@ def has_stopped(now: float, use: StepUse) -> bool:
     return use.returned_at < long_from < now
 
 
-def _is_moving(now: float, use: StepUse) -> bool:
+def is_moving(now: float, use: StepUse) -> bool:
     """Return whether places come back now. A route that was quick a second ago may have met a lock since."""
     assert use.last_held_s is not None, "the route is quick"
     return not use.holdings or now - use.returned_at <= use.last_held_s

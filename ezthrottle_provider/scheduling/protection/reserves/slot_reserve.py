@@ -14,7 +14,7 @@ from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.seam import QUICK_S
 
 from .holders import Holder, Holders, Holding
-from .reserve import ALONE_S, MIN_PLACES, Reserve, competing, is_quick, least_reserve
+from .reserve import ALONE_S, MIN_PLACES, Reserve, competing, is_moving, is_quick, least_reserve
 
 _MIN_RESERVE_OF_TOTAL: Final = 2  # without Redis
 
@@ -72,6 +72,10 @@ class SlotReserve:
         for_one = self.total - max(_MIN_RESERVE_OF_TOTAL, least_reserve(now, self._holders, self.total))
         return competing(now, leaf) is not None and leaf.held >= max(1, for_one // self.unshared_workers)
 
+    def note_rivals_elsewhere(self, now: float) -> None:
+        """Keep the reserve although this process has seen only one customer."""
+        self._holders.root.member_changed_at = self._holders.caller_changed_at = now
+
     def has_rivals(self, now: float) -> bool:
         """Return whether this process has seen a second customer lately."""
         return now - self._holders.caller_changed_at < ALONE_S
@@ -80,7 +84,7 @@ class SlotReserve:
         """Judge a request by its customer's last one on that route. If this process has seen none, by anybody's."""
         use = self._holders.find(now, caller).steps.get(route)
         if use is not None and use.last_held_s is not None:
-            return is_quick(now, use)
+            return is_quick(now, use) and is_moving(now, use)
         has_long = use is not None and any(now - one.taken_at > QUICK_S for one in use.holdings)
         return not has_long and self._holders.usual_held_s.get(route, inf) <= QUICK_S
 
