@@ -194,7 +194,8 @@ class Measurements:
                 slots=report.kept + more,
                 own=self.granted[host.name, report.name].own + more,
                 ends_at=sync.built_at + sync.line.ttl_ms / 1000.0,
-                is_contended=grant.is_contended and grant.workers > 1,
+                # A process drops the reply to its first message if the store has just lost data.
+                is_contended=grant.is_contended and grant.workers > 1 and bool(sync.line.epoch),
             )
 
     def line_called(self, limit: str, now: float) -> None:
