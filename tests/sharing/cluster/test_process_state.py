@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 import redis
 
@@ -573,36 +575,25 @@ def test_slot_of_a_total_follows_the_slot_of_a_customers_limit_to_another_proces
     assert State.GRANTED is second.state
 
 
-def starts_of_a_paced_customer(client, processes, total, heavy_waits_in):
-    """Return how many requests start when a full total comes free. Each other process has had one waiting for 4 s."""
-    cluster = Cluster(client, 1 + processes, slots=total, totals={"default": total})
-    heavy = [cluster.submit(0, "heavy") for _ in range(total)]
+def test_requests_whose_send_times_have_passed_in_the_line_of_a_total_do_not_start_all_at_once(client):
+    cluster = Cluster(client, 9, slots=8, totals={"default": 8}, max_wait=60.0)
+    heavy = [(0, cluster.submit(0, "heavy")) for _ in range(8)]
     cluster.deliver()
-    for number in heavy_waits_in:
-        cluster.submit(number, "heavy")
+    heavy += [(number, cluster.submit(number, "heavy")) for number in range(1, 9)]
     paced = Limits(weight=10.0, rps=5.0)
-    tickets = [cluster.submit(1 + number, limits=paced) for number in range(processes)]
-    for _ in range(100):
+    tickets = [cluster.submit(number, limits=paced) for number in range(1, 9)]
+
+    started = [0]
+    for step in range(100):
         cluster.now += 0.041
+        for number, ticket in heavy:
+            if step >= 50 and ticket.state is State.GRANTED:
+                cluster.finish(number, ticket)
         cluster.sync()
         cluster.deliver()
-
-    for ticket in heavy:
-        cluster.finish(0, ticket)
-    cluster.deliver()
-    cluster.now += HANDOVER_S
-    cluster.sync()
-    cluster.deliver()
-    return sum(ticket.state is State.GRANTED for ticket in tickets)
-
-
-@pytest.mark.parametrize("heavy_waits_in", [[0], [1]], ids=["elsewhere", "beside it"])
-def test_request_whose_send_time_has_passed_in_the_line_of_a_total_takes_its_turn(client, heavy_waits_in):
-    assert 1 == starts_of_a_paced_customer(client, processes=1, total=1, heavy_waits_in=heavy_waits_in)
-
-
-def test_requests_whose_send_times_have_passed_in_the_line_of_a_total_do_not_start_all_at_once(client):
-    assert 1 <= starts_of_a_paced_customer(client, processes=8, total=8, heavy_waits_in=range(9)) <= 3
+        started.append(sum(ticket.state is State.GRANTED for ticket in tickets))
+    assert 8 == started[-1]
+    assert max(after - before for before, after in pairwise(started)) <= 3
 
 
 def test_weights_hold_in_a_process_that_runs_the_whole_total(client):
