@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.sharing.connection.scripts import LEASE
+from ezthrottle_provider.sharing.connection.scripts import LINE
 from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import ROOT, until
 from testsupport.sharing.apps import options_of, request_once
@@ -70,7 +70,7 @@ class Monitor:
         with self._socket.makefile("rb") as lines:
             for line in lines:
                 words = line.decode().split('"')[1::2]
-                if words[:2] == ["EVALSHA", LEASE.sha]:
+                if words[:2] == ["EVALSHA", LINE.sha]:
                     self.lease_requests.append((float(line[1:].split()[0]) - ahead, words[3 + int(words[2])]))
 
 

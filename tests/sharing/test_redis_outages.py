@@ -20,6 +20,7 @@ RPS = 50
 TIMEOUT_S = 0.05
 EXTENSION_S = 0.05  # of a timeout, if the thread woke late from it
 BACK_WITHIN_S = 2.0
+FROZEN_S = 0.6  # an emptied Redis grants no slot for this long, since it cannot know who holds one
 
 Action = Callable[[OwnServer, Proxy], object]
 
@@ -136,12 +137,13 @@ def measure_fault(
     assert not any(name == "LimiterFailed" for state in workers.states() for name, *_ in state["changes"])
     if is_outage:
         assert 4 == changes(workers, "SharingLost", started) == changes(workers, "SharingResumed", started)
-    waited = [waits(workers, customer, started, recovered) for customer in new.values()]
+    waited = [waits(workers, customer, started, converged) for customer in new.values()]
     assert {2} == set(map(len, waited))
     before = waits(workers, free, started - 0.4, started)
     after = waits(workers, free, started, recovered)
     above = max_excess_over_rate(workers.observer.starts(paced, converged), RPS)
-    return Impact(p99(after) - p99(before), max(map(sum, waited)), again - recovered, above)
+    waited_s = max(map(sum, waited)) - (0.0 if is_outage else FROZEN_S)
+    return Impact(p99(after) - p99(before), waited_s, again - recovered, above)
 
 
 @pytest.mark.parametrize("fault", FAULTS)

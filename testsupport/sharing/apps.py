@@ -153,8 +153,11 @@ def apply_mutant(mutant):
     """Disable the behaviour under test, for a control."""
     if mutant == "leases do not end":
         from ezthrottle_provider.scheduling.allowances import Lease
+        from ezthrottle_provider.scheduling.shared_limits import SharedLimits
 
         Lease.allowed = lambda self, now: self.held
+        # A turn that has ended during a pause would give the slot back too.
+        SharedLimits._is_in_turn = lambda self, now, ends_at: not ends_at <= now < ends_at + 1.0
     elif mutant == "no degraded mode":
         from ezthrottle_provider.sharing.exchange.state import ProcessState
 

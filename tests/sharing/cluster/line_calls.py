@@ -17,8 +17,8 @@ from .script_replay import NAMES, START_US, Replay
 LIMIT = "t/default"
 TTL_MS = 1_500
 NAME_CHARS = 12
-ROWS, RECORDS, ORDER = (NAMES.key(kind + LIMIT) for kind in ("lease:", "line-records:", "line-order:"))
-HISTORY = NAMES.key("line-history")
+ROWS, RECORDS, ORDER = (NAMES.key(kind + LIMIT) for kind in ("lease:", "line:records:", "line:order:"))
+HISTORY = NAMES.key("line:history")
 
 
 def path_of(name):
