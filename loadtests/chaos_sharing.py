@@ -245,13 +245,14 @@ class _Faults:
         workers.run(1.0)
         calm = [span.waited_s for span in observer.spans[free]]
         back_s = 0.0
-        most = 0
+        most = most_meanwhile = 0
         above = 0.0
         late = []
         for number in range(faults):
             name = list(self._harms)[number % len(self._harms)]
             harm, mend = self._harms[name]
             begun = time.monotonic()
+            observer.recount(capped)
             self._meanwhile(harm)
             workers.run(0.2 + 2.0 * self._rng.random())
             mended = self._meanwhile(mend)
@@ -260,6 +261,7 @@ class _Faults:
                 workers.run(0.02)
             back_s = max(back_s, time.monotonic() - mended)
             workers.run(0.3)
+            most_meanwhile = max(most_meanwhile, observer.most[capped])
             observer.recount(capped)
             converged = time.monotonic()
             workers.run(0.7)
@@ -275,6 +277,7 @@ class _Faults:
         report.at_most("Redis fails: lost connections", lost, 0)
         report.at_most("Redis fails: internal errors", len(failures), 0)
         report.at_most("Redis fails: time until sharing resumes, s", back_s, _BACK_S)
+        report.at_most("Redis fails: highest concurrency of a flood meanwhile", most_meanwhile, CAP)
         report.exactly("Redis fails: highest concurrency afterwards", most, CAP)
         report.at_most("Redis fails: requests above the rate afterwards", above, 3)
         report.at_most("Redis fails: added p99 with a free slot, ms", slower_s * 1e3, 5.0)
