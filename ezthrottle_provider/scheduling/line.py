@@ -71,6 +71,11 @@ class Line(Lease):
     backlogged: dict[str, Flow] = field(default_factory=dict)  # the customers that had been waiting for a while
     backlog_limit: int = 0  # in degraded mode, the slots for all ``backlogged`` customers together
 
+    @property
+    def is_of_customer(self) -> bool:
+        """Whether the limit is a customer's or a tier's, and not a pool's or a server's."""
+        return self.name.startswith("c/")
+
     def note_need(self, now: float, slots: int) -> None:
         """Record that this many slots are in use or wanted at once."""
         if not slots:

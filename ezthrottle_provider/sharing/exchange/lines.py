@@ -170,7 +170,7 @@ class LineSync:
 
         # The search for ready requests has just made the limits due that they wait for.
         leases = shares.customer_leases
-        names = [line.name[2:] for line in shares.due if line.name.startswith("c/")]
+        names = [line.name[2:] for line in shares.due if line.is_of_customer]
         if only is None:
             names += islice(leases, _MAX_CUSTOMERS)
         for name in islice(dict.fromkeys(names), _MAX_CUSTOMERS):
