@@ -24,6 +24,8 @@ TURN_S: Final = 0.1
 MAX_EXTENSION_S: Final = 0.9  # of a turn, in a process that has used up its part of Redis's time
 # In this time, a request in another process gets the freed slot of its own limit, and joins the line of the total.
 HANDOVER_S: Final = 0.01
+# However low ``max_wait`` is, a request may wait this long for a slot that only Redis knows to be free or not.
+MIN_WAIT_S: Final = 0.1
 
 
 class Length(enum.IntEnum):

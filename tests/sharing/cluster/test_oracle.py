@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 import redis
 
@@ -102,6 +104,29 @@ def test_one_request_at_a_time_waits_for_no_idle_worker(client, limit):
     fleet.flood("single", 1, 0.02, caller=named("single", Limits(max_concurrent=limit)))
     fleet.run(2)
     assert fleet.longest_wait_s("single") < 0.005  # its own round trip, behind a periodic one
+
+
+def impatient_fleet(client, total):
+    fleet = Fleet(client, 3, total)
+    fleet.balancer = "in turn"
+    for worker in fleet.workers:
+        worker.scheduler.max_wait = 0.0
+    return fleet
+
+
+@pytest.mark.parametrize(("total", "limit"), [(0, 1), (0, 2), (8, None), (8, 2)])
+def test_with_a_max_wait_of_zero_a_round_trip_rejects_nobody(client, total, limit):
+    fleet = impatient_fleet(client, total)
+    fleet.flood("within", limit or 5, 0.03, caller=named("within", Limits(max_concurrent=limit)))
+    fleet.run(2)
+    assert fleet.longest_wait_s("within") < 0.1
+
+
+def test_with_a_max_wait_of_zero_a_request_above_the_limit_is_still_rejected(client):
+    fleet = impatient_fleet(client, 0)
+    fleet.flood("above", 3, LOCKED_S, caller=named("above", Limits(max_concurrent=2)))
+    fleet.run(0.25)
+    assert (2, inf) == (fleet.running["above"], fleet.longest_wait_s("above"))
 
 
 # -- faults
