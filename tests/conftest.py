@@ -41,7 +41,9 @@ def pytest_configure(config: pytest.Config) -> None:
     """Take SIGINT again where a shell has started the tests in the background: servers inherit that it is ignored."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # an app would log that it may have other pods
+    # An app would warn that it may have other containers.
+    for name in ("KUBERNETES_SERVICE_HOST", "ECS_CONTAINER_METADATA_URI_V4", "ECS_CONTAINER_METADATA_URI", "K_SERVICE"):
+        os.environ.pop(name, None)
     if config.getoption("dist", "no") == "no":  # else this process only hands out the tests
         _use_own_state_dir(config)
 

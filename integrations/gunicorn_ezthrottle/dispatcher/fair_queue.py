@@ -42,7 +42,7 @@ __all__ = ["Capacity", "FairQueue", "Request", "slots_of_server"]
 
 # The workers give these warnings themselves, or they are about the threads and the CPU of an app's own process.
 _MUTED_HINTS: Final = frozenset(
-    {"W010", "W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W038", "W048"}
+    {"W010", "W014", "W020", "W021", "W022", "W027", "W032", "W033", "W034", "W038", "W048", "W071"}
 )
 # These exempt paths are probes, the metrics and the dashboard. Other views of the app may be slow, or not thread-safe.
 _MONITORING_PATH: Final = re.compile(

@@ -68,21 +68,23 @@ def test_workers_argument_is_read_only_for_granian(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(
-    ("spawned", "in_a_pod", "standalone", "advice"),
+    ("spawned", "variable", "standalone", "expected"),
     [
-        (False, False, True, None),
-        (True, False, True, "WEB_CONCURRENCY"),
-        (False, True, True, "redis_url"),
-        (True, True, False, None),  # they count each other
+        (False, None, True, {}),
+        (True, None, True, {"W033": "Set WEB_CONCURRENCY"}),
+        (False, "KUBERNETES_SERVICE_HOST", True, {"W071": "on Kubernetes"}),
+        (False, "ECS_CONTAINER_METADATA_URI_V4", True, {"W071": "on ECS"}),
+        (True, "K_SERVICE", True, {"W033": "Set WEB_CONCURRENCY", "W071": "on Cloud Run"}),
+        (True, "KUBERNETES_SERVICE_HOST", False, {}),  # they count each other
     ],
 )
-def test_unknown_worker_or_pod_count_warns_once_without_redis(
-    spawned: bool, in_a_pod: bool, standalone: bool, advice: str | None, monkeypatch: pytest.MonkeyPatch
+def test_unknown_workers_or_containers_warn_once_without_redis(
+    spawned: bool, variable: str | None, standalone: bool, expected: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if spawned:
         monkeypatch.setattr(sys, "orig_argv", SPAWNED)
-    if in_a_pod:
-        monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    if variable is not None:
+        monkeypatch.setenv(variable, "set")
     monkeypatch.setattr("ezthrottle_provider.inbound.servers.worker_count.count_processes", detect_process_count)
     hints: list[Hinted] = []
     hosting = Hosting(on_change=lambda: None)
@@ -90,8 +92,8 @@ def test_unknown_worker_or_pod_count_warns_once_without_redis(
     for at in (1.0, 2.0):
         hosting.warn_about_workers(at, hints.append, standalone=standalone)
     assert 1 == hosting.processes
-    assert [(1.0, "W033")] * (advice is not None) == [(hint.at, hint.id) for hint in hints]
-    assert all(advice is not None and f"et {advice}" in hint.text for hint in hints)
+    assert [(1.0, id_) for id_ in expected] == [(hint.at, hint.id) for hint in hints]
+    assert all(expected[hint.id] in hint.text for hint in hints)
 
 
 def count_twice() -> tuple[int, int, int | None]:
