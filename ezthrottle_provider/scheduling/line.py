@@ -26,6 +26,7 @@ MAX_EXTENSION_S: Final = 0.9  # of a turn, in a process that has used up its par
 HANDOVER_S: Final = 0.01
 # However low ``max_wait`` is, a request may wait this long for a slot that only Redis knows to be free or not.
 MIN_WAIT_S: Final = 0.1
+_MAX_USED_S: Final = 10.0  # of one request, or the end of a long stream would look like a heavy load
 
 
 class Length(enum.IntEnum):
@@ -99,7 +100,7 @@ class Line(Lease):
         usage.charged += charged
         if ticket.holds_slot:
             usage.last_s = now - ticket.granted_at
-            usage.used_s += usage.last_s
+            usage.used_s += min(usage.last_s, _MAX_USED_S)
 
     def length_of(self, now: float, ticket: Ticket, route: str) -> Length:
         """Return the length of a request of this ticket's caller to a route. Without a reserve, all are alike."""

@@ -94,7 +94,8 @@ local function reserve_admits(line, path, length)
   local of_key = get_record(line, 'k' .. customer.key)
   local own_held = math.max(customer.held, of_key and of_key.held or 0)
   -- A group counts as one customer, unless it is alone.
-  local rival = is_recent(line, root.group_changed_at, ALONE_MS) and get_record(line, 'n' .. path:sub(1, NAME_CHARS)) or customer
+  local rival = customer
+  if is_recent(line, root.group_changed_at, ALONE_MS) then rival = get_record(line, 'n' .. path:sub(1, NAME_CHARS)) end
   local held = math.max(rival.held, own_held)
   local load = math.max(0, load_of(line, root) - load_of(line, rival))
 

@@ -223,6 +223,17 @@ def test_a_heavy_customer_beside_others_gets_all_but_the_reserve(client):
     assert fleet.served_s["heavy"] > 0.9 * 30 * 1.9
 
 
+def test_the_end_of_a_long_request_does_not_widen_the_reserve(client):
+    fleet = Fleet(client, 1, 20)
+    fleet.stream("stream", 1e-9, 100.0)
+    fleet.run(1)
+    while fleet.running["stream"]:
+        fleet.run(1)
+    fleet.flood("heavy", 40, LOCKED_S)
+    fleet.run(1)
+    assert fleet.running["heavy"] >= 16
+
+
 # -- faults and deploys
 
 
