@@ -129,6 +129,7 @@ class AdaptiveLimit:
         running = self.loads.limited.running
         is_halved = 2 * running <= exp(self.window.evidence.loaded.concurrency)
         is_smallest = is_halved and self.window.size <= GAIN * max(self.minimum, self.usual.peak)
+        is_smallest |= all(self.window.has_cut_in_vain(route) for route in self.routes.values() if route.is_limited)
         return Hold(running, True, self.loads.is_slow and not self._proof.is_confirmed, is_smallest)
 
     @property

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from .latency_baseline import LogMean, RouteLatency
+from .latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
 
 GAIN: Final = 1.2
 """The window divided by the capacity, so that the service always has work."""
@@ -57,6 +57,11 @@ class ConcurrencyWindow:
     def is_draining(self, running: int) -> bool:
         """Return whether more requests run than this window would ever have let in."""
         return running > OVERDRAFT_FACTOR * self.size + 1
+
+    def has_cut_in_vain(self, route: RouteLatency) -> bool:
+        """Return whether fewer requests run, but take nearly as long. In a queue, both would fall alike."""
+        cut = self.evidence.loaded.concurrency - route.recent.concurrency
+        return cut > MIN_SLOWDOWN and self.evidence.loaded.latency - route.recent.latency < cut / 2
 
     def next_size(self, routes: Sequence[RouteLatency]) -> float:
         """Return the size that fits the route of lowest capacity."""
