@@ -14,7 +14,7 @@ def measured(latency_s, running):
 
 @pytest.mark.parametrize(
     ("latency_s", "running", "expected"),
-    [(0.05, 3, True), (0.025, 4, False), (0.05, 7, False)],
+    [(0.05, 3, True), (0.02, 3, False), (0.05, 5, False)],
     ids=["no bottleneck", "a queue", "hardly cut"],
 )
 def test_a_cut_is_in_vain_if_fewer_requests_take_as_long(latency_s, running, expected):

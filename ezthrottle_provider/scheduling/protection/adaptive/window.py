@@ -6,12 +6,12 @@ By Little's law, capacity = concurrency / slowdown. Each step moves the window t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import exp, inf
+from math import exp, inf, log
 from typing import Final
 
 import msgspec
 
-from .latency_baseline import MIN_SLOWDOWN, LogMean, RouteLatency
+from .latency_baseline import LogMean, RouteLatency
 
 GAIN: Final = 1.2
 """The window divided by the capacity, so that the service always has work."""
@@ -59,9 +59,9 @@ class ConcurrencyWindow:
         return running > OVERDRAFT_FACTOR * self.size + 1
 
     def has_cut_in_vain(self, route: RouteLatency) -> bool:
-        """Return whether fewer requests run, but take nearly as long. In a queue, both would fall alike."""
+        """Return whether half as many requests run, but take nearly as long. In a queue, both would fall alike."""
         cut = self.evidence.loaded.concurrency - route.recent.concurrency
-        return cut > MIN_SLOWDOWN and self.evidence.loaded.latency - route.recent.latency < cut / 2
+        return cut > log(2.0) and self.evidence.loaded.latency - route.recent.latency < cut / 2
 
     def next_size(self, routes: Sequence[RouteLatency]) -> float:
         """Return the size that fits the route of lowest capacity."""
