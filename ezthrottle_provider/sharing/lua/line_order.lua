@@ -6,7 +6,7 @@ waiting member with the lowest tag. Within a customer, it goes to the process th
 An *entry* is what one process has reported of one customer. A node's counts are the sums of the entries below it.
 
 records  a hash of MessagePack values:  "n"..path -> a node;  "w"..process -> a process with its entries;
-         "k"..key -> the slots of one API key
+         "k"..key -> the slots of one API key, by its hash
 order    a sorted set in lexical order:  length..path.."/"..rank..name for each member of a node that has waiting
          requests of that length;  "n"..expiry..path for each node;  "e"..expiry..process;  "k"..process for each
          that may keep spare slots

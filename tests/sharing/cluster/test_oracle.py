@@ -35,6 +35,7 @@ def test_two_servers_fare_as_one(client, kind):
     assert [] == verdict.faults, verdict.text
 
 
+# With several exporters, half of the seeds fail: the quiet customers wait longer than on one server.
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "several_exporters"])
 @pytest.mark.parametrize("seed", [0, 2, 3, 4])
