@@ -60,6 +60,9 @@ class Flood(NamedTuple):
 class Fleet:
     workers: int = 4
     servers: int = 1  # among which the workers are divided; those of one server share memory
+    has_redis: bool = False
+    redis_s: float = 0.0005  # for a message to get there
+    skew_s: float = 0.0  # every other server's clock is ahead by this much
     pool_size: int = 15  # of each worker; 0: it has no pool
     threads: int = 0  # of a single worker, with the queue of ``FairWorker``'s dispatcher; 0: it runs on ASGI
     cores: float = inf
@@ -91,6 +94,18 @@ class Fleet:
     # Counted from the end of the calm, like all times of an outcome.
     night_s: float = 0.0  # until then no quiet customer sends anything
     slower_from_s: float = inf  # then the database becomes three times slower for everybody
+    redis_outage_s: tuple[float, float] = (inf, inf)
+
+
+class Layout(NamedTuple):
+    """This many workers instead of a scenario's own: each in a server of its own with Redis, or else all in one."""
+
+    workers: int
+    has_redis: bool
+
+    def of(self, fleet):
+        servers = self.workers if self.has_redis else 1
+        return replace(fleet, workers=self.workers, servers=servers, has_redis=self.has_redis)
 
 
 @dataclass(slots=True)
@@ -101,6 +116,7 @@ class Outcome:
     served_by_flooder: Counter[str] = field(default_factory=Counter)  # before the end
     work: float = 0.0  # the part of the bottleneck's time in which it did work
     hints: list[tuple[str, str]] = field(default_factory=list)
+    redis_calls: Counter[str] = field(default_factory=Counter)  # by script
 
     def quiet_p95_s(self, start=0.0, end=inf):
         latencies = sorted(latency for at, latency, _ in self.quiet if start <= at < end)
@@ -231,6 +247,7 @@ class _Trial:
         self._database = _Database(fleet)
         self._execute = timed_async(self._database.execute) if fleet.has_statements else self._database.execute
         self._unlocked = asyncio.Event()
+        self._redis = self._start_redis() if fleet.has_redis and options is not None else None
         async with AsyncExitStack() as stack:
             for _ in range(fleet.workers):
                 pool = open_pool("SQLAlchemy", "", fleet.pool_size or 1, 30.0)
@@ -246,6 +263,15 @@ class _Trial:
                 for number, action in enumerate(fleet.actions):
                     self._tasks.create_task(self._send_action(number, action))
         return self._outcome
+
+    def _start_redis(self):
+        # The judge also runs this module on releases that lack what this import needs.
+        from testsupport.sharing.simulated_redis import SimulatedRedis
+
+        outage_s = [self._fleet.calm_s + at_s for at_s in self._fleet.redis_outage_s]
+        redis = SimulatedRedis(self._loop, one_way_s=self._fleet.redis_s, outage_s=outage_s)
+        self._outcome.redis_calls = redis.calls
+        return redis
 
     def _worker(self, pool, options, stack):
         threads = self._fleet.threads
@@ -264,17 +290,20 @@ class _Trial:
             return app
         if threads:
             options = {"max_concurrent": f"1-{threads}"} | options
-        queue = ASGIFairQueue(app, clock=self._loop.time, secret=WORKERS_SECRET, **options)
+        row, server = divmod(len(self._apps), self._fleet.servers)
+        workers = self._fleet.workers // self._fleet.servers
+        skew_s = server % 2 * self._fleet.skew_s
+        queue = ASGIFairQueue(app, clock=lambda: self._loop.time() + skew_s, secret=WORKERS_SECRET, **options)
         provider = queue.provider
         if threads:
             provider.set_server_threads(threads, counts_threads=True)
         provider.cpu_s = lambda: nan
-        provider.hosting.count_processes = lambda: self._fleet.workers
+        provider.hosting.count_processes = lambda: workers
         provider.reporter.hint = provider.windows._warn = lambda *hint: self._outcome.hints.append(hint)
         provider.long_requests._warn = provider.reporter.hint
-        row, server = divmod(len(self._apps), self._fleet.servers)
-        workers = self._fleet.workers // self._fleet.servers
         provider.windows.neighbours = Neighbours(self._memories[server], row=row, workers=workers)
+        if self._redis is not None:
+            self._redis.join(provider)
         stack.callback(provider.close)
         return queue
 

@@ -74,24 +74,28 @@ def lost_and_won(before, after) -> tuple[list[int], list[int]]:
     return lost, won
 
 
-def judge(row, seed, **options) -> Judgement:
+def judge(row, seed, *, layout=None, **options) -> Judgement:
     family, kind = row.split("/")
     if family in DAYS:
-        result = days.judge_day(kind, seed, is_hidden=family == "hidden-day", **options)
+        result = days.judge_day(kind, seed, is_hidden=family == "hidden-day", layout=layout, **options)
         return Judgement(seed, not (result.stalled or result.failed or result.is_blamed), result._asdict())
     if family == "fleet":
-        return _judge_fleet(kind.replace("-", " "), seed, options)
+        return _judge_fleet(kind.replace("-", " "), seed, layout, options)
 
     draw, evaluate = random_scenarios.KINDS[kind]
     scenario = replace(draw(seed), has_statements=family == "timed")
+    if layout is not None:
+        scenario = replace(scenario, processes=layout.workers, has_redis=layout.has_redis)
     verdict = evaluate(scenario, random_scenarios.NOTHING_SET | options)
     figures = {"extra_loss": verdict.extra_loss, "work_s": scenario.work_s, "processes": scenario.processes}
     figures["places"] = scenario.service.capacity
     return Judgement(seed, verdict.is_right, figures | {"text": f"{scenario}: {verdict.text}"})
 
 
-def _judge_fleet(kind, seed, options) -> Judgement:
+def _judge_fleet(kind, seed, layout, options) -> Judgement:
     fleet = fleets.random_fleet(kind, seed)
+    if layout is not None:
+        fleet = layout.of(fleet)
     outcome = fleets.run_fleet(fleet, seed, **options)
     if kind in fleets.OUTAGES:
         return Judgement(seed, outcome.is_contained(), {"p95_s": outcome.quiet_p95_s(), "work": outcome.work})

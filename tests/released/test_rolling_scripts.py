@@ -15,8 +15,8 @@ import redis
 
 from ezthrottle_provider.testing import OwnServer, find_server
 from tests.sharing.cluster.line_calls import LIMIT, ROWS, TTL_MS, Calls, entry, turns_of
-from tests.sharing.cluster.script_replay import NAMES, PRELUDE, SEAMS, WAKE
 from testsupport.releases import EARLY, LATEST, RELEASES, source_of
+from testsupport.sharing.script_replay import NAMES, PRELUDE, SEAMS, WAKE
 
 SYNC_MS = 120  # while requests wait
 STATUSES = NAMES.key("status")

@@ -50,6 +50,7 @@ class Scenario:
     event_at_s: float = 0.0  # when the condition begins
     has_pool: bool = False  # each process has its part of the capacity as a pool that can be counted
     has_statements: bool = False  # the work of a request is a statement, which the middleware times
+    has_redis: bool = False  # each process is a server of its own
 
     def __str__(self) -> str:
         server = f"{self.processes} x {self.threads} threads" if self.threads else f"{self.processes} processes"
@@ -85,6 +86,7 @@ class Scenario:
         options = {"processes": self.processes, "threads": self.threads, "changes": self.changes, "seed": self.seed}
         options |= {"restarts": self.restarts, "phase_s": Random(f"clock {self.seed}").uniform(0.0, 1024.0)}
         options["has_statements"] = self.has_statements
+        options["has_redis"] = self.has_redis
         if self.has_pool:
             options["pool_size"] = self.service.capacity // self.processes
         with TemporaryDirectory() as state_dir:

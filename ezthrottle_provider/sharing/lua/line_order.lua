@@ -127,6 +127,7 @@ local function open_line(rows_key, records_key, order_key, report, server_ms)
   line.now = root.now
   line.name = report.name
   line.has_reserve = report.has_reserve
+  line.is_window = report.is_window
   return line
 end
 
@@ -245,7 +246,7 @@ end
 local function move_to_offers(entry, length, requests)
   entry.waiting[length] = entry.waiting[length] - requests
   entry.offers[length] = entry.offers[length] + requests
-  entry.turns = (entry.turns or 0) + requests
+  entry.turns = (entry.turns or 0) + requests * entry.width
   entry.pending = entry.pending + requests * entry.cost
 end
 

@@ -19,8 +19,7 @@ from ezthrottle_provider.sharing.connection.scripts import CHARGE, LINE, RESERVE
 from ezthrottle_provider.sharing.exchange.line_messages import LineReply
 from ezthrottle_provider.sharing.exchange.messages import ChargeReply, ReserveReply, SyncReply
 from ezthrottle_provider.sharing.exchange.state import REPLY_TIMEOUT_S, ProcessState
-
-from .script_replay import START_US, Replay
+from testsupport.sharing.script_replay import START_US, Replay
 
 TICK_S = 0.1
 CLIENT_S = 0.001  # between a response and the connection's next request

@@ -11,8 +11,7 @@ from redis.client import NEVER_DECODE
 
 from ezthrottle_provider.sharing.connection.scripts import LINE
 from ezthrottle_provider.sharing.exchange.line_messages import Entry, LineReply, LineRequest, Report
-
-from .script_replay import NAMES, START_US, Replay
+from testsupport.sharing.script_replay import NAMES, START_US, Replay
 
 LIMIT = "t/default"
 TTL_MS = 1_500

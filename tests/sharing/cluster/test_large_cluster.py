@@ -13,9 +13,9 @@ from ezthrottle_provider.sharing.connection.scripts import LINE
 from ezthrottle_provider.sharing.exchange import redis_load
 from ezthrottle_provider.sharing.exchange.messages import SyncReply
 from ezthrottle_provider.sharing.exchange.state import ProcessState
+from testsupport.sharing.script_replay import changed
 
 from .fleet import Fleet, named
-from .script_replay import changed
 from .store import Store
 
 

@@ -12,10 +12,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from ezthrottle_provider.scheduling.line import Length
 from ezthrottle_provider.sharing.connection.scripts import LINE
+from testsupport.sharing.script_replay import changed
 
 from .line_calls import TTL_MS
 from .line_model import CUSTOMERS, FREEZE_MS, Cluster
-from .script_replay import changed
 
 pytestmark = pytest.mark.slow
 

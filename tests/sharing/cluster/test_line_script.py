@@ -12,10 +12,10 @@ import redis
 
 from ezthrottle_provider.scheduling.protection.reserves import reserve
 from ezthrottle_provider.sharing.connection.scripts import LINE, read_lua
+from testsupport.sharing.script_replay import NAMES
 
 from .line_calls import TTL_MS, Calls, entry, path_of, turns_of
 from .line_model import FREEZE_MS, NODE_TTL_MS, check_order, check_sums
-from .script_replay import NAMES
 
 ALONE_MS = round(reserve.ALONE_S * 1000)
 LOAD_MEMORY_MS = round(reserve.LOAD_MEMORY_S * 1000)

@@ -9,10 +9,10 @@ import redis
 
 from ezthrottle_provider.scheduling import Limits
 from ezthrottle_provider.sharing.connection.scripts import LINE
+from testsupport.sharing.script_replay import changed
 
 from .fleet import BALANCERS, Fleet, named
 from .oracle import KINDS, judge
-from .script_replay import changed
 
 pytestmark = pytest.mark.slow
 

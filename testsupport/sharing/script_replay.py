@@ -30,10 +30,13 @@ local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', cha
 """
 # What is replaced, and how often each script must have it: a script that reads another clock is not under test.
 SEAMS = {
-    "redis.call('TIME')": ("test_clock", {"charge": 1, "line": 1, "reserve": 1, "count": 0}),
-    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "line": 2, "reserve": 2, "count": 2}),
-    "redis.call('PTTL', ": ("test_left(", {"charge": 0, "line": 0, "reserve": 0, "count": 1}),
-    "redis.pcall('PUBLISH', ": ("test_wake(", {"charge": 0, "line": 1, "reserve": 0, "count": 0}),
+    "redis.call('TIME')": ("test_clock", {"charge": 1, "line": 1, "reserve": 1, "bursts": 1, "census": 1}),
+    "redis.call('PEXPIRE', ": (
+        "test_end(",
+        {"charge": 1, "line": 2, "reserve": 2, "count": 2, "bursts": 1, "census": 1},
+    ),
+    "redis.call('PTTL', ": ("test_left(", {"count": 1}),
+    "redis.pcall('PUBLISH', ": ("test_wake(", {"line": 1}),
 }
 
 
@@ -58,7 +61,7 @@ class Replay:
         for script in scripts:
             source = script.source
             for seam, (ours, due) in SEAMS.items():
-                assert due[script.name] == source.count(seam), (script.name, seam)
+                assert due.get(script.name, 0) == source.count(seam), (script.name, seam)
                 source = source.replace(seam, ours)
             assert "'TTL'" not in source
             self._shas[script.name] = client.script_load(PRELUDE + source)
@@ -70,11 +73,17 @@ class Replay:
 
     def run_all(self, now_us, calls):
         """The same for several scripts with their messages, in one round trip."""
+        return self.run_calls(now_us, [(script, *parts(message)) for script, message in calls])
+
+    def run_calls(self, now_us, calls):
+        """The same for scripts with their keys and arguments."""
+        if not calls:
+            return [], []
         with self.client.pipeline(transaction=False) as pipe:
             pipe.hset("test:clock", mapping={"s": now_us // 1_000_000, "us": now_us % 1_000_000})
-            for script, message in calls:
-                keys, arguments = parts(message)
+            for script, keys, arguments in calls:
                 pipe.evalsha(self._shas[script.name], len(keys), *keys, *arguments)
             pipe.lpop("test:wakes", 100_000)
             _, *replies, wakes = pipe.execute()
-        return replies, [tuple(wake.removeprefix(WAKE).split(" ", 1)) for wake in wakes or ()]
+        wakes = [wake.decode() if isinstance(wake, bytes) else wake for wake in wakes or ()]
+        return replies, [tuple(wake.removeprefix(WAKE).split(" ", 1)) for wake in wakes]
