@@ -11,7 +11,8 @@ from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Schedul
 from ezthrottle_provider.scheduling.protection.floods.customers import MAX_REPORTED
 from ezthrottle_provider.scheduling.protection.floods.flooders import Count
 from ezthrottle_provider.scheduling.protection.floods.locks import Unanswered
-from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours, Report
+from ezthrottle_provider.scheduling.protection.floods.neighbours import Neighbours
+from ezthrottle_provider.scheduling.protection.floods.reports import Report
 from ezthrottle_provider.scheduling.protection.floods.slowdown import Sample, Slowdown, measure
 from ezthrottle_provider.scheduling.protection.floods.window import Load, Window
 from ezthrottle_provider.scheduling.protection.long_requests.occupancy import Occupancy
@@ -410,7 +411,7 @@ def test_a_few_requests_behind_a_lock_on_one_of_many_servers_are_not_rejected(on
     for _ in range(10):
         worker.send("/items")
         worker.run(0.3)
-    assert 4 == len(worker.running)
+    assert 5 == len(worker.running)
     assert {False} == {worker.rules.may_reject(worker.now, ticket) for ticket in worker.scheduler.backlog.tickets()}
 
 
@@ -430,7 +431,7 @@ def test_the_largest_report_reaches_a_neighbour_unless_it_is_old_or_half_written
     memory = memoryview(bytearray(Neighbours.MEMORY_SIZE))
     writer, reader = (Neighbours(memory, row=row, workers=2) for row in range(2))
     tags = range(2**32 - MAX_REPORTED, 2**32)
-    counts = {tag: Count(0.1, 0.1, 0.1, tag) for tag in tags}
+    counts = {tag: Count(0.1, 0.1, 0.1, tag, locked=0.1) for tag in tags}
     samples = [Sample(0.1, 0.1, 0.1, 0.1, tag) for tag in tags]
     report = Report(5.0, 0.1, 0.1, counts, samples, [Unanswered(0.1, 0.1, 0.1, tag, tag) for tag in tags])
     writer.show_report(report)

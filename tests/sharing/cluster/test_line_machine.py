@@ -130,7 +130,7 @@ def test_the_line_keeps_its_invariants(client):
 
 # A line of the script, what replaces it, and how the rule that this breaks begins.
 FAULTS = {
-    "a slot too many": ("math.min(free, MAX_GRANTS)", "math.min(free + 1, MAX_GRANTS)", "1: "),
+    "a slot too many": ("local offered = {}", "local offered = {}; free = free + 1", "1: "),
     "an early expiry": ("worker.expires = line.now + ttl", "worker.expires = line.now + ttl - 600", "2: "),
     "time that runs backwards": (
         "math.max(0, server_ms - root.server_ms)",
