@@ -116,7 +116,9 @@ class Outcome:
     served_by_flooder: Counter[str] = field(default_factory=Counter)  # before the end
     work: float = 0.0  # the part of the bottleneck's time in which it did work
     hints: list[tuple[str, str]] = field(default_factory=list)
-    redis_calls: Counter[str] = field(default_factory=Counter)  # by script
+    waits_s: list[tuple[float, str, float]] = field(default_factory=list)  # sent at, path, time until the app began
+    redis_calls: Counter[str] = field(default_factory=Counter)  # by script, after the calm
+    redis_cores: float = 0.0  # its CPU time in each second, likewise
 
     def quiet_p95_s(self, start=0.0, end=inf):
         latencies = sorted(latency for at, latency, _ in self.quiet if start <= at < end)
@@ -269,15 +271,15 @@ class _Trial:
         from testsupport.sharing.simulated_redis import SimulatedRedis
 
         outage_s = [self._fleet.calm_s + at_s for at_s in self._fleet.redis_outage_s]
-        redis = SimulatedRedis(self._loop, one_way_s=self._fleet.redis_s, outage_s=outage_s)
-        self._outcome.redis_calls = redis.calls
-        return redis
+        return SimulatedRedis(self._loop, one_way_s=self._fleet.redis_s, outage_s=outage_s)
 
     def _worker(self, pool, options, stack):
         threads = self._fleet.threads
         free_threads = asyncio.Semaphore(threads) if threads else nullcontext()
 
         async def app(scope, receive, send):
+            sent_at = scope["state"]["sent_at"]
+            self._outcome.waits_s.append((sent_at, scope["path"], self._now() - sent_at))
             async with free_threads:
                 await self._serve(pool, scope["state"])
             if options is not None:
@@ -316,12 +318,17 @@ class _Trial:
         await asyncio.sleep(fleet.calm_s)
         database.advance()
         database.work_s = 0.0
+        if self._redis is not None:
+            self._redis.take_load()
         if fleet.slower_from_s < inf:
             self._loop.call_later(fleet.slower_from_s, database.slow_down)
         await asyncio.sleep(fleet.length_s)
         database.advance()
         self._outcome.work = database.work_s / fleet.length_s / (fleet.bouncer or fleet.cores)
         self._unlocked.set()
+        if self._redis is not None:
+            self._outcome.redis_calls, cpu_s = self._redis.take_load()
+            self._outcome.redis_cores = cpu_s / fleet.length_s
 
     async def _arrive(self, per_s, customers):
         fleet = self._fleet
@@ -376,8 +383,8 @@ class _Trial:
 
     async def _send(self, app, path, timeout_s, **state):
         """Return when the request was sent, its latency and its status. A request that runs outlasts its client."""
+        sent_at = state["sent_at"] = self._now()
         exchange = Exchange(path, key=state["customer"].encode(), state=state)
-        sent_at = self._now()
         task = self._tasks.create_task(self._answer(exchange, app))
         await asyncio.wait([task], timeout=timeout_s)
         if not task.done():

@@ -35,7 +35,8 @@ class SimulatedRedis:
     def __init__(self, loop, *, one_way_s=0.0005, outage_s=(inf, inf)):
         self.loop = loop
         self.one_way_s = one_way_s
-        self.calls = Counter()  # by script
+        self._calls = Counter()  # by script
+        self._cpu_s = 0.0
         self._outage_s = outage_s
         self._replay = Replay(_client_of(getpid()), CHARGE, LINE, RESERVE, BURSTS, CENSUS)
         self._members = {}
@@ -45,6 +46,13 @@ class SimulatedRedis:
         name = f"worker-{next(self._numbers)}"
         self._members[name] = _Member(self, provider.gate, name)
 
+    def take_load(self):
+        """Return the calls and the server's CPU time since the last time."""
+        cpu = self._replay.client.info("cpu")
+        before_s, self._cpu_s = self._cpu_s, cpu["used_cpu_user"] + cpu["used_cpu_sys"]
+        calls, self._calls = self._calls, Counter()
+        return calls, self._cpu_s - before_s
+
     def call(self, member, request):
         now = self.loop.time()
         if self._outage_s[0] <= now < self._outage_s[1]:
@@ -52,7 +60,7 @@ class SimulatedRedis:
             return
 
         calls = render_calls(request, NAMES)
-        self.calls.update(script.name for script, _, _ in calls)
+        self._calls.update(script.name for script, _, _ in calls)
         answers, wakeups = self._replay.run_calls(START_US + round(now * 1e6), calls)
         self.loop.call_later(self.one_way_s, member.receive, request, parse_answers(request, answers))
         for name, message in wakeups:

@@ -462,3 +462,29 @@ def test_a_call_needs_no_more_commands_beside_many_processes_and_customers(clien
     few = commands_for_a_freed_slot(client, 2, 2, has_reserve=has_reserve)
     assert few == commands_for_a_freed_slot(client, processes, customers, has_reserve=has_reserve)
     assert sum(few.values()) < 50
+
+
+# -- the flooders' window
+
+
+def test_a_request_in_the_window_takes_its_width_and_one_that_does_not_fit_waits(client):
+    calls = Calls(client, 250)
+    grant = calls.send("p", entry("a", 9, width=60), is_window=True)
+    assert (4, 240) == (turns_of(grant), grant.running)
+    assert 0 == turns_of(calls.send("q", entry("b", 9, width=60), is_window=True))
+
+    calls.send("p", entry("a", 5, width=60, running=180), is_window=True)
+    assert (["q"], 240) == (calls.woken, calls.stored().slots)
+    assert 1 == turns_of(calls.send("q", entry("b", 9, width=60), is_window=True))
+
+
+def test_the_window_has_its_latest_size_and_no_rows_for_older_releases(client):
+    calls = Calls(client, 200)
+    assert 2 == turns_of(calls.send("p", entry("a", 9, width=100), is_window=True))
+    assert 500 == calls.send("p", entry("a", 7, width=100, running=200), amount=500, is_window=True).running
+    assert 0 == turns_of(calls.send("q", entry("a", 9, width=100), amount=500, is_window=True))
+
+    # A process without a waiting request has no size to tell.
+    calls.amount = 0
+    calls.send("p", entry("a", running=400), is_window=True)
+    assert (["q"], {}) == (calls.woken, calls.stored().rows)
