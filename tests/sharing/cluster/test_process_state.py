@@ -925,3 +925,16 @@ def test_processes_rejoin_at_once_after_a_short_outage(client, totals, limits):
     cluster.finish(0, here[0])
     cluster.deliver()
     assert [2, 1] == running(cluster)
+
+
+def test_a_key_of_an_address_that_is_verified_and_unverified_is_named_once():
+    scheduler = Scheduler(slots=1)
+    state = ProcessState(scheduler, process="p")
+    for is_verified in (False, True):
+        for key in ("one", "two") * 2:
+            scheduler.submit(0.0, Caller("ip:192.0.2.1", key, is_verified, Limits()))
+    for ticket in scheduler.backlog.tickets():
+        scheduler.force_grant(0.1, ticket)
+
+    names = [account.name for account in state.build_request(0.1).charges[0].accounts]
+    assert 1 == names.count("k/ip:192.0.2.1/two")
