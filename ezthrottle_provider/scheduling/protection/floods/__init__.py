@@ -8,6 +8,6 @@ The pools of all workers together are far larger than a database can serve, and 
 3. A customer whose statements have stopped coming back, as behind a locked row, starts few more (``locks.py``).
 
 At the database, a request counts as the part of its time that it spends in statements (``routes.py``). Elsewhere it
-counts as one, until it has proved harmless (``harmless.py``). The workers of one server count together
-(``neighbours.py``). Start with ``flood_control.py``, which leaves a flooder's requests to ``applied_window.py``.
+counts as one, until it has proved harmless (``harmless.py``). All workers count together
+(``census.py``). Start with ``flood_control.py``, which leaves a flooder's requests to ``applied_window.py``.
 """
