@@ -488,3 +488,12 @@ def test_the_window_has_its_latest_size_and_no_rows_for_older_releases(client):
     calls.amount = 0
     calls.send("p", entry("a", running=400), is_window=True)
     assert (["q"], {}) == (calls.woken, calls.stored().rows)
+
+
+def test_an_offer_in_the_window_stays_if_that_shrinks_meanwhile(client):
+    calls = Calls(client, 100)
+    calls.send("p", entry("a", running=100), is_window=True)
+    calls.send("q", entry("a", 1, width=100), is_window=True)
+    calls.send("p", entry("a", running=100), amount=200, is_window=True)
+    calls.send("p", entry("a", running=100), amount=190, is_window=True)
+    assert 1 == turns_of(calls.send("q", entry("a", 1, width=100), amount=190, is_window=True))
