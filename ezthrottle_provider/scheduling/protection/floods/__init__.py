@@ -10,4 +10,5 @@ The pools of all workers together are far larger than a database can serve, and 
 At the database, a request counts as the part of its time that it spends in statements (``routes.py``). Elsewhere it
 counts as one, until it has proved harmless (``harmless.py``). All workers count together
 (``census.py``). Start with ``flood_control.py``, which leaves a flooder's requests to ``applied_window.py``.
+A new worker starts with what an old one knew (``inheritance.py``).
 """
