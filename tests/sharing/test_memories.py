@@ -47,6 +47,7 @@ STORED = {
             "full_use": None,
             "draining_use": 0.0,
         },
+        "processes": 0,
         "harm": None,
         "is_confirmed": True,
     },
@@ -67,6 +68,16 @@ def test_a_worker_passes_on_what_it_has_inherited_but_no_flood_that_it_has_not_s
         rules.floods.flooders.note_flood(50.0, FLOODER)
         passed_on = json.loads(encode_memory(describe(50.0, rules.floods, rules.proof)))
     assert STORED == passed_on | {"company_age_s": round(passed_on["company_age_s"], 3)}
+
+
+def test_a_worker_has_its_part_of_the_fleets_window_until_it_has_joined_the_fleet():
+    memory = parse_memory(json.dumps(STORED | {"flood": STORED["flood"] | {"processes": 3}}).encode())
+    with closing(Provider()) as provider:
+        rules = rules_of(provider)
+        inherit(50.0, rules.floods, rules.proof, memory, then=50.0)
+        assert 2.0 == rules.floods.window.size
+        rules.floods.window.change_scope(is_fleet=True, processes=3)
+        assert 6.0 == rules.floods.window.size
 
 
 def test_the_memory_of_a_worker_that_knows_very_much_can_be_read():
