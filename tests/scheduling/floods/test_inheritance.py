@@ -133,6 +133,24 @@ def test_an_inherited_hold_ends_as_futile_if_the_release_is_slower_by_itself(tmp
     assert not rules_of(simulation).proof.is_confirmed
 
 
+def test_a_flooder_does_not_take_the_threads_of_a_new_worker(tmp_path):
+    simulation = deployed(tmp_path, QUIET, flood(100), threads=32)
+    quiet = summary(simulation, "quiet", RELOAD_AT_S + 5.0, RELOAD_AT_S + 20.0)
+    assert quiet.total == quiet.served
+    assert quiet.median_s < 3.0 * WORK_S
+
+
+def test_on_threads_an_inherited_confirmation_ends_if_the_others_stay_slow(tmp_path):
+    simulation = deployed(tmp_path, QUIET, flood(), changes=SLOWER, threads=64)
+    simulation.run(RELOAD_AT_S + 1.0)
+    assert rules_of(simulation).proof.is_confirmed
+
+    quiet = summary(simulation, "quiet", RELOAD_AT_S, 100.0)
+    assert quiet.total == quiet.served
+    assert not summary(simulation, "flooder", RELOAD_AT_S + 25.0, 100.0).rejected
+    assert not rules_of(simulation).proof.is_confirmed
+
+
 def test_a_slower_release_keeps_a_flood_contained_that_still_does_harm(tmp_path):
     options = {"service": Service(capacity=12), "changes": {RELOAD_AT_S: Service(capacity=12, speed=1 / 3)}}
     quiet = summary(deployed(tmp_path, QUIET, flood(100), **options), "quiet", RELOAD_AT_S, 120.0)
