@@ -2,6 +2,7 @@
 
 import pytest
 
+from ezthrottle_provider.scheduling import Caller, Limits
 from ezthrottle_provider.scheduling.protection.floods.slowdown import TOLERATED
 from ezthrottle_provider.scheduling.protection.rules import protection_of
 from testsupport.simulation.ample_services import draw_ample_service
@@ -176,3 +177,12 @@ def test_one_worker_writes_for_all_and_none_while_they_are_idle(tmp_path):
     times_s = {float(at) - 1000.0 for at in written}
     assert 5 <= len(times_s) <= 11
     assert max(times_s) < 56.0
+
+
+def test_a_customer_that_the_old_workers_limit_has_delayed_is_no_flooder_beside_an_inherited_one(tmp_path):
+    simulation = deployed(tmp_path, QUIET, flood())
+    simulation.run(RELOAD_AT_S + 2.0)
+    floods = rules_of(simulation).floods
+    victim = Caller("id:victim", "its-key", True, Limits())
+    floods.note_reported(0.0, victim)
+    assert (True, False) == (bool(floods.flooders), floods.floods(victim))
