@@ -294,6 +294,17 @@ def test_details_are_asked_for_only_while_there_is_news_and_nothing_goes_on_afte
 
 
 @pytest.mark.usefixtures("patient_sync")
+@pytest.mark.parametrize("has_dispatcher", [True, False])
+def test_a_process_passes_its_lines_on_only_if_it_has_company(store_server: RedisServer, has_dispatcher: bool) -> None:
+    shared = {"redis_url": store_server.url, "secret": "s" * 32, "namespace": store_server.fresh_namespace()}
+    with closing(Provider(**shared)) as provider:
+        provider.start_blocking()
+        provider.dispatcher = object() if has_dispatcher else None
+        assert has_dispatcher == provider.reporter.fleet_log.take_event(Hinted(at=0.0, id="W062", text=W062))
+        provider.dispatcher = None
+
+
+@pytest.mark.usefixtures("patient_sync")
 def test_real_providers_log_a_warning_once_and_leave_no_thread(
     store_server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
