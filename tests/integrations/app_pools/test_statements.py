@@ -127,22 +127,24 @@ async def app(scope, receive, send):
     await hello(scope, receive, send)
 
 async def main():
-    queue = ASGIFairQueue(app, state_dir=sys.argv[1])
+    pools = {"slow": {"max_concurrent": 50}}
+    queue = ASGIFairQueue(app, state_dir=sys.argv[1], pools=pools, routes=[{"path": "/items", "pool": sys.argv[2]}])
     queue.provider.hosting.count_processes = lambda: 2
-    windows = queue.provider.windows
+    rules = queue.provider.gate.scheduler.pools[sys.argv[2]].protection
     while True:
         await Exchange("/items", key=b"quiet").through(queue)
         await asyncio.sleep(0.01)
-        if windows.neighbours is not None and any(one.samples for one in windows.neighbours.reports(time.monotonic())):
+        if any(one.samples for one in rules.floods.census.reports):
             print("heard", flush=True)
 
 asyncio.run(main())
 """
 
 
-def test_two_processes_of_one_parent_see_each_others_samples(tmp_path):
+@pytest.mark.parametrize("pool", ["default", "slow"])
+def test_two_processes_of_one_parent_see_each_others_samples(tmp_path, pool):
     with ExitStack() as stack:
-        command = [sys.executable, "-c", NEIGHBOUR, tmp_path]
+        command = [sys.executable, "-c", NEIGHBOUR, tmp_path, pool]
         workers = [stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)) for _ in range(2)]
         for worker in workers:
             stack.callback(worker.kill)

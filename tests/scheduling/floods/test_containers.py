@@ -126,6 +126,10 @@ def test_an_idle_fleet_sends_only_its_heartbeats():
     assert {"charge"} == set(run_fleet(replace(CALM, quiet_per_s=0.0, usual_per_s=0.0)).redis_calls)
 
 
+def test_a_dry_run_counts_a_flood_but_does_not_join_the_line():
+    assert {"charge", "bursts", "census"} == set(run_fleet(replace(EXPORTS, length_s=3.0), enforce=False).redis_calls)
+
+
 def test_the_workers_of_a_single_server_count_without_redis():
     assert {"charge"} == set(run_fleet(replace(EXPORTS, workers=4, servers=1, length_s=3.0)).redis_calls)
 
