@@ -33,7 +33,8 @@ def test_control_without_the_reserve(name):
 
 @pytest.mark.parametrize("servers", [1, 4])
 def test_the_first_wave_of_a_script_is_contained(servers):
-    assert run_fleet(Fleet(workers=4, servers=servers, cores=6, length_s=12.0, **SCRIPT)).is_contained()
+    fleet = Fleet(workers=4, servers=servers, has_redis=servers > 1, cores=6, length_s=12.0, **SCRIPT)
+    assert run_fleet(fleet).is_contained()
 
 
 @pytest.mark.parametrize("workers", [1, 2])
