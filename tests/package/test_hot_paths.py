@@ -127,7 +127,7 @@ def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, budg
     assert calls_each(calls) <= TOLERANCE * budget
 
 
-@pytest.mark.parametrize(("slots", "budget"), [(2, 86), ("2-2", 220)])
+@pytest.mark.parametrize(("slots", "budget"), [(2, 89), ("2-2", 220)])
 async def test_queued_request_stays_within_its_call_budget(slots, budget):
     without_wait = await calls_of_request(asgi_app(trust_keys=True, max_concurrent=2))
     app = asgi_app(awaits=True, trust_keys=True, max_concurrent=slots)
@@ -173,9 +173,16 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
     senders = traffic.senders()
     clock = FakeClock()
     options = {"redis_url": own_server.url, "secret": "a secret that is long enough to pass"}
-    with closing(Provider(clock=clock, tiers={"default": {"quota": "1200/minute"}}, **options)) as provider:
+    provider = Provider(clock=clock, tiers={"default": {"quota": "1200/minute"}}, **options)
+    with closing(provider), closing(Provider(**options)) as other:
+        # In its first minute, a process that is alone waits for the counts that its headers state.
+        other.start_blocking()
+        provider.start_blocking()
+        until(
+            lambda: not provider.quotas.store.sync.is_alone, lambda: (clock.advance(0.1), provider.sync_thread.wake())
+        )
         queue = ASGIFairQueue(app, provider=provider)
-        assert 50 < asyncio.run(count()) <= TOLERANCE * 160
+        assert 50 < asyncio.run(count()) <= TOLERANCE * 165
 
 
 @pytest.mark.slow

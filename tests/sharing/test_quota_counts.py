@@ -78,7 +78,14 @@ class Process:
         return message
 
     def left(self, who=None):
-        return self.quotas.policies(who or caller())[0].remaining
+        """What its own counter has left, however old that is."""
+        with self.quotas.find(who or caller()) as account:
+            window, counter = account.find(account.quotas[0])
+            return window.amount if counter is None else max(0, window.left(counter) - counter.estimated)
+
+    def stated(self):
+        """What its headers would say."""
+        return self.quotas.policies(caller())[0].remaining
 
 
 class Cluster:
@@ -126,6 +133,47 @@ def test_usage_is_summed_over_processes():
     assert [0, 0] == [b.serve(5), c.serve(5)]
     assert DAY_S / 2 == b.quotas.check(b.quotas.find(caller())).wait_s
     assert 100 == cluster.total()
+
+
+def test_headers_state_no_remainder_that_others_may_have_changed():
+    cluster = Cluster("100/day")
+    a, b, new = cluster.processes
+    b.serve(1)
+    cluster.sync()
+    assert 99 == b.stated()
+
+    cluster.clock.advance(3)
+    a.serve(89)
+    cluster.sync()
+    assert (99, None, None) == (b.left(), b.stated(), new.stated())
+
+    for _ in range(2):
+        b.serve(1)
+        b.sync()
+    assert 8 == b.stated()
+
+
+def test_headers_wait_for_a_refund_that_is_older_than_the_process():
+    cluster = Cluster("100/day", processes=2)
+    old, new = cluster.processes
+    old.serve(90)
+    credit(old.quotas, caller(), {"requests": 50})
+    cluster.sync(rounds=2)
+
+    stated = []
+    for _ in range(2):
+        new.serve(1)
+        new.sync()
+        stated.append(new.stated())
+    assert [None, 58] == stated
+
+
+def test_headers_state_a_used_up_quota_however_old_the_count_is():
+    cluster = Cluster("100/day", processes=1)
+    [a] = cluster.processes
+    a.serve(100)
+    cluster.clock.advance(60)
+    assert 0 == a.stated()
 
 
 def test_control_each_process_admits_the_whole_quota_without_syncs():

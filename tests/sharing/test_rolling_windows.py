@@ -11,7 +11,9 @@ import pytest
 import redis
 from hypothesis import given
 from hypothesis import strategies as st
+from werkzeug.test import Client
 
+from ezthrottle_provider import Provider, WSGIFairQueue, take_quota
 from ezthrottle_provider.inbound.quotas.strategies import Rate, RollingWindows
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
@@ -157,3 +159,33 @@ def test_many_threads_wait_for_one_timeout_when_redis_hangs(server: OwnServer, r
             assert time.monotonic() - started < 1
             proxy.pass_through()
             until(lambda: windows.may_block)
+
+
+def test_threads_share_one_connection_and_each_gets_its_own_reply(own_server: OwnServer, rate: Rate) -> None:
+    def remainders(account: int) -> list[int]:
+        return [windows.hit(f"id:{account}", rate._replace(amount=account + 20)).remaining for _ in range(20)]
+
+    with closing(shared(own_server.url, "shop")) as windows, ThreadPoolExecutor(16) as threads:
+        assert [list(range(n + 19, n - 1, -1)) for n in range(16)] == list(threads.map(remainders, range(16)))
+        with redis.Redis.from_url(own_server.url) as watcher:
+            assert 2 == len(watcher.client_list())
+
+
+def test_a_worker_has_at_most_four_connections(own_server: OwnServer, patient_sync: None) -> None:
+    def app(environ, start_response):
+        take_quota(environ, {"logins": 1}, key=environ["HTTP_X_API_KEY"], quota="5/hour")
+        start_response("200 OK", [])
+        return [b""]
+
+    def use_everything(number: int) -> None:
+        assert 200 == Client(queue).get("/", headers={"x-api-key": f"key{number}"}, buffered=True).status_code
+        provider.usage(f"customer{number}")
+        provider.read_cluster_status()
+
+    tiers = {"default": {"quota": "100/hour", "strategy": "moving-window", "max_concurrent": 2}}
+    options = {"redis_url": own_server.url, "secret": "s" * 32, "trust_keys": True, "tiers": tiers}
+    with closing(Provider(**options)) as provider, redis.Redis.from_url(own_server.url) as watcher:
+        queue = WSGIFairQueue(app, provider=provider)
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(use_everything, range(24)))
+        assert 4 == len(watcher.client_list()) - 1

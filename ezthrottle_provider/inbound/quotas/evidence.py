@@ -6,14 +6,17 @@ A new worker knows neither. Two rules keep a used-up quota in a unit, such as to
 2. While the quota is used up, one request at a time finds out whether a route uses the unit. The others wait for this
    *scout*. They are then rejected if it has reported the unit, and run if it has not.
 
-A request that cannot wait runs, since nothing shows that it should not. The headers state only a total that is known.
+A request that cannot wait runs, since nothing shows that it should not.
+
+The headers state only a remainder that is known. A process that is alone has to read it only once, so its response
+waits for that. Among several processes, most responses to a small customer would have to wait.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from math import inf
-from typing import Final, cast
+from typing import Final
 
 from ezthrottle_provider.scheduling import RequestClass
 
@@ -35,10 +38,27 @@ def knows_total(store: QuotaStore, window: Window, counter: Counter | None, at: 
     if sync is None:
         return True
 
-    synced_at = None if counter is None else cast("SharedCounter", counter).synced_at
+    synced_at = counter.synced_at if isinstance(counter, SharedCounter) else None
     # What was counted longer ago than the window lasts does not matter.
     known_until = max(-inf if synced_at is None else synced_at, at - window.length_s)
     return at - known_until <= MAX_SYNC_AGE_S or sync.has_been_alone(known_until, at)
+
+
+def knows_remainder(store: QuotaStore, window: Window, counter: Counter | None, at: float) -> bool:
+    """Return whether ``knows_total``, and Redis has been asked for the refunds of what other processes had counted."""
+    if isinstance(counter, SharedCounter) and counter.is_inherited(window):
+        credit = counter.credit
+        if not isinstance(credit, SharedCounter) or credit.synced_at is None:
+            return False
+    return knows_total(store, window, counter, at)
+
+
+def unread_by_lone_process(store: QuotaStore, charges: Iterable[Charge]) -> list[Charge]:
+    """Return the charges for whose remainders a response waits. This needs no lock."""
+    if store.sync is None or not store.sync.is_alone:
+        return []
+    fixed = (charge for charge in charges if not charge.quota.is_rolling)
+    return [one for one in fixed if not knows_remainder(store, one.window, one.counter, one.at) and store.may_wait()]
 
 
 class Evidence:
