@@ -136,7 +136,7 @@ def _add_responses(document: Document, app: Any, config: InboundConfig, mount_pa
             if method.lower() not in operations or policies[method, template].exempt:
                 continue
             is_configured = any(policies[method, path].quota for path in paths)
-            if quotas or is_configured or is_any_plan_limited:
+            if any(one.quota.quotas for one in quotas) or is_configured or is_any_plan_limited:
                 _add_response(document, operations[method.lower()], app)
 
 
