@@ -41,7 +41,9 @@ def test_commands_use_the_setting_of_a_django_project(tmp_path, store_server):
         app.pause("acme")
         for arguments in (["off"], ["status"], ["usage"], ["forget", "acme"]):
             done = run(*arguments)
-            assert (0, "using the setting EZTHROTTLE of shop\n") == (done.returncode, done.stderr), arguments
+            # The usage report warns that this Redis does not persist.
+            told = done.stderr.partition("warning: Redis does not persist")[0]
+            assert (0, "using the setting EZTHROTTLE of shop\n") == (done.returncode, told), arguments
         until(lambda: app.is_off and not app.paused)
 
 

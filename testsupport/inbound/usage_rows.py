@@ -1,4 +1,4 @@
-"""The usage that a process has counted, read from its memory: the product reads only the file."""
+"""The usage that a process has counted, read from its memory: the product reads only the file or Redis."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import astuple
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.quotas.billing import Billing
 from ezthrottle_provider.inbound.quotas.enforcement import Quotas
-from ezthrottle_provider.inbound.quotas.usage_db import UsageRow, UsageWriter, _priced_row, read_usage
+from ezthrottle_provider.inbound.quotas.usage_db import UsageRow, UsageWriter, priced_row, read_usage
 from ezthrottle_provider.scheduling import Caller
 
 
@@ -16,7 +16,7 @@ def unwritten_rows(writer: UsageWriter, prices: Mapping[str, float] | None = Non
     """Return the usage that has not been written to the file."""
     with writer._lock:
         usage = sorted((*key, *astuple(counts)) for key, counts in writer._usage.items() if counts.requests)
-    return [_priced_row(prices or {}, *row) for row in usage]
+    return [priced_row(prices or {}, *row) for row in usage]
 
 
 def usage_of(quotas: Quotas) -> list[UsageRow]:
