@@ -47,7 +47,7 @@ class Container:
 
     def __init__(self, site: Site, version: Path, disk: str) -> None:
         self.file = site.folder / disk / "usage.db"
-        options = json.dumps({**site.options, "usage_db": str(self.file), "state_dir": str(site.folder / "state")})
+        options = json.dumps({**site.options, "usage_db": str(self.file)})
         self.program = site.programs.start(version, APP, options, str(site.folder / "book"))
         until(lambda: self.program.finds(LISTENS))
         self.url = str(self.program.finds(LISTENS))

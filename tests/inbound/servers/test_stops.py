@@ -13,6 +13,9 @@ import pytest
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue
 from ezthrottle_provider.inbound.quotas.usage_db import read_usage
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.fleet_usage import read_rows
 from tests.inbound.servers.server_harness import Server
 from testsupport.helpers import ROOT, unused_port
 
@@ -63,7 +66,7 @@ QUICK = {("uvicorn", "file", "TERM"), ("granian", "Redis", "TERM"), ("FairWorker
 def table():
     for name, kind in SERVERS.items():
         for end, options in {"TERM": "", "reload": kind.reloads, "recycling": kind.recycles}.items():
-            for store in ("file", "Redis") if options is not None else ():
+            for store in ("file", "Redis", "both") if options is not None else ():
                 marks = () if (name, store, end) in QUICK else pytest.mark.extended
                 command = f"{kind.command} {options}"
                 yield pytest.param(command, kind, store, end, marks=marks, id=f"{name}-{store}-{end}")
@@ -74,8 +77,10 @@ def table():
 def test_the_usage_equals_the_responses(tmp_path, store_server, monkeypatch, command, kind, store, end):
     monkeypatch.setenv("INTERFACE", kind.interface)
     server = Server(command, command, tmp_path)
-    in_redis = f'redis_url = "{store_server.url}"\nnamespace = "{store_server.fresh_namespace()}"'
-    stored = 'usage_db = "usage.db"' if store == "file" else in_redis
+    names = KeyNames(store_server.fresh_namespace())
+    in_redis = f'redis_url = "{store_server.url}"\nnamespace = "{names.namespace}"'
+    in_file = 'usage_db = "usage.db"'
+    stored = {"file": in_file, "Redis": in_redis, "both": f"{in_file}\n{in_redis}"}[store]
     config = tmp_path / "ezthrottle.toml"
     config.write_text(f'[inbound]\n{stored}\nsecret = "{SECRET}"\ntiers.default.quota = "100000/year"\n')
     workers = []  # of each response
@@ -103,6 +108,9 @@ def test_the_usage_equals_the_responses(tmp_path, store_server, monkeypatch, com
 
     if store == "file":
         counted = sum(row.requests for row in read_usage(tmp_path / "usage.db"))
+    elif store == "both":
+        with closing(RedisClient(store_server.url, None, names=names, timeout_s=20)) as client:
+            counted = sum(row.requests for row in read_rows(client, names, None))
     else:
         with closing(Provider(config)) as script:
             counted = script.usage("acme")[0].used
