@@ -29,10 +29,18 @@ from ezthrottle_provider.monitor.diagnosis import merge_findings
 from ezthrottle_provider.monitor.history import ChartPoint
 from ezthrottle_provider.monitor.route_latency import merge_routes
 from ezthrottle_provider.monitor.samples import CustomerState, Finding, RouteTiming, TimelineEntry
-from ezthrottle_provider.monitor.shares import merge_customers, with_fair_shares
+from ezthrottle_provider.monitor.shares import merge_customers, with_fair_shares, without_partial_rates
 from ezthrottle_provider.sharing.wakeups import wake_workers
 
-from .local_source import AdaptiveLimitRow, CustomerDetails, Source, View, merge_timelines, with_rejections
+from .local_source import (
+    AdaptiveLimitRow,
+    CustomerDetails,
+    Source,
+    View,
+    merge_timelines,
+    shared_details,
+    with_rejections,
+)
 
 _WATCHED_FOR_S: Final = 15.0
 _FRESH_S: Final = 3.0
@@ -109,12 +117,7 @@ class WorkersSource:
 
     def customer(self, name: str) -> CustomerDetails | None:
         """Return a customer's state in all workers, with the details that this worker knows."""
-        view = self.view()
-        rows = [row for row in view.customers if row.customer == name]
-        details = self._local.customer(name)
-        if not rows:
-            return details
-        return replace(details or CustomerDetails(customer=name), pools=rows, slots=view.slots or view.running)
+        return shared_details(name, self.view(), self._local.customer(name))
 
     def name_of(self, account: str) -> str:
         return self._local.name_of(account) or self._names.get(account, "")
@@ -214,6 +217,7 @@ def _merge_customers(reports: Sequence[WorkerReport], *, is_complete: bool) -> l
 
     # A row without a pool has only rejections.
     rows = merge_customers((row for report in reports for row in report.customers if row.pool), sizes)
+    rows = without_partial_rates(rows, (report.customers for report in reports if report.customers_omitted > 0))
     return with_rejections(with_fair_shares(rows, is_complete=is_complete), +rejected)
 
 

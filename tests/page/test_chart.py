@@ -34,3 +34,9 @@ def test_a_column_adds_up_the_peaks_of_an_old_and_a_new_process() -> None:
     new = [ChartPoint(5970, 1, 7, 1), ChartPoint(5972, 3, 2, 1)]
     chart = Chart([old, new, []], None, 6000.0)
     assert (7, 17, 7, 24) == (chart.running[-1], chart.waiting[-1], chart.rejected[-1], chart.top)
+
+
+def test_a_wide_column_does_not_add_up_requests_that_ran_at_different_times() -> None:
+    quiet = [ChartPoint(3000, 1, 0, 0, 0.0), ChartPoint(5970, 2, 0, 0, 10.0)]
+    assert 4 == round(Chart([quiet] * 12, None, 6000.0).running[-1])
+    assert 2 == Chart([quiet] * 2, None, 6000.0).running[-1]
