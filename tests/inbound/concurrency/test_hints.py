@@ -31,7 +31,7 @@ def hinted(*windows: tuple[int, float], cpu: float, route: str = "/{seconds}") -
         until = now + 31.0
         while now < until:
             tickets = [
-                scheduler.submit(now, caller, RequestClass(route=route.format(seconds=seconds)))
+                gate.acquire(now, caller, RequestClass(route=route.format(seconds=seconds)))
                 for caller in callers[:at_once]
             ]
             monitor.on_tick(now)
@@ -39,9 +39,8 @@ def hinted(*windows: tuple[int, float], cpu: float, route: str = "/{seconds}") -
             while tickets:
                 now += seconds
                 for ticket in [ticket for ticket in tickets if ticket.state is State.GRANTED]:
-                    scheduler.finish(now, ticket)
+                    gate.release(ticket)
                     tickets.remove(ticket)
-                scheduler.dispatch(now)
     return found
 
 
