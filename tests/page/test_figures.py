@@ -208,6 +208,15 @@ def test_the_snapshot_keeps_the_cost_of_a_rare_customer():
     assert pytest.approx(2.0) == provider.snapshot().pools[0].customers[0].served_cost
 
 
+def test_a_worker_of_a_dispatcher_leaves_its_errors_to_that():
+    servers = Servers()
+    provider = servers.providers[0]
+    provider.gate.scheduler.pools["default"].peers.is_dispatched = True
+    for _ in range(100):
+        servers.serve("id:anna", 0.1, status=500)
+    assert "errors" not in [finding.kind for finding in provider.monitor.findings]
+
+
 def test_tallies_are_bounded():
     servers = Servers()
     for number in range(2_500):
