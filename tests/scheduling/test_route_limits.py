@@ -152,7 +152,8 @@ def test_no_limit_is_exceeded_no_slot_idles_and_nothing_is_left(steps):
         ]
         assert all(running.count((account, limit)) <= limit.amount for account, limit in running)
         waiting = [one for one in live if one.state is WAITING]
-        assert len(waiting) == scheduler.backlog.count
+        assert len(waiting) == scheduler.backlog.count == queue.pool.set_aside
+        assert len(waiting) == sum(len(flow.set_aside or ()) for _, flow in scheduler.customers())
         assert {one.caller.account for one in waiting} <= {account for account, _ in running}
 
     for ticket in live:
