@@ -98,7 +98,10 @@ def test_requests_behind_a_lock_wait_in_the_dispatcher(app, reserve, tmp_path):
     server = Gunicorn(tmp_path, "--workers", 2, "--threads", 20, site=site, app=app, trust_keys=True, reserve=reserve)
     lock = sqlite3.connect(tmp_path / "locked.db", isolation_level=None)
     try:
-        assert {200} == {server.get("/items", key).status for key in ("quiet", "locked") * 15}
+        # A route's baseline leaves out the requests that end soon after its first one, which is slow.
+        for key in ("quiet", "locked") * 15:
+            assert 200 == server.get("/items", key).status
+            sleep(0.05)
         lock.execute("BEGIN EXCLUSIVE")
         clients = [server.send("/items", "locked") for _ in range(2)]
         if reserve:
