@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import wraps
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+import tenacity
 import trio
 from pydantic import SecretBytes, SecretStr
 
@@ -115,6 +118,101 @@ async def test_an_async_generator_starts_in_its_turn(way, throttle):
     assert (2, 0) == (api.requests, api.open_streams)
 
 
+@pytest.mark.parametrize("kind", [dict, SimpleNamespace])
+def test_a_row_with_a_status_is_no_response(kind, throttle):
+    rows = [kind(status=429, headers={"Retry-After": "600"}), kind(status=200, headers={})]
+    assert rows == list(throttle.call(HOST, lambda: (row for row in rows)))
+    assert "served" == throttle.call(HOST, lambda: "served")
+
+
+def test_a_wrapped_generator_is_warned_of_once(throttle, caplog):
+    api = Api()
+    throttle.call(HOST, api.stream).close()
+    assert "generator" not in caplog.text
+
+    pages = throttle.wrap(HOST)(api.stream)
+    pages().close()
+    pages().close()
+    assert 1 == caplog.text.count("Api.stream returns a generator")
+
+
+async def test_a_wrapped_async_generator_is_warned_of_once(throttle, caplog):
+    pages = throttle.wrap(HOST)(Api().stream_async)
+    for _ in range(2):
+        assert ["first", None] == [item async for item in pages()]
+    assert 1 == caplog.text.count("returns a generator")
+
+
+def test_a_block_is_entered_in_its_turn_and_left_by_the_caller(throttle):
+    api = Api()
+    seen = []
+
+    @contextmanager
+    def block():
+        try:
+            yield api.request()
+        except KeyError as error:
+            seen.append(error)
+            raise
+
+    with pytest.raises(KeyError) as raised, throttle.call(HOST, block) as answer:
+        raise KeyError(answer)
+    assert ([raised.value], "served", 2) == (seen, answer, api.requests)
+
+
+@pytest.mark.parametrize("way", ["call", "call_async", "wrap"])
+async def test_an_async_block_is_entered_in_its_turn(way, throttle):
+    api = Api()
+
+    @asynccontextmanager
+    async def block():
+        api.request()
+        api.open_streams += 1
+        yield "served"
+        api.open_streams -= 1
+
+    wrapped = throttle.wrap(HOST)(block)
+    for _ in range(2):
+        opened = wrapped() if way == "wrap" else getattr(throttle, way)(HOST, block)
+        async with await opened if way == "call_async" else opened as answer:
+            assert ("served", 1) == (answer, api.open_streams)
+    assert (3, 0) == (api.requests, api.open_streams)
+
+
+@pytest.mark.parametrize(
+    "items",
+    [
+        [SimpleNamespace(usage_metadata={"input_tokens": prompt, "output_tokens": 10}) for prompt in (20, 0, 0)],
+        [{"usage_metadata": {"prompt_token_count": 20, "candidates_token_count": total}} for total in (10, 20, 30)],
+        [{"message": {"usage": {"input_tokens": 20, "output_tokens": 1}}}, {"usage": {"output_tokens": 30}}],
+        [{"response": {"usage": None}}, {"response": {"usage": {"input_tokens": 20, "output_tokens": 30}}}],
+    ],
+    ids=["LangChain's increments", "Gemini's totals", "Anthropic's events", "OpenAI's Responses"],
+)
+def test_a_stream_of_fifty_tokens_takes_fifty(items, throttle):
+    assert items == list(throttle.call(HOST, lambda: (item for item in items), cost={"tokens": 1}))
+
+    impatient = Throttle(max_wait=0.1, destinations=DESTINATIONS)
+    with pytest.raises(TurnTimeoutError):
+        impatient.call(HOST, lambda: "served", cost={"tokens": 51})
+    assert "served" == impatient.call(HOST, lambda: "served", cost={"tokens": 50})
+
+
+@pytest.mark.parametrize(("code", "attempts"), [("RATE_LIMITED", 2), ("NOT_FOUND", 1)])
+@pytest.mark.parametrize("shape", ["with the response", "only the errors"])
+def test_a_raised_rejection_with_the_status_200_is_a_429(shape, code, attempts, throttle):
+    errors = [{"type": code, "message": "no"}]
+    error = LookupError()
+    if shape == "only the errors":
+        error.errors = errors
+    else:
+        error.response = SimpleNamespace(status_code=200, headers={}, content=json.dumps({"errors": errors}).encode())
+    send = Mock(side_effect=[error, "served"])
+    with suppress(LookupError):
+        throttle.call(HOST, send)
+    assert attempts == send.call_count
+
+
 @pytest.mark.parametrize(
     "result",
     [
@@ -187,6 +285,19 @@ def test_a_plain_function_that_runs_an_async_one_stays_plain(throttle):
     api = Api()
     run = wraps(api.request_async)(lambda: asyncio.run(api.request_async()))
     assert "served" == throttle.wrap(HOST)(run)()
+
+
+async def test_a_decorated_async_method_stays_a_coroutine_function(throttle):
+    failures = [KeyError()]
+
+    async def create():
+        if failures:
+            raise failures.pop()
+        return "served"
+
+    wrapped = throttle.wrap(HOST)(wraps(create)(lambda: create()))
+    assert inspect.iscoroutinefunction(wrapped)
+    assert "served" == await tenacity.retry(stop=tenacity.stop_after_attempt(2))(wrapped)()
 
 
 @pytest.mark.parametrize("is_marked", [True, False])

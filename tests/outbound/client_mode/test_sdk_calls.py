@@ -5,6 +5,7 @@ The manual's table of SDKs is compared with ``SDKS``, so it says only what these
 
 from __future__ import annotations
 
+import inspect
 import io
 import json
 from collections.abc import Callable
@@ -49,7 +50,10 @@ def openai(url, stack):
     sdk = stack.enter_context(OpenAI(api_key="key", base_url=url, max_retries=0))
     ask = partial(sdk.chat.completions.create, model="m", messages=MESSAGES)
     return SimpleNamespace(
-        ask=ask, stream=partial(ask, stream=True), upload=lambda file: sdk.files.create(file=file, purpose="batch")
+        ask=ask,
+        stream=partial(ask, stream=True),
+        helper=partial(sdk.chat.completions.stream, model="m", messages=MESSAGES),
+        upload=lambda file: sdk.files.create(file=file, purpose="batch"),
     )
 
 
@@ -69,7 +73,10 @@ def anthropic(url, stack):
     sdk = stack.enter_context(Anthropic(api_key="key", base_url=url, max_retries=0))
     ask = partial(sdk.messages.create, model="m", max_tokens=5, messages=MESSAGES)
     return SimpleNamespace(
-        ask=ask, stream=partial(ask, stream=True), upload=lambda file: sdk.beta.files.upload(file=("name", file))
+        ask=ask,
+        stream=partial(ask, stream=True),
+        helper=partial(sdk.messages.stream, model="m", max_tokens=5, messages=MESSAGES),
+        upload=lambda file: sdk.beta.files.upload(file=("name", file)),
     )
 
 
@@ -150,14 +157,15 @@ class Sdk:
     has_usage: bool = True
     has_upload: bool = False
     has_stream: bool = False
+    has_helper: bool = False
     has_stream_usage: bool = False
     follows_headers: bool = False
 
 
 SDKS = [
-    Sdk("openai", openai, OPENAI, has_upload=True, has_stream=True),
+    Sdk("openai", openai, OPENAI, has_upload=True, has_stream=True, has_helper=True),
     Sdk("openai, `with_raw_response`", openai_raw, OPENAI, has_upload=True, follows_headers=True),
-    Sdk("anthropic", anthropic, ANTHROPIC, has_upload=True, has_stream=True),
+    Sdk("anthropic", anthropic, ANTHROPIC, has_upload=True, has_stream=True, has_helper=True),
     Sdk("langchain-openai", langchain, OPENAI, has_stream=True, has_stream_usage=True),
     Sdk("google-genai", google, GEMINI, has_stream=True, has_stream_usage=True),
     Sdk("ollama", ollama, OLLAMA, has_stream=True, has_stream_usage=True),
@@ -255,6 +263,86 @@ def test_an_upload_is_repeated_whole(sdk, client, call, destination):
     assert [5000, 5000] == [request.body.count(b"~") for request in destination.calls]
 
 
+@sdks_with("has_upload")
+def test_an_upload_that_the_function_does_not_name_is_repeated_whole_or_not_at_all(sdk, client, call, destination):
+    serve(destination, sdk, 429)
+    job = SimpleNamespace(file=io.BytesIO(b"~" * 5000))
+    with suppress(Exception):
+        call(lambda: client.upload(job.file))
+    assert {5000} == {request.body.count(b"~") for request in destination.calls}
+
+
+@sdks_with("has_upload")
+def test_an_upload_that_is_opened_inside_the_function_is_repeated(sdk, client, call, destination, tmp_path):
+    serve(destination, sdk, 429)
+    (tmp_path / "file").write_bytes(b"~" * 5000)
+
+    def upload():
+        with (tmp_path / "file").open("rb") as file:
+            return client.upload(file)
+
+    call(upload)
+    assert [5000, 5000] == [request.body.count(b"~") for request in destination.calls]
+
+
+@sdks_with("has_helper")
+def test_the_429_of_a_stream_helper_is_waited_out(sdk, client, call, destination):
+    serve(destination, sdk, 429, is_stream=True)
+    with call(client.helper) as stream:
+        assert hasattr(stream, "until_done")
+    assert 2 == len(destination.calls)
+
+
+@pytest.mark.parametrize("way", ["call", "call_async", "wrap"])
+@sdks_with("has_helper")
+async def test_the_429_of_an_async_stream_helper_is_waited_out(sdk, way, destination):
+    from anthropic import AsyncAnthropic
+    from openai import AsyncOpenAI
+
+    serve(destination, sdk, 429, is_stream=True)
+    throttle = Throttle(rps=1_000, max_wait=10)
+    kind = AsyncOpenAI if sdk.connect is openai else AsyncAnthropic
+    async with kind(api_key="key", base_url=destination.url, max_retries=0) as client:
+        resource = client.chat.completions if sdk.connect is openai else client.messages
+        assert inspect.iscoroutinefunction(throttle.wrap(destination.url)(resource.create))
+
+        helper = partial(resource.stream, model="m", max_tokens=5, messages=MESSAGES)
+        opened = (
+            throttle.wrap(destination.url)(helper)()
+            if way == "wrap"
+            else getattr(throttle, way)(destination.url, helper)
+        )
+        async with await opened if way == "call_async" else opened as stream:
+            assert hasattr(stream, "until_done")
+    assert 2 == len(destination.calls)
+
+
+@pytest.mark.parametrize(
+    ("sdk", "error"),
+    [(SDKS[0], {"code": "rate_limit_exceeded"}), (SDKS[2], {"type": "overloaded_error"})],
+    ids=["openai", "anthropic"],
+)
+def test_a_rejection_in_the_first_event_is_waited_out(sdk, error, client, call, destination):
+    event = f"event: error\ndata: {json.dumps({'type': 'error', 'error': error})}\n\n"
+    destination.responses.append(web.Response(text=event, content_type="text/event-stream"))
+    serve(destination, sdk, is_stream=True)
+    assert list(call(lambda: (event for event in client.stream())))
+    assert 2 == len(destination.calls)
+
+
+def test_the_graphql_limit_of_github_is_waited_out(call, destination):
+    from github import Github
+
+    limited = {"errors": [{"type": "RATE_LIMITED", "message": "API rate limit exceeded"}]}
+    destination.responses.append(web.json_response(limited, headers={"Retry-After": "0"}))
+    destination.responses.append(web.json_response({"data": {"viewer": "me"}}))
+    with Github(
+        base_url=destination.url, retry=None, seconds_between_requests=None, seconds_between_writes=None
+    ) as sdk:
+        _, answer = call(lambda: sdk.requester.graphql_query("{ viewer }", {}))
+    assert {"data": {"viewer": "me"}} == answer
+
+
 @sdks_with("has_stream")
 def test_the_429_of_a_stream_is_waited_out(sdk, client, call, destination):
     serve(destination, sdk, 429, is_stream=True)
@@ -280,7 +368,8 @@ def test_rate_headers_of_a_success_are_followed_if_the_result_has_them(sdk, clie
 @sdks_with()
 def test_the_manual_says_what_these_tests_show(sdk):
     usage = {(True, True): "results, streams", (True, False): "results"}.get((sdk.has_usage, sdk.has_stream_usage), "")
-    tested = ", ".join(name for name, has in [("uploads", sdk.has_upload), ("streams", sdk.has_stream)] if has)
+    features = {"uploads": sdk.has_upload, "streams": sdk.has_stream, "`stream()`": sdk.has_helper}
+    tested = ", ".join(name for name, has in features.items() if has)
     headers = "followed" if sdk.follows_headers else "need a transport"
     page = Path(__file__).parents[3] / "docs/outbound/sdks.md"
     assert f"| {sdk.name} | {tested or '-'} | {usage or '-'} | {headers} |" in page.read_text(encoding="utf-8")
