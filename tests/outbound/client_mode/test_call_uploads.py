@@ -115,6 +115,7 @@ NAMED = {
     "argument": partial,
     "keyword": lambda send, url, file: partial(send, url, file=file),
     "list": by_list,
+    "script": lambda send, url, file: eval("lambda: send(url, file)", {"send": send, "url": url, "file": file}),
 }
 FILES = [
     io.BytesIO,
