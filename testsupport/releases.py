@@ -18,7 +18,7 @@ __all__ = ["EARLY", "FIRST", "LATEST", "RELEASES", "environment_of", "run", "sou
 
 ROOT = Path(__file__).resolve().parents[1]
 FIRST = "c4fe2bd"  # the first commit that counts as released
-LATEST = "71340a4"  # `make test-system` runs this one beside today's, and `make test-extended` the others
+LATEST = "64f175d"  # `make test-system` runs this one beside today's, and `make test-extended` the others
 EARLY = (FIRST, "d84a26c")  # they know no order keys, do not compare their configs, and send shorter lease messages
 RELEASES = sorted(path.parent.name for path in ROOT.glob("tests/released/*/remote.py"))
 

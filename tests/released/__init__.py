@@ -9,4 +9,5 @@ Each folder has the name of the commit that it records, since some versions were
 * 0.5.0: ``6dc85f3``, ``d47792c``
 * 0.6.0: ``215ded3``, ``125812f``
 * 0.7.0: ``7907b34``, ``71340a4``
+* 0.8.0: ``64f175d``
 """

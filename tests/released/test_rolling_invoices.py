@@ -26,7 +26,7 @@ from testsupport.releases import environment_of, source_of
 
 from .programs import LISTENS, TIMEOUT_S, TODAY, Programs
 
-V080 = "64f175d6"
+V080 = "64f175d"
 APP = str(Path(__file__).with_name("an_app.py"))
 SECRET = "s" * 32
 TIERS = {"pro": {"quota": "30/year", "overage": "allow", "overage_price": 0.5}}

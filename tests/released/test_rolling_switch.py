@@ -16,7 +16,7 @@ from .programs import TIMEOUT_S, TODAY, Program, Programs
 
 # The workers of 0.8.0 say in which directory they run. Those of 0.7.0 cannot be told apart.
 LAST_WITHOUT_DIRECTORIES = "71340a4"
-LAST_WITH_FORMER_SCOPE = "64f175d6"
+LAST_WITH_FORMER_SCOPE = "64f175d"
 with_known_directories = pytest.mark.parametrize("released", [LAST_WITH_FORMER_SCOPE], indirect=True)
 
 SECRET = "s" * 32
