@@ -33,8 +33,6 @@ SERVER_PAGES: Final = (
     "docs/provider-guide.md",
     "docs/load-testing.md",
     "docs/production.md",
-    "docs/outbound/operations.md",
-    "docs/outbound/job-server.md",
 )
 LANGUAGES: Final = ("python", "toml", "bash")
 
@@ -196,8 +194,6 @@ import anthropic, stripe
 anthropic.Anthropic(api_key="...", http_client=anthropic.DefaultHttpxClient(transport=EZThrottleTransport()))
 stripe.StripeClient("sk_test_...", http_client=stripe.RequestsClient(session=session))
 """
-# Otherwise the import downloads a table of prices.
-LITELLM_STAYS_HERE: Final = "import os\nos.environ['LITELLM_LOCAL_MODEL_COST_MAP'] = 'True'"
 SIGNATURE_IS_CHECKED: Final = """
 import hmac, time
 now = int(time.time())
@@ -282,12 +278,10 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/monitoring.md", "DispatcherMiddleware"): Run(
         given=f"{FLASK}\nfrom flask_ezthrottle import FairQueue\nqueue = FairQueue(app)", then=MOUNTED
     ),
-    ("docs/outbound/client-mode.md", "async def get_report"): Run(
+    ("docs/outbound/calls.md", "async def get_report"): Run(
         then="import asyncio\nassert '/report' == asyncio.run(get_report())['path']"
     ),
-    ("docs/outbound/sdks.md", "import litellm"): Run(given=LITELLM_STAYS_HERE),
-    ("docs/outbound/client-mode.md", "session.mount"): Run(then=CLIENTS_CALL),
-    ("docs/outbound/jobs.md", "def judge"): Run(then=GETS_A_REPORT),
+    ("docs/outbound/calls.md", "session.mount"): Run(then=CLIENTS_CALL),
     ("docs/outbound/jobs.md", "def headers"): Run(then=f"{GETS_A_REPORT}\nassert tokens"),
     ("docs/outbound/jobs.md", "def send_invoice"): Run(file="myapp/tasks.py", then=TASK_WORKERS),
     ("docs/outbound/jobs.md", "on_commit"): Run(given=f"{DJANGO}\nserve(globals())", then=ONLY_A_COMMIT_SUBMITS),
@@ -309,6 +303,7 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/provider-guide.md", "ezthrottle pause"): Run(given=IN_A_SECOND_TERMINAL, then="grep 429 responses"),
     ("docs/quotas.md", "def export"): Run(then=EXPORTS_DEPEND_ON_THE_PLAN),
     ("docs/quotas.md", "def summarize"): Run(then=UNITS_ARE_CHARGED),
+    ("docs/reference/python.md", "def judge"): Run(then=GETS_A_REPORT),
     ("docs/reference/redis.md", "import Sentinel"): Run(then="provider.close()"),
     ("docs/rest-framework.md", "for user"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429 200'"),
     ("docs/testing.md", "FakeClock"): Run(then="test_daily_quota()"),

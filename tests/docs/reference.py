@@ -5,6 +5,7 @@ The text between ``<!-- NAME -->`` and ``<!-- end -->`` on a page is replaced; t
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 import inspect
 import json
@@ -22,7 +23,10 @@ from tests.released.names import describe_class, signature_of
 from testsupport.helpers import ROOT
 
 PAGES = sorted((ROOT / "docs" / "reference").glob("*.md"))
-COMMON_OPTIONS = ("--config", "--store", "--redis-url", "--namespace")  # the page explains them once
+# Only adapters to further frameworks pass these to a Provider.
+ADAPTER_ARGUMENTS = re.compile(r"\b(framework|default_slots|defaults|is_proxy)=\w+, ")
+# To Prometheus, a label that is always empty does not exist.
+EMPTY_LABELS = ("bottleneck",)
 TYPES = {"quota": "tiers.NAME.quota", "strategy": "tiers.NAME.strategy", "function": "resolve", "secret": "secret"}
 
 
@@ -46,6 +50,10 @@ def summary(thing: object) -> str:
     return paragraphs(inspect.getdoc(thing))[0]
 
 
+def first_sentence(text: str) -> str:
+    return re.split(r"(?<=[.]) ", text)[0]
+
+
 def call(name: str, signature: str) -> str:
     return f"`{'await ' if signature.startswith('async ') else ''}{name}{signature.removeprefix('async ')}`"
 
@@ -55,7 +63,7 @@ def names(*paths: str) -> Iterator[str]:
     for path in paths:
         thing = resolve_name(path if "." in path else f"ezthrottle_provider.{path}")
         signature = describe_class(thing).get("signature", "") if isinstance(thing, type) else signature_of(thing)
-        yield f"- {call(path, signature)}: {summary(thing)}"
+        yield f"- {call(path, ADAPTER_ARGUMENTS.sub('', signature))}: {summary(thing)}"
 
 
 def methods(path: str) -> Iterator[str]:
@@ -76,6 +84,10 @@ def fields(path: str) -> Iterator[str]:
     yield from methods(path)
 
 
+def field_names(path: str) -> Iterator[str]:
+    yield ", ".join(f"`{field.name}`" for field in dataclasses.fields(resolve_name(path)))
+
+
 def exceptions() -> Iterator[str]:
     for name, cls in vars(errors).items():
         if name in errors.__all__ and issubclass(cls, Exception):
@@ -88,7 +100,7 @@ def events() -> Iterator[str]:
         if isinstance(cls, type) and issubclass(cls, instrumentation.Event) and not cls.__subclasses__():
             own = ", ".join(field for field in inspect.get_annotations(cls) if field != "at")
             mark = r"\*" if issubclass(cls, instrumentation.RequestEvent) else ""
-            yield f"- `{name}({own})`{mark}: {re.split(r'(?<=[.]) ', summary(cls))[0]}"
+            yield f"- `{name}({own})`{mark}: {first_sentence(summary(cls))}"
 
 
 def config_types() -> Iterator[str]:
@@ -103,36 +115,29 @@ def config_keys(half: str) -> Iterator[str]:
     for key, option in config.reference(OutboundConfig if half == "outbound" else config.InboundConfig):
         kind = short.get(option.kind.expects) or option.kind.expects.removeprefix("a ").replace("*", r"\*")
         default = "required" if option.required else "" if option.default is None else f"`{json.dumps(option.default)}`"
+        if key == "max_wait":  # writing its default has another effect than leaving it out
+            default = "unset"
         yield f"| `{key}` | {kind} | {default} | {option.doc} |"
 
 
 def messages(letter: str) -> Iterator[str]:
-    yield from (f"- **{id}** {text}" for id, text in config.PROBLEMS.items() if id.startswith(letter))
+    yield from (f"- **{id}** {first_sentence(text)}" for id, text in config.PROBLEMS.items() if id.startswith(letter))
 
 
 def commands(group: click.Group = cli.main, *path: str) -> Iterator[str]:
+    """A line for each command, with its exit codes if it has its own."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
-        arguments = [one for one in command.params if isinstance(one, click.Argument)]
-        options = [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
-        usage = [*path, name, *(piece for one in arguments for piece in one.get_usage_pieces(context))]
-        usage += [f"[{one.opts[0]}]" for one in options if one.opts[0] in COMMON_OPTIONS]
-        yield from (f"{'###' if path else '##'} {' '.join([*path, name])}", "")
-        yield f"`ezthrottle {' '.join(filter(None, usage))}`"
-        yield from (line for text in paragraphs(command.help) for line in ("", text))
-        own = [one for one in options if one.opts[0] not in COMMON_OPTIONS]
-        yield from ("", *map(_option, own), "") if own else ("",)
-        if isinstance(command, click.Group):
+        is_group = isinstance(command, click.Group)
+        if not is_group or command.invoke_without_command:
+            arguments = [one for one in command.params if isinstance(one, click.Argument)]
+            usage = [*path, name, *(piece for one in arguments for piece in one.get_usage_pieces(context))]
+            first, *others = paragraphs(command.help)
+            text = [first_sentence(first), *(one for one in others if one.startswith("Exit code"))]
+            yield f"- `{' '.join(filter(None, usage))}`: {' '.join(text)}"
+        if is_group:
             yield from commands(command, name)
-
-
-def _option(option: click.Option) -> str:
-    """Describe an option without ``get_help_record``, whose format depends on the version of click."""
-    value = option.metavar or "|".join(getattr(option.type, "choices", ())) or option.name.upper()
-    default = f"Default: {option.default}." if option.show_default else ""
-    text = " ".join(filter(None, [option.help, default]))
-    return f"- `{option.opts[0]}{'' if option.is_flag else f' {value}'}`: {text}"
 
 
 def metrics(half: str) -> Iterator[str]:
@@ -143,13 +148,26 @@ def metrics(half: str) -> Iterator[str]:
     for collector in collectors:
         for family in collector.describe():
             labels = getattr(family, "_labelnames", None) or getattr(collector, "_labelnames", ())
+            labels = [label for label in labels if label not in EMPTY_LABELS]
             name = family.name + ("_total" if family.type == "counter" else "")
             yield f"| `{name}` | {', '.join(labels)} | {family.documentation} |"
 
 
 GENERATORS = {
     one.__name__: one
-    for one in (names, methods, fields, exceptions, events, config_types, config_keys, messages, commands, metrics)
+    for one in (
+        names,
+        methods,
+        fields,
+        field_names,
+        exceptions,
+        events,
+        config_types,
+        config_keys,
+        messages,
+        commands,
+        metrics,
+    )
 }
 
 if __name__ == "__main__":

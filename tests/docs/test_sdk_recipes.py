@@ -1,4 +1,4 @@
-"""The manual's recipes for SDKs, against mock APIs. No connection leaves a page's machine.
+"""The recipes in examples/sdks, against mock APIs. No connection leaves a page's machine.
 
 With its recipe, each SDK waits out a 429. Without it, the control, it raises an error.
 """
@@ -6,14 +6,16 @@ With its recipe, each SDK waits out a 429. Without it, the control, it raises an
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
-from .blocks import ROOT
+from .blocks import ROOT, fenced
 
 pytestmark = pytest.mark.slow
 
-PAGE = "docs/outbound/sdks.md"
+# Otherwise the import downloads a table of prices.
+LITELLM_STAYS_HERE = "import os\nos.environ['LITELLM_LOCAL_MODEL_COST_MAP'] = 'True'"
 
 HELPERS = """
 import pytest
@@ -88,8 +90,10 @@ ask(url)
 with pytest.raises(TurnTimeoutError):
     ask(url)
 """
+CHECKS = {"with_slack.py": SLACK, "with_github.py": GITHUB, "with_litellm.py": LITELLM}
 
 
-def test_each_recipe_waits_out_a_429(read_page: Callable[[str, str], None]) -> None:
-    checks = "".join(f"\n```python{code}```\n" for code in (HELPERS, SLACK, GITHUB, LITELLM))
-    read_page(PAGE, (ROOT / PAGE).read_text(encoding="utf-8") + checks)
+@pytest.mark.parametrize("recipe", sorted((ROOT / "examples" / "sdks").glob("*.py")), ids=lambda path: path.name)
+def test_each_recipe_waits_out_a_429(recipe: Path, read_page: Callable[[str, str], None]) -> None:
+    code = recipe.read_text(encoding="utf-8")
+    read_page(recipe.name, fenced(LITELLM_STAYS_HERE, code, HELPERS, CHECKS[recipe.name]))

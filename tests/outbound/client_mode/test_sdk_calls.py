@@ -371,5 +371,5 @@ def test_the_manual_says_what_these_tests_show(sdk):
     features = {"uploads": sdk.has_upload, "streams": sdk.has_stream, "`stream()`": sdk.has_helper}
     tested = ", ".join(name for name, has in features.items() if has)
     headers = "followed" if sdk.follows_headers else "need a transport"
-    page = Path(__file__).parents[3] / "docs/outbound/sdks.md"
+    page = Path(__file__).parents[3] / "docs/outbound/calls.md"
     assert f"| {sdk.name} | {tested or '-'} | {usage or '-'} | {headers} |" in page.read_text(encoding="utf-8")
