@@ -10,7 +10,9 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-not_in_nav: /loadtests/RESULTS.md
+not_in_nav: |
+  /loadtests/RESULTS.md
+  /examples/*/*.md
 
 plugins: [search]
 markdown_extensions: [pymdownx.superfences, toc: { permalink: true }]
@@ -25,46 +27,27 @@ theme:
 nav:
   - Overview: README.md
   - Contents: docs/README.md
-  - docs/glossary.md
-  - "Inbound: protect your API":
-      - docs/provider-guide.md
+  - Get started:
+      - docs/tutorial.md
       - docs/how-it-works.md
-      - docs/checklist.md
-      - Set it up:
-          - docs/frameworks.md
-          - docs/customers.md
-          - docs/rest-framework.md
-          - docs/pgbouncer.md
-          - Migrating: docs/migrating.md
-      - Share the capacity:
-          - docs/app-pools.md
-          - docs/limits.md
-          - docs/quotas.md
-          - docs/logins.md
-      - Run it:
-          - docs/production.md
-          - docs/rollout.md
-          - docs/monitoring.md
-          - Runbook: docs/runbook.md
-          - Slow or rejected: docs/why-slow.md
-          - docs/troubleshooting.md
-          - docs/testing.md
-          - Load testing: docs/load-testing.md
-          - For your customers: docs/client-guide.md
-      - Edge cases: docs/edge-cases.md
-  - "Outbound: call other APIs":
-      - docs/outbound/client-mode.md
-      - docs/outbound/sdks.md
-      - docs/outbound/rate-limits.md
-      - Edge cases: docs/outbound/edge-cases.md
-  - Jobs, webhooks and workflows:
+      - Migrating: docs/migrating.md
+  - Set it up:
+      - docs/frameworks.md
+      - docs/customers.md
+      - docs/limits.md
+      - docs/quotas.md
+      - docs/testing.md
+  - Run it:
+      - docs/deploy.md
+      - docs/operate.md
+      - docs/known-limits.md
+      - For your customers: docs/client-guide.md
+      - The gateway: docs/gateway.md
+  - Call other APIs:
+      - docs/outbound/calls.md
       - docs/outbound/jobs.md
       - docs/outbound/webhooks.md
       - docs/outbound/workflows.md
-      - docs/outbound/operations.md
-      - Job server: docs/outbound/job-server.md
-  - The gateway:
-      - Gateway: docs/gateway.md
   - Reference:
       - docs/reference/python.md
       - docs/reference/config.md

@@ -15,6 +15,8 @@ from testsupport.helpers import ROOT
 
 __all__ = [
     "LANGUAGES",
+    "LOGINS",
+    "MANUAL",
     "PAGES",
     "ROOT",
     "SERVER_PAGES",
@@ -27,12 +29,16 @@ __all__ = [
     "treatment",
 ]
 
-PAGES: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
+LOGINS: Final = "examples/login/README.md"
+ORGANISATIONS: Final = "examples/organisations/README.md"
+PGBOUNCER: Final = "examples/pgbouncer/README.md"
+MANUAL: Final = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
+PAGES: Final = [*MANUAL, LOGINS, ORGANISATIONS, PGBOUNCER]
 SERVER_PAGES: Final = (
     "README.md",
-    "docs/provider-guide.md",
-    "docs/load-testing.md",
-    "docs/production.md",
+    "docs/tutorial.md",
+    "docs/testing.md",
+    "docs/deploy.md",
 )
 LANGUAGES: Final = ("python", "toml", "bash")
 
@@ -200,30 +206,75 @@ now = int(time.time())
 signed = {"X-EZThrottle-Signature": f"t={now},v1={hmac.digest(secret.encode(), b'%d.{}' % now, 'sha256').hex()}"}
 assert [True, False] == [is_genuine(body, signed) for body in (b"{}", b"[]")]
 """
-ANNAS_EXPORTS_COUNT: Final = """
-until curl -H "x-api-key: key-of-anna" http://localhost:8000/usage | grep '"used":2,"left":998'; do sleep 0.2; done
+USAGE_IS_SHOWN: Final = """
+ask(app, "/items")
+assert [{"used": 1, "left": 99}] == ask(app, "/usage").json()
 """
-BEN_IS_UPGRADED: Final = """
-import httpx
-response = httpx.get("http://localhost:8000/items", headers={"x-api-key": "key-of-ben"})
-assert "q=5000" in response.headers["ratelimit-policy"]
+WITH_A_QUOTA: Final = f"""
+{FASTAPI}
+from ezthrottle_provider import Provider, set_customer
+from starlette_ezthrottle import FairQueueMiddleware
+provider = Provider(tiers={{"default": {{"quota": "100/day"}}}}, exempt=["/usage"])
+app.add_middleware(FairQueueMiddleware, provider=provider)
+
+def authenticate(request: Request):
+    set_customer(request, "acme")
+    return "acme"
+
+app.get("/items", dependencies=[Depends(authenticate)])(lambda: "tea")
+"""
+# Anna's rejected export is not billed. Ben's upgrade applies without a restart.
+USAGE_IS_BILLED: Final = """
+ezthrottle usage --csv --month "$(date -u +%Y-%m)" | grep -x '.*,id:anna,pro,2,0,0.0'
+python - <<END
+import psycopg
+with psycopg.connect("host=127.0.0.1 user=postgres port=$DOCS_POSTGRES") as connection:
+    connection.execute("UPDATE accounts SET plan = 'pro'")
+END
+until curl -i -H "Authorization: Bearer $(cat ben.token)" localhost:8000/items | grep q=100000; do sleep 0.2; done
+test 401 = "$(curl --no-fail -o /dev/null -w '%{http_code}' -H 'Authorization: Bearer made-up' localhost:8000/items)"
 """
 
-# One file for both servers of the page.
-PRODUCTION_APP: Final = """
+# One file for all servers of the page.
+DEPLOYED_APP: Final = """
 cat > app.py <<END
 import sys
 from ezthrottle_provider import ASGIFairQueue, WSGIFairQueue
 from starlette.responses import PlainTextResponse
 from werkzeug import Response
 
-if "gunicorn.arbiter" in sys.modules:
-    app = WSGIFairQueue(Response("hello"), config="ezthrottle.toml")
+if "uvicorn" in sys.modules:
+    app = ASGIFairQueue(PlainTextResponse("hello"), resolve="myapp.auth:customer")
 else:
-    app = ASGIFairQueue(PlainTextResponse("hello"), config="ezthrottle.toml")
+    app = WSGIFairQueue(Response("hello"))
 END
 """
+IS_SERVED: Final = "curl -i http://localhost:8000/ | grep -i x-ezthrottle-rps"
+# Each container has a disk of its own.
+IN_A_CONTAINER: Final = """
+mkdir first second
+export TMPDIR=$PWD/first EZTHROTTLE_USAGE_DB=first/usage.db
+"""
+TWO_CONTAINERS_ACT_AS_ONE: Final = """
+TMPDIR=$PWD/second EZTHROTTLE_USAGE_DB=second/usage.db python -m uvicorn app:app --port 8080 &
+second=$!
+anna() { curl --no-fail -o /dev/null -w '%{http_code}' -H 'x-api-key: key-of-anna' "http://localhost:$1/"; }
+until curl http://localhost:8080/; do sleep 0.2; done
+test 200200 = "$(anna 8000; anna 8080)"
+until ezthrottle usage --csv | grep ',id:anna,default,2,'; do sleep 0.2; done
+ezthrottle pause anna | grep 'reached 2 '
+sleep 2
+test 429429 = "$(anna 8000; anna 8080)"
+ezthrottle resume anna
+kill "$second"
+wait "$second" || true
+rm -r second
+ezthrottle usage --csv | grep ',id:anna,default,2,'
+"""
 UVICORN_HAS_ENDED: Final = 'while kill "$(cat "$DOCS_MACHINE/uvicorn.pid")"; do sleep 0.2; done'
+# The dry run's config replaces the file, and a later section reloads gunicorn with its own.
+GUNICORN_SERVES: Final = f"{IS_SERVED}; cp ezthrottle.toml gunicorn.toml"
+WITH_REDIS_AGAIN: Final = "cp gunicorn.toml ezthrottle.toml"
 # After the reload, a new worker has had its first request.
 A_WORKER_SHARES: Final = """
 sleep 2
@@ -237,14 +288,14 @@ grep 'W056.*ben holds' "$DOCS_MACHINE"/server-*.log
 test -z "$(grep -E '^W[0-9]+' "$DOCS_MACHINE"/server-*.log | grep -v W056)"
 """
 RECORDED_CURL: Final = 'rm -f responses; curl() { command curl --no-fail "$@" | tee -a responses; }'
-# The guide's first block has made the environment in a folder of its own.
+# The tutorial's first block has made the environment in a folder of its own.
 IN_A_SECOND_TERMINAL: Final = f"ln -s shop/venv venv; unset EZTHROTTLE_SECRET REDIS_URL; {RECORDED_CURL}"
 
 SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("README.md", "make demo"): Run(given=DRY_MAKE),
     ("README.md", "make loadtest"): Run(given=DRY_MAKE),
     ("README.md", "curl -Z"): Run(given=RECORDED_CURL, then=ANNA_DOES_NOT_WAIT),
-    ("README.md", "FairQueueMiddleware"): Run(file="app.py"),
+    ("README.md", "create_engine"): Run(file="app.py"),
     ("docs/client-guide.md", "def get("): Run(then="assert get('https://api.example.com/items', 'key').ok"),
     ("docs/customers.md", "def authenticate"): Run(given=PLANS, then=PLAN_APPLIES),
     ("docs/customers.md", "def customer"): Run(
@@ -253,7 +304,6 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/customers.md", "def key_of"): Run(then="assert 'anna' == key_of([], {'query_string': b'api_key=anna'})"),
     ("docs/frameworks.md", "FastAPI()"): Run(given=ACCOUNTS, then=EXPORTS_FOR_ANNA),
     ("docs/frameworks.md", "refusal_of"): Run(then=FASTAPI_REJECTS),
-    ("docs/frameworks.md", "middleware=["): Run(then=CORS_IS_OUTERMOST),
     ("docs/frameworks.md", "app = Starlette()"): Run(then=CORS_IS_OUTERMOST),
     ("docs/frameworks.md", "def rejected(request, rejection)"): Run(file="myapp/views.py"),
     ("docs/frameworks.md", "on_refusal"): Run(then=DJANGO_REJECTS),
@@ -264,18 +314,18 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/frameworks.md", "WSGIFairQueue"): Run(
         given=f"{FASTAPI}\nasgi_app = app\n{FLASK}\nwsgi_app = app", then="verifies(asgi_app)\nverifies(wsgi_app)"
     ),
-    ("docs/load-testing.md", "make loadtest"): Run(given=DRY_MAKE),
-    ("docs/load-testing.md", "--app-dir"): Run(given=f'ln -s "{ROOT}" ../ezthrottle-provider'),
-    ("docs/logins.md", "LoginView"): Run(given=f"{DJANGO}\nserve(globals())"),
+    ("docs/testing.md", "make loadtest"): Run(given=DRY_MAKE),
+    ("docs/testing.md", "--app-dir"): Run(given=f'ln -s "{ROOT}" ../ezthrottle-provider'),
+    (LOGINS, "LoginView"): Run(given=f"{DJANGO}\nserve(globals())"),
     ("docs/migrating.md", "@api_view"): Run(given=f"{DJANGO}\nserve(globals())"),
-    ("docs/monitoring.md", "app.mount("): Run(given=FASTAPI, then=MOUNTED),
-    ("docs/monitoring.md", "urlpatterns +="): Run(
+    ("docs/operate.md", "app.mount("): Run(given=FASTAPI, then=MOUNTED),
+    ("docs/operate.md", "urlpatterns +="): Run(
         given=f"{DJANGO}\nserve(globals())\nurlpatterns = []",
         then="from django.http import HttpRequest\n"
         "body = urlpatterns[1].callback(HttpRequest()).content\n"
         "assert b'ezthrottle_inbound_slots' in body and b'customer=' not in body",
     ),
-    ("docs/monitoring.md", "DispatcherMiddleware"): Run(
+    ("docs/operate.md", "DispatcherMiddleware"): Run(
         given=f"{FLASK}\nfrom flask_ezthrottle import FairQueue\nqueue = FairQueue(app)", then=MOUNTED
     ),
     ("docs/outbound/calls.md", "async def get_report"): Run(
@@ -288,24 +338,26 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/outbound/webhooks.md", "def is_genuine"): Run(then=SIGNATURE_IS_CHECKED),
     ("docs/outbound/webhooks.md", "old_webhook_secret"): Run(given=f"export OLD_WEBHOOK_SECRET={32 * 'o'}"),
     ("docs/outbound/workflows.md", "fallback_job="): Run(then="assert client.wait(job['job_id'], 30).ok"),
-    ("docs/pgbouncer.md", "DATABASES"): Run(given=DJANGO, then=BEHIND_PGBOUNCER),
-    ("docs/pgbouncer.md", "class Organisation"): Run(file="myapp/middleware.py", then=ORGANISATION_IS_THE_CUSTOMER),
-    ("docs/pgbouncer.md", "class Token"): Run(file="myapp/tokens.py", then=TOKEN_NAMES_THE_CUSTOMER),
-    ("docs/production.md", "openssl rand"): Run(given=PRODUCTION_APP),
-    ("docs/production.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED),
-    ("docs/production.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
-    ("docs/provider-guide.md", "def customer_of"): Run(file="accounts.py"),
-    ("docs/provider-guide.md", "FairQueueMiddleware"): Run(file="app.py"),
-    ("docs/provider-guide.md", "curl -i"): Run(given=RECORDED_CURL, then="grep 'q=1000;w=86400' responses"),
-    ("docs/provider-guide.md", "for attempt"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429'"),
-    ("docs/provider-guide.md", "sleep 1"): Run(then=ANNAS_EXPORTS_COUNT),
-    ("docs/provider-guide.md", "UPDATE accounts"): Run(then=BEN_IS_UPGRADED, alone=True),
-    ("docs/provider-guide.md", "ezthrottle pause"): Run(given=IN_A_SECOND_TERMINAL, then="grep 429 responses"),
+    (PGBOUNCER, "DATABASES"): Run(given=DJANGO, then=BEHIND_PGBOUNCER),
+    (PGBOUNCER, "class Organisation"): Run(file="myapp/middleware.py", then=ORGANISATION_IS_THE_CUSTOMER),
+    (PGBOUNCER, "class Token"): Run(file="myapp/tokens.py", then=TOKEN_NAMES_THE_CUSTOMER),
+    ("docs/deploy.md", "uvicorn app:app --workers"): Run(given=DEPLOYED_APP, then=IS_SERVED),
+    ("docs/deploy.md", "--host 0.0.0.0"): Run(given=IN_A_CONTAINER, then=TWO_CONTAINERS_ACT_AS_ONE),
+    ("docs/deploy.md", "gunicorn app:app"): Run(given=UVICORN_HAS_ENDED, then=GUNICORN_SERVES),
+    ("docs/deploy.md", "kill -HUP"): Run(given=WITH_REDIS_AGAIN),
+    ("docs/deploy.md", "ezthrottle status"): Run(given=A_WORKER_SHARES),
+    ("docs/tutorial.md", "class Account"): Run(file="database.py"),
+    ("docs/tutorial.md", "FairQueueMiddleware"): Run(file="app.py"),
+    ("docs/tutorial.md", "curl -i"): Run(given=RECORDED_CURL, then="grep 'q=1000;w=86400' responses"),
+    ("docs/tutorial.md", "for attempt"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429'"),
+    ("docs/tutorial.md", "ezthrottle pause"): Run(given=IN_A_SECOND_TERMINAL, then="grep 429 responses"),
+    ("docs/tutorial.md", "ezthrottle usage"): Run(given="unset EZTHROTTLE_SECRET", then=USAGE_IS_BILLED),
+    ("docs/quotas.md", "def usage"): Run(given=WITH_A_QUOTA, then=USAGE_IS_SHOWN, alone=True),
     ("docs/quotas.md", "def export"): Run(then=EXPORTS_DEPEND_ON_THE_PLAN),
     ("docs/quotas.md", "def summarize"): Run(then=UNITS_ARE_CHARGED),
     ("docs/reference/python.md", "def judge"): Run(then=GETS_A_REPORT),
     ("docs/reference/redis.md", "import Sentinel"): Run(then="provider.close()"),
-    ("docs/rest-framework.md", "for user"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429 200'"),
+    (ORGANISATIONS, "for user"): Run(given=RECORDED_CURL, then="xargs < responses | grep '200 200 429 200'"),
     ("docs/testing.md", "FakeClock"): Run(then="test_daily_quota()"),
 }
 
@@ -321,8 +373,8 @@ def blocks_of(page: str, text: str) -> list[Block]:
 
 
 def recipe(page: str, text: str) -> str:
-    """Return the only block of a page of the manual that has a text."""
-    [code] = [block.code for block in blocks_of(page, (ROOT / "docs" / page).read_text()) if text in block.code]
+    """Return the only block of a page that has a text."""
+    [code] = [block.code for block in blocks_of(page, (ROOT / page).read_text()) if text in block.code]
     return code
 
 

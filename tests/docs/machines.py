@@ -19,10 +19,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
+from urllib.parse import urlsplit
+
+import pytest
 
 import ezthrottle_provider
 from ezthrottle_provider.testing import redis_sentinel, redis_server
 from ezthrottle_provider.testing.certificates import Certificate
+from testsupport import postgres
 
 from .blocks import Block, Run
 
@@ -106,6 +110,10 @@ class Machine:
         self._session: subprocess.Popen[str] | None = None
         self._groups: list[int] = []
         ports = {**net["ports"], **{port: _free_port() for port in OWN_PORTS}}
+        if "postgresql+asyncpg://" in text:
+            if postgres.find_programs() is None:
+                pytest.skip(postgres.MISSING)
+            ports[5432] = urlsplit(self._stack.enter_context(postgres.postgres_server())).port
         if "redis" in text:
             ports[6379] = self._stack.enter_context(redis_server()).address[1]
         if "sentinel" in text:
@@ -122,7 +130,11 @@ class Machine:
             "DOCS_MACHINE": str(self._own),
             "TMPDIR": str(self._own),  # the default state_dir, in which API keys outlive their Redis
             "DOCS_PORTS": json.dumps(ports),
+            "DOCS_POSTGRES": str(ports.get(5432, "")),  # libpq has sockets of its own
+            # An export ends with its block, so these are the values that the pages export.
             "REDIS_URL": "redis://localhost:6379/0",
+            "DATABASE_URL": "postgresql+asyncpg://postgres@localhost:5432/postgres",
+            "JWT_SECRET": "only-for-this-example-and-long-enough",
             **{f"EZTHROTTLE_{name}": 32 * "k" for name in ("SECRET", "ENCRYPTION_KEY", "WEBHOOK_SECRET")},
         }
         self._make_programs(ports, self._environment["SSL_CERT_FILE"])

@@ -8,7 +8,7 @@ import pytest
 
 from testsupport.helpers import ROOT
 
-from .blocks import PAGES
+from .blocks import MANUAL, PAGES
 
 ALL_PAGES = [
     *PAGES,
@@ -54,7 +54,7 @@ def test_no_link_is_broken(page: str) -> None:
 
 def test_the_table_of_contents_leads_to_every_page() -> None:
     linked = {link.partition("#")[0] for link in links_of("docs/README.md")}
-    assert set() == set(PAGES) - linked - {"docs/README.md"}
+    assert set() == set(MANUAL) - linked - {"docs/README.md"}
 
 
 def test_architecture_names_only_existing_modules():

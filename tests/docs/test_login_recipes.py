@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from .blocks import fenced, recipe
+from .blocks import LOGINS, fenced, recipe
 
 pytestmark = pytest.mark.slow
 
@@ -183,11 +183,11 @@ def try_guard(read_page: ReadPage, site: str, guard: str, config: str = "") -> N
 
 
 def route_recipe() -> str:
-    return recipe("logins.md", 'path = "/login"')
+    return recipe("docs/quotas.md", 'path = "/login"')
 
 
 def guard_recipe(site: str) -> str:
-    return recipe("logins.md", "class GuardedBackend" if site == "django" else "class UserManager")
+    return recipe(LOGINS, "class GuardedBackend" if site == "django" else "class UserManager")
 
 
 @pytest.mark.parametrize("site", SITES)

@@ -1,4 +1,4 @@
-"""The setup of docs/production.md with real programs: four workers, Redis, nginx and Prometheus.
+"""The setups of docs/deploy.md with real programs: four workers, Redis, nginx and Prometheus.
 
 The configs and commands are the page's own, on free ports. Only Prometheus's minutes are shortened.
 """
@@ -90,7 +90,7 @@ class Site(NamedTuple):
         return {row["metric"]["alertname"] for row in rows}
 
 
-def from_page(pattern: str, page: str = "production.md") -> str:
+def from_page(pattern: str, page: str = "deploy.md") -> str:
     [found] = re.findall(pattern, (ROOT / "docs" / page).read_text(), flags=re.DOTALL)
     return str(found)
 
@@ -115,9 +115,9 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, own_server: OwnServer) 
     files = {
         "app.py": APPS[request.param],
         "myapp/auth.py": AUTH,
-        "ezthrottle.toml": from_page("Save this as `ezthrottle.toml`:\n\n```toml\n(.*?)```"),
+        "ezthrottle.toml": from_page("\n## gunicorn\n.*?```toml\n(.*?)```"),
         "nginx.conf": f"{settings} events {{}} http {{ access_log off; {folders} {nginx} }}",
-        "prometheus.yml": from_page("```yaml\n(.*?)```", "monitoring.md").replace("15s", f"{MINUTE_S * 250}ms"),
+        "prometheus.yml": from_page("```yaml\n(.*?)```", "operate.md").replace("15s", f"{MINUTE_S * 250}ms"),
         "ezthrottle.rules.yml": re.sub(r"\b(\d+)m\b", lambda found: f"{int(found[1]) * MINUTE_S}s", rules),
     }
     (tmp_path / "myapp").mkdir()
@@ -130,7 +130,7 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, own_server: OwnServer) 
             stack.callback(process.terminate)
             return process
 
-        server = start(from_page(f"\n({request.param} app:app [^\n]*)"))
+        server = start(from_page(f"\n({request.param} app:app --workers [^\n]*)"))
         start(f"nginx -p {tmp_path} -e stderr -c nginx.conf")
         start(f"prometheus --config.file=prometheus.yml --storage.tsdb.path=data --web.listen-address={prometheus}")
         site = Site(f"http://{proxy}", f"http://{prometheus}", server)

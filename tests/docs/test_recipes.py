@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from .blocks import fenced, recipe
+from .blocks import LOGINS, ROOT, fenced, recipe
 
 pytestmark = pytest.mark.slow
 
@@ -98,7 +98,7 @@ def try_admin(read_page: ReadPage, config: str) -> None:
 
 
 def test_djangos_login_view_counts_only_wrong_passwords(read_page: ReadPage) -> None:
-    try_login_view(read_page, recipe("logins.md", "LoginView"))
+    try_login_view(read_page, recipe(LOGINS, "LoginView"))
 
 
 @pytest.mark.parametrize(
@@ -109,23 +109,29 @@ def test_control_another_status_or_method_fails_on_the_login_view(
     read_page: ReadPage, old: str, new: str, fault: str
 ) -> None:
     with pytest.raises(AssertionError, match=f"RuntimeError: {fault}"):
-        try_login_view(read_page, recipe("logins.md", "LoginView").replace(old, new))
+        try_login_view(read_page, recipe(LOGINS, "LoginView").replace(old, new))
 
 
 def test_djangos_admin_counts_only_wrong_passwords(read_page: ReadPage) -> None:
-    try_admin(read_page, recipe("logins.md", "/admin/login/"))
+    try_admin(read_page, recipe(LOGINS, "/admin/login/"))
 
 
 def test_control_without_methods_the_admins_form_counts(read_page: ReadPage) -> None:
     with pytest.raises(AssertionError, match="RuntimeError: showing the form counts"):
-        try_admin(read_page, recipe("logins.md", "/admin/login/").replace('methods = ["POST"]', ""))
+        try_admin(read_page, recipe(LOGINS, "/admin/login/").replace('methods = ["POST"]', ""))
 
 
 def test_static_files_of_a_flask_app_and_its_blueprints_are_in_no_quota(read_page: ReadPage) -> None:
-    read_page("page.md", fenced(FLASK_SITE, recipe("frameworks.md", "exempt_static"), ONLY_VIEWS_COUNT))
+    read_page("page.md", fenced(FLASK_SITE, recipe("docs/frameworks.md", "exempt_static"), ONLY_VIEWS_COUNT))
 
 
 def test_control_exempting_the_apps_static_path_misses_the_blueprints(read_page: ReadPage) -> None:
     by_path = 'app.config["EZTHROTTLE_EXEMPT"] = ["/static/*"]'
     with pytest.raises(AssertionError, match="RuntimeError: files count in /admin/files"):
         read_page("page.md", fenced(FLASK_SITE, by_path, ONLY_VIEWS_COUNT))
+
+
+def test_the_recipes_for_an_apps_tests_run(read_page: ReadPage) -> None:
+    # The rest of the page floods a server, which is left to the extended tests.
+    text, _ = (ROOT / "docs/testing.md").read_text(encoding="utf-8").split("## Noisy-neighbour tests")
+    read_page("docs/testing.md", text)

@@ -14,7 +14,7 @@ from tests.docs.blocks import ROOT, blocks_of, treatment
 
 pytestmark = pytest.mark.slow
 
-PAGES = ("README.md", "docs/provider-guide.md")
+PAGES = ("README.md", "docs/tutorial.md")
 CHECKERS = {"mypy": ["--check-untyped-defs"], "pyright": ["--pythonpath", sys.executable]}
 
 OTHER_USES = """

@@ -75,7 +75,7 @@ LAYOUTS = {
 
 
 def table_of_the_manual():
-    section = (ROOT / "docs/production.md").read_text().partition("### What is shared")[2].partition("\n#")[0]
+    section = (ROOT / "docs/deploy.md").read_text().partition("## What is shared")[2].partition("\n#")[0]
     head, _, *rows = [re.split(r" ?\| ?", line)[1:-1] for line in section.splitlines() if line.startswith("|")]
     return {name: dict(zip(head[1:], cells, strict=True)) for name, *cells in rows}
 

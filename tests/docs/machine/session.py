@@ -18,7 +18,9 @@ for request in sys.stdin:
     file, line, source = json.loads(request)
     try:
         # With the page's own lines, so that an error names the place in the page.
-        code = compile("\n" * (line - 1) + source, file, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+        # A reader's file does not have our ``from __future__`` import.
+        source = "\n" * (line - 1) + source
+        code = compile(source, file, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
         result = eval(code, names)
         if result is not None:
             loop.run_until_complete(result)

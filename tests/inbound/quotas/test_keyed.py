@@ -95,7 +95,7 @@ def one_bucket(monkeypatch):
 
 
 def test_the_recipe_of_the_manual_limits_the_address_and_the_email_address():
-    page = ROOT / "docs" / "logins.md"
+    page = ROOT / "docs" / "quotas.md"
     if not page.exists():
         pytest.skip("the documents are not part of the wheel")
     blocks = re.findall(r"```\w+\n(.*?)```", page.read_text(encoding="utf-8"), flags=re.DOTALL)

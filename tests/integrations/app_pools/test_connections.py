@@ -453,7 +453,7 @@ def test_the_setting_leaves_all_libraries_untouched():
 @pytest.mark.slow
 @pytest.mark.parametrize("switched_off", [(), ("fair_pools",)])
 def test_the_manual_lists_each_method_that_is_replaced_with_its_switch(switched_off):
-    _, table = (ROOT / "docs/app-pools.md").read_text(encoding="utf-8").split("## What is replaced")
+    _, table = (ROOT / "docs/known-limits.md").read_text(encoding="utf-8").split("## What is replaced")
     rows = [row.split("|") for row in table.splitlines() if row.startswith("| ")]
     cells = [methods for _, methods, _, switch, _ in rows if not any(name in switch for name in switched_off)]
     listed = re.findall(r"`(\w+\.\w+)`", " ".join(cells))
