@@ -15,13 +15,8 @@ from hypothesis import strategies as st
 from starlette.authentication import SimpleUser, UnauthenticatedUser
 
 from ezthrottle_provider.customers import Customer
-from ezthrottle_provider.internal.request_keys import (
-    MAX_KEY_LENGTH,
-    check_key_strength,
-    hash_key,
-    key_extractor,
-    public_hash,
-)
+from ezthrottle_provider.inbound.identity.credentials import key_extractor
+from ezthrottle_provider.internal.request_keys import MAX_KEY_LENGTH, check_key_strength, hash_key, public_hash
 
 pytestmark = pytest.mark.unit
 

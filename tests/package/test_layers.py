@@ -8,12 +8,10 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 import pytest
 
-import ezthrottle_provider
-from tests.package.sources import imports_of, modules_of
+from tests.package.sources import PACKAGES, imports_of, modules_of
 
 pytestmark = pytest.mark.unit
 
@@ -44,21 +42,18 @@ LAYERS = """
     sharing.exchange
     sharing.connection
     monitor config logs
-    internal.request_keys
     customers
-    instrumentation internal.quota_notation
-    internal.private_files
+    instrumentation
     scheduling.semaphore
     scheduling.protection
-    loops scheduling headers internal.process_hooks internal.lifetimes
-    errors internal.extras
-    internal.records internal.escaping
+    loops scheduling headers
+    errors
     internal
 """
 LEVELS = {layer: level for level, line in enumerate(LAYERS.strip().splitlines()) for layer in line.split()}
 
 # These layers are only their ``__init__.py``: each module or folder in them needs a line of its own.
-SUBDIVIDED = ("outbound", "internal")
+SUBDIVIDED = ("outbound",)
 
 # Imports that close a cycle. This set may only become smaller.
 KNOWN_CYCLES: frozenset[tuple[str, str]] = frozenset()
@@ -72,14 +67,14 @@ def module_of(path: str) -> str:
     return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
-def graph_of(sources: Mapping[str, str]) -> Graph:
+def graph_of(sources: Mapping[str, str], package: str = PACKAGE) -> Graph:
     """Return the modules of the package that each one imports; ``sources`` are by their paths in the package."""
     graph: dict[str, set[str]] = {module_of(path): set() for path in sources}
     for path, source in sources.items():
-        for name in imports_of(source, ".".join([PACKAGE, *path.split("/")[:-1]])):
+        for name in imports_of(source, ".".join([package, *path.split("/")[:-1]])):
             top, _, inner = name.partition(".")
             target = inner if inner in graph else inner.rpartition(".")[0]  # a module, or a name in one
-            if top == PACKAGE and target in graph and target != module_of(path):
+            if top == package and target in graph and target != module_of(path):
                 graph[module_of(path)].add(target)
     return graph
 
@@ -110,12 +105,17 @@ def cycle_in(graph: Graph, ignored: frozenset[tuple[str, str]] = KNOWN_CYCLES) -
     return set()
 
 
+def sources_of(package: str) -> dict[str, str]:
+    """Return all modules but the package's own ``__init__.py``, which gathers the public names."""
+    paths = modules_of(package)
+    root = min((path.parent for path in paths), key=lambda folder: len(folder.parts))
+    paths.remove(root / "__init__.py")
+    return {path.relative_to(root).as_posix(): path.read_text(encoding="utf-8") for path in paths}
+
+
 @pytest.fixture(scope="module")
 def sources() -> dict[str, str]:
-    """All modules but the package's own ``__init__.py``, which loads the public names when they are asked for."""
-    root = Path(ezthrottle_provider.__file__).parent
-    paths = [path for path in modules_of(PACKAGE) if path != root / "__init__.py"]
-    return {path.relative_to(root).as_posix(): path.read_text(encoding="utf-8") for path in paths}
+    return sources_of(PACKAGE)
 
 
 @pytest.fixture(scope="module")
@@ -127,8 +127,9 @@ def test_every_module_is_in_a_layer_and_imports_only_from_lower_ones(graph: Grap
     assert [] == violations(graph)
 
 
-def test_no_modules_import_each_other_in_a_cycle(graph: Graph) -> None:
-    assert set() == cycle_in(graph)
+@pytest.mark.parametrize("package", PACKAGES)
+def test_no_modules_import_each_other_in_a_cycle(package: str) -> None:
+    assert set() == cycle_in(graph_of(sources_of(package), package))
 
 
 def test_every_layer_and_every_known_cycle_still_exists(graph: Graph) -> None:
@@ -158,6 +159,7 @@ def test_every_layer_and_every_known_cycle_still_exists(graph: Graph) -> None:
             "from .protection.rules import PoolProtection",
             "scheduling.pools imports scheduling.protection.rules",
         ),
+        ("internal/records.py", "from ..errors import StoreError", "internal.records imports errors"),
         ("new.py", "", "new is in no layer"),
     ],
 )
