@@ -13,7 +13,7 @@ MANUAL := *.md docs examples loadtests/*.md loadtests/bench_*.py loadtests/chaos
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-system test-extended promises versions lint format docs bench chaos soak soak-inbound soak-jobs loadtest clean
+.PHONY: help demo fleet test test-system test-extended promises versions lint format docs bench chaos soak soak-inbound soak-jobs loadtest clean
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -23,6 +23,9 @@ help: ## show this list
 
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
+
+fleet: $(VENV)/.fleet ## examples/fleet: three servers with PostgreSQL and Redis, flooded without and with the middleware (90 seconds)
+	@exec $(BIN)/python examples/fleet/run.py $(ARGS)
 
 test: $(VENV)/.test ## the quick tests, with real servers, Redis and pools (under three minutes on two cores)
 	@$(BIN)/python -m pytest --stage quick $(BY_FILE) $(ARGS)
@@ -73,20 +76,28 @@ soak-inbound: $(VENV)/.dev ## floods and changing customers (35 minutes); memory
 soak-jobs: $(VENV)/.dev ## 1,000 kills and 200 full disks of the outbound engine (20 minutes); no job may be lost
 	@$(BIN)/python -m loadtests.chaos_jobs --kills 1000 --disk-faults 200 $(ARGS)
 
-loadtest: $(VENV)/.dev ## locust: a flood beside quiet customers on Starlette, Django and Flask (5 minutes); reports in build/
+loadtest: $(VENV)/.loadtest ## locust: a flood beside quiet customers on Starlette, Django and Flask (5 minutes); reports in build/
 	@$(BIN)/python -m loadtests.run_locust $(ARGS)
 
 clean: ## remove the environment and everything that was built
 	@rm -rf $(VENV) build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# The stamps are rewritten when pyproject.toml changes. Each extra includes the smaller ones: demo, test, lint, dev.
+# The stamps are rewritten when pyproject.toml changes. An extra also writes the stamps of those that it includes.
 $(VENV)/.demo: pyproject.toml
 	$(call install,demo,the demo (some seconds))
 	@touch $@
 
 $(VENV)/.docs: pyproject.toml
 	$(call install,docs,MkDocs (some seconds))
+	@touch $@
+
+$(VENV)/.fleet: pyproject.toml
+	$(call install,fleet,what the example needs (once: about 160 MB))
+	@touch $@
+
+$(VENV)/.loadtest: pyproject.toml
+	$(call install,loadtest,Locust and the apps that it floods (once: about 170 MB))
 	@touch $@
 
 $(VENV)/.test: pyproject.toml
@@ -98,8 +109,8 @@ $(VENV)/.lint: pyproject.toml
 	@touch $@ $(VENV)/.test $(VENV)/.demo
 
 $(VENV)/.dev: pyproject.toml
-	$(call install,dev,everything that the tests and tools need (once: about 1.6 GB and five to seven minutes))
-	@touch $@ $(VENV)/.lint $(VENV)/.test $(VENV)/.demo
+	$(call install,dev,everything that the tests and tools need (once: about 1.7 GB and five to seven minutes))
+	@touch $@ $(VENV)/.lint $(VENV)/.test $(VENV)/.demo $(VENV)/.fleet $(VENV)/.loadtest
 
 define install
 	@command -v "$(PYTHON)" >/dev/null || \

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import http.client
 import json
-import re
 import subprocess
 import sys
 import time
@@ -18,7 +17,6 @@ import aiohttp
 import pytest
 
 from ezthrottle_provider.config import examine
-from ezthrottle_provider.testing import RedisServer
 from testsupport.launcher import Launched
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -194,15 +192,3 @@ def test_wsgi_example_identifies_customers_by_the_gateways_header(free_port: int
             shares.append(int(headers["x-ezthrottle-max-concurrent"]))
         assert [8, 4] == shares
         assert "x-ezthrottle-rps" not in ask(connection, "/health")[1]
-
-
-def test_the_command_of_the_compose_example_serves_its_customers(
-    free_port: int, store_server: RedisServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("REDIS_URL", store_server.url)
-    monkeypatch.setenv("EZTHROTTLE_SECRET", 64 * "a")
-    [command] = re.findall(r"^CMD (.*)", (EXAMPLES / "compose" / "Dockerfile").read_text(), flags=re.MULTILINE)
-    by = " ".join(json.loads(command)).replace("0.0.0.0:8000", "127.0.0.1:{port} --chdir {folder}")
-    with served("compose", free_port, by=by) as connection:
-        status, headers, body = ask(connection, "/items/1", bearer("ada"))
-    assert (200, b'{"number":1}\n', "enabled") == (status, body, headers["x-ezthrottle-account-queue"])

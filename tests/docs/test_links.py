@@ -17,6 +17,7 @@ ALL_PAGES = [
     "SECURITY.md",
     "CHANGELOG.md",
     "examples/README.md",
+    "examples/fleet/README.md",
     "loadtests/README.md",
 ]
 

@@ -80,8 +80,8 @@ def instructions(name, folder=EXAMPLE):
 
 def test_the_dockerfile_copies_the_sources_of_the_wheel_and_its_config():
     *sources, config = instructions("COPY")
-    # tests/packaging builds the wheel from what the Compose example copies.
-    assert instructions("COPY", ROOT / "examples" / "compose")[:-1] == sources
+    # tests/packaging builds the wheel from what the Dockerfile of examples/fleet copies.
+    assert instructions("COPY", ROOT / "examples" / "fleet")[:-1] == sources
     assert EXAMPLE / "ezthrottle.toml" == ROOT / config.split()[0]
 
 

@@ -22,13 +22,28 @@ def packages_of(extra):
     return packages
 
 
-@pytest.mark.parametrize(
-    ("target", "tool"),
-    [("demo", "uvicorn"), ("docs", "mkdocs"), ("lint", "mypy"), ("loadtest", "locust"), ("test", "pytest")],
-)
-def test_a_target_installs_its_tool(target, tool):
+def installed_by(target):
     command = ["make", "--dry-run", "--always-make", target]
     recipe = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     [extra] = re.findall(r"--editable '\.\[(\w+)\]'", recipe)
+    return packages_of(extra)
 
-    assert tool in packages_of(extra)
+
+@pytest.mark.parametrize(
+    ("target", "tool"),
+    [
+        ("demo", "uvicorn"),
+        ("docs", "mkdocs"),
+        ("fleet", "fastapi"),
+        ("lint", "mypy"),
+        ("loadtest", "locust"),
+        ("test", "pytest"),
+    ],
+)
+def test_a_target_installs_its_tool(target, tool):
+    assert tool in installed_by(target)
+
+
+@pytest.mark.parametrize("target", ["demo", "fleet", "loadtest"])
+def test_a_target_for_newcomers_does_not_install_what_the_tests_need(target):
+    assert "pytest" not in installed_by(target)
