@@ -2,7 +2,7 @@
 
 With ``--export-path``, that customer is an exporter: its flood is a few slow requests at a time.
 
-The file needs only Locust, so you can copy it. ``docs/load-testing.md`` explains its options and its result.
+The file needs only Locust, so you can copy it. ``docs/testing.md`` explains its options and its result.
 
     locust -f noisy_neighbour.py --headless --host http://127.0.0.1:8000 --path /items/1 \\
         --flood-key KEY --quiet-keys KEY,KEY
