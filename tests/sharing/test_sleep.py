@@ -105,6 +105,23 @@ def test_sleeper_sends_nothing_until_a_request_wakes_it(sleeper, own_server):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_visitor", [False, True])
+def test_sleeper_still_knows_its_counts_unless_another_process_has_come_and_gone(has_visitor, sleeper, start):
+    store = sleeper.provider.quotas.store
+    fell_asleep_at = store.clock()
+    if has_visitor:
+        visitor = Worker(start("visitor"))
+        visitor.get()
+        until(lambda: 2 == visitor.thread.state.processes)
+        visitor.provider.close()
+    until(lambda: not store.sync.has_been_alone(fell_asleep_at, store.clock()))
+
+    sleeper.get()
+    until(lambda: store.sync.has_been_alone(store.clock(), store.clock()))
+    assert has_visitor != store.sync.has_been_alone(fell_asleep_at, store.clock())
+
+
+@pytest.mark.slow
 def test_sleeper_is_woken_by_operators_and_readers_and_counts_as_alive(sleeper, start):
     script = start("script")
     script.pause("ip:192.0.2.1")
