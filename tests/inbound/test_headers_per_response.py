@@ -75,6 +75,8 @@ async def test_in_a_crowd_a_customer_that_returns_gets_a_rate_of_its_own_only_fo
     await crowd_sends()
     for _ in range(3):
         await rate_of(b"returns", "/unusual")
+        # Of requests that follow each other at once, only a sample is measured.
+        await service.pass_time(0.1)
     await service.pass_time(5.0)
     await crowd_sends()
     # The rate that newcomers share dates from when the crowd was smaller.

@@ -210,7 +210,6 @@ def test_gauges_are_read_from_the_snapshot_at_the_scrape():
             streams=0,
             customers=(in_pool("acme", waiting=1, in_flight=3),),
             reason="the service became slower",
-            bottleneck="the CPU of this process",
         )
         return Snapshot(at=1.0, pools=(quick, slow), enforce=True, enabled=True)
 
@@ -222,8 +221,7 @@ def test_gauges_are_read_from_the_snapshot_at_the_scrape():
     assert 100.0 == value(hook, "waiting", pool="default")
     assert 4.0 == value(hook, "slots", pool="exports")
     assert 2.0 == value(hook, "streams", pool="default")
-    why = {"reason": "the service became slower", "bottleneck": "the CPU of this process"}
-    assert 1.0 == value(hook, "slots_reason", pool="exports", **why)
+    assert 1.0 == value(hook, "slots_reason", pool="exports", reason="the service became slower")
     assert 23.0 == value(hook, "customer_in_flight", customer="acme")
     assert 61.0 == value(hook, "customer_waiting", customer="acme")
     assert 11.0 == value(hook, "customer_in_flight", customer="other")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import Counter
 
 import pytest
 
@@ -72,6 +73,45 @@ def test_free_slot_is_granted_at_once_and_released():
     harness.gate.release(ticket)
     assert State.FINISHED is ticket.state
     assert 0 == harness.pool.in_flight
+
+
+def serve_quickly(harness, requests):
+    """Serve one caller's requests in a row, and return how many of them took the fast path."""
+    acme = caller()
+    fast = 0
+    for _ in range(requests):
+        ticket = harness.gate.acquire(harness.clock(), acme, POLICY)
+        fast += ticket.on_fast_path
+        harness.clock.advance(0.001)
+        harness.gate.release(ticket)
+    return fast
+
+
+def test_a_hook_gets_both_events_of_the_fast_path_at_once():
+    harness = GateHarness(slots=8)
+    assert 9 <= serve_quickly(harness, 10)
+    assert [("Granted", "acme"), ("Finished", "acme")] * 10 == harness.kinds
+    assert [pytest.approx(0.001)] * 10 == [event.cost for event in harness.seen.events[1::2]]
+
+
+@pytest.mark.parametrize("requests", [10, 1_000])
+def test_a_counter_gets_the_same_events_in_batches(requests):
+    usual, counting = GateHarness(slots=8), GateHarness(slots=8)
+    counting.hooks.remove(counting.seen)
+    counting.hooks.add_counter(counting.seen)
+    for harness in (usual, counting):
+        serve_quickly(harness, requests)
+    assert 0 < 2 * requests - len(counting.seen.events) <= 256
+
+    counting.hooks.flush()
+    assert Counter(usual.seen.events) == Counter(counting.seen.events)
+
+
+def test_a_counter_postpones_no_event_of_another_hook():
+    harness = GateHarness(slots=8)
+    harness.hooks.add_counter(RecordingHook())
+    serve_quickly(harness, 10)
+    assert 20 == len(harness.seen.events)
 
 
 def test_repeated_release_frees_one_slot():
