@@ -1,4 +1,4 @@
-"""One customer does not take a real app down: outages on five stacks and five fleets, with nothing set.
+"""One customer does not take a real app down: outages on one server and on containers, with nothing set.
 
 Each app is written as its framework's tutorial has it, on a real PostgreSQL. SQLAlchemy has its default pool of 15
 connections, Django under ASGI a pool of 15, and Django on gunicorn 9 sync workers. A usual query takes 100 ms. Quiet
@@ -21,10 +21,13 @@ The script has queries of 250 ms, and there are 40 exports of 3 s. Contained: no
 their p95 is within 250 ms or three times that of the calm, and the bottleneck works 0.6 of its time, or beside the
 exports 0.4. All but two of these twelve must be contained too.
 
+*Containers* are a fleet of 4 to 12 servers with one worker each, which share only Redis. The kernel divides the
+connections among them. All but one of their nine outages must be contained. These trials run one at a time.
+
 Each also runs behind the framework's usual limiter, with its default strategy and counters in Redis. It allows each
-customer three quarters of the rate at which the stack can serve the script. Ours has no Redis, and on gunicorn it has
-``FairWorker``. The exports behind PgBouncer run once more with Redis and ``max_concurrent_total``, as the manual
-advises, and must then be contained.
+customer three quarters of the rate at which the stack can serve the script. Ours has Redis only on containers, and
+on gunicorn it has ``FairWorker``. The exports behind PgBouncer run once more with Redis and ``max_concurrent_total``,
+as the manual advises, and must then be contained.
 
     python -m loadtests.bench_outages [--outages exports locked] [--stacks fastapi-def]
 """
@@ -32,14 +35,24 @@ advises, and must then be contained.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from itertools import product, starmap
 from typing import Final
 
 from loadtests.harness.outages.databases import NO_PGBOUNCER, find_pgbouncer
-from loadtests.harness.outages.trials import FLEETS, LIMITERS, OUTAGES, STACKS, Outcome, Setup, run_trial
+from loadtests.harness.outages.trials import (
+    ALL_STACKS,
+    CONTAINERS,
+    FLEETS,
+    LIMITERS,
+    OUTAGES,
+    STACKS,
+    Outcome,
+    Setup,
+    run_trial,
+)
 from loadtests.harness.reports import SKIPPED, Report
 from loadtests.harness.runner import run
 from testsupport.postgres import MISSING, find_programs
@@ -47,7 +60,12 @@ from testsupport.postgres import MISSING, find_programs
 __all__ = ["FULL", "QUICK", "Plan", "measure", "report_of"]
 
 _MAX_LAG_S: Final = 0.05  # a fifth of the latency that is allowed
-_MAX_MISSES: Final = 2
+# The name of a check, its stacks, and how many of their outages may be missed.
+_GROUPS: Final = (
+    ("outages contained", STACKS, 2),
+    ("outages of fleets contained", FLEETS, 2),
+    ("outages of containers contained", CONTAINERS, 1),
+)
 _ALWAYS_CONTAINED: Final = ("exports", "locked")
 _COLUMNS: Final = ("Contained", "Quiet p95", "Quiet slowest", "Quiet failed", "Work", "Noisy served", "Noisy 429")
 
@@ -57,7 +75,7 @@ class Plan:
     """What to compare, and how many trials run at once. A trial takes about 40 seconds."""
 
     outages: tuple[str, ...] = field(default=tuple(OUTAGES), metadata={"choices": list(OUTAGES)})
-    stacks: tuple[str, ...] = field(default=(*STACKS, *FLEETS), metadata={"choices": [*STACKS, *FLEETS]})
+    stacks: tuple[str, ...] = field(default=tuple(ALL_STACKS), metadata={"choices": list(ALL_STACKS)})
     limiters: tuple[str, ...] = field(default=LIMITERS, metadata={"choices": list(LIMITERS)})
     at_once: int = 2
 
@@ -78,13 +96,19 @@ def measure(plan: Plan) -> Report:
         sys.exit(SKIPPED)
     # Different outages run side by side, because two of the heaviest kind would need more than two cores.
     in_order = sorted(setups, key=lambda setup: (setup.limiter, setup.stack))
+    outcomes = _run_trials([one for one in in_order if one.stack not in CONTAINERS], plan.at_once)
+    outcomes |= _run_trials([one for one in in_order if one.stack in CONTAINERS], 1)
+    return report_of({setup: outcomes[setup] for setup in setups})
+
+
+def _run_trials(setups: Sequence[Setup], at_once: int) -> dict[Setup, Outcome]:
     outcomes = {}
-    with ProcessPoolExecutor(plan.at_once) as processes:
-        for setup, outcome in zip(in_order, processes.map(run_trial, in_order), strict=True):
+    with ProcessPoolExecutor(at_once) as processes:
+        for setup, outcome in zip(setups, processes.map(run_trial, setups), strict=True):
             verdict = "contained" if outcome.is_contained else "not contained"
             print(f"{setup.outage}, {setup.stack}, {setup.limiter_name}: {verdict}", flush=True)
             outcomes[setup] = outcome
-    return report_of({setup: outcomes[setup] for setup in setups})
+    return outcomes
 
 
 def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
@@ -93,20 +117,20 @@ def report_of(outcomes: Mapping[Setup, Outcome]) -> Report:
     for setup, outcome in outcomes.items():
         report.row(setup.outage, setup.stack, setup.limiter_name, *_cells(outcome))
 
-    def contained(limiter: str, outage: str = "", *, is_fleet: bool = False) -> list[bool]:
-        chosen = [setup for setup in outcomes if (setup.limiter, setup.is_fleet) == (limiter, is_fleet)]
+    def contained(limiter: str, outage: str = "", *, stacks: Collection[str] = STACKS) -> list[bool]:
+        chosen = [setup for setup in outcomes if setup.limiter == limiter and setup.stack in stacks]
         return [outcomes[setup].is_contained for setup in chosen if outage in ("", setup.outage)]
 
-    for name, is_fleet in (("outages contained", False), ("outages of fleets contained", True)):
-        none, peer, ours = (contained(limiter, is_fleet=is_fleet) for limiter in ("none", "peer", "ours"))
+    for name, stacks, max_misses in _GROUPS:
+        none, peer, ours = (contained(limiter, stacks=stacks) for limiter in ("none", "peer", "ours"))
         if ours:
-            report.at_least(name, sum(ours), max(1, len(ours) - _MAX_MISSES), goal=len(ours), control=sum(none))
+            report.at_least(name, sum(ours), max(1, len(ours) - max_misses), goal=len(ours), control=sum(none))
         if peer:
             report.figure(f"{name} by the usual limiter", f"{sum(peer)} of {len(peer)}")
     for outage in _ALWAYS_CONTAINED:
         if trials := contained("ours", outage):
             report.at_least(f"{outage}: stacks", sum(trials), len(trials), control=sum(contained("none", outage)))
-    if trials := contained("ours-set", is_fleet=True):
+    if trials := contained("ours-set", stacks=ALL_STACKS):
         report.at_least("exports behind PgBouncer, with the setting", sum(trials), len(trials))
 
     lag_s = max(outcome.lag_s for outcome in outcomes.values())

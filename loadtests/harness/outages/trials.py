@@ -14,11 +14,13 @@ from statistics import quantiles
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
+import psutil
+
 from ezthrottle_provider.testing import redis_server
 from loadtests.harness.commands import running
 from loadtests.harness.incidents.traffic import NOISY, Background, Incident, Response, Traffic
 from loadtests.harness.incidents.trials import isolate_process, work_done
-from testsupport.helpers import unused_port
+from testsupport.helpers import until, unused_port
 from testsupport.launcher import Launched
 
 from .databases import database_with, lock_rows, pgbouncer
@@ -76,6 +78,16 @@ FLEETS: Final = {
     "flask-cores": AppStack(f"{_GUNICORN} --workers 3 --threads 12 {_APPS}:flask()", 4, "Flask-Limiter", "cores"),
     "single-cores": AppStack(f"{_ASGI} 1", 3, "slowapi", "cores"),
 }
+# Each container is a server with one worker, and shares nothing with the others but Redis.
+_ASGI_CONTAINER: Final = f"{_ASGI} 1 --reuse-port"
+_DJANGO_CONTAINER: Final = f"{_GUNICORN} --reuse-port --workers 1 --threads 10 {_APPS}:django_wsgi()"
+CONTAINERS: Final = {
+    "fastapi-4": AppStack(_ASGI_CONTAINER, 6, "slowapi", "cores", servers=4),
+    "fastapi-12": AppStack(_ASGI_CONTAINER, 6, "slowapi", "cores", servers=12),
+    "bouncer-12": AppStack(_ASGI_CONTAINER, 20, "slowapi", "PgBouncer", servers=12),
+    "django-6": AppStack(_DJANGO_CONTAINER, 6, "django-ratelimit", "cores", servers=6),
+}
+ALL_STACKS: Final = STACKS | FLEETS | CONTAINERS
 # The last one has the setting that the manual advises for exports behind PgBouncer.
 LIMITERS: Final = ("none", "peer", "ours", "ours-set")
 
@@ -89,11 +101,11 @@ class Setup(NamedTuple):
 
     @property
     def is_fleet(self) -> bool:
-        return self.stack in FLEETS
+        return self.stack not in STACKS
 
     @property
     def app_stack(self) -> AppStack:
-        return (FLEETS if self.is_fleet else STACKS)[self.stack]
+        return ALL_STACKS[self.stack]
 
     @property
     def incident(self) -> Incident:
@@ -161,19 +173,31 @@ def _start_servers(resources: ExitStack, setup: Setup, port: int, database_url: 
 
     # This is three quarters of what the stack can serve of the script's requests.
     rate = f"{int(0.75 * stack.places / setup._replace(outage='script').incident.work_s)}/second"
-    needs_redis = setup.limiter in ("peer", "ours-set")
+    we_use_redis = setup.limiter == "ours-set" or (limiter == "ours" and setup.stack in CONTAINERS)
+    needs_redis = we_use_redis or limiter == "peer"
     redis_url = resources.enter_context(redis_server(own=True)).url if needs_redis else ""
     variables = {"APP_LIMITER": limiter, "APP_RATE": rate, "APP_REDIS_URL": redis_url}
     if setup.limiter == "ours-set":
         variables["EZTHROTTLE_MAX_CONCURRENT_TOTAL"] = str(stack.places)
+    if we_use_redis:
         variables["EZTHROTTLE_REDIS_URL"] = redis_url
         variables["EZTHROTTLE_SECRET"] = token_hex()
         variables["EZTHROTTLE_NAMESPACE"] = "shop"
 
     folders = [resources.enter_context(TemporaryDirectory()) for _ in range(stack.servers)]
-    return [
+    servers = [
         resources.enter_context(running(command, one, APP_DATABASE_URL=database_url, **variables)) for one in folders
     ]
+    if setup.stack in CONTAINERS:
+        # Otherwise the calm period would pass while most of them still start.
+        until(lambda: all(_is_listening(server, port) for server in servers))
+    return servers
+
+
+def _is_listening(server: Launched, port: int) -> bool:
+    workers = psutil.Process(server.pid).children()
+    sockets = [one for worker in workers for one in worker.net_connections("tcp")]
+    return any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets)
 
 
 def judge(outage: Incident, places: int, responses: Sequence[Response], *, is_fleet: bool = False) -> Outcome:
