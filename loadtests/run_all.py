@@ -115,13 +115,13 @@ def main(argv: Sequence[str] | None = None, *, folder: Path = HERE) -> int:
             commit=commit,
             machine=machine,
             missed=missed_rows(report),
+            figures=report.removeprefix(REPORT_HEADING).strip(),
         )
-        _save_report(script, report)
         write_results(path, results.values())
     selected = [results[script.stem] for script in scripts]
     print("", *(f"{one.verdict:20} {one.seconds:4} s  {one.name}" for one in selected), sep="\n")
     print(f"Missed goals: {sum(len(one.missed) for one in selected)}")
-    print(f"{sum(one.seconds for one in selected) / 60:.1f} minutes; see {folder.name}/{FILE_NAME} and build/results/")
+    print(f"{sum(one.seconds for one in selected) / 60:.1f} minutes; see {folder.name}/{FILE_NAME}")
     return 0 if all(one.status in ("passed", "skipped") for one in selected) else 1
 
 
@@ -129,12 +129,6 @@ def _is_final(result: Result, commit: str, machine: str) -> bool:
     """Whether a result is kept. A failure is kept too: a script that is repeated until it passes shows nothing."""
     is_current = commit != "unknown" and (result.commit, result.machine) == (commit, machine)
     return is_current and result.status in ("passed", "failed")
-
-
-def _save_report(script: Path, report: str) -> None:
-    folder = script.parent.parent / "build" / "results"
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / f"{script.stem}.md").write_text(f"{report}\n", encoding="utf-8")
 
 
 def _parser() -> argparse.ArgumentParser:

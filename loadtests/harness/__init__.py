@@ -2,7 +2,7 @@
 
 * Running: ``runner`` is a script's command line, ``reports`` its verdict, and ``results`` the file of all verdicts.
 * Servers: ``servers`` starts uvicorn with ``apps``, and ``deployments`` other servers with ``sites``;
-  ``fleets`` waits until they respond. ``redis_limiter`` is a control, ``dashboard_app`` has a dashboard, ``stores``
+  ``fleets`` waits until they respond. ``redis_limiter`` is a control, and ``stores``
   leads to Redis. ``limiters`` has the apps in which other limiters are compared, and ``incidents`` the apps and
   the traffic of ``bench_incidents``. ``commands`` starts their servers.
 * Load: ``testsupport.load_generator`` sends the traffic of ``sources`` and ``timeout_clients`` from one thread, and

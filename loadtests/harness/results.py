@@ -1,4 +1,4 @@
-"""``RESULTS.md``: the missed goals, and each script's verdict. A stopped run continues from this file."""
+"""``RESULTS.md``: the missed goals, and each script's verdict and figures. A stopped run continues from this file."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ FILE_NAME: Final = "RESULTS.md"
 _TEMPLATE: Final = """\
 # Results
 
-`make bench` and `make chaos` write this file, and each script's whole report to `build/results/`.
-[README.md](README.md) explains the terms.
+`make bench` and `make chaos` write this file. [README.md](README.md) explains the terms.
+Each script's docstring gives its method.
 
 ## Missed goals
 
@@ -48,10 +48,13 @@ A script that is *no worse than before* keeps its regression bounds, but misses 
 | Script | Verdict | Seconds | Commit | Hardware |
 |---|---|---|---|---|
 {scripts}
-"""
+
+## Figures
+{figures}"""
 _MEETS_GOALS: Final = "meets its goals"
 _KEEPS_BOUNDS: Final = "no worse than before"
 _ROW: Final = re.compile(r"^\| \[(\w+)\]\(\S+\) \| (.*) \|$", re.MULTILINE)
+_SECTION: Final = re.compile(r"^### (\w+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +67,7 @@ class Result:
     commit: str
     machine: str
     missed: tuple[str, ...]
+    figures: str = ""  # its report, as Markdown without headings
 
     @property
     def verdict(self) -> str:
@@ -81,14 +85,23 @@ def missed_rows(report: str) -> tuple[str, ...]:
 def read_results(path: Path) -> dict[str, Result]:
     """Return the results in a file by the name of their script; none if the file does not exist."""
     text = path.read_text(encoding="utf-8") if path.exists() else ""
-    goals, _, scripts = text.partition("## Scripts")
+    verdicts, _, sections = text.partition("## Figures")
+    goals, _, scripts = verdicts.partition("## Scripts")
+    _, *parts = _SECTION.split(sections)
+    figures = dict(zip(parts[::2], parts[1::2], strict=True))
     results = {}
     for name, cells in _ROW.findall(scripts):
         verdict, seconds, commit, machine = cells.split(" | ")
         status = "passed" if verdict in (_MEETS_GOALS, _KEEPS_BOUNDS) else verdict
         missed = tuple(row for script, row in _ROW.findall(goals) if script == name)
         results[name] = Result(
-            name=name, status=status, seconds=int(seconds), commit=commit, machine=machine, missed=missed
+            name=name,
+            status=status,
+            seconds=int(seconds),
+            commit=commit,
+            machine=machine,
+            missed=missed,
+            figures=figures.get(name, "").strip(),
         )
     return results
 
@@ -97,13 +110,17 @@ def write_results(path: Path, results: Iterable[Result]) -> None:
     """Replace the file atomically."""
     missed = []
     scripts = []
+    figures = ""
     for one in sorted(results, key=lambda result: result.name):
         link = f"[{one.name}]({one.name}.py)"
         missed += [f"| {link} | {row} |" for row in one.missed]
         scripts.append(f"| {link} | {one.verdict} | {one.seconds} | {one.commit} | {one.machine} |")
+        if one.figures:
+            figures += f"\n### {one.name}\n\n{one.figures}\n"
 
+    text = _TEMPLATE.format(missed="\n".join(missed), scripts="\n".join(scripts), figures=figures)
     draft = path.with_suffix(".tmp")
-    draft.write_text(_TEMPLATE.format(missed="\n".join(missed), scripts="\n".join(scripts)), encoding="utf-8")
+    draft.write_text(text, encoding="utf-8")
     draft.replace(path)
 
 

@@ -84,7 +84,7 @@ def test_one_failure_fails_the_run_and_commit_and_report_are_kept(folder: Path) 
     results = read_results(folder / FILE_NAME)
     assert {"bench_bad": "failed", "bench_good": "passed"} == {name: one.status for name, one in results.items()}
     assert head == results["bench_good"].commit
-    assert "| ratio | 1.125 |" in (folder.parent / "build/results/bench_good.md").read_text()
+    assert "| ratio | 1.125 |" == results["bench_good"].figures
 
 
 def test_a_run_continues_with_what_has_no_verdict_on_this_code(
