@@ -3,8 +3,6 @@
 Tune on seeds below ``FIRST_UNSEEN`` only.
 
     python -m tests.scheduling.shedding.scenarios calm 0 200    lists the failures among these seeds
-
-The figure in ``docs/benchmarks.md`` is that of ``calm 100000 100200``.
 """
 
 import logging
