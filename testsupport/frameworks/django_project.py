@@ -60,7 +60,8 @@ class Site:
         return self.client.get(path, headers=_with_key(headers, key))
 
     async def request_async(self, path: str = "/", key: str | None = None, **headers: str) -> Any:
-        return await self.async_client.get(path, headers=_with_key(headers, key))
+        # With ``headers=``, the client of Django 5.2.0 would send x_api_key, which is another header.
+        return await self.async_client.get(path, **_with_key(headers, key))
 
     @property
     def in_flight(self) -> int:
