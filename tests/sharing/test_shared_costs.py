@@ -162,9 +162,11 @@ def test_quotas_in_units_hold_over_four_processes(store_server: RedisServer):
         assert late_s < LATE_S
         assert 0 == sum(row.status == 200 for row in several.flood("/x", 0.3))
         served = [row for row in rows if row.status == 200]
-        for row in served[:: len(served) // 100]:
+        # A process names no remainder until it has read the count.
+        informed = [row for row in served if row.left is not None]
+        assert len(informed) > len(served) / 2
+        for row in informed[:: len(informed) // 100]:
             used = sum(one.tokens for one in served if one.ended < row.started - 1.0)
-            assert row.left is not None
             assert row.left <= max(0, TOKENS - used)  # no header promises what was used more than a second ago
 
         several.credit(CREDIT)
