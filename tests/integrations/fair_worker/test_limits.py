@@ -5,6 +5,7 @@ import select
 import socket
 import subprocess
 
+import psutil
 import pytest
 
 from tests.integrations.fair_worker.servers import response_of, statuses
@@ -53,6 +54,22 @@ def test_a_request_waits_for_the_cleanup_of_its_clients_last_one_and_a_further_o
     until(lambda: select.select(both, [], [], 0)[0])
     server.release()
     assert [200, 429] == sorted(statuses(both))
+
+
+def test_the_end_of_a_clients_last_request_is_known_before_its_next_one_is_judged(gunicorn):
+    server = started(gunicorn, max_wait=0)
+    [last] = server.hold(key="anna")
+    [dispatcher] = server.dispatchers()
+
+    # A dispatcher that has had no core finds the connection first, and then the worker's messages.
+    dispatcher.suspend()
+    until(lambda: psutil.STATUS_STOPPED == dispatcher.status())
+    client = server.connect()
+    server.release()
+    assert 200 == response_of(last).status
+    client.sendall(b"GET /work HTTP/1.1\r\nhost: localhost\r\nx-api-key: anna\r\n\r\n")
+    dispatcher.resume()
+    assert 200 == response_of(client).status
 
 
 def test_a_free_worker_renders_the_rejection_with_the_apps_handler_and_cors_headers(gunicorn):
