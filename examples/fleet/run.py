@@ -116,10 +116,16 @@ def main() -> None:
         print(ROW.format(name, without[name], with_it[name]))
 
 
+def interrupt(number: int, frame: object) -> None:
+    """End the run as Ctrl-C does: asyncio cancels the traffic, and then the servers are stopped."""
+    signal.signal(number, signal.SIG_IGN)  # make repeats the signal
+    signal.raise_signal(signal.SIGINT)
+
+
 if __name__ == "__main__":
-    # These end it as Ctrl-C does, so that the servers are stopped too.
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
     for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
+        signal.signal(number, interrupt)
     try:
         main()
     except KeyboardInterrupt:

@@ -188,18 +188,21 @@ def test_a_short_run_prints_both_columns():
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
 def test_a_signal_stops_all_that_the_run_has_started(number, open_folder):
-    def is_serving():
+    def links_of_servers():
         children = psutil.Process(running.pid).children(recursive=True)
         with suppress(psutil.Error):
-            uvicorns = [child for child in children if "uvicorn" in child.cmdline()]
-            return any(link.status == "LISTEN" for child in uvicorns for link in child.net_connections())
+            return [link for child in children if "uvicorn" in child.cmdline() for link in child.net_connections()]
+        return []
 
     command = [*RUN, "--servers", 1, "--calm-s", 2 * PATIENCE_S]
     with Launched(command, env=os.environ | {"TMPDIR": open_folder}, grace_s=PATIENCE_S) as running:
-        running.wait_until(is_serving)
+        running.wait_until(links_of_servers)
         # PostgreSQL is a daemon, and so no child.
         [pid_file] = Path(open_folder).glob("*/data/postmaster.pid")
-        postgres = psutil.Process(int(pid_file.read_text().split()[0]))
+        pid, _, _, port, *_ = pid_file.read_text().splitlines()
+        postgres = psutil.Process(int(pid))
+        # The traffic has begun once a server has connected to it.
+        running.wait_until(lambda: any(link.raddr == ("127.0.0.1", int(port)) for link in links_of_servers()))
         started = [postgres, *psutil.Process(running.pid).children(recursive=True)]
 
         os.killpg(running.pid, number)
