@@ -82,7 +82,8 @@ def with_litellm(url):
     import litellm
     import openai
 
-    with openai.OpenAI(api_key="key", base_url=url, max_retries=0) as client:
+    # If the thread has no event loop, LiteLLM makes one and leaves it open.
+    with asyncio.Runner(), openai.OpenAI(api_key="key", base_url=url, max_retries=0) as client:
         return litellm.completion("openai/m", MESSAGES, api_key="key", api_base=url, max_retries=0, client=client)
 
 
