@@ -151,17 +151,22 @@ async def request_once(provider: Provider, key: str = "capped-0") -> None:
 
 def apply_mutant(mutant):
     """Disable the behaviour under test, for a control."""
+
+    def replace(owner, name, method):
+        assert hasattr(owner, name), f"{owner.__name__}.{name} has been renamed, so the mutant would change nothing"
+        setattr(owner, name, method)
+
     if mutant == "leases do not end":
         from ezthrottle_provider.scheduling.allowances import Lease
         from ezthrottle_provider.scheduling.shared_limits import SharedLimits
 
-        Lease.allowed = lambda self, now: self.held
+        replace(Lease, "allowed", lambda self, now: self.held)
         # A turn that has ended during a pause would give the slot back too.
-        SharedLimits._is_in_turn = lambda self, now, ends_at: not ends_at <= now < ends_at + 1.0
+        replace(SharedLimits, "is_in_turn", lambda self, now, ends_at: not ends_at <= now < ends_at + 1.0)
     elif mutant == "no degraded mode":
         from ezthrottle_provider.sharing.exchange.state import ProcessState
 
-        ProcessState.record_failure = lambda self, now, *, rejected=False: None
+        replace(ProcessState, "record_failure", lambda self, now, *, rejected=False: None)
 
 
 def _client_of(spec):
