@@ -257,9 +257,7 @@ class _Faults:
             workers.run(0.2 + 2.0 * self._rng.random())
             mended = self._meanwhile(mend)
             late += [span.waited_s for span in observer.spans[free] if begun <= span.start < mended]
-            while any(state["alone"] for state in workers.states()):
-                workers.run(0.02)
-            back_s = max(back_s, time.monotonic() - mended)
+            back_s = max(back_s, self._meanwhile(self._await_sharing) - mended)
             workers.run(0.3)
             most_meanwhile = max(most_meanwhile, observer.most[capped])
             observer.recount(capped)
@@ -282,7 +280,12 @@ class _Faults:
         report.at_most("Redis fails: requests above the rate afterwards", above, 3)
         report.at_most("Redis fails: added p99 with a free slot, ms", slower_s * 1e3, 5.0)
 
+    def _await_sharing(self) -> None:
+        while any(state["alone"] for state in self._workers.states()):
+            time.sleep(0.02)
+
     def _meanwhile(self, act: Callable[[], object]) -> float:
+        """Return when ``act`` has ended. The clients go on: a pause of two requests' time would end their backlog."""
         thread = Thread(target=act)
         thread.start()
         self._workers.run(10.0, until=lambda: not thread.is_alive())
