@@ -30,7 +30,7 @@ fleet: $(VENV)/.fleet ## examples/fleet: three servers with PostgreSQL and Redis
 test: $(VENV)/.test ## the quick tests, with real servers, Redis and pools (under three minutes on two cores)
 	@$(BIN)/python -m pytest --stage quick $(BY_FILE) $(ARGS)
 
-test-system: $(VENV)/.dev ## the tests that start processes or simulate services (10 to 16 minutes on two cores)
+test-system: $(VENV)/.dev ## the tests that start processes or simulate services (about 25 minutes on two cores)
 	@$(BIN)/python -m pytest --stage system $(BY_FILE) $(ARGS)
 
 promises: test-extended # its earlier name
