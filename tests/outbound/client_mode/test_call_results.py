@@ -19,6 +19,8 @@ from ezthrottle_provider import Throttle
 from ezthrottle_provider.errors import TurnTimeoutError
 from ezthrottle_provider.outbound.client_mode import adapters
 
+pytestmark = pytest.mark.usefixtures("short_backoff")
+
 HOST = "api.example.com"
 DESTINATIONS = {HOST: {"rps": 1_000, "budget": ["100 tokens/day"]}}
 THROTTLED = {"errors": [{"message": "Throttled", "extensions": {"code": "THROTTLED"}}]}

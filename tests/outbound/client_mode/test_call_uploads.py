@@ -37,6 +37,8 @@ from ezthrottle_provider.aiohttp import EZThrottleMiddleware
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.requests import EZThrottleAdapter
 
+pytestmark = pytest.mark.usefixtures("short_backoff")
+
 DATA = b"~" * 5000
 
 
