@@ -1,6 +1,7 @@
 """The manual's table of what is shared, on real servers: how often does a customer get each limit?"""
 
 import re
+import time
 from itertools import count
 from typing import NamedTuple
 
@@ -19,17 +20,20 @@ class Limit(NamedTuple):
     path: str = "/work"
     options: tuple = ()  # that would get in the way of the other limits
     is_of_all_customers: bool = False
+    pause_s: float = 0.0  # between rounds of requests, for a count that is shared in the background
 
 
 RARE = 0.001  # requests a second, so that only a burst starts
+# A request that gives up before Redis has answered has used its start, and at this rate no other follows.
+AWAITS_REDIS = (("max_wait", 2),)
 LIMITS = (
-    Limit("`rps` of a tier or customer", 3, tier="paced"),
+    Limit("`rps` of a tier or customer", 3, tier="paced", options=AWAITS_REDIS),
     Limit("`max_concurrent` of a tier or customer", 3, tier="capped"),
     Limit("`max_concurrent` of a route", 3, path="/limited"),
-    Limit("`rps_total` of a tier", 1, tier="allpaced", is_of_all_customers=True),
+    Limit("`rps_total` of a tier", 1, tier="allpaced", options=AWAITS_REDIS, is_of_all_customers=True),
     Limit("`max_concurrent_total` of a tier", 3, tier="allcapped", is_of_all_customers=True),
     Limit("`max_concurrent_total` of the app", 3, options=(("max_concurrent_total", 3),), is_of_all_customers=True),
-    Limit("a quota", 10, tier="counted"),
+    Limit("a quota", 10, tier="counted", pause_s=0.25),
     Limit("a quota with a `strategy`", 10, tier="exact"),
     Limit("a quota with a `key`", 10, path="/work?login=ada", is_of_all_customers=True),
     Limit("`max_concurrent` of the app", 3, options=(("max_concurrent", 3),), is_of_all_customers=True),
@@ -85,6 +89,7 @@ def times_granted(servers, layout, limit, *, expected):
     customers = count()
 
     def admits_any():
+        time.sleep(limit.pause_s)
         connections = servers.connect_to_each(pins_workers=layout.command != FAIR_WORKER)
         names = [f"{limit.tier}{next(customers) if limit.is_of_all_customers else ''}" for _ in connections]
         keys = [f"{limit.tier}-{name}{len(limit.path)}" for name in names]
