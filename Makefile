@@ -27,7 +27,7 @@ demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal 
 fleet: $(VENV)/.fleet ## examples/fleet: three servers with PostgreSQL and Redis, flooded without and with the middleware (90 seconds)
 	@exec $(BIN)/python examples/fleet/run.py $(ARGS)
 
-test: $(VENV)/.test ## the quick tests, with real servers, Redis and pools (about three minutes on two cores)
+test: $(VENV)/.test ## the quick tests, with real servers, Redis and pools (about two minutes on two cores)
 	@$(BIN)/python -m pytest --stage quick $(BY_FILE) $(ARGS)
 
 test-system: $(VENV)/.dev ## the tests that start processes or simulate services (about 25 minutes on two cores)
