@@ -13,7 +13,7 @@ MANUAL := *.md docs examples loadtests/*.md loadtests/bench_*.py loadtests/chaos
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo fleet test test-system test-extended promises versions lint format docs bench chaos soak soak-inbound soak-jobs loadtest clean
+.PHONY: help demo fleet test test-system test-extended versions lint format docs bench chaos soak soak-inbound soak-jobs loadtest clean
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -32,8 +32,6 @@ test: $(VENV)/.test ## the quick tests, with real servers, Redis and pools (abou
 
 test-system: $(VENV)/.dev ## the tests that start processes or simulate services (about 25 minutes on two cores)
 	@$(BIN)/python -m pytest --stage system $(BY_FILE) $(ARGS)
-
-promises: test-extended # its earlier name
 
 test-extended: $(VENV)/.dev ## the tests that run long, start many servers or measure time (an hour and a half)
 	@echo "==> Running what runs long, on all cores"

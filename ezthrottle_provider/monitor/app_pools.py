@@ -34,10 +34,7 @@ def largest_holders(rows: Iterable[PlacesHeld]) -> tuple[PlacesHeld, ...]:
 
 
 def merge_app_pools(pools: Iterable[AppPoolSnapshot]) -> tuple[AppPoolSnapshot, ...]:
-    """Add up the pools of several processes that have the same name.
-
-    A pool that an older version has pickled lacks the newer fields. The result has them all.
-    """
+    """Add up the pools of several processes that have the same name."""
     by_name: dict[str, list[AppPoolSnapshot]] = {}
     for pool in pools:
         by_name.setdefault(pool.name, []).append(pool)
@@ -50,8 +47,8 @@ def merge_app_pools(pools: Iterable[AppPoolSnapshot]) -> tuple[AppPoolSnapshot, 
             waiting=sum(one.waiting for one in same),
             holders=largest_holders(row for one in same for row in one.holders),
             processes=sum(one.processes for one in same),
-            is_full=any(getattr(one, "is_full", False) for one in same),
-            within_share_wait_s=max(getattr(one, "within_share_wait_s", 0.0) for one in same),
+            is_full=any(one.is_full for one in same),
+            within_share_wait_s=max(one.within_share_wait_s for one in same),
         )
         for name, same in sorted(by_name.items())
     )

@@ -5,7 +5,7 @@
 2. A finding gets the figures of all processes. One whose figures do not add up says how many processes report it.
 3. What only some processes suffer is still reported, since a mean would hide one broken machine.
 
-A process of an older release sends no ``Figures``. Its findings count, and keep their figures unless others have some.
+A brief status has no ``Figures``. Its findings count, and keep their figures unless others have some.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Part(NamedTuple):
 
     findings: Sequence[Finding]
     routes: Sequence[RouteTiming] = ()
-    figures: Figures | None = None  # None in a brief status, and from an older release
+    figures: Figures | None = None  # None in a brief status
 
 
 @dataclass(frozen=True, kw_only=True)

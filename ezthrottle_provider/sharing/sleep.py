@@ -1,8 +1,8 @@
 """When the sync thread of an idle process sleeps, and what it still has to do then. No I/O; time is an argument.
 
 A thread whose sync has found nothing to do *dozes*: it syncs as usual, but any request or change now wakes it. If none
-does for two seconds, it *sleeps*. It then only renews its place among the live processes, and looks for changes that
-nobody has announced, as an older release does not.
+does for two seconds, it *sleeps*. It then only renews its place among the live processes, and looks for changes whose
+announcement has not reached it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-# Redis counts a sleeping process as alive for this long. Older releases accept no more.
+# Redis counts a sleeping process as alive for this long. The scripts accept no more.
 SLEEPER_TTL_S: Final = 60.0
 
 # The thread syncs several times meanwhile, and so notices a request that has arrived just before it dozed off.

@@ -19,7 +19,7 @@ __all__ = ["Channel", "receive_bytes", "send_bytes"]
 _HEADER: Final = struct.Struct("=I?")  # the length of a message, and whether a descriptor comes with it
 _DESCRIPTOR: Final = struct.Struct("i")
 _READ_BYTES: Final = 65_536
-_READ_OF_ANY_BUILD: Final = ("Listener", "NewPlace", "Ready", "Stop", "Report", "Question")
+_READ_OF_ANY_BUILD: Final = ("Listener", "NewPlace", "Ready", "Stop", "Report")
 
 
 class _Pickler(pickle.Pickler):
@@ -51,7 +51,7 @@ class _Unread:
 
 
 class _BasicUnpickler(pickle.Unpickler):
-    """Loads only the basic messages, and the questions that a worker of 0.7.0 asks of any dispatcher."""
+    """Loads only the basic messages."""
 
     def find_class(self, module: str, name: str) -> Any:
         is_known = module == f"{__package__}.messages" and name in _READ_OF_ANY_BUILD

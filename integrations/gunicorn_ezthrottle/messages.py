@@ -53,7 +53,7 @@ __all__ = [
 ]
 
 BUILD: Final = "ezthrottle_build"
-"""A key of ``Hello.gunicorn``: the worker's build. Workers up to 0.7.0 state none."""
+"""A key of ``Hello.gunicorn``: the worker's build."""
 
 NEEDS_OTHER: Final = "ezthrottle_needs_other_dispatcher"
 """A key of ``Hello.gunicorn``: true if the worker's build is the installed one, and not that of the dispatcher."""
@@ -142,10 +142,6 @@ class Job(NamedTuple):
     route: tuple[Any, ...]  # ``route_of`` the policy with which it has queued
     rate: FairRate | None
     waited_s: dict[WaitCause, float] | None = None  # by cause; None unless the two processes have the same build
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # A worker of 0.7.0 does not have the last field.
-        return Job, self[:-1] if self.waited_s is None else self[:]
 
 
 class Leave(NamedTuple):

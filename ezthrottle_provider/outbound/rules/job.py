@@ -98,7 +98,7 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
     on_failure_timeout_ms: Annotated[int, Meta(ge=1, le=2**53)] | None = None  # a time limit for the whole job
     order_key: Annotated[str, Meta(max_length=512)] = ""  # jobs with the same key run one at a time, in order
     order_stops: bool = False  # a failure blocks later jobs with the same ``order_key``
-    # The extra headers of each webhook, or (). Not in ``Webhook``, whose unknown fields older versions reject.
+    # The extra headers of each webhook, or (). The stored format has them outside ``Webhook``.
     receiver_headers: tuple[Pairs, ...] = ()
     # The remaining fields are internal: a submitter cannot set them. A *delivery* is a job that sends a webhook, either
     # with another job's result or with an event of the application (``deliveries.py``).

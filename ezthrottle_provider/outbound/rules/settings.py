@@ -33,7 +33,7 @@ from .ratelimit.scopes import DEFAULT_RULE, FORMER_RULE, KeyRule, find_api_key, 
 from .retry.classify import Judge
 
 _DEFAULT_ENTRY = DestinationEntry()
-# Older versions lack these keys. Unless they are set, the configs of both must compare as equal.
+# Unless these keys are set, the digests leave them out, and so equal those of 0.9.0 during a deploy.
 _UNSET_NEWER_API_KEYS = re.compile(rb',"(?:body|part_rps|query_cost|per_address)":(?:""|null|false)')
 _UNSET_NEWER_OPTIONS = re.compile(rb',"(?:key_header|burst|rps_total|budget_total)":(?:""|null|\[\])')
 
@@ -158,7 +158,7 @@ class Settings:
         return self._limit_key(job, settings, settings.key_rule)
 
     def former_limit_key_of(self, job: Job) -> str | None:
-        """Return what ``limit_key_of`` is in older versions (``ratelimit/former_limits.py``); None if the same."""
+        """Return what ``limit_key_of`` was for the jobs that older versions have stored; None if the same."""
         if job.delivers or not job.url:
             return None
 

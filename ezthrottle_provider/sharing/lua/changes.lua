@@ -6,11 +6,10 @@ ARGV    ttl_ms known, then for each change its name and its value; an empty valu
         known is "revision fields" of the hash as the process last read it, or empty
 Returns the names and values of all changes. A new one is skipped if there are 1000 of its kind (pauses, limits or
         control messages), unless it is the switch or a deletion of a customer's data, which must always get through.
-        0 if the hash is still as known: in all releases a write raises the revision, and a deletion leaves fewer fields.
+        0 if the hash is still as known: a write raises the revision, and a deletion leaves fewer fields.
 Wakes   the sleeping processes (sharing/sleep.py), unless a control message has only expired, or reports a flood
 
-Each revision is higher than the previous one, and at least the time in ms, so that a process can tell which changes were
-made after it started. Older releases of this library add 1 to the latest revision.
+Each revision is higher than the previous one, and at least the time in ms, so that none is used again after a loss of data.
 --]]
 local key = KEYS[1]
 local ttl = tonumber(ARGV[1])
@@ -46,7 +45,7 @@ local function sum_with(customer, change)
   return cjson.encode(sum)
 end
 
--- Running processes of older releases read only the latest change, so that is the whole sum too.
+-- The copy under 'limits/' stays when the limits end, which shows that they were not lost.
 local function store_sum(customer, sum)
   if store('limits/' .. customer, sum) then store('lasting/' .. customer, sum == '{}' and '' or sum) end
 end

@@ -17,5 +17,4 @@ redis.call('HSET', KEYS[1], ARGV[1], string.format('%.0f', now + ARGV[2]) .. res
 if redis.call('PTTL', KEYS[1]) < ARGV[3] / 4 then
   for _, key in ipairs(KEYS) do redis.call('PEXPIRE', key, ARGV[3]) end
 end
--- An older release deletes the totals.
 return {math.max(1, tonumber(processes) or 1), redis.call('HLEN', KEYS[1]) - (stored[1] and 1 or 0)}

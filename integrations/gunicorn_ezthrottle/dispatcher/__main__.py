@@ -27,14 +27,13 @@ def main() -> None:
     if not claim_dispatcher_lock(locks):
         return
     build = installed_build()
-    lock_file = LockFile(locks)
-    lock_file.state_build(build)
+    LockFile(locks).state_build(build)
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
     # The worker waits until here, so the slow imports come last.
     from .server import serve
 
-    serve(socket.socket(fileno=entrance), build, lock_file)
+    serve(socket.socket(fileno=entrance), build)
 
 
 if __name__ == "__main__":

@@ -45,7 +45,7 @@ class Slots:
     is_known: bool = False  # Redis has said what the API has announced to other processes
     blocked: OrderedDict[Any, None] = field(default_factory=OrderedDict)  # the keys that wait for a slot, in turn
     # Whether a response or ``announced_rate.py`` has supplied a rate. Until then, the process uses the rate in the
-    # reply to its claim, which is where older versions share the announced rate.
+    # reply to its claim, which comes before its first request.
     knows_rate: bool = False
     _stored_limit: int = 0  # the announced limit that Redis last had
     _announces_at: float = -inf  # when to send that limit again, so that it does not expire

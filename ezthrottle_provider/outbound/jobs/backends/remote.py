@@ -312,7 +312,7 @@ class Remote(BackendBase):
                     await self._check_server()
                     async with self._session.request(method, self._url + path, data=data) as response:
                         content = await response.read()
-                return self._checked(path, response.status, content)
+                return self._checked(response.status, content)
             except errors.StoreInUseError:
                 # The owner has other settings, but a deploy may be about to replace it.
                 if time.monotonic() >= deadline:
@@ -323,9 +323,7 @@ class Remote(BackendBase):
                     raise errors.ServerUnreachableError(text) from None
             await asyncio.sleep(_FAST_RETRY_S)
 
-    def _checked(self, path: str, status: int, content: bytes) -> bytes:
-        if status == 404 and path.startswith(("/client/v2/", "/events")):
-            raise errors.StoreError(f"the engine at {self.location} runs an older version without this feature")
+    def _checked(self, status: int, content: bytes) -> bytes:
         # An owner responds with 500 if its exit cuts the request short.
         if status == 500 and self._socket_path:
             raise aiohttp.ClientError

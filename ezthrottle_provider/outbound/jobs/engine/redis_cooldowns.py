@@ -51,8 +51,8 @@ class RedisCooldowns:
             return lasting
 
         deadlines = {name: at for name, at in new.items() if name != WHOLE_KEY and not Cooldowns.is_unscoped(name)}
-        # This reuses the broadcast for a route that goes down, (origin, text, seconds); older versions ignore an empty
-        # origin. It is not urgent during an unscoped cooldown, so that it shares a round trip with the lifting.
+        # This reuses the broadcast for a route that goes down, (origin, text, seconds), with an empty origin.
+        # It is not urgent during an unscoped cooldown, so that it shares a round trip with the lifting.
         text = msgspec.json.encode((scheduler.label, {name: until - now for name, until in deadlines.items()})).decode()
         remote.shard.post("broadcast", msgspec.msgpack.encode(("", text, 0.0)), urgent=not remote.has_unscoped_cooldown)
         remote.lift_unscoped_cooldown()

@@ -159,12 +159,6 @@ class Store(Protocol):
     def get_value(self, name: str) -> bytes | None:
         """Return an entry of the key-value table, or None. Raises ``DecryptionError``."""
 
-    def hash_key(self, limit_key: str) -> str:
-        """Return the ``QueueName.key`` for a result of ``Settings.limit_key_of``."""
-
-    def queue_names(self) -> Sequence[tuple[str, str, str]]:
-        """Return the readable ``QueueName``s, also of finished jobs. Call it before anything is submitted."""
-
     def mark_sent(self, pending: PendingJob, on_done: OnDone, /) -> None:
         """Mark a job ``MAYBE_SENT``, before sending a request that must not be repeated."""
 

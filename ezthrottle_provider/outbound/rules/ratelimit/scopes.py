@@ -62,8 +62,8 @@ class KeyRule(NamedTuple):
 
 
 DEFAULT_RULE: Final = KeyRule()
-# Older versions stored all limits by this rule (``former_limits.py``). It must not change, and so neither must the
-# lists of headers and parameters above.
+# Older versions chose the queues of their stored jobs by this rule. It must not change, and so neither must the lists
+# of headers and parameters above.
 FORMER_RULE: Final = KeyRule(guesses=False)
 
 

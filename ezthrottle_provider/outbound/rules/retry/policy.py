@@ -171,8 +171,8 @@ def _next_delivery(
 ) -> RetryDecision:
     """Decide when to retry a delivery whose first attempt was ``age_s`` ago. It fails if its schedule is over.
 
-    An attempt stands for the scheduled time that is nearest to it. Attempts are not counted, so those of an older
-    version use up nothing. The receiver's ``wait_s`` is a minimum; after a rate limit it replaces the schedule.
+    An attempt stands for the scheduled time that is nearest to it. Attempts are not counted.
+    The receiver's ``wait_s`` is a minimum; after a rate limit it replaces the schedule.
     """
     if not (limited and wait_s):
         next_s = inf

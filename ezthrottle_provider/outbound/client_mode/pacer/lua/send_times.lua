@@ -5,7 +5,7 @@ A send time is when one request may start. Helpers: arguments.lua.
 KEYS    for each rate limit, with one hash tag
     tat        string  the first time that is not reserved yet, in us (GCRA's theoretical arrival time)
     announced  hash    latest -> "interval_us at_ms", and temporary -> "interval_us until_ms", which overrides it.
-                       Older versions read only the first. The other fields are those of slots.lua
+                       The other fields are those of slots.lua
 ARGV    horizon_us, then for each rate limit
     interval_us      that of the process, which applies unless one is stored
     min_interval_us  from its max_rps
@@ -20,7 +20,7 @@ Returns three lists. The first has now_us, then for each rate limit: the number 
 Errors  ERR send_times: invalid <argument>. Nothing was changed.
 
 Invariants
-    Times are an interval apart, as in sharing/lua/reserve.lua, with which older versions move the same tat. An idle
+    Times are an interval apart, as in sharing/lua/reserve.lua. An idle
     limit saves up one interval, if that is at most MAX_LATE_US.
     No time is reserved beyond the horizon. So after a rise, the next time is at most a new interval beyond the horizon.
 --]]

@@ -21,7 +21,7 @@ from .saved_limits import delete_pauses
 if TYPE_CHECKING:
     from ezthrottle_provider.outbound.jobs.stores.redis.store import RedisStore
 
-# This stands in a broadcast in place of an origin. Older versions ignore it, as they know no such destination.
+# This stands in a broadcast in place of an origin.
 RESUME_BROADCAST: Final = "resume"
 RESUMED_VALUE: Final = "resumed"
 _MAX_STORED_ORDERS: Final = 100

@@ -1,7 +1,7 @@
 """Counts how often a job has moved to another route.
 
-The stores have one number for all attempts that use up no retry: the rerouted and the rate-limited ones. Workers of
-older versions share that number, so it cannot be split. The note that is stored with each attempt tells them apart.
+The stores have one number for all attempts that use up no retry: the rerouted and the rate-limited ones. That number
+is a stored format, so it cannot be split. The note that is stored with each attempt tells them apart.
 """
 
 from __future__ import annotations

@@ -236,13 +236,6 @@ class RedisStore:
         for shard in self.shards:
             shard.start_worker(on_message)
 
-    def hash_key(self, limit_key: str) -> str:
-        return self._first.commands.hash_key(limit_key)
-
-    def queue_names(self) -> Sequence[tuple[str, str, str]]:
-        # Redis holds only their hashes.
-        return ()
-
     def mark_sent(self, pending: PendingJob, on_done: OnDone) -> None:
         self._first.queue_shard(pending.job).post("mark", raw_id(pending.id), MAYBE_SENT, on_done=on_done)
 

@@ -212,7 +212,7 @@ local function job_message(id, row, scheduler, send_at, check_back_at, attempts,
     scheduler.fixed, attempts, tonumber(mark) + config, uncounted) .. (follows or NO_ID) .. id .. row
 end
 
--- Send a worker the time of a job's first response, before the job itself. Older workers ignore this message.
+-- Send a worker the time of a job's first response, before the job itself.
 local function publish_first_response(worker, id)
   local first_response = call('HGET', K.called, id)
   if first_response then call(PUBLISH, CHANNEL .. worker.name, 'f' .. id .. first_response) end

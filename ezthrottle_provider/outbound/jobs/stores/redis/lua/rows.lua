@@ -99,7 +99,7 @@ end
 -- The fields of a scheduler. Times are in microseconds.
 --   virtual_time  the tag up to which all users have been served
 --   send_at       when the next request may start; ``interval`` is the spacing between requests
---   burst         this many requests may start at once, before ``send_at``; older versions drop it (``next_send_at``)
+--   burst         this many requests may start at once, before ``send_at`` (``next_send_at``)
 --   limit         the concurrency limit; ``fixed`` is 1 if it was configured or announced, 0 if it was estimated
 --   source        of the interval: 0 (the config of the last job's submitter), CONFIGURED (a worker's), ANNOUNCED (the destination)
 --   ready_at      its score in K.ready (0: absent)
@@ -109,10 +109,9 @@ end
 --                 that has no job pipelined behind it yet to its worker
 --   cooldown_end  no request starts before it. A cooldown that may concern only a part of the API key's requests lasts
 --                 until ``unscoped_end``, and may be lifted early; the other cooldowns last until ``certain_end``
---   own_end       the end of the cooldowns that this version has started; older versions drop it (``carry_cooldown``)
 --   extra_slots   added to an estimated limit, for requests that hang
---   stalled       only older versions set it, when they raise ``extra_slots``; 0 after a response
 --   reviewer      the last worker that was asked for its config (``ask_for_config`` in dispatch.lua)
+-- The places 16 and 17 of a stored row are unused.
 -- These values are stored, and ordered by precedence.
 local CONFIGURED = 0.5
 local ANNOUNCED = 1
@@ -120,8 +119,8 @@ local scheduler_at, schedulers = cached_rows(K.lanes, function(stored)
   local f = stored and cmsgpack.unpack(stored) or {0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0}
   return {virtual_time = f[1], send_at = f[2], interval = f[3], limit = f[4], busy = f[5], cooldown_end = f[6],
     fixed = f[7], source = f[8], ready_at = f[9], shared = f[10], latency = f[11], pipelined = f[12] or 0,
-    unscoped_end = f[13] or 0, certain_end = f[14] or 0, extra_slots = f[15] or 0, stalled = f[16] or 0,
-    own_end = f[17] or 0, reviewer = f[18] or nil, burst = f[19] or 1, predecessors = {}, new = not stored}
+    unscoped_end = f[13] or 0, certain_end = f[14] or 0, extra_slots = f[15] or 0,
+    reviewer = f[18] or nil, burst = f[19] or 1, predecessors = {}, new = not stored}
 end)
 
 -- Return when a scheduler's rate allows the next request.
@@ -327,7 +326,7 @@ local function save()
   for name, f in pairs(schedulers) do
     buffer('HSET', K.lanes, name, cmsgpack.pack({f.virtual_time, f.send_at, f.interval, f.limit, f.busy, f.cooldown_end,
       f.fixed, f.source, f.ready_at, f.shared, f.latency, f.pipelined, f.unscoped_end, f.certain_end,
-      f.busy > 0 and f.extra_slots or 0, f.busy > 0 and f.stalled or 0, f.own_end, f.reviewer or false, f.burst}))
+      f.busy > 0 and f.extra_slots or 0, 0, 0, f.reviewer or false, f.burst}))
     if f.busy == 0 and f.ready_at == 0 then
       buffer('ZADD', K.idle, max(now_ms, floor(max(f.cooldown_end, f.send_at) / 1000))
         + (f.source == ANNOUNCED and ANNOUNCED_TTL_MS or IDLE_TTL_MS + 1000), name) -- a second longer than its queues
