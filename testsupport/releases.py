@@ -14,13 +14,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-__all__ = ["EARLY", "FIRST", "LATEST", "RELEASES", "environment_of", "run", "source_of"]
+__all__ = ["FIRST", "LATEST", "environment_of", "run", "source_of"]
 
 ROOT = Path(__file__).resolve().parents[1]
-FIRST = "c4fe2bd"  # the first commit that counts as released
-LATEST = "64f175d"  # `make test-system` runs this one beside today's, and `make test-extended` the others
-EARLY = (FIRST, "d84a26c")  # they know no order keys, do not compare their configs, and send shorter lease messages
-RELEASES = sorted(path.parent.name for path in ROOT.glob("tests/released/*/remote.py"))
+FIRST = "c4fe2bd"  # the first commit whose stored data must open
+LATEST = "1293f01"  # its programs must keep working, and its workers run beside today's
 
 
 def source_of(commit: str) -> Path:

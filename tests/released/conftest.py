@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from testsupport.releases import LATEST, RELEASES, source_of
+from testsupport.releases import LATEST, source_of
 
 from .programs import Programs
 
@@ -16,10 +16,10 @@ __all__: list[str] = []
 pytest.register_assert_rewrite(f"{__package__}.traffic")  # it says what was lost
 
 
-@pytest.fixture(params=[pytest.param(one, marks=() if one == LATEST else pytest.mark.extended) for one in RELEASES])
-def released(request: pytest.FixtureRequest) -> Path:
-    """The source of each released commit. A control needs one: ``parametrize("released", [FIRST], indirect=True)``."""
-    return source_of(request.param)
+@pytest.fixture
+def released() -> Path:
+    """The source of the latest release."""
+    return source_of(LATEST)
 
 
 @pytest.fixture

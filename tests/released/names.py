@@ -22,7 +22,6 @@ DOCUMENTED: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
     {
         "ezthrottle_provider": ALL,
         "ezthrottle_provider.errors": ALL,
-        "ezthrottle_provider.config": ("PROBLEMS", "examine", "load"),
         "ezthrottle_provider.aiohttp": ALL,
         "ezthrottle_provider.botocore": ALL,
         "ezthrottle_provider.httpx": ALL,
@@ -32,14 +31,6 @@ DOCUMENTED: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "ezthrottle_provider.otel": ALL,
         "ezthrottle_provider.testing": ALL,
         "ezthrottle_provider.outbound.metrics": ALL,
-        # The client's docstrings name these errors, and c4fe2bd has them nowhere else.
-        "ezthrottle_provider.outbound.jobs": ("BodyTooLargeError", "JobError"),
-        "ezthrottle_provider.outbound.records": ("AdmissionError", "IdempotencyError", "StoreError", "StoreInUseError"),
-        "ezthrottle_provider.outbound.remote": ("AccessDeniedError", "ServerUnreachableError"),
-        "ezthrottle_provider.outbound.results": ("JobFailedError", "JobNotFoundError"),
-        "ezthrottle_provider.outbound.secrets": ("NoSecretError",),
-        "ezthrottle_provider.outbound.signatures": ("SignatureError",),
-        "ezthrottle_provider.outbound.steps": ("ForwardToEZThrottle",),
         "starlette_ezthrottle": ALL,
         "starlette_ezthrottle.webhooks": ALL,
         "flask_ezthrottle": ALL,
@@ -49,7 +40,6 @@ DOCUMENTED: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "django_ezthrottle.conf": ("provider",),
         "django_ezthrottle.decorators": ("exempt", "policy"),
         "django_ezthrottle.middleware": ("FairQueueMiddleware",),
-        "django_ezthrottle.throttling": ALL,
         "django_ezthrottle.urls": ALL,
         "django_ezthrottle.webhooks": ALL,
     }

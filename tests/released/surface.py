@@ -1,8 +1,7 @@
 """The public surface of the packages: every documented name, command, config key, route, header and metric, as JSON.
 
-``python -m tests.released.surface COMMIT`` records a release in ``tests/released/surfaces.json``, and
-``test_surface`` then compares later code with it. Without COMMIT the surface of the checkout is printed.
-The file has the oldest release first. Of each later one it has only what has changed, with null for what is gone.
+``python -m tests.released.surface COMMIT`` records a release in ``tests/released/surface.json``, in place of the one
+before, and ``test_surface`` then compares later code with it. Without COMMIT the surface of the checkout is printed.
 
 Before a release is recorded, add to these tables what it documents for the first time: modules in ``names.py``, job
 fields and headers in ``engine.py``, client routes in ``server.py``. The rest is found by itself.
@@ -30,35 +29,14 @@ FAILED: Final = "failed"
 
 HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[1]
-RECORDED: Final = HERE / "surfaces.json"
+RECORDED: Final = HERE / "surface.json"
 WIDTH: Final = 120
 
 
-def load_surface(commit: str) -> Surface:
-    """Return the recorded surface of a released commit."""
-    surface: Surface = {}
-    for release, changes in json.loads(RECORDED.read_text(encoding="utf-8")).items():
-        for kind, things in changes.items():
-            merged = surface.get(kind, {}) | things
-            surface[kind] = {name: thing for name, thing in merged.items() if thing is not None}
-        if release == commit:
-            return surface
-    raise KeyError(commit)
-
-
-def record_surface(commit: str, surface: Surface) -> None:
-    """Add the surface of the newest release."""
-    recorded = json.loads(RECORDED.read_text(encoding="utf-8"))
-    assert commit not in recorded, f"{commit} is recorded already"
-    previous = load_surface(list(recorded)[-1]) if recorded else {}
-
-    changes = recorded[commit] = {}
-    for kind in previous | surface:
-        before = previous.get(kind, {})
-        after = surface.get(kind, {})
-        if changed := {name: after.get(name) for name in before | after if before.get(name) != after.get(name)}:
-            changes[kind] = changed
-    RECORDED.write_text(_to_json(recorded) + "\n", encoding="utf-8")
+def load_surface() -> Surface:
+    """Return the recorded surface of the latest release."""
+    surface: Surface = json.loads(RECORDED.read_text(encoding="utf-8"))
+    return surface
 
 
 def surface_of(environment: dict[str, str], *, names: Iterable[str] = ()) -> Surface:
@@ -117,7 +95,7 @@ def _to_json(value: Any, start: str = "") -> str:
     """Return JSON in which a value that fits into one line has one, so that a diff is short."""
     line = start + json.dumps(value, ensure_ascii=False)
     indent = " " * (len(start) - len(start.lstrip()) + 2)
-    if not isinstance(value, dict | list) or not value or (len(indent) > 6 and len(line) < WIDTH):
+    if not isinstance(value, dict | list) or not value or (len(indent) > 4 and len(line) < WIDTH):
         return line
     if isinstance(value, dict):
         items = [_to_json(item, f"{indent}{json.dumps(name)}: ") for name, item in value.items()]
@@ -136,7 +114,7 @@ def _main(arguments: list[str]) -> None:
         (commit,) = arguments
         surface = surface_of(environment_of(source_of(commit)))
         assert FAILED not in surface, "".join(surface[FAILED])
-        record_surface(commit, surface)
+        RECORDED.write_text(_to_json(surface) + "\n", encoding="utf-8")
     else:
         print(_to_json(surface_of(dict(os.environ))))
 

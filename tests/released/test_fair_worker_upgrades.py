@@ -12,10 +12,8 @@ import pytest
 
 from tests.integrations.fair_worker.servers import Gunicorn, statuses
 from testsupport.helpers import ROOT, until
-from testsupport.releases import source_of
+from testsupport.releases import LATEST, source_of
 
-V070 = "71340a4"
-V060 = "125812f"
 WORKERS = 2
 NOTICE = "restart gunicorn to get fair queues again"
 EXTENDED = pytest.mark.extended
@@ -150,14 +148,13 @@ def start(tmp_path, versions):
 @pytest.mark.parametrize(
     ("before", "after", "how", "threads"),
     [
-        (V070, "today", "reload", 2),
-        (V070, "today", "recycling", 1),
-        ("today", V070, "recycling", 2),
+        (LATEST, "today", "reload", 2),
+        (LATEST, "today", "recycling", 1),
+        ("today", LATEST, "recycling", 2),
         ("today", "rewritten", "reload", 1),
-        pytest.param(V070, "today", "reload", 1, marks=EXTENDED),
-        pytest.param(V070, "today", "recycling", 2, marks=EXTENDED),
-        pytest.param(V060, "today", "reload", 2, marks=EXTENDED),
-        pytest.param("today", V070, "reload", 1, marks=EXTENDED),
+        pytest.param(LATEST, "today", "reload", 1, marks=EXTENDED),
+        pytest.param(LATEST, "today", "recycling", 2, marks=EXTENDED),
+        pytest.param("today", LATEST, "reload", 1, marks=EXTENDED),
         pytest.param("today", "rewritten", "recycling", 2, marks=EXTENDED),
     ],
 )
@@ -181,17 +178,16 @@ def test_the_next_version_gets_a_dispatcher_of_its_own_and_queues(start, version
     site.assert_is_sound(notices=0)
 
 
-@pytest.mark.parametrize(("before", "after", "notices"), [(V070, "today", 1), ("today", "rewritten", 0)])
-def test_a_preloaded_app_goes_on_with_its_version(start, versions, before, after, notices):
+@pytest.mark.parametrize(("before", "after"), [(LATEST, "today"), ("today", "rewritten")])
+def test_a_preloaded_app_goes_on_with_its_version(start, versions, before, after):
     site = start(before, "--preload")
     site.upgrade(versions(after), "reload")
-    if not notices:
-        site.assert_queues()
-    site.assert_is_sound(notices=notices)
+    site.assert_queues()
+    site.assert_is_sound(notices=0)
 
 
 def test_a_new_dispatcher_serves_the_old_workers_and_queues_for_the_new_ones(start, versions):
-    site = start(V070, threads=2)
+    site = start(LATEST, threads=2)
     held = site.hold_all()
     site.server.release()
     assert {200} == set(statuses(held))
@@ -205,12 +201,3 @@ def test_a_new_dispatcher_serves_the_old_workers_and_queues_for_the_new_ones(sta
     site.upgrade(versions("today"), "reload")
     site.assert_queues()
     site.assert_is_sound(notices=1)
-
-
-@EXTENDED
-def test_control_a_master_of_0_6_0_cannot_start_the_workers_of_0_7_0(start, versions):
-    site = start(V060)
-    site.hold_all()
-    site.install(versions(V070))
-    site.server.master.send_signal(signal.SIGHUP)
-    until(lambda: "ImportError" in site.server.log)

@@ -1,33 +1,27 @@
-"""A limit that a released version knows by another name keeps its budget and its pauses in a deploy."""
+"""An outbound limit keeps its budget and its pauses in a deploy."""
 
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import store_config, stores
-from testsupport.releases import EARLY, RELEASES, run
+from testsupport.releases import run
 
 from .programs import TODAY
 
 __all__ = ["store_config"]
 
-pytestmark = [
-    pytest.mark.extended,
-    pytest.mark.parametrize("released", [one for one in RELEASES if one not in EARLY], indirect=True),
-]
+pytestmark = pytest.mark.extended
 OWNERS = pytest.mark.parametrize(("header", "scope"), [("Authorization", "user"), ("X-Figma-Token", "key")])
 TOKEN = "first-4f9c2b7e1d8a6035c4e2"
 NEW_TOKEN = "second-4f9c2b7e1d8a6035c4e2"
@@ -83,13 +77,6 @@ def test_spending_counts_once(released: Path, called: API, store_config: Any, he
     deploy.check(released, asks=2, sends=2)
     deploy.check(TODAY, asks=1, sends=1)
     deploy.check(TODAY, asks=6, sends=3)
-
-
-def test_sqlite_adds_up_tokens_that_are_never_used_again(released: Path, called: API, store_config: Any) -> None:
-    deploy = Deploy(WORKER, called, store_config, "Authorization", key_scope="user", budget=["6/day"])
-    deploy.check(released, asks=2, sends=2)
-    deploy.check(released, asks=2, sends=2, token="another")
-    deploy.check(TODAY, asks=6, sends=2, token=NEW_TOKEN)
 
 
 @OWNERS
@@ -168,29 +155,6 @@ def test_an_inherited_pause_of_jobs_is_lifted(
         client.resume(called.url)
         until(lambda: 2 == len(client.list("completed")))
     deploy.check(TODAY, asks=1, sends=1)
-
-
-@OWNERS
-@stores("redis")
-@pytest.mark.timed
-def test_an_inherited_pause_of_a_transport_is_lifted_in_any_namespace(
-    released: Path, called: API, store_config: Any, header: str, scope: str
-) -> None:
-    options = {"redis_url": store_config["store"], "namespace": store_config["namespace"]}
-    deploy = Deploy(CALLER, called, options, header, key_scope=scope)
-    called.responses.append(web.Response(status=429, headers={"Retry-After": "3000"}))
-    deploy.check(released, asks=1, sends=1)
-
-    request = {"url": called.url, "headers": {header: TOKEN}, "extensions": {"ezthrottle_user": "anna"}}
-    transport = EZThrottleTransport(answer_429=True, **deploy.options)
-    with httpx.Client(transport=transport) as http, EZThrottle(idle=True, **store_config) as operator:
-        assert 429 == http.get(**request).status_code
-        # Meanwhile the transport stores the pause under its new name.
-        time.sleep(0.3)
-        operator.resume(called.url)
-        assert 200 == http.get(**request).status_code
-    deploy.check(TODAY, asks=1, sends=1)
-    deploy.check(released, asks=1, sends=1)
 
 
 @OWNERS

@@ -10,53 +10,6 @@ from subprocess import PIPE
 import pytest
 
 from ezthrottle_provider import Provider
-from testsupport.helpers import until
-from testsupport.releases import FIRST, LATEST, RELEASES
-
-from .programs import TODAY, Program
-
-# Both change a limit in turn, each after it has heard of the other's.
-TAKES_TURNS = """
-import sys, time
-from ezthrottle_provider import Provider
-
-url, namespace, me, other = sys.argv[1:]
-provider = Provider(redis_url=url, namespace=namespace, secret="s" * 32)
-provider.start_blocking()
-
-def until(holds):
-    while not holds():
-        provider.gate.tick()
-        time.sleep(0.02)
-
-def hear(rps):
-    until(lambda: getattr(provider.config.customers.get(other), "rps", None) == rps)
-
-provider.pause(me)
-until(lambda: len(provider.paused) == 2)
-for rps in (1, 2):
-    if me == "new":
-        hear(rps)
-    provider.limit(me, rps=rps)
-    if me == "old":
-        hear(rps)
-print("heard all")
-until(lambda: False)
-"""
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("released", [one for one in RELEASES if one != FIRST], indirect=True)  # it shares none
-def test_limit_changes_reach_workers_of_the_other_version(released, store_server, tmp_path):
-    def start(source, me, other):
-        return closing(
-            Program(source, tmp_path, tmp_path / me, "-c", TAKES_TURNS, store_server.url, namespace, me, other)
-        )
-
-    namespace = store_server.fresh_namespace()
-    with start(released, "old", "new") as old, start(TODAY, "new", "old") as new:
-        until(lambda: old.finds("heard all") and new.finds("heard all"))
-
 
 # It makes the changes on each line, syncs, and prints its limits.
 OBEYS = """
@@ -73,7 +26,6 @@ for line in sys.stdin:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("released", ["bd17b68", LATEST], indirect=True)
 def test_old_and_new_workers_agree_after_random_changes(released, store_server, programs):
     def on_old(changes):
         print(json.dumps(changes), file=old.stdin, flush=True)

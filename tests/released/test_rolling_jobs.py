@@ -12,7 +12,6 @@ import pytest
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api, respond_when
-from testsupport.releases import FIRST, LATEST
 
 from .programs import LISTENS, TODAY, Program, Programs
 from .traffic import CONFIG, Traffic, traffic
@@ -80,11 +79,10 @@ def test_deploy_and_rollback_lose_and_double_nothing(programs: Programs, jobs: T
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("released", [FIRST], indirect=True)
 def test_control_a_changed_row_is_noticed(programs: Programs, jobs: Traffic, released: Path, tmp_path: Path) -> None:
     other = shutil.copytree(released, tmp_path / "changed")
-    layout = other / "ezthrottle_provider/outbound/cluster/layout.py"
-    layout.write_text(layout.read_text().replace("_CREATED.pack(at) + sealed", '_CREATED.pack(at) + b"2" + sealed'))
+    encoding = other / "ezthrottle_provider/outbound/jobs/stores/redis/encoding.py"
+    encoding.write_text(encoding.read_text().replace("(created_at) + encrypted", '(created_at) + b"2" + encrypted'))
     programs.command(released, "worker")
     start_clients(programs, jobs, other)
     jobs.submit()
@@ -93,7 +91,6 @@ def test_control_a_changed_row_is_noticed(programs: Programs, jobs: Traffic, rel
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("released", [LATEST], indirect=True)
 def test_no_job_is_lost_when_workers_of_both_versions_are_killed(
     programs: Programs, jobs: Traffic, released: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""The counts of quotas with a key neither disturb a release that knows none, nor are they disturbed by it."""
+"""The counts of quotas with a key outlast a worker of the latest release that uses the same file or Redis."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from werkzeug.test import Client
 from ezthrottle_provider import Provider, WSGIFairQueue, take_quota
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
-from testsupport.releases import LATEST
 
 from .programs import LISTENS, TIMEOUT_S, Programs
 
@@ -26,7 +25,6 @@ def login(environ, start_response):
     return [b""]
 
 
-@pytest.mark.parametrize("released", [LATEST], indirect=True)
 @pytest.mark.parametrize("has_redis", [True, False])
 def test_a_key_keeps_its_count_through_a_rollback(
     programs: Programs, released: Path, store_server: RedisServer, tmp_path: Path, has_redis: bool

@@ -10,7 +10,6 @@ import pytest
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import Gcra, api
-from testsupport.releases import FIRST, source_of
 
 from .programs import TIMEOUT_S, TODAY, Programs
 
@@ -44,40 +43,8 @@ def test_callers_of_both_versions_share_one_rate_limit(
 
 
 @pytest.mark.timed
-@pytest.mark.parametrize("released", [FIRST], indirect=True)
 def test_control_callers_that_share_nothing_are_refused(
     programs: Programs, released: Path, store_server: RedisServer
 ) -> None:
     other = store_server.url.replace("/0", "/1")  # another database
     assert 0 < refused(programs, (released, store_server.url), (TODAY, other), calls=40)
-
-
-# Makes one call, reports the response that its arguments state, and prints the rate at which it would go on.
-REPORTER = """
-import sys
-from ezthrottle_provider import Throttle
-
-redis_url, status, *rps = sys.argv[1:]
-throttle = Throttle(rps=100, redis_url=redis_url)
-with throttle.turn("api.example.com") as turn:
-    turn.report(int(status), {"X-EZTHROTTLE-RPS": value for value in rps})
-with throttle.turn("api.example.com"):
-    [key] = throttle._core.pacer._keys.values()
-    print(f"rate={key.limiter.rps:g}.")
-"""
-
-
-def test_the_temporary_rate_of_an_error_leaves_the_rate_that_version_0_7_0_has_stored(
-    programs: Programs, store_server: RedisServer
-) -> None:
-    def output_after(version: Path, *response: str) -> str:
-        program = programs.start(version, "-c", REPORTER, store_server.url, *response)
-        assert 0 == program.process.wait(TIMEOUT_S), program.output
-        return program.output
-
-    store_server.flush()
-    released = source_of("71340a4")
-    assert "rate=40." in output_after(released, "200", "40")
-    assert "rate=40." in output_after(TODAY, "200")
-    assert "rate=20." in output_after(TODAY, "404", "20")
-    assert "rate=40." in output_after(released, "200")

@@ -1,4 +1,4 @@
-"""The off switch of an app with Redis passes between versions, whose file names differ, and stays in the app."""
+"""The off switch of an app with Redis passes between versions, and stays in the app."""
 
 from __future__ import annotations
 
@@ -9,15 +9,9 @@ from pathlib import Path
 import pytest
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import until
 
 from .programs import TIMEOUT_S, TODAY, Program, Programs
-
-# The workers of 0.8.0 say in which directory they run. Those of 0.7.0 cannot be told apart.
-LAST_WITHOUT_DIRECTORIES = "71340a4"
-LAST_WITH_FORMER_SCOPE = "64f175d"
-with_known_directories = pytest.mark.parametrize("released", [LAST_WITH_FORMER_SCOPE], indirect=True)
 
 SECRET = "s" * 32
 WORKER = """
@@ -79,7 +73,6 @@ def await_state(worker: Program, state: str) -> None:
     until(lambda: worker.output.endswith(f"\n{state}\n"))
 
 
-@pytest.mark.parametrize("released", [LAST_WITHOUT_DIRECTORIES, LAST_WITH_FORMER_SCOPE], indirect=True)
 def test_the_switch_passes_both_ways_while_redis_is_down(apps, released: Path, free_port: int) -> None:
     app, _ = apps(f"redis://127.0.0.1:{free_port}")
     app.run(released, "off")
@@ -93,7 +86,6 @@ def test_the_switch_passes_both_ways_while_redis_is_down(apps, released: Path, f
             await_state(worker, word)
 
 
-@with_known_directories
 def test_off_in_staging_does_not_reach_production_of_the_old_version(apps, released: Path, free_port: int) -> None:
     staging, production = apps(f"redis://127.0.0.1:{free_port}")
     worker = production.start_worker(released)
@@ -104,7 +96,6 @@ def test_off_in_staging_does_not_reach_production_of_the_old_version(apps, relea
     assert "off" not in production.start_worker(released).output.splitlines()
 
 
-@with_known_directories
 def test_off_in_staging_of_the_old_version_does_not_reach_production(apps, released: Path, free_port: int) -> None:
     staging, production = apps(f"redis://127.0.0.1:{free_port}")
     worker = staging.start_worker(released)
@@ -115,24 +106,3 @@ def test_off_in_staging_of_the_old_version_does_not_reach_production(apps, relea
     worker.close()
     assert not production.starts_off()
     assert staging.starts_off()
-
-
-@with_known_directories
-def test_off_that_an_old_worker_has_copied_from_redis_stays_in_its_app(apps, released: Path, state_dir: Path) -> None:
-    with redis_server() as server:
-        staging, production = apps(server.url)
-        worker = staging.start_worker(released)
-        staging.run(TODAY, "off")
-        await_state(worker, "off")
-        until(lambda: len(list(state_dir.rglob("ezthrottle-default-*.json"))) == 2)
-        worker.close()
-        assert not production.starts_off()
-
-
-@with_known_directories
-def test_on_also_ends_the_off_that_the_old_version_has_stored(apps, released: Path) -> None:
-    with redis_server() as server:
-        staging, later_app = apps(server.url)
-        staging.run(released, "off")
-        staging.run(TODAY, "on")
-        assert not later_app.starts_off()

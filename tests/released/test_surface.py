@@ -1,4 +1,4 @@
-"""A program written against a released commit keeps working: everything that the release documents is still there.
+"""A program written against the latest release keeps working: everything that it documents is still there.
 
 ``surface`` describes how to record another release.
 """
@@ -9,7 +9,6 @@ import copy
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import MappingProxyType
 from typing import Any, Final
 
 import pytest
@@ -17,54 +16,28 @@ import pytest
 from tests.released.compare import breaking_changes
 from tests.released.names import identifiers_in
 from tests.released.surface import FAILED, Surface, load_surface, surface_of
-from testsupport.releases import FIRST, RELEASES
-
-CHANGED_DEFAULTS: Final = MappingProxyType(
-    {
-        # bursts of ten times the slots were refused, although they would soon have been served
-        "inbound.max_queue: default": "it was too small for ordinary bursts"
-    }
-)
-"""Defaults that were changed on purpose, each with its reason: ``{"THING: default of NAME": "..."}``."""
-
-RETIRED: Final = MappingProxyType({"store_unavailable: this reason is gone": "jobs wait for the store instead"})
-"""What no longer happens, and so breaks no program that is prepared for it; each with its reason."""
 
 MISSING: Final = object()
 
 
-@pytest.fixture(scope="module", params=RELEASES)
-def released(request: pytest.FixtureRequest) -> Surface:
-    return load_surface(request.param)
-
-
 @pytest.fixture(scope="module")
-def today() -> Surface:
-    return surface_of(dict(os.environ), names={name for one in RELEASES for name in load_surface(one)["names"]})
+def released() -> Surface:
+    return load_surface()
 
 
 @pytest.mark.slow
-def test_everything_that_a_release_documents_is_still_there(released: Surface, today: Surface) -> None:
+def test_everything_that_the_release_documents_is_still_there(released: Surface) -> None:
+    today = surface_of(dict(os.environ), names=released["names"])
     failed = today.get(FAILED, {})
     described = {kind: things for kind, things in released.items() if kind in today or not failed}
-    intended = CHANGED_DEFAULTS.keys() | RETIRED.keys()
-    changes = [line for line in breaking_changes(described, today) if line.partition(" was ")[0] not in intended]
+    changes = list(breaking_changes(described, today))
     assert not (changes or failed), "\n".join(["", *changes, *failed])
-
-
-@pytest.mark.slow
-def test_control_what_was_retired_is_missed(today: Surface) -> None:
-    assert list(RETIRED) == list(breaking_changes({"reasons": load_surface(FIRST)["reasons"]}, today))
 
 
 def test_control_a_word_that_code_only_mentions_does_not_count() -> None:
     gives = 'A: Final = "a"\ndef f():\n    g(Failure("b"), reason=r or "c", id="d")\n    return "e" if r else None'
     mentions = '"""z"""\n__all__ = ["z"]  # "z"\nHINTS = {"z": 1}\ndef z():\n    log("z")\n    return r == "z"'
     assert set("abcde") == set(identifiers_in(f"{mentions}\n{gives}"))
-
-
-def test_only_defaults_may_be_changed_on_purpose() -> None:
-    assert all(": default" in line and reason for line, reason in CHANGED_DEFAULTS.items())
 
 
 @contextmanager
@@ -90,7 +63,7 @@ SUBMIT: Final = ("names", "ezthrottle_provider.EZThrottle", "methods", "submit_j
 LIST: Final = ("commands", "ezthrottle jobs list", "options")
 RETRY: Final = ("commands", "ezthrottle jobs retry")
 MAX_WAIT: Final = ("config", "inbound.max_wait")
-ERRORS: Final = "ezthrottle_provider.outbound"
+ERRORS: Final = "ezthrottle_provider.errors"
 
 
 @pytest.mark.parametrize(
@@ -106,10 +79,10 @@ ERRORS: Final = "ezthrottle_provider.outbound"
         ("EZThrottle.wait: default of timeout was None, is 30", WAIT, "(job_id, timeout=30)"),
         ("EZThrottle.wait: is now async", WAIT, "async (job_id, timeout=None)"),
         ("EZThrottle.submit_job: no longer accepts further keywords", SUBMIT, "()"),
-        ("jobs.JobError: this name is gone", ("names", f"{ERRORS}.jobs.JobError"), MISSING),
+        ("errors.JobError: this name is gone", ("names", f"{ERRORS}.JobError"), MISSING),
         (
-            f"IdempotencyError: is no longer a {ERRORS}.jobs.JobError",
-            ("names", f"{ERRORS}.records.IdempotencyError", "bases"),
+            f"IdempotencyError: is no longer a {ERRORS}.JobError",
+            ("names", f"{ERRORS}.IdempotencyError", "bases"),
             ["ValueError", "ezthrottle_provider.EZThrottleError"],
         ),
         ("ezthrottle jobs retry: this command is gone", RETRY, MISSING),
@@ -135,8 +108,8 @@ ERRORS: Final = "ezthrottle_provider.outbound"
     ],
 )
 def test_a_breaking_change_is_reported_in_plain_words(line: str, path: tuple[str, ...], value: Any) -> None:
-    before = load_surface(FIRST)
-    after = load_surface(FIRST)
+    before = load_surface()
+    after = load_surface()
     with changed(after, path, value):
         changes = list(breaking_changes(before, after))
     assert any(change.endswith(line) for change in changes), changes
