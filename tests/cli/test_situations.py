@@ -18,7 +18,7 @@ from click.testing import CliRunner
 
 from ezthrottle_provider.cli import main
 from testsupport.helpers import until
-from testsupport.releases import source_of
+from testsupport.releases import LATEST, source_of
 from testsupport.servers import Listening
 from testsupport.small_apps import GUNICORN, serving
 
@@ -233,10 +233,10 @@ def test_root_changes_an_app_that_is_down_and_starts_in_a_new_release(machine: M
         assert state == state_of(machine.start(machine.project(f"releases/{len(state)}"), options))
 
 
-def test_changes_of_0_7_0_outlast_a_deploy_and_commands_reach_both_versions(
+def test_changes_of_the_latest_release_outlast_a_deploy_and_commands_reach_both_versions(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    released = source_of("71340a41")
+    released = source_of(LATEST)
     first = machine.project("releases/1")
     with monkeypatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join([str(released), str(released / "integrations")]))
@@ -250,7 +250,7 @@ def test_changes_of_0_7_0_outlast_a_deploy_and_commands_reach_both_versions(
 
     for command, state in (("on", "paused"), ("resume ip:192.0.2.7", ""), ("off", "off")):
         code, output = run(second, command)
-        assert (0, True) == (code, "1 worker and the workers of an older version" in output), output
+        assert (0, True) == (code, "2 workers" in output), output
         until(lambda state=state: [state, state] == [state_of(old), state_of(new)])
     assert "" == state_of(machine.start(machine.project("blog")))
 

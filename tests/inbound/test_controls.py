@@ -92,13 +92,6 @@ def test_limit_overrides_reach_new_workers_until_removed(end, store_server, name
         assert {} == limits_of_a_later_worker(names, client)
 
 
-def test_overrides_left_or_removed_by_an_older_release_are_not_restored(store_server, names, client):
-    changes = {"limits/left": '1 {"rps":1}', "lasting/removed": '2 {"rps":1}', "limits/removed": "3 {}", "revision": 3}
-    with redis.Redis.from_url(store_server.url) as connection:
-        connection.hset(names.key("changes"), mapping=changes)
-    assert {} == limits_of_a_later_worker(names, client)
-
-
 def test_off_and_forget_are_delivered_when_the_store_is_full(store_server, names, client):
     full = {f"pause/id:{number}": "1 1" for number in range(1_000)}
     full |= {f"notice/plan/{number}": "1 9e9 {}" for number in range(1_000)}

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth import get_user_model
-from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, connections
 from django.http import HttpResponse
 from django.urls import path
@@ -16,12 +15,10 @@ from django.views import View
 from django.views.decorators.csrf import csrf_exempt
 from rest_framework.decorators import api_view
 from rest_framework.response import Response
-from rest_framework.test import APIRequestFactory
 from rest_framework.views import APIView
 from rest_framework.viewsets import ViewSet
 
 from django_ezthrottle.decorators import exempt, policy
-from django_ezthrottle.throttling import FairQueueThrottle
 from ezthrottle_provider import Customer
 from testsupport.frameworks.django_project import FAIR_QUEUE, RATE_HEADERS, hello, serving
 
@@ -174,31 +171,6 @@ def test_exempt_view_passes_untouched():
 def test_invalid_policy_raises_at_decoration(wrong):
     with pytest.raises(ValueError, match="must be"):
         policy(**wrong)
-
-
-# rest_framework
-
-
-class Throttled(APIView):
-    throttle_classes = (FairQueueThrottle,)
-
-    def get(self, request):
-        return Response("hello")
-
-
-def test_throttle_class_allows_admitted_requests():
-    for view in (Throttled.as_view(), exempt(Throttled.as_view())):
-        with serving(view) as site:
-            assert [200] * 5 == [site.request().status_code for _ in range(5)]
-            assert 200 == view(APIRequestFactory().get("/")).status_code  # a test of the view alone
-    assert FairQueueThrottle().wait() is None
-
-
-def test_throttle_class_raises_without_the_middleware():
-    with serving(Throttled.as_view(), middleware=[]) as site:
-        site.client.raise_request_exception = True
-        with pytest.raises(ImproperlyConfigured, match="to MIDDLEWARE"):
-            site.request()
 
 
 # Identifying the caller

@@ -195,7 +195,7 @@ def test_what_has_ended_is_not_shown_beside_what_goes_on() -> None:
     assert 2 == len(picked(parts))
 
 
-def test_older_releases_and_a_single_process_keep_their_findings() -> None:
+def test_brief_statuses_and_a_single_process_keep_their_findings() -> None:
     assert picked([slow(6, now_s=0.05)]) == told([slow(6, now_s=0.05)])
-    older = [part._replace(figures=None) for part in (slow(6), waiting({"id:anna": 2.0}))]
-    assert picked(older) == told(older)
+    brief = [part._replace(figures=None) for part in (slow(6), waiting({"id:anna": 2.0}))]
+    assert picked(brief) == told(brief)

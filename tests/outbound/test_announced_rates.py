@@ -16,13 +16,12 @@ from aiohttp import web
 from ezthrottle_provider.testing import OwnServer, find_server
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api
-from testsupport.releases import ROOT, environment_of, source_of
+from testsupport.releases import ROOT, environment_of
 
 pytestmark = pytest.mark.timed
 
 PROCESSES = 20
 HIGH, LOW = 10, 2
-BEFORE_SHARING = "125812fe"  # 0.6.0: each process kept to what it had heard itself
 
 
 class Rates(NamedTuple):
@@ -30,8 +29,7 @@ class Rates(NamedTuple):
     after_rise: int  # calls from two seconds after the first response that announced it, in two seconds
 
 
-def measure(kind: str, old: int = 0) -> Rates:
-    """``old`` of the processes run 0.6.0."""
+def measure(kind: str) -> Rates:
     announced = [HIGH]
 
     async def respond(request: web.Request) -> web.Response:
@@ -51,7 +49,7 @@ def measure(kind: str, old: int = 0) -> Rates:
         server = stack.enter_context(api())
         server.always = respond
         redis = stack.enter_context(OwnServer(find_server()))
-        processes = [start(stack, kind, redis.url, server.url, is_old=number < old) for number in range(PROCESSES)]
+        processes = [start(stack, kind, redis.url, server.url) for _ in range(PROCESSES)]
         assert ["ready\n"] * PROCESSES == [process.stdout.readline() for process in processes]
         for process in processes:
             print(file=process.stdin, flush=True)
@@ -62,8 +60,8 @@ def measure(kind: str, old: int = 0) -> Rates:
         return Rates(count(cut_at + 1.0, 3.0), count(raised_at + 2.0, 2.0))
 
 
-def start(stack: ExitStack, kind: str, redis_url: str, url: str, *, is_old: bool) -> subprocess.Popen:
-    environment = environment_of(source_of(BEFORE_SHARING) if is_old else ROOT)
+def start(stack: ExitStack, kind: str, redis_url: str, url: str) -> subprocess.Popen:
+    environment = environment_of(ROOT)
     environment["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
     command = [sys.executable, "-m", "tests.outbound.limit_sharer", kind, redis_url, "app", json.dumps({url: {}})]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
@@ -78,11 +76,3 @@ def test_a_cut_holds_after_a_second_and_a_rise_is_used_after_two(kind: str) -> N
     print(rates)
     assert rates.after_cut <= 3 * LOW + 1
     assert rates.after_rise >= 0.8 * 2 * HIGH
-
-
-def test_beside_older_processes_it_is_no_worse_than_among_them() -> None:
-    mixed, control = (measure("httpx", old) for old in (PROCESSES // 2, PROCESSES))
-    print(mixed, control)
-    assert control.after_cut > 3 * LOW + 1
-    assert mixed.after_cut <= control.after_cut
-    assert mixed.after_rise >= control.after_rise

@@ -326,7 +326,7 @@ def test_serve_keeps_a_fair_api_up_until_ctrl_c(state_dir: Path) -> None:
     with started(serve=True, port=0) as demo:
         port = int(read_until(demo, r"is up at http://127\.0\.0\.1:(\d+)").group(1))
         # A pause that is meant for the user's own app would find the demo by such a file.
-        assert [] == list(state_dir.glob("*.readers"))
+        assert [] == [*state_dir.glob("*.worker"), *state_dir.glob("*.process")]
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
             connection.request("GET", "/report", headers={"x-api-key": "demo-anna"})
             response = connection.getresponse()

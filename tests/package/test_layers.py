@@ -31,7 +31,7 @@ LAYERS = """
     inbound.routes inbound.scope inbound.request_context inbound.wait_record
     inbound.route_names inbound.probes inbound.app_layers inbound.optional_parts inbound.import_hooks
     page
-    outbound.steps outbound.records outbound.remote outbound.results outbound.secrets outbound.signatures
+    outbound.steps
     outbound.client outbound.metrics
     outbound.jobs
     outbound.client_mode outbound.webhooks

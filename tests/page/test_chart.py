@@ -29,11 +29,11 @@ def test_the_page_opens_with_the_last_hour_and_a_y_axis(every_s: int) -> None:
     assert ["30", "15", "0"] == re.findall(r"<span>(\d+)</span>", body)
 
 
-def test_a_column_adds_up_the_peaks_of_an_old_and_a_new_process() -> None:
+def test_a_column_adds_up_the_waits_and_rejections_of_an_old_and_a_new_process() -> None:
     old = [ChartPoint(3000, 1, 0, 0), ChartPoint(5970, 4, 10, 5)]
     new = [ChartPoint(5970, 1, 7, 1), ChartPoint(5972, 3, 2, 1)]
     chart = Chart([old, new, []], None, 6000.0)
-    assert (7, 17, 7, 24) == (chart.running[-1], chart.waiting[-1], chart.rejected[-1], chart.top)
+    assert (4, 17, 7, 22) == (chart.running[-1], chart.waiting[-1], chart.rejected[-1], chart.top)
 
 
 def test_a_wide_column_does_not_add_up_requests_that_ran_at_different_times() -> None:

@@ -75,21 +75,8 @@ def test_a_plan_neither_carries_a_name_nor_removes_one() -> None:
     provider.directory.remember(Customer("7", name="Acme"))
     provider.change(Customer("7", weight=2, name="Acme"))
     sent = json.loads(provider.controls.messages.entries["plan/7"][1])
-    assert {"id", "tier", "weight", "priority", "timezone", "billing_day"} == sent.keys()
+    assert {"id", "tier", "weight", "priority", "timezone", "billing_day", "quota"} == sent.keys()
     assert Customer("7", weight=2, name="Acme") == provider.directory.accounts["7"]
-
-
-@pytest.mark.parametrize(
-    ("more", "expected"),
-    [
-        (b"", {}),
-        (b"V\naI3\na", {"billing_day": 3}),
-        (b"V\naNa(V9/day\nta", {"quota": "9/day"}),
-    ],
-)
-def test_a_pickle_of_an_older_release_gets_defaults_for_new_fields(more: bytes, expected: dict) -> None:
-    start = b"\x80\x02cezthrottle_provider.customers\nCustomer\n)\x81]Vacme\naVpro\naNaI5\na"
-    assert Customer("acme", tier="pro", **expected) == pickle.loads(start + more + b"b.")
 
 
 def test_a_pickle_keeps_the_name() -> None:

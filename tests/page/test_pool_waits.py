@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from ezthrottle_provider.instrumentation import AppPoolSnapshot, PlacesHeld
-from ezthrottle_provider.monitor.app_pools import merge_app_pools
 from ezthrottle_provider.monitor.culprits import culprit_of, main_holders
 from ezthrottle_provider.page.local_source import View
 from tests.page.visits import visit_with_token
@@ -102,14 +101,3 @@ def test_a_customer_is_not_blamed_for_the_threads_in_which_it_waits_for_a_connec
     threads = AppPoolSnapshot(name="AnyIO threads", size=40, in_use=24, waiting=0, holders=(in_threads, *others))
     database = AppPoolSnapshot(name="psycopg pool", size=4, in_use=4, waiting=waiting, holders=(*others, at_database))
     assert blamed == [holder.customer for holder in main_holders([threads, database])]
-
-
-def test_a_pool_that_an_older_process_has_pickled_gets_the_newer_fields() -> None:
-    older = object.__new__(AppPoolSnapshot)
-    for name, value in {"name": "gpu", "size": 1, "in_use": 1, "waiting": 1, "holders": (), "processes": 1}.items():
-        object.__setattr__(older, name, value)
-    newer = AppPoolSnapshot(name="gpu", size=1, in_use=1, waiting=1, is_full=True, within_share_wait_s=2.0)
-
-    assert (AppPoolSnapshot(name="gpu", size=1, in_use=1, waiting=1),) == merge_app_pools([older])
-    [merged] = merge_app_pools([older, newer])
-    assert (True, 2.0) == (merged.is_full, merged.within_share_wait_s)

@@ -57,8 +57,7 @@ def test_unlisted_customers_keep_their_shares() -> None:
     assert [0.01] == [row.share for row in with_fair_shares([CustomerState(share=0.01)], is_complete=False)]
 
 
-@pytest.mark.parametrize("load", [1.0, None], ids=["this release", "an older one"])
-def test_workers_count_by_their_load_and_an_idle_one_not_at_all(load: float | None) -> None:
-    busy = worker(CustomerState(customer="anna", use=1.0, load=load))
+def test_workers_count_by_their_load_and_an_idle_one_not_at_all() -> None:
+    busy = worker(CustomerState(customer="anna", use=1.0, load=1.0))
     calm = worker(CustomerState(customer="ben", use=1.0, load=0.25))
     assert [(0.8, 0.5), (0.2, 0.5)] == [(row.use, row.share) for row in _merge_customers([busy, calm, worker()])]

@@ -186,18 +186,21 @@ def test_a_preloaded_app_goes_on_with_its_version(start, versions, before, after
     site.assert_is_sound(notices=0)
 
 
-def test_a_new_dispatcher_serves_the_old_workers_and_queues_for_the_new_ones(start, versions):
-    site = start(LATEST, threads=2)
+@pytest.mark.parametrize(("before", "after"), [(LATEST, "today"), ("today", "next")])
+def test_a_new_dispatcher_serves_the_old_workers_and_then_the_new_ones(start, versions, before, after):
+    site = start(before, threads=2)
     held = site.hold_all()
     site.server.release()
     assert {200} == set(statuses(held))
 
-    site.install(versions("today"))
+    site.install(versions(after))
     [first] = site.server.dispatchers()
     first.kill()
     until(lambda: NOTICE in site.server.log)
     assert [200] * 5 == [site.server.get(key="acme").status for _ in range(5)]
 
-    site.upgrade(versions("today"), "reload")
-    site.assert_queues()
+    site.upgrade(versions(after), "reload")
+    # The new workers queue only if the master's modules have not changed.
+    if after == "next":
+        site.assert_queues()
     site.assert_is_sound(notices=1)

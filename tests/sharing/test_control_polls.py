@@ -58,11 +58,3 @@ def test_a_replacement_is_noticed_although_it_keeps_the_length(server, worker):
 def test_a_loss_of_data_is_noticed(server, worker):
     server.ask("DEL", worker.key)
     assert set() == worker.poll()
-
-
-def test_a_revision_that_an_older_release_uses_again_is_noticed_later(server, worker):
-    server.ask("DEL", worker.key)
-    server.ask("HSET", worker.key, "pause/b", "1 1", "revision", "1")
-    for _ in range(30):
-        worker.poll()
-    assert {"b"} == worker.poll()

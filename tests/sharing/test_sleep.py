@@ -156,7 +156,7 @@ def test_sleeper_finds_unannounced_changes_and_rejoins_after_a_flush(start, own_
     worker.get()
     until(lambda: worker.is_asleep)
 
-    # An older release writes this, and publishes nothing.
+    # This is what a Redis user does that may not publish.
     own_server.ask("HSET", CHANGES, "pause/id:acme", "1 1", "revision", "1")
     until(lambda: {"id:acme"} == worker.provider.paused)
 

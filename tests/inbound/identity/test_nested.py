@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from base64 import urlsafe_b64encode
 
 import pytest
 
@@ -200,16 +199,3 @@ async def test_callers_with_the_same_forged_marker_keep_their_own_identities():
     forged = [(b"x-ezthrottle-nested-call", b"anna")]
     assert [200] * 3 == await statuses(api, 3, key=b"anna", headers=forged)
     assert [200, 429] == await statuses(api, 2, headers=forged)
-
-
-async def test_marker_of_an_older_release_skips_the_queue():
-    api = Api(max_concurrent=1, max_wait=0.0)
-    marker = NestedCallSigner(SECRET.encode(), time.time)
-    text = f"{int(time.time()) + 30}.v.{urlsafe_b64encode(b'id:anna').decode()}"
-    outer = Exchange("/held", key=b"anna").start(api.app)
-    await soon(lambda: api.held.inside)
-    old = [(b"x-ezthrottle-nested-call", f"{text}.{marker._signature(text)}".encode())]
-    assert [429] == await statuses(api, 1)
-    assert [200] == await statuses(api, 1, headers=old)
-    api.held.open()
-    await outer

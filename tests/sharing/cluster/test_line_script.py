@@ -478,7 +478,7 @@ def test_a_request_in_the_window_takes_its_width_and_one_that_does_not_fit_waits
     assert 1 == turns_of(calls.send("q", entry("b", 9, width=60), is_window=True))
 
 
-def test_the_window_has_its_latest_size_and_no_rows_for_older_releases(client):
+def test_the_window_has_its_latest_size_and_no_rows(client):
     calls = Calls(client, 200)
     assert 2 == turns_of(calls.send("p", entry("a", 9, width=100), is_window=True))
     assert 500 == calls.send("p", entry("a", 7, width=100, running=200), amount=500, is_window=True).running

@@ -44,18 +44,6 @@ def test_a_renewal_that_finds_something_is_followed_by_a_batch(resting: Heartbea
     assert (found is Renewal.NEEDS_BATCH) == (resting.batch_at <= 4.0)
 
 
-def test_renewals_come_early_only_while_a_short_registration_exists(resting: Heartbeat) -> None:
-    resting.record_renewal(4.0, Renewal.EXPIRES_SOON)
-    assert pytest.approx(5.2) == resting.renewal_at
-
-    resting.record_renewal(5.2, Renewal.NEEDS_BATCH)
-    send_batch(resting, 5.2)
-    assert pytest.approx(6.4) == resting.renewal_at
-
-    resting.record_renewal(6.4, Renewal.ALL_ALIVE)
-    assert pytest.approx(9.4) == resting.renewal_at
-
-
 def test_a_watcher_sends_a_batch_only_when_the_signs_of_life_stop(resting: Heartbeat) -> None:
     resting.watch(3.5)
     resting.record_renewal(4.0, Renewal.ALL_ALIVE)
