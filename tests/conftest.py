@@ -54,7 +54,7 @@ def _use_own_state_dir(config: pytest.Config) -> None:
     config.add_cleanup(folder.cleanup)
     # Some servers run as another user.
     Path(folder.name).chmod(0o1777)
-    os.environ["TMPDIR"] = folder.name
+    os.environ["TMPDIR"] = os.environ["XDG_STATE_HOME"] = folder.name
 
 
 def pytest_unconfigure() -> None:

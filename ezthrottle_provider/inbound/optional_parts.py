@@ -4,7 +4,7 @@ The code that uses such a part imports it inside a function, which a request may
 beforehand: when a config is applied, when a view is decorated, or when the app imports ``set_customer``. Then no
 request waits for an import.
 
-Redis, the dashboard, ``resolve``, ``usage_db`` and the dry run are not listed. Each is imported where its object is
+Redis, the dashboard, ``resolve`` and the dry run are not listed. Each is imported where its object is
 created, which is never in a request. ``app_pools/libraries.py`` loads the adapters for the app's pools.
 """
 
@@ -22,8 +22,6 @@ Part: TypeAlias = tuple[str, ...]
 # The RateLimit headers state a customer's limits and quotas.
 LIMIT_HEADERS: Final[Part] = ("http_sf",)
 QUOTAS: Final[Part] = (".quotas.enforcement", ".quotas.billing", *LIMIT_HEADERS)
-# These are the strategies other than "fixed-window".
-ROLLING_WINDOWS: Final[Part] = (".quotas.strategies",)
 # These warn of a path in the config that no view has.
 PATH_CHECKS: Final[Part] = (".wiring.unmatched_routes", ".middleware.view_listing", "difflib")
 
@@ -41,8 +39,6 @@ def parts_of(config: InboundConfig) -> Iterator[Part]:
     # ``resolve`` may return a ``Customer`` with a quota.
     if uses_quotas(config) or config.resolve is not None:
         yield QUOTAS
-    if any(entry.strategy not in (None, "fixed-window") for entry in _entries_of(config)):
-        yield ROLLING_WINDOWS
     if names_paths(config):
         yield PATH_CHECKS
 

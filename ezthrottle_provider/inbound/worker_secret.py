@@ -8,19 +8,29 @@ from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.internal.private_files import read_own, write_own
 from ezthrottle_provider.sharing.local_app import LocalApp
 
+from .quotas.ledger_file import file_of, lasting_secret
 from .servers.dispatcher import THIS_SERVER
+from .servers.traffic import is_test_process
 from .servers.worker_count import detect_process_count
 
 
 def secret_of(config: InboundConfig) -> bytes:
-    """Return the configured secret, or else a random one.
-
-    The workers keep one secret in ``state_dir``. With a secret each, they would know a key or a user by different
-    hashes. A pause would then stop it in one worker only, and they could not add up its requests.
-    """
+    """Return the configured secret, or else a random one. If customers are named by a hash, it outlasts restarts."""
     if config.secret is not None:
         return config.secret.reveal()
 
+    secret = _secret_of_workers(config)
+    names_by_hash = config.trust_keys or config.identify == "user"
+    if not names_by_hash or THIS_SERVER.is_dispatcher or (is_test_process() and not config.usage_db):
+        return secret
+    file = file_of(config)
+    return secret if file is None else lasting_secret(file, secret)
+
+
+def _secret_of_workers(config: InboundConfig) -> bytes:
+    """The workers keep one secret in ``state_dir``. With a secret each, they would know a key or a user by different
+    hashes. A pause would then stop it in one worker only, and they could not add up its requests.
+    """
     own = THIS_SERVER.random_secret()
     if THIS_SERVER.secret is not None or (detect_process_count() or 1) < 2:
         return own

@@ -17,9 +17,7 @@ from weakref import WeakSet
 from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS, ON_NEW_PROVIDER, Provider
 from ezthrottle_provider.internal.lifetimes import Collector
 from ezthrottle_provider.internal.private_files import STAND_IN_FOLDERS
-from ezthrottle_provider.sharing.app_identity import absolute
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
-from ezthrottle_provider.sharing.presence import read_processes
 
 # Each block resets all providers, so those of earlier tests must not pile up.
 _COLLECTOR: Final = Collector()
@@ -97,15 +95,8 @@ def _stand_in_folder(process: int) -> Path:
 
 
 def _leave_usage_db(provider: Provider) -> None:
-    if provider.quotas is None or not provider.quotas.store.usage_db:
-        return
-    store = provider.quotas.store
-    provider.quotas.forget(lambda account: True)
-    store.ignore_saved_usage()
-
-    records = [one.record for one in read_processes(provider.controls.app.state_dir) if one.is_running]
-    if any(record.pid != os.getpid() and record.usage_db == absolute(store.usage_db) for record in records):
-        store.leave_file()
+    if provider.config.usage_db and provider.sync_thread is None:
+        provider.reset_quotas()
 
 
 @cache

@@ -270,4 +270,4 @@ def _is_blocked(current: Provider, caller: Caller, policy: RoutePolicy) -> bool:
     if not current.counts_all_requests and not policy.quota:
         return False
     quotas = current.quotas or current.require_quotas()
-    return quotas.check(quotas.find(caller, policy.quota), policy) is not None
+    return quotas.check(caller, policy.quota, policy) is not None

@@ -38,6 +38,7 @@ LAYERS = """
     outbound.rules
     outbound.http
     outbound
+    ledger
     sharing
     sharing.exchange
     sharing.connection

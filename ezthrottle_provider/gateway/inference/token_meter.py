@@ -134,7 +134,7 @@ class TokenMeter:
     def _charge(self, scope: Scope, tokens: int) -> None:
         quotas = self._provider.require_quotas()
         if (ticket := ticket_of(scope)) is not None:
-            quotas.count_request(ticket.caller, over_quota=False, number=0, tokens=tokens)
+            quotas.count_usage(ticket.caller, tokens=tokens)
         if quotas.has_unit("tokens") or self._provider.config.cost == "tokens":
             # Each part of a list of prompts adds to the cost of the request.
             earlier = scope.get(COST, {}).get("tokens", 0)

@@ -24,12 +24,12 @@ from ezthrottle_provider.inbound.scope import (
     copy_to_outer_scope,
 )
 from ezthrottle_provider.loops import running_loop
+from ezthrottle_provider.loops.steps import run_async
 from ezthrottle_provider.scheduling import State, Ticket
 
 from .admission import Admission
 from .app_routes import AppRoutes
 from .asgi_refusals import reject
-from .sync_or_async import run_async
 from .wait_reports import server_timing
 from .yield_dependencies import YieldDependencies
 
@@ -112,7 +112,9 @@ class AsgiRequest(Admission):
 
     async def _settle(self, ticket: Ticket, message: Message) -> None:
         """Make the charges to the quotas final, and start either the app's response or a refusal."""
-        refusal = await run_async(self.settle(message["status"]))
+        # The headers may be a generator.
+        message = {**message, "headers": list(message.get("headers", ()))}
+        refusal = await run_async(self.settle(message["status"], message["headers"]))
         if refusal is None:
             await self.server_send(self._start_response(ticket, message))
             return

@@ -23,13 +23,13 @@ from ezthrottle_provider.inbound.scope import (
 )
 from ezthrottle_provider.inbound.servers.connections import wsgi_disconnect_check
 from ezthrottle_provider.inbound.servers.dispatcher import Handover
+from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.scheduling import Caller, State, Ticket
 from ezthrottle_provider.scheduling.protection.shedding.shedder import NOTICEABLE_WAIT_S
 
 from . import limit_checks, wait_reports
 from .admission import RUNNING_REQUEST, Admission
 from .early_rejection import EarlyRejection, early_rejection_of
-from .sync_or_async import run_blocking
 
 _GRANTED: Final = State.GRANTED
 _WAITING: Final = State.WAITING

@@ -19,38 +19,28 @@ from ezthrottle_provider.inbound.scope import (
 )
 from ezthrottle_provider.internal.quota_notation import Quotas
 from ezthrottle_provider.loops import is_in_loop
+from ezthrottle_provider.loops.steps import Steps, run_async, run_blocking
 from ezthrottle_provider.scheduling import Ticket
 
 from .admission import RUNNING_REQUEST
 from .metering import Meter
 from .outside_queue import note_call_outside_queue, warn_if_not_queued
-from .sync_or_async import Steps, run_async, run_blocking
 
 _NO_KEY: Final = object()  # None is a key: it is what a form returns for a missing field
-_BLOCKS_LOOP: Final = (
-    "take_quota was called with a key in an event loop, which it blocks while it asks Redis: use await "
-    "take_quota_async(...)"
-)
 _TOO_LATE: Final = (
     "take_quota has no effect on a request that has been answered, as in middleware after the view: it cannot reject "
     "that. Call it in the view, before the work"
-)
-_COUNTED_APART: Final = (
-    "the quota of each key that takes {!r} applies to each of {} processes separately: set redis_url, or usage_db if "
-    "they all run on one machine"
 )
 
 
 def take_quota(request: Any, cost: Mapping[str, int], *, key: object = _NO_KEY, quota: Quotas | None = None) -> None:
     """Charge amounts such as ``{"signups": 1}`` to the caller's quotas, or to the ``quota`` of a ``key``: all, or none.
 
-    Call it before doing the work. Raises ``QuotaExceededError``, which the middleware turns into a 429. When a quota
-    shared between processes is nearly used up, this blocks briefly for Redis. In an event loop it does not wait, and
-    decides on the counts that this process knows; use ``take_quota_async`` there.
+    Call it before doing the work. Raises ``QuotaExceededError``, which the middleware turns into a 429. With Redis,
+    it blocks for one round trip, so use ``take_quota_async`` in an event loop.
 
     ``take_quota(request, {"logins": 1}, key=email, quota="10/hour")`` charges a value of the request, whoever sends it.
-    The caller's own quotas still hold. The key is compared as text, and only its hash is stored. With Redis, each such
-    call blocks for one round trip, also in an event loop.
+    The caller's own quotas still hold. The key is compared as text, and only its hash is stored.
 
     It has no effect on an exempt request, nor outside the queue, as in a Django middleware's ``__call__`` (W070).
     """
@@ -92,7 +82,6 @@ def _take_quota(
     if keyed is None:
         provider.check_units(amounts)
     else:
-        _warn_of_setup(provider, keyed, may_wait=may_wait)
         meter = meter or _start_metering(provider, ticket, request)
     if meter is None:
         return
@@ -115,14 +104,6 @@ def _has_left_queue(ticket: Ticket) -> bool:
         return False
     admission = RUNNING_REQUEST.get()
     return admission is None or admission.has_ended
-
-
-def _warn_of_setup(provider: Provider, cost: KeyedCost, *, may_wait: bool) -> None:
-    if provider.require_quotas().keyed.has_redis:
-        if not may_wait:
-            provider.reporter.warn_once("W068", _BLOCKS_LOOP)
-    elif not provider.config.usage_db and provider.hosting.processes > 1:
-        provider.reporter.warn_once("W014", _COUNTED_APART.format(cost.unit, provider.hosting.processes))
 
 
 def _start_metering(provider: Provider, ticket: Ticket, request: Any) -> Meter:

@@ -22,7 +22,9 @@ class Claim(Struct, frozen=True):
 class Presumption(Struct, frozen=True):
     """Describes a request whose caller the app may yet replace (``inbound/middleware/metering.py``)."""
 
-    credential: str  # what may prove it to be someone else's: "token", "cookie", "account" (a known key), or ""
+    # What may prove it to be someone else's: "token", "cookie" or "". For a known key it is "account", or "key" as long
+    # as the app has never called ``set_customer``.
+    credential: str
     is_likely: bool  # the app is known to name customers; for an account, on this route
     claim: Claim | None = None  # set for a token or a cookie
 

@@ -35,11 +35,14 @@ _ANY_ROUTE: Final = ""
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Probation:
-    """What the requests of one address have shown in one window of a quota."""
+    """What the requests of one account have shown in one window of a quota."""
 
     is_route_quota: bool
     counts_failures: bool  # the quota has statuses
+    ends: float  # with the window, in Unix time
     running: int = 0  # requests on probation
+    began_at: float = 0.0  # when the latest of them began
+    failures: tuple[str, ...] = ()  # the kinds of credentials, or a customer's routes, that have proved nothing
 
     _has_auth_failure: bool = False
     _failed_until: dict[tuple[int, str], float] = field(default_factory=dict)  # by fingerprint and route

@@ -22,7 +22,7 @@ from typing import Final
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 from ezthrottle_provider.inbound.routes import RouteQuota
 
-from .counters import Quota
+from .quota import Quota
 
 _MAX_CUSTOMERS: Final = 5_000
 _MAX_ROUTES: Final = 32  # of one customer

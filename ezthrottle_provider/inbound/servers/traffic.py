@@ -19,6 +19,11 @@ def is_test_run() -> bool:
     return bool(getattr(sys.modules.get("unittest.signals"), "_results", None))
 
 
+def is_test_process() -> bool:
+    """Return whether ``is_test_run``, or pytest is collecting tests or is between two."""
+    return is_test_run() or ("PYTEST_VERSION" in os.environ and "pytest" in sys.modules)
+
+
 def is_from_server(request: Mapping[str, Any]) -> bool:
     """Return whether an ASGI scope or a WSGI environ has keys that servers set, and test clients do not."""
     if "wsgi.input" in request:

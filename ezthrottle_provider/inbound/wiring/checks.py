@@ -9,7 +9,6 @@ from math import inf
 from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.config.checks import per_process_warnings
 from ezthrottle_provider.inbound.app_layers import global_apps
 from ezthrottle_provider.inbound.optional_parts import names_paths
 from ezthrottle_provider.inbound.probes import is_probe
@@ -31,10 +30,6 @@ _MAX_POSSIBLE_PROBES: Final = 64
 # A busy endpoint may have the name of a probe.
 _LOOKS_PER_ROUTE: Final = 100
 
-_COUNTED_APART: Final = (
-    "{subject} is counted by each of {processes} processes separately, so a caller gets up to {processes} times as "
-    'much. To count it once, set redis_url = "redis://HOST:6379/0" and a secret.'
-)
 _QUEUED_PROBE: Final = (
     "{path} looks like a health probe, but it queues and counts in quotas like any request. So it can fail in a flood, "
     "and get a healthy server restarted. Set exempt = {exempt}."
@@ -51,22 +46,14 @@ class WiringChecks:
     """Warns once of each mistake. ``is_from_file`` says whether the config has a file, which others may read too."""
 
     def __init__(self, core: ProviderCore, *, is_from_file: Callable[[], bool]) -> None:
-        self.has_seen_quota = False  # ``note_quota`` has been called
         self._core = core
         self._is_from_file = is_from_file
-        self._quota = ""  # the first quota from the app's code
-        self._has_warned_of_workers = False
         self._probes: set[str] = set()
         self._looks: dict[str, int] = {}  # by route: the requests that were checked for being probes
         self._surveyed: object = None  # the paths of the config at the last survey
         self._survey_at = inf
         self._survey_delay_s = _SURVEY_DELAY_S
         self._running_survey: SlicedWork | None = None
-
-    def note_quota(self, subject: str) -> None:
-        """Record a quota that the app's code declares. ``subject`` names it, as in "the quota of login"."""
-        self.has_seen_quota = True
-        self._quota = self._quota or subject
 
     def note_exempt_quota(self, quota: RouteQuota, scope: Scope) -> None:
         """Warn if a view has a quota of its own, but the config exempts its path."""
@@ -102,10 +89,6 @@ class WiringChecks:
             core.reporter.hint("W065", _QUEUED_PROBE.format(path=path, exempt=exempt))
 
     def on_tick(self, now: float) -> None:
-        core = self._core
-        if not self._has_warned_of_workers and (self._quota or core.has_customer_quotas):
-            self._check_workers()
-
         self._begin_survey_if_due(now)
         survey = self._running_survey
         if survey is not None and not survey.is_done:
@@ -130,18 +113,6 @@ class WiringChecks:
             self._survey_at = inf
             self._surveyed = paths
             self._running_survey = SlicedWork(self._survey(config))
-
-    def _check_workers(self) -> None:
-        core = self._core
-        processes = core.hosting.processes
-        if processes == 1 or core.sync_thread is not None:
-            return
-
-        self._has_warned_of_workers = True
-        # The warning about a limit in the config speaks of all limits.
-        if not any(per_process_warnings(core.config, processes, only_quotas=core.dispatcher is not None)):
-            subject = self._quota or "the quota of a Customer"
-            core.reporter.warn_once("W014", _COUNTED_APART.format(subject=subject, processes=processes))
 
     def _survey(self, config: InboundConfig) -> Sliced[None]:
         if not is_test_run():

@@ -1,0 +1,55 @@
+"""Reads the quotas of the active customers from Redis, for ``ezthrottle status``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.inbound.quotas.configured import ConfiguredQuotas
+from ezthrottle_provider.inbound.quotas.units import ReportedUnits
+from ezthrottle_provider.ledger.redis_steps import call_step, read_plans
+from ezthrottle_provider.ledger.steps import Step, storable
+from ezthrottle_provider.scheduling import Caller, Limits
+from ezthrottle_provider.sharing.cluster_status import Overview, QuotaRow
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+
+_MAX_ROWS: Final = 200
+
+
+def read_quota_rows(
+    client: RedisClient, names: KeyNames, config: InboundConfig, overview: Overview
+) -> tuple[QuotaRow, ...]:
+    """Return the quotas of an overview's customers, the most used first. Raises the errors of ``RedisClient.call``."""
+    configured = ConfiguredQuotas(lambda route: None, ReportedUnits())
+    configured.replace(config)
+    now = time.time()
+    found = []
+    for caller in _callers(client, names, {storable(row.customer): row.tier for row in overview.customers}):
+        calendar = configured.calendar_of(caller.account, caller.calendar)
+        quotas = [quota for quota in configured.for_request(caller, None) if not quota.is_zone_guard]
+        found += [(caller, quota, quota.entry(caller.account, quota.window(calendar, now), now)) for quota in quotas]
+    del found[_MAX_ROWS:]
+    if not found:
+        return ()
+
+    counts = call_step(client, names, Step([entry for _, _, entry in found], (), "add"), now).counts
+    rows = []
+    for (caller, quota, _), count in zip(found, counts, strict=True):
+        left_s = count.ends - now if count.ends else None
+        rows.append(QuotaRow(caller.account, caller.tier, quota.text, quota.amount, max(0, int(count.used)), left_s))
+    return tuple(sorted(rows, key=lambda row: (-row.used / max(1, row.amount), row.customer)))
+
+
+def _callers(client: RedisClient, names: KeyNames, tiers: dict[str, str]) -> Sequence[Caller]:
+    """Return a caller for each account, with its stored plan."""
+    accounts = [account for account in tiers if account.startswith("id:")][:_MAX_ROWS]
+    plans = read_plans(client, names, accounts) if accounts else {}
+    callers = [Caller(account, "", True, Limits(), tier=tier) for account, tier in tiers.items()]
+    for caller in callers:
+        if caller.account in plans and (plan := plans[caller.account].as_customer(caller.account)) is not None:
+            caller.quota = plan.quota
+            caller.calendar = (plan.timezone, plan.billing_day)
+    return callers

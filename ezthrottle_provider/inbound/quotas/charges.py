@@ -1,0 +1,66 @@
+"""What one request has in the ledger."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from ezthrottle_provider.ledger.steps import Count, Entry, Row
+from ezthrottle_provider.scheduling import Caller, RequestClass
+
+from .presumptions import Presumption
+from .quota import Quota, Window
+
+if TYPE_CHECKING:
+    from .probation import Probation
+
+
+class Charge(Struct, gc=False):
+    """A request's part in one counter."""
+
+    quota: Quota
+    window: Window
+    entry: Entry  # the one that has charged it, or would
+    count: Count | None = None  # as the request's latest step has left it
+    paid: float = 0  # the cost that the ledger has
+    taken: float = 0  # the part of that which the handler has taken
+    is_open: bool = False  # it is among the counter's open requests
+    is_known: bool = False  # a cost has been reported or taken, or the request has ended without
+    is_final: bool = False  # ``paid`` stays as it is
+    is_short: bool = False  # the handler has asked for more than is left
+
+    @property
+    def lacks_room(self) -> bool:
+        return self.count is not None and not self.count.has_room(self.entry)
+
+
+class Charges:
+    """The charges of one request to one account. ``route`` is None for a request that does not run."""
+
+    __slots__ = (
+        "account", "caller", "evidence", "is_counted", "is_over", "items", "presumption", "probations", "route", "row",
+        "scout_wait_s", "scouts",
+    )  # fmt: skip
+
+    def __init__(self, caller: Caller, account: str, items: list[Charge], route: RequestClass | None) -> None:
+        self.caller = caller
+        self.account = account  # as it is stored
+        self.items = items
+        self.route = route
+        self.presumption: Presumption | None = None  # set while the charges are holds
+        self.probations: tuple[Probation, ...] = ()  # if it runs on probation, and so uncharged
+
+        self.row: Row | None = None  # for the usage report; None unless the request runs
+        self.is_counted = False  # the ledger has the row
+        self.is_over = False  # a quota had no room
+
+        # These are for ``estimates.py``, by label.
+        self.evidence: dict[str, Count] | None = None
+        self.scouts: dict[str, Entry] | None = None
+        self.scout_wait_s = 0.0
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the response may change a cost."""
+        return not all(charge.is_final for charge in self.items)

@@ -1,0 +1,203 @@
+"""Changes the charges of a request that runs: to what it has really cost, or to nothing if it was not served.
+
+A ``Correction`` must be passed to ``send`` or ``post``.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ezthrottle_provider.ledger.ledger import Ledger
+from ezthrottle_provider.ledger.patience import Patience
+from ezthrottle_provider.ledger.steps import DECIMALS, IGNORES, REJECTS, Entry, Row, Step
+from ezthrottle_provider.loops.steps import Steps
+
+from .charges import Charge, Charges
+from .charging import Charging
+from .configured import ConfiguredQuotas
+from .presumptions import is_customer
+from .shortage import NO_SHORTAGE, Shortage
+
+
+class Correction(NamedTuple):
+    charges: Charges
+    changed: list[Charge]
+    entries: list[Entry]  # first one for each of ``changed``
+    rows: list[Row]
+
+
+class Correcting(Charging):
+    """The part of ``Quotas`` for requests that run. A request may end in one thread while it runs on in another."""
+
+    def __init__(self, ledger: Ledger, configured: ConfiguredQuotas) -> None:
+        super().__init__(ledger, configured)
+        self._lock = threading.RLock()  # guards the charges of all requests
+
+    def confirm(self, charges: Charges, status: int = 0, *, is_named: bool = False) -> None:
+        """End the holds of a request, and keep their charges. Unless it ``is_named``, the app has named nobody."""
+        if is_customer(charges.caller) and charges.is_counted:
+            charges.presumption = None
+            return
+
+        has_failed = not is_named and (bool(charges.probations) or not is_customer(charges.caller))
+        self._holds.end(charges, status, self.ledger.clock(), has_failed=has_failed)
+        correction = Correction(charges, [], [], [])
+        with self._lock:
+            for charge in charges.items:
+                if not (charge.is_final or charge.quota.statuses or charge.quota.is_in_unit):
+                    self._change(correction, charge, 1, is_final=True)
+            if charges.row is not None and not charges.is_counted:
+                charges.is_counted = True
+                correction.rows.append(charges.row._replace(over_quota=int(charges.is_over)))
+        self.post(correction)
+
+    def cancel(self, charges: Charges, status: int = 0, *, has_failed: bool = False) -> Correction:
+        """Take back all charges of a request, except what its handler has taken."""
+        self._holds.end(charges, status, self.ledger.clock(), has_failed=has_failed)
+        correction = Correction(charges, [], [], [])
+        with self._lock:
+            for charge in charges.items:
+                self._change(correction, charge, charge.taken, is_final=True)
+            self._end_scouts(correction)
+            self._uncount(correction)
+        return correction
+
+    def spare_plan(self, charges: Charges) -> Correction:
+        """Take a request that we have rejected out of its plan. A route's quota guards the route, so it stays there."""
+        correction = Correction(charges, [], [], [])
+        with self._lock:
+            for charge in charges.items:
+                if not (charge.quota.route or charge.quota.is_in_unit):
+                    self._change(correction, charge, 0, is_final=True)
+            self._uncount(correction)
+        return correction
+
+    def record_costs(self, charges: Charges, costs: Mapping[str, float], status: int, *, has_ended: bool) -> Correction:
+        """Charge what the status of a response and the ``costs`` so far say. A stream may report more until its end."""
+        correction = Correction(charges, [], [], [])
+        news: dict[str, Entry] = {}
+        now = self.ledger.clock()
+        with self._lock:
+            for charge in charges.items:
+                quota = charge.quota
+                is_reported = quota.unit in costs or not quota.is_in_unit
+                if charge.is_final or not (is_reported or has_ended or charge.quota.statuses):
+                    continue
+
+                cost = quota.cost_of(costs, status) if is_reported else charge.taken
+                if quota.is_in_unit and not charge.is_known and (cost or has_ended):
+                    charge.is_known = True
+                    news |= {one.label: one for one in self._estimates.record_cost(charges, charge, cost, status, now)}
+                self._change(correction, charge, cost, is_final=has_ended or not quota.is_in_unit)
+            correction.entries.extend(news.values())
+            if charges.scouts and all(
+                one.is_known for one in charges.items if one.quota.is_in_unit and one.entry.opens
+            ):
+                self._end_scouts(correction)
+        return correction
+
+    def take(
+        self, charges: Charges, amounts: Mapping[str, int], patience: Patience, *, enforces: bool
+    ) -> Steps[Shortage]:
+        """Charge amounts by unit for a handler: all of them, or none."""
+        now = self.ledger.clock()
+        found = [charge for charge in charges.items if charge.quota.unit in amounts and not charge.quota.statuses]
+        if not found:
+            return NO_SHORTAGE
+        entries = [self._entry_now(charges, charge, amounts[charge.quota.unit], now) for charge in found]
+        for charge, entry in zip(found, entries, strict=True):
+            self._estimates.record_taking(charges, charge.quota)
+            charge.is_known = True
+            entry.check = REJECTS if enforces and charge.quota.rejects else IGNORES
+
+        outcome = yield from self.ledger.apply(Step(entries), patience)
+        shortage = NO_SHORTAGE
+        correction = Correction(charges, [], [], [])
+        with self._lock:
+            for charge, entry, count in zip(found, entries, outcome.counts, strict=True):
+                charge.count = count
+                if outcome.is_applied:
+                    charge.taken += entry.cost
+                    charge.paid += entry.cost
+                elif entry.check == REJECTS and not count.has_room(entry):
+                    charge.is_short = True
+                    lack = Shortage(charge.window.reset_s(count, now), quota=charge.quota)
+                    shortage = max(shortage, lack, key=lambda one: one.wait_s)
+                self._change(correction, charge, charge.paid, is_final=charge.is_final)
+            self._end_scouts(correction)
+        self.post(correction)
+        return shortage
+
+    def send(self, correction: Correction, patience: Patience) -> Steps[None]:
+        """Apply a correction, and wait for that if it changes a cost. The request's counts are exact afterwards."""
+        _, changed, entries, rows = correction
+        if not any(entry.cost for entry in entries):
+            self.post(correction)
+            return
+        outcome = yield from self.ledger.apply(Step(entries, rows, "add"), patience)
+        for charge, count in zip(changed, outcome.counts, strict=False):
+            charge.count = count
+
+    def post(self, correction: Correction) -> None:
+        """Apply a correction without waiting."""
+        _, changed, entries, rows = correction
+        if not entries:
+            for row in rows:
+                self.ledger.add_usage(row)
+            return
+
+        for charge, entry in zip(changed, entries, strict=False):
+            if (count := charge.count) is not None:
+                charge.count = replace(count, used=count.used + entry.cost, open=max(0, count.open + entry.opens))
+        self.ledger.post(Step(entries, rows, "add"))
+
+    def _change(self, correction: Correction, charge: Charge, cost: float, *, is_final: bool) -> None:
+        """Have the ledger take ``cost`` for the whole cost of a charge, and close it."""
+        now = self.ledger.clock()
+        change = round(cost - charge.paid, DECIMALS)
+        opens = -1 if charge.is_open else 0
+        is_first = not charge.paid
+        charge.paid = cost
+        charge.is_open = False
+        charge.is_final = is_final
+        if not change and not opens:
+            return
+
+        ends = charge.entry.ends if charge.count is None or charge.quota.is_rolling else charge.count.ends
+        if now >= min(ends or charge.entry.ends, charge.window.ends):
+            # What was charged in a window that has ended is not refunded in the next.
+            change = max(0, change)
+            opens = 0
+        if change > 0:
+            entry = self._entry_now(correction.charges, charge, change, now)
+        else:
+            entry = replace(charge.entry, check=IGNORES, cost=change, estimate=0)
+        entry.opens = opens
+        entry.is_sample = charge.quota.is_in_unit and is_first and change > 0
+        if change or opens:
+            correction.changed.append(charge)
+            correction.entries.append(entry)
+
+    def _entry_now(self, charges: Charges, charge: Charge, cost: float, now: float) -> Entry:
+        """Return an entry that adds a cost in the present period."""
+        caller = charges.caller
+        charge.window = charge.quota.window(self.configured.calendar_of(caller.account, caller.calendar), now)
+        entry = charge.quota.entry(charges.account, charge.window, now)
+        entry.cost = cost
+        entry.alert_at = charge.entry.alert_at
+        entry.holds_open = charge.entry.holds_open
+        return entry
+
+    def _end_scouts(self, correction: Correction) -> None:
+        scouts, correction.charges.scouts = correction.charges.scouts, None
+        correction.entries.extend(scout.reversed() for scout in (scouts or {}).values())
+
+    def _uncount(self, correction: Correction) -> None:
+        charges = correction.charges
+        row, charges.row = charges.row, None
+        if row is not None and charges.is_counted:
+            correction.rows.append(row._replace(over_quota=int(charges.is_over)).reversed())

@@ -1,0 +1,14 @@
+"""The ledger: what each customer has used, in one store for all workers.
+
+A request asks the store, and nothing is counted in the worker. Start with ``steps``, which has the rule of a charge,
+and then read ``ledger``, which is the interface and goes on when the store fails.
+
+============  ===============================  ===========================
+              one machine                      with Redis
+============  ===============================  ===========================
+the store     ``file_store``, ``sql/step``     ``redis_store``, ``lua/step``
+the report    ``file_report``                  ``redis_report``
+============  ===============================  ===========================
+
+``importing`` adds a file to Redis, and ``file_format`` opens the files of earlier releases.
+"""

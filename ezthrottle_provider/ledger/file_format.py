@@ -1,0 +1,134 @@
+"""The ledger's SQLite file: its tables, and the migration from the files of releases up to 0.9.0.
+
+Those have the same tables of usage and plans. Their counts are in ``ezthrottle_quotas`` and ``ezthrottle_credits``, and
+those of keys in a folder beside the file.
+"""
+
+from __future__ import annotations
+
+import secrets
+import sqlite3
+import struct
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from hashlib import blake2b
+from pathlib import Path
+from typing import Final
+
+_VERSION: Final = "1"
+_TIMEOUT_S: Final = 5.0
+_MIGRATED: Final = "migrated-"  # begins the id of such a file
+
+# A test may hide these two behind temporary tables.
+COUNT_TABLES: Final = (
+    """TABLE ezthrottle_counts (
+        account TEXT NOT NULL, label TEXT NOT NULL, kind TEXT NOT NULL, ends REAL NOT NULL, used NUMERIC NOT NULL,
+        previous INTEGER DEFAULT 0, open INTEGER DEFAULT 0, opened_at REAL DEFAULT 0, mean REAL DEFAULT 0,
+        alerted NUMERIC DEFAULT 0, PRIMARY KEY (account, label)) WITHOUT ROWID""",
+    "TABLE ezthrottle_hits (account TEXT NOT NULL, label TEXT NOT NULL, at REAL NOT NULL)",
+)
+HITS_INDEX: Final = "CREATE INDEX ezthrottle_hits_in_order ON ezthrottle_hits (account, label, at)"
+_SCHEMA: Final = (
+    "CREATE TABLE ezthrottle_about (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID",
+    """CREATE TABLE IF NOT EXISTS ezthrottle_usage (
+        month TEXT NOT NULL, customer TEXT NOT NULL, tier TEXT NOT NULL,
+        requests INTEGER NOT NULL, over_quota INTEGER NOT NULL,
+        PRIMARY KEY (month, customer, tier)) WITHOUT ROWID""",
+    """CREATE TABLE IF NOT EXISTS ezthrottle_tokens (month TEXT NOT NULL, customer TEXT NOT NULL, tier TEXT NOT NULL,
+        tokens INTEGER NOT NULL, PRIMARY KEY (month, customer, tier)) WITHOUT ROWID""",
+    """CREATE TABLE IF NOT EXISTS ezthrottle_plans (
+        account TEXT PRIMARY KEY, stated_at REAL NOT NULL, ends REAL NOT NULL, fields TEXT NOT NULL) WITHOUT ROWID""",
+    "CREATE INDEX IF NOT EXISTS ezthrottle_plans_by_end ON ezthrottle_plans (ends)",
+    *(f"CREATE {table}" for table in COUNT_TABLES),
+    HITS_INDEX,
+)
+
+# An earlier count has a row for each time that a worker has dated the end of its window anew.
+_ADD_EARLIER: Final = """INSERT INTO ezthrottle_counts (account, label, kind, ends, used) {rows}
+    ON CONFLICT (account, label) DO UPDATE
+    SET used = excluded.used + used * (ends > {now}), ends = CASE WHEN ends > {now} THEN ends ELSE excluded.ends END"""
+_EARLIER_TABLES: Final = {
+    "ezthrottle_quotas": ("{}period", "+"),
+    "ezthrottle_credits": ("substr({0}period, 1, length({0}period) - length(' credit'))", "-"),
+}
+_SQL_NOW: Final = "(julianday('now') - 2440587.5) * 86400"
+_EARLIER_KEY: Final = struct.Struct("<QQd")  # its name, the units used, and the end in Unix time
+_EARLIER_KEYS_IN_BUCKET: Final = 96
+
+
+def open_existing(path: str | Path, timeout_s: float = _TIMEOUT_S) -> closing[sqlite3.Connection]:
+    # "rw" does not create the file, and works for a read-only one. "ro" could not recover after a writer's crash.
+    db = sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=rw", uri=True, timeout=timeout_s)
+    # Only ``file_store.py`` knows when a checkpoint is safe.
+    with suppress(sqlite3.Error):
+        db.execute("PRAGMA wal_autocheckpoint = 0")
+    return closing(db)
+
+
+def tables_of(db: sqlite3.Connection) -> set[str]:
+    return {name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
+
+
+def read_about(db: sqlite3.Connection, name: str) -> str:
+    row = db.execute("SELECT value FROM ezthrottle_about WHERE name = ?", (name,)).fetchone()
+    return "" if row is None else str(row[0])
+
+
+def is_migrated(file_id: str) -> bool:
+    return file_id.startswith(_MIGRATED)
+
+
+def prepare(db: sqlite3.Connection, path: Path | None, now: float) -> None:
+    """Create the tables, or migrate them, unless that is done. Raises ``sqlite3.Error`` and ``OSError``."""
+    if "ezthrottle_about" in tables_of(db):
+        return
+
+    with db:
+        db.execute("BEGIN IMMEDIATE")
+        tables = tables_of(db)
+        if "ezthrottle_about" in tables:
+            return
+        for statement in _SCHEMA:
+            db.execute(statement)
+
+        file_id = _id_of_earlier(db) if "ezthrottle_usage" in tables else secrets.token_hex(12)
+        db.execute("INSERT INTO ezthrottle_about VALUES ('version', ?), ('id', ?)", (_VERSION, file_id))
+        for table in tables & _EARLIER_TABLES.keys():
+            _take_earlier_counts(db, table, now)
+        if path is not None:
+            insert = "REPLACE INTO ezthrottle_counts (account, label, kind, ends, used) VALUES (?, ?, 'keyed', ?, ?)"
+            db.executemany(insert, _earlier_keys(Path(f"{path}-keys"), now))
+
+
+def _id_of_earlier(db: sqlite3.Connection) -> str:
+    """Return an id that the copies of a file have too. No two machines have stored their plans at the same times."""
+    plans = db.execute("SELECT * FROM ezthrottle_plans ORDER BY account").fetchall()
+    return _MIGRATED + (blake2b(ascii(plans).encode(), digest_size=12).hexdigest() if plans else secrets.token_hex(12))
+
+
+def _take_earlier_counts(db: sqlite3.Connection, table: str, now: float) -> None:
+    """Copy the counts of a table, and whatever the old workers of a rolling deploy still add to it."""
+    label, sign = _EARLIER_TABLES[table]
+    rows = f"""SELECT account, {label.format("")}, 'fixed-window', max(ends), {sign}sum(used) FROM {table}
+        WHERE ends > :now GROUP BY account, period"""  # noqa: S608 - our own names
+    db.execute(_ADD_EARLIER.format(rows=rows, now=":now"), {"now": now})
+
+    for event, change in (("INSERT", "new.used"), ("UPDATE", "new.used - old.used")):
+        row = f"SELECT new.account, {label.format('new.')}, 'fixed-window', new.ends, {sign}({change})"
+        add = _ADD_EARLIER.format(rows=f"{row} WHERE new.ends > {_SQL_NOW}", now=_SQL_NOW)
+        db.execute(f"CREATE TRIGGER {table}_{event.lower()} AFTER {event} ON {table} BEGIN {add}; END")
+
+
+def _earlier_keys(folder: Path, now: float) -> Iterator[tuple[str, str, float, int]]:
+    """Yield the bucket, the name, the end and the count of each running counter. Each quota has a file of buckets."""
+    for path in folder.glob("*.*"):
+        packed = path.read_bytes()
+        counters = _EARLIER_KEY.iter_unpack(packed[: len(packed) - len(packed) % _EARLIER_KEY.size])
+        for index, (name, used, ends) in enumerate(counters):
+            if ends > now and 0 < used < 2**63:
+                yield (
+                    f"by-key/{path.name.replace('.', ' ')}/{index // _EARLIER_KEYS_IN_BUCKET}",
+                    f"{name:x}",
+                    ends,
+                    used,
+                )

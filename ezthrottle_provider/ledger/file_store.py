@@ -1,0 +1,252 @@
+"""The ledger's store without Redis: a SQLite file that the workers of a machine share, or SQLite's memory for tests.
+
+A step is committed to the write-ahead log (WAL) before its request runs, so a killed worker loses nothing. No request
+waits for the disk: the log is synced by checkpoints, which the ledger's thread makes every few seconds.
+
+SQLite's own wait for a lock would sleep in C, and so stop an event loop. A locked file is a ``NotReadyError`` instead.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import cache
+from importlib.resources import files
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec.structs import astuple, replace
+
+from ezthrottle_provider.internal.private_files import make_folder, open_private
+from ezthrottle_provider.internal.process_hooks import register_at_fork, weak_callback
+
+from .errors import NotReadyError, StoreError
+from .file_format import COUNT_TABLES, HITS_INDEX, prepare, read_about
+from .file_upkeep import Upkeep
+from .plans import Plan
+from .steps import REJECTS, Count, LastSeen, Outcome, Step
+
+_STEP: Final = files(__package__).joinpath("sql", "step.sql").read_text(encoding="utf-8")
+_READ_ANSWERS: Final = """SELECT used, previous, ifnull(ends - ?1, 0), open, ?1 - opened_at, mean, is_alert,
+    length(label) <= 2, 0, is_over FROM answer WHERE position < ?2"""
+_SAVE_PLAN: Final = """INSERT INTO ezthrottle_plans VALUES (?, ?, ?, ?) ON CONFLICT (account) DO UPDATE
+    SET stated_at = excluded.stated_at, ends = excluded.ends, fields = excluded.fields
+    WHERE excluded.stated_at >= stated_at"""
+_READ_PLAN: Final = "SELECT stated_at, ends, fields FROM ezthrottle_plans WHERE account = ? AND ends > ?"
+_LOCK_WAIT_S: Final = 0.05  # for another thread of this process
+_LOCKED: Final = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
+
+# Closing a connection that was carried across a fork would end the locks of the child's own.
+_INHERITED: Final[list[sqlite3.Connection]] = []
+
+
+class FileStore:
+    """Implements ``Store``. The file is opened by the first step; without a ``path`` there is none.
+
+    A ``tester`` names a process that runs tests. The first of them uses the file's counts, and any other its own.
+    """
+
+    is_remote = False
+
+    def __init__(self, path: Path | None = None, *, tester: str = "", makes_folder: bool = False) -> None:
+        self.path = path
+        self.name = "memory" if path is None else f"the usage file {path}"
+        self.is_private = path is None
+        self._tester = tester
+        self._makes_folder = makes_folder
+        self._has_own_counts = path is None
+        self._upkeep = Upkeep(path)
+        self._db: sqlite3.Connection | None = None
+        self._process = os.getpid()
+        self._lock = threading.Lock()
+        register_at_fork(before=weak_callback(self.close))
+
+    def __del__(self) -> None:
+        self._leave_parent()
+        if self._db is not None:
+            self._db.close()
+
+    def connect(self) -> None:
+        """``send`` does that."""
+
+    def send(self, step: Step, now: float, timeout_s: float, last: LastSeen) -> Outcome:
+        db = self._acquire(now)
+        try:
+            try:
+                return self._apply(db, step, now)
+            except sqlite3.IntegrityError:
+                return self._read_rejected(db, step, now)
+        except sqlite3.Error as error:
+            raise self._failure(error) from None
+        finally:
+            self._lock.release()
+
+    def save_plans(self, plans: Mapping[str, Plan], now: float) -> None:
+        for account, plan in plans.items():
+            with self._using(now) as db:
+                db.execute(_SAVE_PLAN, (account, *plan))
+                self._upkeep.writes += 1
+
+    def read_plan(self, account: str, now: float) -> Plan | None:
+        with self._using(now) as db:
+            row = db.execute(_READ_PLAN, (account, now)).fetchone()
+        return None if row is None else Plan(*row)
+
+    def set_aside(self, step: Step) -> bool:
+        return False
+
+    def take_set_aside(self) -> Iterator[Step]:
+        return iter(())
+
+    def maintain(self, now: float) -> bool:
+        if self._db is None:
+            return False
+        if self._upkeep.is_sweep_due(now):
+            with suppress(NotReadyError), self._using(now) as db:
+                self._upkeep.sweep(db, now)
+        self._upkeep.checkpoint_if_due()
+        return self.path is not None and self._upkeep.has_work
+
+    def forget(self, matches: Callable[[str], bool]) -> None:
+        if self._db is None or not self._has_own_counts:
+            return
+        tables = ["ezthrottle_counts", "ezthrottle_hits", *(["ezthrottle_plans"] if self.path is None else [])]
+        with suppress(StoreError), self._using(time.time()) as db:
+            db.create_function("matches", 1, matches)
+            for table in tables:
+                db.execute(f"DELETE FROM {table} WHERE matches(account)")  # noqa: S608 - our own names
+
+    def reset(self) -> None:
+        """The file is not changed: the counts are this process's own from now on."""
+        if not self._has_own_counts:
+            self.close()
+            self._has_own_counts = True
+        self.forget(lambda account: True)
+
+    def close(self) -> None:
+        """The last connection to a file moves the log into it. One that has counts of its own stays open."""
+        self._leave_parent()
+        self._upkeep.close()
+        if not self._has_own_counts and self._lock.acquire(timeout=1.0):
+            self._disconnect_locked()
+            self._lock.release()
+
+    def _apply(self, db: sqlite3.Connection, step: Step, now: float) -> Outcome:
+        entries = step.entries
+        values: list[Any] = [now, step.mode == "try"]
+        for entry in entries:
+            values += astuple(entry)
+        for row in step.rows:
+            values += (row.customer, row.tier, row.month, row.requests, row.over_quota, row.tokens)
+        if entries or step.rows:
+            db.execute(_insert(len(entries), len(step.rows)), values)
+        else:
+            self._upkeep.write(db)
+        self._upkeep.writes += 1
+
+        is_over = False
+        counts = []
+        for entry, fields in zip(entries, db.execute(_READ_ANSWERS, (now, len(entries))).fetchall(), strict=True):
+            counts.append(Count.of(entry, fields[:-1], now))
+            is_over = is_over or fields[-1] == 1
+        return Outcome(is_applied=True, is_over=is_over, counts=counts)
+
+    def _read_rejected(self, db: sqlite3.Connection, step: Step, now: float) -> Outcome:
+        reads = [replace(entry, cost=0, opens=0) for entry in step.entries]
+        counts = self._apply(db, Step(reads, (), "add"), now).counts
+        pairs = zip(step.entries, counts, strict=True)
+        if all(count.has_room(entry) for entry, count in pairs if entry.check == REJECTS):
+            raise NotReadyError("another worker has just made room")
+        return Outcome(is_applied=False, is_over=True, counts=counts)
+
+    @contextmanager
+    def _using(self, now: float) -> Iterator[sqlite3.Connection]:
+        db = self._acquire(now)
+        try:
+            yield db
+        except sqlite3.Error as error:
+            raise self._failure(error) from None
+        finally:
+            self._lock.release()
+
+    def _acquire(self, now: float) -> sqlite3.Connection:
+        """Take the lock, and return the connection."""
+        if self._process != os.getpid():
+            self._leave_parent()
+        if not self._lock.acquire(timeout=_LOCK_WAIT_S):
+            raise NotReadyError("it is slow")
+        try:
+            if self._db is None:
+                self._db = self._open(now)
+            return self._db
+        except BaseException as error:
+            failure = self._failure(error) if isinstance(error, sqlite3.Error | OSError) else error
+            self._lock.release()
+            raise failure from None
+
+    def _open(self, now: float) -> sqlite3.Connection:
+        # Older versions have no upserts.
+        if sqlite3.sqlite_version_info < (3, 24):
+            raise sqlite3.NotSupportedError(f"use a Python with SQLite 3.24 or newer, not {sqlite3.sqlite_version}")
+        if self.path is not None:
+            self._create(self.path)
+
+        db = sqlite3.connect(self.path or ":memory:", timeout=0, isolation_level=None, check_same_thread=False)
+        try:
+            # A step rewrites whole pages, so these are small.
+            db.executescript("PRAGMA page_size = 1024; PRAGMA temp_store = MEMORY; PRAGMA wal_autocheckpoint = 0")
+            db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL")
+            prepare(db, self.path, now)
+            if self._tester and not self._has_own_counts:
+                db.execute("INSERT OR IGNORE INTO ezthrottle_about VALUES ('tester', ?)", (self._tester,))
+                self._has_own_counts = read_about(db, "tester") != self._tester
+            if self._has_own_counts and self.path is not None:
+                db.executescript(";".join([*(f"CREATE TEMP {table}" for table in COUNT_TABLES), HITS_INDEX]))
+            db.executescript(_STEP)
+        except BaseException:
+            db.close()
+            raise
+        return db
+
+    def _create(self, path: Path) -> None:
+        if self._makes_folder:
+            make_folder(path.parent)
+        # SQLite would let other users read the file. Opening and closing one that exists would drop this process's
+        # POSIX locks on it, hence O_EXCL.
+        with suppress(FileExistsError):
+            os.close(open_private(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, like=path))
+
+    def _failure(self, error: sqlite3.Error | OSError) -> StoreError:
+        """Call it under the lock."""
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF in _LOCKED:
+            return NotReadyError("it is locked")
+        # An operator may repair or replace the file.
+        if not self._has_own_counts:
+            self._disconnect_locked()
+        return StoreError(str(error))
+
+    def _disconnect_locked(self) -> None:
+        db, self._db = self._db, None
+        if db is not None:
+            db.close()
+
+    def _leave_parent(self) -> None:
+        """A server may fork without running Python's hooks."""
+        if self._process != os.getpid():
+            self._process = os.getpid()
+            self._lock = threading.Lock()
+            _INHERITED.extend(filter(None, (self._db, self._upkeep.db)))
+            self._db = None
+            self._upkeep = Upkeep(self.path)
+
+
+@cache
+def _insert(entries: int, rows: int) -> str:
+    """Return the statement for a step. Its first two variables are the time, and whether it may be rejected."""
+    parts = [f"(?1, ?2, {position}, 1{', ?' * 14})" for position in range(entries)]
+    parts += [f"(?1, ?2, {entries}, 0{', ?' * 6}{', 0' * 8})"] * rows
+    return "INSERT INTO part VALUES " + ", ".join(parts)  # noqa: S608 - only numbers

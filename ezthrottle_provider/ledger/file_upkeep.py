@@ -1,0 +1,104 @@
+"""The housekeeping of the ledger's file: it deletes what has expired, and moves the write-ahead log into the file.
+
+SQLite before 3.51.3 can corrupt a file if a writer starts the log anew just while a checkpoint begins
+(https://sqlite.org/wal.html#walresetbug). A writer does that only if all of the log is in the file. So checkpoints take
+turns, and each first writes something itself.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from ezthrottle_provider.internal.private_files import try_lock
+
+_CHECKPOINT_EVERY_S: Final = 5.0  # what a power failure can lose
+_CHECKPOINT_EVERY_WRITES: Final = 1_000
+# A log that is written without a pause never starts anew. Beyond this size, writers wait for that.
+_MAX_LOG_PAGES: Final = 20_000
+_BUSY_TIMEOUT_S: Final = 0.05
+_SWEEP_EVERY_S: Final = 60.0
+_SWEPT_ROWS: Final = 500  # at a time, so that the file is locked for about a millisecond
+
+_NEXT_ACCOUNT: Final = "SELECT account FROM ezthrottle_counts WHERE account > ? ORDER BY account LIMIT 1 OFFSET ?"
+_EXPIRED: Final = "FROM ezthrottle_counts WHERE account > :after AND account <= :last AND ends <= :now"
+_SWEEP: Final = (
+    f"DELETE FROM ezthrottle_hits WHERE (account, label) IN (SELECT account, label {_EXPIRED})",  # noqa: S608
+    f"DELETE {_EXPIRED}",
+    """DELETE FROM ezthrottle_plans
+        WHERE account IN (SELECT account FROM ezthrottle_plans WHERE ends <= :now LIMIT :rows)""",
+)
+_AFTER_ALL: Final = "\U0010ffff"
+
+
+class Upkeep:
+    """That of one process. Only one thread at a time may call its methods, except for ``close``."""
+
+    def __init__(self, path: Path | None) -> None:
+        self.writes = 0  # since the last checkpoint
+        self.db: sqlite3.Connection | None = None  # for checkpoints, which must not keep requests waiting
+        self._path = path
+        self._lock = threading.Lock()  # guards ``db``
+        self._checkpoint_at = time.monotonic()
+        self._swept_at: float | None = None
+        self._swept_until = ""  # an account; empty between two sweeps
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self.writes or self._swept_until)
+
+    def write(self, db: sqlite3.Connection) -> None:
+        db.execute("REPLACE INTO ezthrottle_about VALUES ('written', hex(randomblob(4)))")
+
+    def is_sweep_due(self, now: float) -> bool:
+        if self._swept_at is None:
+            self._swept_at = now
+        return bool(self._swept_until) or abs(now - self._swept_at) >= _SWEEP_EVERY_S
+
+    def sweep(self, db: sqlite3.Connection, now: float) -> None:
+        """Look at the next few accounts."""
+        last = db.execute(_NEXT_ACCOUNT, (self._swept_until, _SWEPT_ROWS)).fetchone()
+        values = {"after": self._swept_until, "last": last[0] if last else _AFTER_ALL, "now": now, "rows": _SWEPT_ROWS}
+        for statement in _SWEEP:
+            db.execute(statement, values)
+        self._swept_until = last[0] if last else ""
+        self._swept_at = now
+
+    def checkpoint_if_due(self) -> None:
+        """A failure is left to the next step to report."""
+        is_due = self.writes >= _CHECKPOINT_EVERY_WRITES or time.monotonic() - self._checkpoint_at > _CHECKPOINT_EVERY_S
+        if self._path is None or not self.writes or not is_due:
+            return
+        self.writes = 0
+        self._checkpoint_at = time.monotonic()
+
+        # SQLite has no locks on this file, so closing it drops none.
+        with (
+            self._lock,
+            suppress(OSError, sqlite3.Error),
+            Path(f"{os.path.realpath(self._path)}-wal").open("rb") as log,
+        ):
+            if try_lock(log.fileno()):
+                self._checkpoint_locked(self._path)
+
+    def close(self) -> None:
+        with self._lock:
+            db, self.db = self.db, None
+            if db is not None:
+                db.close()
+
+    def _checkpoint_locked(self, path: Path) -> None:
+        if self.db is None:
+            self.db = sqlite3.connect(path, timeout=_BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+        self.db.executescript("PRAGMA wal_autocheckpoint = 0; PRAGMA synchronous = NORMAL")
+
+        self.write(self.db)
+        _, pages, _ = self.db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        if pages > _MAX_LOG_PAGES:
+            self.write(self.db)
+            self.db.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()

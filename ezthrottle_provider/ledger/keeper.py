@@ -1,0 +1,79 @@
+"""The ledger's thread. It runs only while there is work, so an idle process has none."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from ezthrottle_provider.internal.lifetimes import ThreadSignal, join_at_exit
+
+_INTERVAL_S: Final = 0.25
+
+
+class Keeper:
+    """Calls ``do_round`` four times a second, for as long as that returns True or ``note_work`` is called."""
+
+    def __init__(self, do_round: Callable[[], bool]) -> None:
+        self._do_round = do_round
+        self._process = os.getpid()
+        self._running = threading.Lock()  # held while there is a thread
+        self._signal = ThreadSignal()
+        self._has_work = False
+        self._thread: threading.Thread | None = None
+
+    def note_work(self) -> None:
+        """Have a round follow within the interval. Never waits for a lock, so a finalizer may call it."""
+        self._has_work = True
+        # A server may fork without running Python's hooks.
+        if self._process != os.getpid():
+            self._process = os.getpid()
+            self._running = threading.Lock()
+        if not self._running.acquire(blocking=False):
+            return
+
+        # Under gevent, only a signal that is made after the patching lets other greenlets run.
+        self._signal = ThreadSignal()
+        self._thread = threading.Thread(target=self._run, name="ezthrottle-ledger", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            # The system has no thread left, or the interpreter is ending. The next call tries again.
+            self._running.release()
+
+    def hurry(self) -> None:
+        """Have a round follow at once."""
+        self.note_work()
+        self._signal.wake()
+
+    def finish(self) -> None:
+        """Let the next round begin at once, if one is due, and complete it even if the process ends just now."""
+        if self._thread is not None:
+            join_at_exit(self._thread)
+            self._signal.wake()
+
+    def join(self, timeout_s: float) -> None:
+        """Wait until the thread has ended. ``do_round`` must be returning False."""
+        self.finish()
+        # The thread may be just starting, or this one.
+        with suppress(RuntimeError):
+            if self._thread is not None:
+                self._thread.join(timeout_s)
+
+    def _run(self) -> None:
+        while True:
+            try:
+                self._signal.wait(_INTERVAL_S)
+                self._has_work = False
+                if self._do_round():
+                    self._has_work = True
+            except BaseException:  # a later request must be able to start another thread
+                self._running.release()
+                raise
+            if not self._has_work:
+                self._running.release()
+                # Work that was noted just now has found the thread running.
+                if not (self._has_work and self._running.acquire(blocking=False)):
+                    return

@@ -1,0 +1,458 @@
+"""The ledger of one process: it takes steps to the store, and goes on alone while that fails.
+
+1. No request fails because of the store, and none waits for it longer than its ``Patience``.
+2. After a failure, no request asks the store until the ledger's thread has reached it again. Meanwhile steps are
+   applied to the last counts that were seen, and added to the backlog.
+3. A step whose reply is lost may or may not have been applied. It is sent again under its number: as "add" if its
+   request was served, and else as "undo". So the store ends up with exactly what was served.
+4. A remote store is asked about a used-up counter about twice a second.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from ezthrottle_provider.internal.process_hooks import register_at_fork, weak_callback
+from ezthrottle_provider.loops.steps import Steps, T, run_blocking
+
+from .backlog import Backlog
+from .errors import NotReadyError, StoreError
+from .keeper import Keeper
+from .last_counts import LastCounts, Seen
+from .patience import Patience
+from .plans import Plan
+from .steps import IGNORES, REJECTS, Count, Entry, Outcome, Row, Sent, Step, Store
+
+_FRESH_S: Final = 0.5  # rule 4
+_TIMEOUT_S: Final = 1.0  # of what no request waits for
+# The last counts have no next try, and all workers of a deploy bring theirs at once.
+_LAST_TIMEOUT_S: Final = 10.0
+# A lock is held for microseconds, unless its holder has lost the CPU. So the first tries follow at once.
+_QUICK_TRIES: Final = 3
+_PAUSE_S: Final = 0.0002
+_MAX_PAUSE_S: Final = 0.004
+# Each step that was set aside makes the pause before the next ones longer, so that a long outage leaves few.
+_SET_ASIDE_PAUSE_S: Final = 0.01
+_BEHIND_BATCHES: Final = 100
+_LOG_INTERVAL_S: Final = 60.0
+_FAILED: Final = "cannot use %s, so this worker counts quotas for itself, and adds its usage later: %s"
+
+_log = logging.getLogger("ezthrottle_provider")
+
+
+class _Posted(NamedTuple):
+    """A step whose reply nobody waits for."""
+
+    step: Step
+    sent: Sent
+    at: float
+
+
+class Ledger:
+    """Thread-safe. ``clock`` returns Unix time, and ``on_alert`` gets each count that has ``is_alert``."""
+
+    def __init__(
+        self,
+        store: Store,
+        clock: Callable[[], float] = time.time,
+        on_alert: Callable[[Entry, Count], None] = lambda entry, count: None,
+    ) -> None:
+        self.store = store
+        self.clock = clock
+        self._on_alert = on_alert
+        self._start_anew()
+        register_at_fork(after_in_child=weak_callback(self._start_anew))
+
+    def _start_anew(self) -> None:
+        """A forked child leaves the backlog to its parent."""
+        self._failure: StoreError | None = None  # set during an outage
+        self._logged_at = -inf
+        self._is_failure_logged = False
+        self._keeper = Keeper(self._do_round)
+        self._is_closing = False
+        self._posted: deque[_Posted] = deque()
+        self._set_aside_count = 0  # in this outage
+        self._set_aside_at = -inf
+        self._flushing = threading.Lock()
+
+        # This guards the next two. The garbage collector may end a request inside it.
+        self._lock = threading.RLock()
+        self._last = LastCounts()
+        self._backlog = Backlog()
+
+    # -- for requests --------------------------------------------------------------------------------------------
+
+    def apply(self, step: Step, patience: Patience) -> Steps[Outcome]:
+        """Apply a step, or reject it. If the wait is interrupted, a step that might be rejected has no effect."""
+        now = self.clock()
+        if self.store.is_remote and step.mode == "try" and self._seems_used_up(step.entries, now):
+            counts = self._counts_at_rest(step.entries, now)
+            if counts is not None:
+                return Outcome(is_applied=False, is_over=True, counts=counts)
+
+        if self._failure is None:
+            began_at = time.monotonic()
+            try:
+                return (yield from self._ask(step, now, began_at + patience.timeout_s(), self._await_connection))
+            except StoreError as error:
+                self._go_down(error)
+            except GeneratorExit:
+                self._add_later(step, is_wanted=step.mode == "add")
+                raise
+            finally:
+                patience.record(began_at)
+        return self._apply_alone(step)
+
+    def post(self, step: Step) -> None:
+        """Begin a step whose mode is "add". Never waits."""
+        now = self.clock()
+        for _ in range(_QUICK_TRIES if self._failure is None else 0):
+            with suppress(StoreError):
+                sent = self.store.send(step, now, _TIMEOUT_S, self._last)
+                if isinstance(sent, Outcome):
+                    self._record(step, sent, now)
+                else:
+                    self._posted.append(_Posted(step, sent, now))
+                    self._note_work()
+                return
+
+        self._apply_alone(step)
+        if self._failure is None:
+            # The thread finds out whether this is an outage.
+            self.start()
+
+    def add_usage(self, row: Row) -> None:
+        """Add to the report in the background."""
+        with self._lock:
+            self._backlog.add_row(row)
+        self._note_work()
+
+    def save_plan(self, account: str, plan: Plan) -> None:
+        """Store a plan in the background."""
+        with self._lock:
+            self._backlog.add_plan(account, plan)
+        self._note_work()
+
+    def last_count(self, entry: Entry, now: float) -> Count | None:
+        """Return the count that this process has last seen, however long ago."""
+        return self._last.count_of(entry, now)
+
+    def peek(self, entries: Sequence[Entry], now: float) -> list[Count | None]:
+        """Return the counts that are known without a wait: a local store's, or those seen a moment ago."""
+        if entries and not self.store.is_remote and self._failure is None:
+            self.post(Step(entries, (), "add"))
+        counts = []
+        for entry in entries:
+            seen = self._last.find(entry)
+            is_fresh = seen is not None and (self._failure is not None or now - seen.at <= _FRESH_S)
+            counts.append(self._last.count_of(entry, now) if is_fresh else None)
+        return counts
+
+    def known_rejection(self, entries: Sequence[Entry], now: float) -> list[Count] | None:
+        """Return the counts if one of them is used up, and it takes no wait to be sure of that."""
+        if not self._seems_used_up(entries, now):
+            return None
+        if self._failure is not None:
+            return [self._last.count_of(entry, now) or Count() for entry in entries]
+
+        self._take_replies()
+        counts = self._counts_at_rest(entries, now) if self.store.is_remote else None
+        is_being_read = any(_is_read_of(posted.step, entries) for posted in tuple(self._posted))
+        if counts is None and not is_being_read:
+            self.post(Step([replace(entry, check=IGNORES, cost=0, opens=0) for entry in entries], (), "add"))
+            counts = self._counts_at_rest(entries, self.clock())
+        return counts if self._seems_used_up(entries, now) else None
+
+    def _seems_used_up(self, entries: Sequence[Entry], now: float) -> bool:
+        for entry in entries:
+            count = self._last.count_of(entry, now) if entry.check == REJECTS else None
+            if count is not None and count.is_used_up(entry):
+                return True
+        return False
+
+    def _counts_at_rest(self, entries: Sequence[Entry], now: float) -> list[Count] | None:
+        """Return the counts if a step that has changed nothing has seen all of them a moment ago."""
+        counts = []
+        for entry in entries:
+            seen = self._last.find(entry)
+            if seen is None or not seen.is_at_rest or not 0.0 <= now - seen.at <= _FRESH_S:
+                return None
+            counts.append(self._last.count_of(entry, now) or Count())
+        return counts
+
+    def _await_connection(self) -> None:
+        if self._failure is not None:
+            raise StoreError(str(self._failure))
+        if self.store.is_remote:
+            self._keeper.hurry()
+
+    # -- for operators: these block, and raise ``StoreError`` ----------------------------------------------------
+
+    def apply_now(self, step: Step) -> Outcome:
+        """Apply a step whose mode is "add", after all that this process has yet to add. After an error it is undone."""
+        self.flush()
+        try:
+            return self._ask_blocking(step, _TIMEOUT_S)
+        except StoreError as error:
+            self._add_later(step, is_wanted=False)
+            self._go_down(error)
+            raise
+
+    def read_plan(self, account: str) -> Plan | None:
+        self.flush()
+        return _when_ready(lambda: self.store.read_plan(account, self.clock()))
+
+    def flush(self, timeout_s: float = _TIMEOUT_S) -> None:
+        """Connect, and send the backlog."""
+        with self._flushing:
+            self._take_replies(may_wait=True)
+            try:
+                self._send_backlog(timeout_s)
+            except StoreError as error:
+                self._go_down(error)
+                raise
+
+    # -- the life cycle ------------------------------------------------------------------------------------------
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the store lacks more than the usage of the last moment."""
+        return self._backlog.batches > (_BEHIND_BATCHES if self._failure is None else 0)
+
+    def start(self) -> None:
+        """Connect in the background, so that no request has to wait for that."""
+        if not self.store.is_private:
+            self._keeper.hurry()
+
+    def use(self, store: Store) -> None:
+        """Leave the store for another, and take nothing along."""
+        self.close()
+        self.store = store
+        self._start_anew()
+
+    def forget(self, matches: Callable[[str], bool]) -> None:
+        """Drop what this process has of the matching accounts."""
+        self._take_replies(may_wait=True)
+        with self._lock:
+            self._backlog.forget(matches)
+            self._last.forget(matches)
+        self.store.forget(matches)
+
+    def close(self) -> None:
+        """Send the backlog, and disconnect. Never raises. Idempotent, and steps may still follow."""
+        self._is_closing = True
+        self._keeper.join(_LAST_TIMEOUT_S)
+        self._take_replies(may_wait=True)
+        self._send_last()
+        if self._backlog.batches:
+            _log.warning("the last usage of this worker is not recorded, because it cannot use %s", self.store.name)
+        self.store.close()
+        self._is_closing = False
+
+    def close_soon(self) -> None:
+        """Let the thread send the backlog and end. This does not block, so a finalizer may call it."""
+        self._is_closing = True
+        self._keeper.finish()
+
+    def _note_work(self) -> None:
+        if not self.store.is_private:
+            self._keeper.note_work()
+        elif not self._flushing.locked():
+            self._do_round()
+
+    def _do_round(self) -> bool:
+        """Do the work of the thread. Return whether there is more."""
+        if self._is_closing:
+            self._send_last()
+            return False
+
+        try:
+            self.flush()
+            return self.store.maintain(self.clock()) or bool(self._backlog or self._posted)
+        except StoreError as error:
+            self._go_down(error)
+        if time.monotonic() - self._set_aside_at > self._set_aside_count * _SET_ASIDE_PAUSE_S:
+            self._set_backlog_aside()
+        return True
+
+    def _send_last(self) -> None:
+        try:
+            if self._backlog or self._posted:
+                self.flush(_TIMEOUT_S if self.store.is_remote else _LAST_TIMEOUT_S)
+        except StoreError:
+            self._set_backlog_aside()
+
+    # -- asking the store ----------------------------------------------------------------------------------------
+
+    def _ask(self, step: Step, now: float, deadline: float, prepare: Callable[[], None]) -> Steps[Outcome]:
+        """``deadline`` is from ``time.monotonic``. ``prepare`` is called before each further try."""
+        tries = 0
+        while True:
+            try:
+                sent = self.store.send(step, now, deadline - time.monotonic(), self._last)
+                outcome = sent if isinstance(sent, Outcome) else (yield from sent.outcome())
+                break
+            except NotReadyError:
+                # A process that has stalled gets its quick tries all the same.
+                if tries >= _QUICK_TRIES and time.monotonic() > deadline:
+                    raise
+            prepare()
+            tries += 1
+            if tries >= _QUICK_TRIES:
+                yield min(_MAX_PAUSE_S, _PAUSE_S * (tries // _QUICK_TRIES))
+            now = self.clock()
+
+        self._record(step, outcome, now)
+        return outcome
+
+    def _ask_blocking(self, step: Step, timeout_s: float) -> Outcome:
+        now = self.clock()
+        # What was counted in a window that has ended must not count in the next.
+        step.entries = [entry for entry in step.entries if entry.ends > now]
+        prepare = self.store.connect if self.store.is_remote else lambda: None
+        return run_blocking(self._ask(step, now, time.monotonic() + timeout_s, prepare))
+
+    def _record(self, step: Step, outcome: Outcome, at: float) -> None:
+        has_changed = False
+        for entry in step.entries if outcome.is_applied else ():
+            has_changed = has_changed or bool(entry.cost or entry.opens)
+        with self._lock:
+            for entry, count in zip(step.entries, outcome.counts, strict=True):
+                self._last.put(entry, Seen(count, at, not has_changed))
+
+        if has_changed:
+            if not self.store.is_remote:
+                self._note_work()
+            for entry, count in zip(step.entries, outcome.counts, strict=True):
+                if count.is_alert:
+                    self._on_alert(entry, count)
+
+    def _take_replies(self, *, may_wait: bool = False) -> None:
+        """Record the outcomes of the steps that were posted."""
+        for _ in range(len(self._posted)):
+            with self._lock:
+                if not self._posted or not (may_wait or self._posted[0].sent.is_due):
+                    return
+                step, sent, at = self._posted.popleft()
+            try:
+                self._record(step, run_blocking(sent.outcome()), at)
+            except StoreError:
+                self._add_later(step, is_wanted=True)
+
+    def _send_backlog(self, timeout_s: float) -> None:
+        if self.store.is_remote:
+            self.store.connect()
+        while self._backlog.plans:
+            self._send_plans()
+        for step in self.store.take_set_aside():
+            self._ask_blocking(step, timeout_s)
+        self._send_batches(timeout_s)
+
+        if self._failure is not None:
+            # Unlike an open connection or file, this shows that the store takes steps.
+            self._ask_blocking(Step([], (), "add"), timeout_s)
+            self._come_up()
+            self._send_batches(timeout_s)
+
+    def _send_plans(self) -> None:
+        with self._lock:
+            plans = self._backlog.take_plans()
+        try:
+            _when_ready(lambda: self.store.save_plans(plans, self.clock()))
+        except StoreError:
+            with self._lock:
+                for account, plan in plans.items():
+                    self._backlog.add_plan(account, plan)
+            raise
+
+    def _send_batches(self, timeout_s: float) -> None:
+        # Requests add to the backlog meanwhile, so there may be no end to it.
+        for _ in range(self._backlog.batches):
+            with self._lock:
+                step = self._backlog.take()
+            if step is None:
+                return
+            try:
+                self._ask_blocking(step, timeout_s)
+            except StoreError:
+                with self._lock:
+                    self._backlog.add(step, self.clock())
+                raise
+
+    # -- outages -------------------------------------------------------------------------------------------------
+
+    def _apply_alone(self, step: Step) -> Outcome:
+        with self._lock:
+            outcome = self._last.decide(step, self.clock())
+        if outcome.is_applied:
+            # The store adds each entry only while the window lasts that it was counted in.
+            pairs = zip(step.entries, outcome.counts, strict=True)
+            entries = [_counted_in(entry, count) for entry, count in pairs]
+            step = replace(step, entries=entries)
+        if outcome.is_over and not step.number:
+            step = replace(step, rows=[row._replace(over_quota=row.requests) for row in step.rows])
+        self._add_later(step, is_wanted=outcome.is_applied)
+        return outcome
+
+    def _add_later(self, step: Step, *, is_wanted: bool) -> None:
+        """Rule 3."""
+        if is_wanted or step.number:
+            with self._lock:
+                self._backlog.add(replace(step, mode="add" if is_wanted else "undo"), self.clock())
+        self._note_work()
+
+    def _set_backlog_aside(self) -> None:
+        for _ in range(self._backlog.batches):
+            with self._lock:
+                step = self._backlog.take()
+            if step is not None and not self.store.set_aside(step):
+                with self._lock:
+                    self._backlog.add(step, self.clock())
+                return
+            self._set_aside_count += 1
+            self._set_aside_at = time.monotonic()
+
+    def _go_down(self, error: StoreError) -> None:
+        was_up = self._failure is None
+        self._failure = StoreError(str(error))
+        # A store that is slow fails again and again.
+        if was_up and time.monotonic() - self._logged_at > _LOG_INTERVAL_S:
+            self._logged_at = time.monotonic()
+            self._is_failure_logged = True
+            _log.warning(_FAILED, self.store.name, error)
+
+    def _come_up(self) -> None:
+        self._failure = None
+        self._set_aside_count = 0
+        if self._is_failure_logged:
+            self._is_failure_logged = False
+            _log.warning("quotas are counted in %s again", self.store.name)
+
+
+def _when_ready(call: Callable[[], T]) -> T:
+    deadline = time.monotonic() + _TIMEOUT_S
+    while time.monotonic() < deadline:
+        with suppress(NotReadyError):
+            return call()
+        time.sleep(_MAX_PAUSE_S)
+    return call()
+
+
+def _counted_in(entry: Entry, count: Count) -> Entry:
+    return replace(entry, ends=count.ends) if entry.kind == "fixed-window" and count.ends else entry
+
+
+def _is_read_of(step: Step, entries: Sequence[Entry]) -> bool:
+    return len(step.entries) == len(entries) and all(
+        (sent.account, sent.label, sent.cost) == (entry.account, entry.label, 0)
+        for sent, entry in zip(step.entries, entries, strict=True)
+    )

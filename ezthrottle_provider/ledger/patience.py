@@ -1,0 +1,43 @@
+"""How long a request waits for the store."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+# The first and the second add up to less than the half second that the manual promises.
+_PATIENCE_S: Final = 0.35
+_MIN_TIMEOUT_S: Final = 0.1
+_SLOW_S: Final = 0.05
+_MEMORY_S: Final = 1.0
+
+
+class Patience:
+    """The time that one request has left for all of its steps. ``blocks_loop``: its waits stop an event loop."""
+
+    __slots__ = ("blocks_loop", "waited_s")
+
+    # A request that stops its loop delays all others, so the slow waits of such requests add up.
+    _blocked_s = 0.0
+    _blocked_at = 0.0
+
+    def __init__(self) -> None:
+        self.waited_s = 0.0
+        self.blocks_loop = False
+
+    def timeout_s(self) -> float:
+        waited_s = self.waited_s
+        if self.blocks_loop and time.monotonic() - Patience._blocked_at < _MEMORY_S:
+            if Patience._blocked_s > _PATIENCE_S:
+                return _SLOW_S
+            waited_s = max(waited_s, Patience._blocked_s)
+        return max(_MIN_TIMEOUT_S, _PATIENCE_S - waited_s)
+
+    def record(self, began_at: float) -> None:
+        """Record a wait that has just ended. ``began_at`` is from ``time.monotonic``."""
+        now = time.monotonic()
+        self.waited_s += now - began_at
+        if self.blocks_loop and now - began_at > _SLOW_S:
+            earlier_s = Patience._blocked_s if began_at - Patience._blocked_at < _MEMORY_S else 0.0
+            Patience._blocked_s = earlier_s + now - began_at
+            Patience._blocked_at = now

@@ -1,0 +1,143 @@
+"""Writes steps and plans as calls to Redis, and reads the replies. The names of the keys are a stored format."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.errors import BadReplyError
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
+
+from .plans import Plan
+from .steps import Count, Entry, LastSeen, Outcome, Step
+
+# These scripts are internals of ``limits``, so ``pyproject.toml`` bounds its major version.
+_OF_LIMITS: Final = {
+    "acquire_moving": "acquire_moving_window",
+    "read_moving": "moving_window",
+    "acquire_sliding": "acquire_sliding_window",
+    "read_sliding": "sliding_window",
+}
+_SAVE_PLANS: Final = Script("save_plans", read_lua("save_plans", __package__))
+_READ_PLANS: Final = Script("read_plans", "return redis.call('MGET', unpack(KEYS))")
+# A window that seems to have less time left may have ended in Redis.
+_MIN_RESTORED_S: Final = 1.0
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder().decode
+
+
+def _functions_of_limits() -> str:
+    """Importing ``limits`` would take longer than importing this whole library."""
+    spec = find_spec("limits")
+    assert spec is not None
+    folder = Path(spec.origin or "").parent / "resources" / "redis" / "lua_scripts"
+    sources = {name: (folder / f"{file}.lua").read_text(encoding="utf-8") for name, file in _OF_LIMITS.items()}
+    return "".join(f"local function {name}(KEYS, ARGV)\n{source}\nend\n" for name, source in sources.items())
+
+
+STEP: Final = Script("step", _functions_of_limits() + read_lua("step", __package__))
+
+
+def keys_of(step: Step, names: KeyNames) -> list[str]:
+    prefix = names.key("")
+    keys = [f"{prefix}receipts:{step.sender}", f"{prefix}usage:months"]
+    for entry in step.entries:
+        key = f"{prefix}quota:{entry.account}" if entry.spare else f"{prefix}quota:{entry.account}/{entry.label}"
+        keys += (key, key + (" credit" if entry.kind == "fixed-window" else " previous"), key + " state")
+    for row in step.rows:
+        keys.append(f"{prefix}usage:{row.month}")
+    return keys
+
+
+def argument_of(
+    step: Step, now: float, last: LastSeen | None = None, answered: Sequence[int] = (), confirmed: int = -1
+) -> bytes:
+    floors = [_floor_of(entry, now, last) for entry in step.entries]
+    rows = [(row.month, row.customer and field_of(row.customer, row.tier), *row[3:]) for row in step.rows]
+    return _encode((step.mode, step.sender, step.number, answered, confirmed, now, step.entries, floors, rows))
+
+
+def outcome_of(step: Step, line: bytes, now: float) -> Outcome:
+    """Raises ``BadReplyError``."""
+    try:
+        is_applied, is_over, *counts = _decode(line)
+        pairs = zip(step.entries, counts, strict=True)
+        return Outcome(is_applied == 1, is_over == 1, [Count.of(entry, fields, now) for entry, fields in pairs])
+    except (TypeError, ValueError):
+        raise BadReplyError("step: the reply is malformed") from None
+
+
+@lru_cache(maxsize=4096)
+def field_of(*names: str) -> str:
+    """Return the field in a month's hash for a customer, a tier and perhaps a file."""
+    return json.dumps(names, separators=(",", ":"))
+
+
+def call_step(client: RedisClient, names: KeyNames, step: Step, now: float, confirmed: int = -1) -> Outcome:
+    """Apply a step without the pipeline. This and the next functions raise the errors of ``RedisClient.call``."""
+    [line] = client.call([(STEP, keys_of(step, names), [argument_of(step, now, confirmed=confirmed)])])
+    return outcome_of(step, line, now)
+
+
+def save_plans(client: RedisClient, names: KeyNames, plans: Mapping[str, Plan], now: float) -> None:
+    arguments = []
+    for stated_at, expires_at, fields in plans.values():
+        arguments += [f"{stated_at!r} {expires_at:.0f} {fields}", str(round(1000 * max(1.0, expires_at - now)))]
+    client.call([(_SAVE_PLANS, _plan_keys(names, plans), arguments)])
+
+
+def read_plans(client: RedisClient, names: KeyNames, accounts: Sequence[str]) -> dict[str, Plan]:
+    """Return the plans of those accounts that have one."""
+    [values] = client.call([(_READ_PLANS, _plan_keys(names, accounts), [])])
+    plans = {}
+    for account, value in zip(accounts, values, strict=True):
+        # The key is missing, or another program has written to it.
+        with suppress(ValueError):
+            stated_at, expires_at, fields = (value or b"").decode().split(" ", 2)
+            plans[account] = Plan(float(stated_at), float(expires_at), fields)
+    return plans
+
+
+def forget_counts(client: RedisClient, names: KeyNames, account: str) -> int:
+    """Delete the counters and the plan of an account; return their number."""
+    prefix = names.key(f"quota:{account}/")
+    # Keys with another slash belong to other accounts, whose names start with "<account>/".
+    own = [key for key in _find_keys(client, prefix) if "/" not in key.removeprefix(prefix)]
+    client.delete(own)
+    return sum(not key.endswith(" state") for key in own)
+
+
+def reset_counts(client: RedisClient, names: KeyNames) -> None:
+    """Delete the counters and plans of all accounts. Scans all keys, so it is meant for tests."""
+    client.delete(list(_find_keys(client, names.key("quota:"))))
+
+
+def pattern_of(prefix: str) -> str:
+    """Return the pattern for SCAN that matches what starts with a prefix."""
+    return re.sub(r"[][*?\\]", r"\\\g<0>", prefix) + "*"
+
+
+def _floor_of(entry: Entry, now: float, last: LastSeen | None) -> tuple[float, float, float] | int:
+    count = last.count_of(entry, now) if last is not None and entry.kind == "fixed-window" else None
+    if count is None or count.ends - now < _MIN_RESTORED_S:
+        return 0
+    return (*count.stored, count.ends - now)
+
+
+def _plan_keys(names: KeyNames, accounts: Iterable[str]) -> list[str]:
+    # No window has this label.
+    return [names.key(f"quota:{account}/plan") for account in accounts]
+
+
+def _find_keys(client: RedisClient, prefix: str) -> set[str]:
+    return client.find_keys(prefix, pattern_of(prefix))

@@ -1,0 +1,259 @@
+"""The ledger's store with Redis. A step is one call of ``lua/step.lua``, on a pipeline that all requests share.
+
+Each step that changes something has a number. Redis keeps a receipt under it until the reply is known to have arrived,
+so a step may be sent any number of times.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sqlite3
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from itertools import count
+from math import inf
+from pathlib import Path
+from typing import Final
+
+from ezthrottle_provider.loops.steps import Steps
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.connection.pipeline import Pipeline, Reply, pack
+
+from . import redis_report, redis_steps
+from .errors import NotReadyError, StoreError
+from .importing import import_if_changed
+from .plans import Plan
+from .spool import Spool
+from .steps import LastSeen, Outcome, Row, Step
+
+_SHA: Final = redis_steps.STEP.sha.encode()
+_MAX_ANSWERED: Final = 64  # receipts that one step deletes
+# The old workers of a deploy may still write to the usage file or the spool for so long.
+_WATCH_FOR_S: Final = 120.0
+_LOOK_EVERY_S: Final = 2.0
+_TIDY_EVERY_S: Final = 86_400.0
+
+
+class RedisStore:
+    """Implements ``Store``. ``new_client`` returns a client of its own, and ``client`` is for all but steps.
+
+    ``file`` returns the path that the ledger would have without Redis. What that file has is added to Redis.
+    """
+
+    name = "Redis"
+    is_remote = True
+    is_private = False
+
+    def __init__(
+        self,
+        new_client: Callable[[], RedisClient],
+        client: RedisClient,
+        names: KeyNames,
+        *,
+        spool: Spool | None = None,
+        file: Callable[[], Path | None] = lambda: None,
+    ) -> None:
+        self._new_client = new_client
+        self._client = client
+        self._names = names
+        self._spool = spool
+        self._file = file
+        self._process = 0
+        self._start_anew()
+
+    def _start_anew(self) -> None:
+        self._process = os.getpid()
+        self._sender = secrets.token_hex(8)
+        self._numbers = count(1)
+        self._answered: deque[int] = deque()
+        self._confirmed = ("", 0)  # the month and the number of the last step whose usage Redis has
+        self._connector: RedisClient | None = None
+        self._pipeline: Pipeline | None = None
+        self._watched_until = inf
+        self._looked_at = self._spool_read_at = self._tidied_at = -inf
+
+    def connect(self) -> None:
+        if self._process != os.getpid():
+            self._start_anew()
+        if self._pipeline is not None:
+            # Redis may have closed a connection that was idle.
+            self._pipeline.read()
+            if not self._pipeline.failure:
+                return
+
+        self._pipeline = None
+        self._connector = self._connector or self._new_client()
+        with _as_store_error():
+            self._probe(self._connector)
+            pipeline = Pipeline(self._connector.detach(self._names.key("")))
+            self._import_file()
+        self._watched_until = min(self._watched_until, time.monotonic() + _WATCH_FOR_S)
+        self._spool_read_at = -inf
+        self._pipeline = pipeline
+
+    def send(self, step: Step, now: float, timeout_s: float, last: LastSeen) -> _Sent:
+        pipeline = self._pipeline
+        if pipeline is None or pipeline.failure or self._process != os.getpid():
+            raise NotReadyError("it is not connected")
+
+        is_first_try = not step.number
+        if is_first_try and _changes_something(step):
+            step.sender = self._sender
+            step.number = next(self._numbers)
+        is_own = step.sender == self._sender
+        answered = self._take_answered() if is_own else []
+        confirmed = self._confirmed_in(step.rows[0].month) if is_own and step.rows else -1
+
+        keys = [key.encode() for key in redis_steps.keys_of(step, self._names)]
+        argument = redis_steps.argument_of(step, now, last, answered, confirmed)
+        reply = pipeline.send(pack(b"EVALSHA", _SHA, b"%d" % len(keys), *keys, argument), time.monotonic() + timeout_s)
+        return _Sent(self, pipeline, reply, step, now, is_first_try=is_first_try)
+
+    def note_answer(self, step: Step, outcome: Outcome, *, is_first_try: bool) -> None:
+        if step.sender != self._sender or not outcome.is_applied or step.mode == "undo":
+            return
+        # An earlier try may still be on its way, and needs the receipt.
+        if is_first_try:
+            self._answered.append(step.number)
+            if step.rows:
+                self._confirmed = max(self._confirmed, (step.rows[0].month, step.number))
+
+    def save_plans(self, plans: Mapping[str, Plan], now: float) -> None:
+        with _as_store_error():
+            redis_steps.save_plans(self._client, self._names, plans, now)
+
+    def read_plan(self, account: str, now: float) -> Plan | None:
+        with _as_store_error():
+            return redis_steps.read_plans(self._client, self._names, [account]).get(account)
+
+    def set_aside(self, step: Step) -> bool:
+        return self._spool is not None and self._spool.save(step)
+
+    def take_set_aside(self) -> Iterator[Step]:
+        if self._spool is None or time.monotonic() - self._spool_read_at < _LOOK_EVERY_S:
+            return
+        for step, saved_at in self._spool.take_all():
+            with _as_store_error():
+                accounts = {entry.account for entry in step.entries} | {row.customer for row in step.rows}
+                forgotten = redis_report.forgotten_since(self._client, self._names, accounts, saved_at)
+            step.entries = [entry for entry in step.entries if entry.account not in forgotten]
+            step.rows = [row for row in step.rows if row.customer not in forgotten]
+            yield step
+        self._spool_read_at = time.monotonic()
+
+    def maintain(self, now: float) -> bool:
+        is_watching = time.monotonic() < self._watched_until and self._existing_file() is not None
+        with _as_store_error():
+            if is_watching and time.monotonic() - self._looked_at > _LOOK_EVERY_S:
+                self._import_file()
+            if time.monotonic() - self._tidied_at > _TIDY_EVERY_S:
+                redis_report.tidy_months(self._client, self._names, time.time())
+                self._tidied_at = time.monotonic()
+        return is_watching
+
+    def forget(self, matches: Callable[[str], bool]) -> None:
+        """This process has nothing of its own."""
+
+    def reset(self) -> None:
+        with _as_store_error():
+            redis_steps.reset_counts(self._client, self._names)
+
+    def close(self) -> None:
+        pipeline, self._pipeline = self._pipeline, None
+        if pipeline is not None:
+            pipeline.close()
+            with suppress(StoreError), _as_store_error():
+                self._check_usage_at_end()
+
+    def _check_usage_at_end(self) -> None:
+        """Only this process can notice that Redis has lost its last usage."""
+        if self._process == os.getpid() and self._confirmed[1]:
+            self._probe(self._client)
+
+    def _probe(self, client: RedisClient) -> None:
+        """Load the script, and check that Redis takes writes and still has this process's usage."""
+        month, confirmed = self._confirmed
+        step = Step([], [Row(month, "", "", 0)] if confirmed else [], "add", self._sender, next(self._numbers))
+        redis_steps.call_step(client, self._names, step, time.time(), confirmed)
+        self._answered.append(step.number)
+
+    def _existing_file(self) -> Path | None:
+        path = self._file()
+        return path if path is not None and os.path.exists(path) else None  # noqa: PTH110 - it raises nothing
+
+    def _import_file(self) -> None:
+        self._looked_at = time.monotonic()
+        if (path := self._existing_file()) is not None:
+            # ``ezthrottle usage`` warns of a file that cannot be read.
+            with suppress(OSError, sqlite3.Error):
+                import_if_changed(self._client, self._names, path)
+
+    def _take_answered(self) -> list[int]:
+        answered: list[int] = []
+        with suppress(IndexError):
+            while self._answered and len(answered) < _MAX_ANSWERED:
+                answered.append(self._answered.popleft())
+        return answered
+
+    def _confirmed_in(self, month: str) -> int:
+        confirmed_month, number = self._confirmed
+        return number if month == confirmed_month else 0
+
+
+class _Sent:
+    __slots__ = ("_is_first_try", "_now", "_pipeline", "_reply", "_step", "_store")
+
+    def __init__(
+        self, store: RedisStore, pipeline: Pipeline, reply: Reply, step: Step, now: float, *, is_first_try: bool
+    ) -> None:
+        self._store = store
+        self._pipeline = pipeline
+        self._reply = reply
+        self._step = step
+        self._now = now
+        self._is_first_try = is_first_try
+
+    @property
+    def is_due(self) -> bool:
+        if not self._reply.is_done:
+            self._pipeline.read()
+        return self._reply.is_done or time.monotonic() > self._reply.deadline
+
+    def outcome(self) -> Steps[Outcome]:
+        reply = self._reply
+        if not reply.is_done:
+            yield reply
+        if not reply.is_done:
+            self._pipeline.close("it has not answered in time")
+            raise StoreError(reply.failure)
+        if reply.line is None:
+            # Redis may only have closed an idle connection, or dropped its scripts.
+            raise (NotReadyError if self._is_first_try else StoreError)(reply.failure)
+
+        try:
+            outcome = redis_steps.outcome_of(self._step, reply.line, self._now)
+        except BadReplyError as error:
+            self._pipeline.close(str(error))
+            raise StoreError(str(error)) from None
+        self._store.note_answer(self._step, outcome, is_first_try=self._is_first_try)
+        return outcome
+
+
+def _changes_something(step: Step) -> bool:
+    """An empty step is sent to find out whether Redis takes writes."""
+    return bool(step.rows) or not step.entries or any(entry.cost or entry.opens for entry in step.entries)
+
+
+@contextmanager
+def _as_store_error() -> Iterator[None]:
+    try:
+        yield
+    except RedisUnavailableError as error:
+        raise StoreError(f"{error.advice} ({error.reason})") from None
+    except BadReplyError as error:
+        raise StoreError(str(error)) from None

@@ -1,0 +1,203 @@
+"""A *step*: what the ledger does at once, or not at all. It has an *entry* for each counter, and rows of usage.
+
+The rule, which ``sql/step.sql`` and ``lua/step.lua`` both follow::
+
+    an entry has room  =  used + open * estimate < amount  and  used + cost <= amount
+
+If an entry that ``REJECTS`` has no room, nothing changes. Otherwise each ``cost`` is added to its ``used``, each
+``opens`` to its ``open``, and the rows to the usage. A refund is a negative cost.
+
+``open`` counts the running requests whose cost may still change: to what they have spent, or to 0. It lapses a minute
+after the last of them began, because a worker that is killed closes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from ezthrottle_provider.internal.quota_notation import Strategy
+from ezthrottle_provider.loops.steps import Steps
+
+from .plans import Plan
+
+Kind: TypeAlias = Strategy | Literal["keyed"]
+Mode: TypeAlias = Literal["try", "add", "undo", "import", "raise"]
+
+# What it means if an entry has no room: nothing, that the step's usage is over quota, or that the step is rejected.
+IGNORES: Final = 0
+WATCHES: Final = 1
+REJECTS: Final = 2
+
+OPEN_FOR_S: Final = 60
+DECIMALS: Final = 9  # of a count
+# A key's bucket has this many counters of their own. Further keys share the ``spare`` ones, so its size is fixed.
+MAX_OWN_COUNTERS: Final = 32
+# A hit still counts at the very end of its window, and Redis rounds to milliseconds.
+_MARGIN_S: Final = 0.002
+
+
+def storable(account: str) -> str:
+    """Return an account's name without lone surrogates, which JSON allows and neither store takes."""
+    return account if account.isascii() else account.encode(errors="backslashreplace").decode()
+
+
+class Entry(Struct, array_like=True, gc=False):
+    """A change to one counter. The order of the fields is that of both stores' scripts."""
+
+    account: str  # or the bucket of a key
+    label: str  # names the quota and its period; without a slash
+    kind: Kind
+    amount: float
+    length_s: float  # 0 for a calendar period, which needs no request to begin
+    ends: float  # Unix time: the end of the window, if it begins now
+    check: int = IGNORES
+    cost: float = 0
+    opens: int = 0
+    estimate: float = 0  # the cost that is expected of each open request
+    alert_at: float = 0  # the step that first takes the count to this has ``is_alert``; 0: none does
+    holds_open: bool = False  # each open request is in ``used`` already, and no alert is due for it yet
+    is_sample: bool = False  # the cost is that of one request, and goes into the mean
+    spare: str = ""  # for a key: the label that it shares with others if its bucket is full
+
+    def reversed(self) -> Entry:
+        return replace(self, check=IGNORES, cost=-self.cost, opens=-self.opens, is_sample=False)
+
+
+class Row(NamedTuple):
+    """Usage to add to the report. It is negative for a refund."""
+
+    month: str  # such as "2025-03", in UTC
+    customer: str
+    tier: str
+    requests: int
+    over_quota: int = 0  # a step that is over quota adds its ``requests`` to this
+    tokens: int = 0
+
+    def reversed(self) -> Row:
+        return Row(self.month, self.customer, self.tier, -self.requests, -self.over_quota, -self.tokens)
+
+
+class Step(Struct, array_like=True):
+    """``mode`` is "try" if the step may be rejected, and "add" if not. For the others, see ``lua/step.lua``."""
+
+    entries: Sequence[Entry]
+    rows: Sequence[Row] = ()
+    mode: Mode = "try"
+    # These are set once the step has been sent to Redis. Under them it is applied once, however often it is sent.
+    sender: str = ""
+    number: int = 0
+
+
+class Count(Struct, gc=False):
+    """A counter as a step has left it."""
+
+    used: float = 0  # less refunds
+    ends: float = 0.0  # Unix time: when ``used`` falls; 0 if there is no counter
+    open: int = 0
+    opened_at: float = 0.0  # when the latest of the open requests began
+    mean: float = 0.0  # a moving average of the samples; 0 before the first
+    is_alert: bool = False
+    is_shared: bool = False  # a key has had to take its spare counter
+    stored: tuple[float, float] = (0, 0)  # in Redis: all units so far, and all refunds; both only grow
+
+    @classmethod
+    def of(cls, entry: Entry, fields: Sequence[float], now: float) -> Count:
+        """Return the count for the numbers with which both stores answer."""
+        current, previous, left_s, open_, open_age_s, mean, is_alert, is_shared, refunded = fields
+        used = round(current - refunded, DECIMALS)
+        if entry.kind == "sliding-window-counter":
+            used, left_s = _slide(entry, current, previous, left_s)
+        elif entry.kind == "moving-window":
+            left_s = left_s + _MARGIN_S if used else 0.0
+        ends = now + left_s if left_s > 0 else 0.0
+        return cls(used, ends, int(open_), now - open_age_s, mean, is_alert == 1, is_shared == 1, (current, refunded))
+
+    def has_room(self, entry: Entry) -> bool:
+        return self.used + self.open * entry.estimate < entry.amount and self.used + entry.cost <= entry.amount
+
+    def is_used_up(self, entry: Entry) -> bool:
+        """Return whether an entry has no room, however the open requests end."""
+        used = self.used - self.open if entry.holds_open else self.used
+        return used >= entry.amount or used + entry.cost > entry.amount
+
+
+class Outcome(Struct, gc=False):
+    is_applied: bool
+    is_over: bool  # an entry that is checked had no room
+    counts: list[Count]  # one for each entry
+
+
+class Sent(Protocol):
+    """A step on its way."""
+
+    @property
+    def is_due(self) -> bool:
+        """Whether ``outcome`` need not wait."""
+
+    def outcome(self) -> Steps[Outcome]:
+        """Wait for the answer. Raises ``StoreError``."""
+
+
+class Store(Protocol):
+    """Thread-safe. Each method may raise ``StoreError``. Requests call only ``send``, which never waits."""
+
+    name: str  # for the log
+    is_remote: bool  # each step costs a round trip
+    is_private: bool  # it is in this process's memory, so it needs no thread
+
+    def connect(self) -> None:
+        """Prepare for ``send``, unless that is done."""
+
+    def send(self, step: Step, now: float, timeout_s: float, last: LastSeen) -> Outcome | Sent:
+        """Begin a step. ``last`` has the counts that the process has seen, in case the store has lost them."""
+
+    def save_plans(self, plans: Mapping[str, Plan], now: float) -> None: ...
+
+    def read_plan(self, account: str, now: float) -> Plan | None: ...
+
+    def set_aside(self, step: Step) -> bool:
+        """Keep a step for any process of the machine to send later. Return False if that is not possible."""
+
+    def take_set_aside(self) -> Iterator[Step]:
+        """Yield such steps, if it is time to look for them. Each is dropped when the next is asked for."""
+
+    def maintain(self, now: float) -> bool:
+        """Do the housekeeping that is due. Return whether there will be more, even without further steps."""
+
+    def forget(self, matches: Callable[[str], bool]) -> None:
+        """Delete what only this process has of the matching accounts."""
+
+    def reset(self) -> None:
+        """Start all counts from 0, for tests."""
+
+    def close(self) -> None:
+        """Disconnect. ``connect`` may follow."""
+
+
+class LastSeen(Protocol):
+    def count_of(self, entry: Entry, now: float) -> Count | None: ...
+
+
+def _slide(entry: Entry, current: float, previous: float, left_s: float) -> tuple[float, float]:
+    """Return the count of a sliding window counter, and the seconds until it has room or falls.
+
+    ``get_window_stats`` of ``limits`` is not used, because its reset time is too early or 0.
+    """
+    length_s = entry.length_s
+    previous_s = max(0.0, left_s - length_s)
+    used = int(previous * previous_s / length_s) + current
+    if not used:
+        return 0, 0.0
+
+    target = min(used, entry.amount)
+    if current < target:
+        # The weight of the previous window falls steadily.
+        falls_in_s = previous_s - (target - current) * length_s / previous
+    else:
+        # The current window must first become the previous one.
+        falls_in_s = left_s - target * length_s / current
+    return used, max(0.0, falls_in_s) + _MARGIN_S

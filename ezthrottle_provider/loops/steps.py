@@ -1,0 +1,57 @@
+"""Runs work that may have to wait, both in threads and in event loops, so that it is written only once.
+
+The work is a generator. It yields a number to sleep for that many seconds, or something to wait for.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator
+from typing import Protocol, TypeAlias, TypeVar
+
+from . import Signal
+
+T = TypeVar("T")
+
+
+class Waitable(Protocol):
+    """Both methods return when it has happened, or its time is up."""
+
+    def block(self) -> None: ...
+
+    async def wait(self) -> None: ...
+
+
+Steps: TypeAlias = Generator[float | Waitable, None, T]
+
+
+def run_blocking(steps: Steps[T]) -> T:
+    try:
+        while True:
+            step = next(steps)
+            if isinstance(step, float | int):
+                time.sleep(step)
+            else:
+                step.block()
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    finally:
+        # If the wait was interrupted, the work learns of that now, and not when it is collected.
+        steps.close()
+
+
+async def run_async(steps: Steps[T]) -> T:
+    try:
+        while True:
+            step = next(steps)
+            if isinstance(step, float | int):
+                # Nobody sets this signal, so the wait is a sleep that works on both asyncio and Trio.
+                await Signal().wait(step)
+            else:
+                await step.wait()
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    finally:
+        steps.close()
