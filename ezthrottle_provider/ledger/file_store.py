@@ -183,7 +183,7 @@ class FileStore:
             if self._db is None:
                 self._db = self._open(now)
             return self._db
-        except BaseException as error:
+        except BaseException as error:  # the lock must not stay taken
             failure = self._failure(error) if isinstance(error, sqlite3.Error | OSError) else error
             self._lock.release()
             raise failure from None
@@ -207,7 +207,7 @@ class FileStore:
             if self._has_own_counts and self.path is not None:
                 db.executescript(";".join([*(f"CREATE TEMP {table}" for table in COUNT_TABLES), HITS_INDEX]))
             db.executescript(_STEP)
-        except BaseException:
+        except BaseException:  # also if a signal interrupts the migration
             db.close()
             raise
         return db

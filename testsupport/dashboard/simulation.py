@@ -11,6 +11,8 @@ from typing import Any
 from ezthrottle_provider import Provider
 from ezthrottle_provider.inbound.middleware import limit_checks
 from ezthrottle_provider.inbound.middleware.metering import Meter
+from ezthrottle_provider.ledger.patience import Patience
+from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.monitor.samples import Finding
 from ezthrottle_provider.scheduling import Caller, Limits, State, Ticket
 from ezthrottle_provider.testing import FakeClock
@@ -96,7 +98,8 @@ class MonitorSimulation:
 
         def settled() -> bool:
             if ticket.state is State.GRANTED:
-                provider.quotas.charge(provider.quotas.find(caller, policy.quota), ticket)
+                ticket.context.charges = charges = provider.quotas.find(caller, policy.quota, policy)
+                run_blocking(provider.quotas.charge(charges, Patience()))
                 self._serve(ticket, route, lambda: self._later(again_s, again))
             else:
                 limit_checks.reject_queued(provider, ticket)

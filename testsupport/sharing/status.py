@@ -10,6 +10,8 @@ from click.testing import CliRunner, Result
 
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.cli import main
+from ezthrottle_provider.ledger.patience import Patience
+from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.sharing.cluster_status import Overview, read_overview
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
@@ -52,9 +54,8 @@ class Process:
         scope = {"type": "http", "headers": [(b"x-api-key", key.encode())], "client": ("10.1.1.1", 1)}
         caller = asyncio.run(provider.resolve(scope))
         policy = provider.policies["GET", "/"]
-        assert provider.quotas.check(provider.quotas.find(caller)) is None
         ticket = gate.acquire(gate.clock(), caller, policy)
-        provider.quotas.charge(provider.quotas.find(caller), ticket)
+        assert not run_blocking(provider.quotas.charge(provider.quotas.find(caller, None, policy), Patience())).wait_s
         if not stay:
             gate.release(ticket)
 
