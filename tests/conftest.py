@@ -180,6 +180,8 @@ def patient_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("_MIN_TIMEOUT_S", "_MAX_TIMEOUT_S"):
         monkeypatch.setattr(f"ezthrottle_provider.sharing.connection.server_connection.{name}", 20.0)
     monkeypatch.setattr("ezthrottle_provider.cli.common.redis._TIMEOUT_S", 20.0)
+    monkeypatch.setattr("ezthrottle_provider.ledger.ledger._TIMEOUT_S", 20.0)
+    monkeypatch.setattr("ezthrottle_provider.ledger.patience._MIN_TIMEOUT_S", 20.0)
 
 
 @pytest.fixture(scope="session")

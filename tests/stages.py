@@ -47,7 +47,7 @@ LINT = "docs/test_types.py"
 # For each file, the beginnings of the names of some tests.
 SAMPLES = {
     "docs/test_links.py": ("test_",),
-    "inbound/quotas/test_right_counts.py": ("test_a_refund_does_not_count_in_other_workers",),
+    "inbound/quotas/test_right_counts.py": ("test_a_refund_counts_once_for_all_workers",),
     "inbound/servers/test_stops.py": ("test_the_usage_equals_the_responses[uvicorn-file-TERM]",),
     "integrations/app_pools/test_random_apps.py": (
         "test_a_random_app_is_not_harmed[quick-188]",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Container, Mapping
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -78,13 +78,19 @@ class Backlog:
     def take_plans(self) -> Mapping[str, Plan]:
         return _pop_oldest(self.plans)
 
-    def forget(self, matches: Callable[[str], bool]) -> None:
-        self._entries = {name: entry for name, entry in self._entries.items() if not matches(entry.account)}
-        self._rows = {name: counts for name, counts in self._rows.items() if not matches(name[1])}
-        self.plans = {account: plan for account, plan in self.plans.items() if not matches(account)}
+    def accounts(self) -> set[str]:
+        found = {*self.plans, *(account for account, _ in self._entries), *(name[1] for name in self._rows)}
         for step in self._unanswered:
-            step.entries = [entry for entry in step.entries if not matches(entry.account)]
-            step.rows = [row for row in step.rows if not matches(row.customer)]
+            found.update([entry.account for entry in step.entries], [row.customer for row in step.rows])
+        return found
+
+    def forget(self, accounts: Container[str]) -> None:
+        self._entries = {name: entry for name, entry in self._entries.items() if entry.account not in accounts}
+        self._rows = {name: counts for name, counts in self._rows.items() if name[1] not in accounts}
+        self.plans = {account: plan for account, plan in self.plans.items() if account not in accounts}
+        for step in self._unanswered:
+            step.entries = [entry for entry in step.entries if entry.account not in accounts]
+            step.rows = [row for row in step.rows if row.customer not in accounts]
 
     def _add_entry(self, entry: Entry, now: float) -> None:
         if not (entry.cost or entry.opens):

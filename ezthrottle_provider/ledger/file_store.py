@@ -37,6 +37,11 @@ _SAVE_PLAN: Final = """INSERT INTO ezthrottle_plans VALUES (?, ?, ?, ?) ON CONFL
     SET stated_at = excluded.stated_at, ends = excluded.ends, fields = excluded.fields
     WHERE excluded.stated_at >= stated_at"""
 _READ_PLAN: Final = "SELECT stated_at, ends, fields FROM ezthrottle_plans WHERE account = ? AND ends > ?"
+_SHORTEN: Final = (
+    """UPDATE ezthrottle_counts SET ends = ?3 + ?4 * (1 + (kind = 'sliding-window-counter'))
+        WHERE account = ?1 AND label = ?2 AND ends > ?3 + ?4 * (1 + (kind = 'sliding-window-counter'))""",
+    "UPDATE ezthrottle_hits SET at = ?3 WHERE account = ?1 AND label = ?2 AND at > ?3 AND ?4",
+)
 _LOCK_WAIT_S: Final = 0.05  # for another thread of this process
 _LOCKED: Final = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
@@ -161,6 +166,11 @@ class FileStore:
         pairs = zip(step.entries, counts, strict=True)
         if all(count.has_room(entry) for entry, count in pairs if entry.check == REJECTS):
             raise NotReadyError("another worker has just made room")
+        # If the clock was set back, a window must still end one length from now.
+        for entry, count in zip(step.entries, counts, strict=True):
+            if entry.length_s and count.ends >= entry.ends:
+                for statement in _SHORTEN:
+                    db.execute(statement, (entry.account, entry.label, now, entry.length_s))
         return Outcome(is_applied=False, is_over=True, counts=counts)
 
     @contextmanager

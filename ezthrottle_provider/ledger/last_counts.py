@@ -14,17 +14,18 @@ from .steps import DECIMALS, IGNORES, REJECTS, Count, Entry, Outcome, Step
 # Anybody can invent addresses and keys, so these have a table of their own. A count takes about 500 bytes.
 _MAX_OF_CUSTOMERS: Final = 50_000
 _MAX_OF_OTHERS: Final = 10_000
+_REORDERED_S: Final = 0.5  # a larger step back is one of the clock
 _OTHERS: Final = ("ip:", "by-key/")
 
 
 class Seen(Struct, gc=False):
     count: Count
     at: float  # when the store was asked
-    is_at_rest: bool  # the step has changed nothing
+    rests: int  # how many steps in a row have changed nothing
 
 
 class LastCounts:
-    """Only ``find`` may be called without the ledger's lock."""
+    """Only ``put`` and ``decide`` need the ledger's lock."""
 
     def __init__(self) -> None:
         self._customers: OrderedDict[tuple[str, str], Seen] = OrderedDict()
@@ -46,8 +47,10 @@ class LastCounts:
         table = self._others if is_other else self._customers
         name = (entry.account, entry.label)
         earlier = table.pop(name, None)
+        if earlier is not None and seen.rests and earlier.count.used == seen.count.used:
+            seen.rests += earlier.rests
         # Two threads may come here in another order than their replies.
-        table[name] = earlier if earlier is not None and earlier.at > seen.at else seen
+        table[name] = earlier if earlier is not None and 0 < earlier.at - seen.at < _REORDERED_S else seen
         if len(table) > (_MAX_OF_OTHERS if is_other else _MAX_OF_CUSTOMERS):
             table.popitem(last=False)
 
@@ -61,7 +64,7 @@ class LastCounts:
         counts = [_changed(count, entry, now) for entry, count in pairs]
         for entry, count in zip(step.entries, counts, strict=True):
             seen = self.find(entry)
-            self.put(entry, Seen(count, 0.0 if seen is None else seen.at, is_at_rest=False))
+            self.put(entry, Seen(count, 0.0 if seen is None else seen.at, rests=0))
         return Outcome(is_applied=True, is_over=bool(lacking), counts=counts)
 
     def forget(self, matches: Callable[[str], bool]) -> None:

@@ -5,7 +5,7 @@
    applied to the last counts that were seen, and added to the backlog.
 3. A step whose reply is lost may or may not have been applied. It is sent again under its number: as "add" if its
    request was served, and else as "undo". So the store ends up with exactly what was served.
-4. A remote store is asked about a used-up counter about twice a second.
+4. After a few rejections, a remote store is asked about a used-up counter only twice a second.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from .plans import Plan
 from .steps import IGNORES, REJECTS, Count, Entry, Outcome, Row, Sent, Step, Store
 
 _FRESH_S: Final = 0.5  # rule 4
+_ASKED_REJECTIONS: Final = 4
 _TIMEOUT_S: Final = 1.0  # of what no request waits for
 # The last counts have no next try, and all workers of a deploy bring theirs at once.
 _LAST_TIMEOUT_S: Final = 10.0
@@ -153,7 +154,7 @@ class Ledger:
         counts = []
         for entry in entries:
             seen = self._last.find(entry)
-            is_fresh = seen is not None and (self._failure is not None or now - seen.at <= _FRESH_S)
+            is_fresh = seen is not None and (self._failure is not None or 0.0 <= now - seen.at <= _FRESH_S)
             counts.append(self._last.count_of(entry, now) if is_fresh else None)
         return counts
 
@@ -181,10 +182,11 @@ class Ledger:
 
     def _counts_at_rest(self, entries: Sequence[Entry], now: float) -> list[Count] | None:
         """Return the counts if a step that has changed nothing has seen all of them a moment ago."""
+        rests = _ASKED_REJECTIONS if self.store.is_remote else 1
         counts = []
         for entry in entries:
             seen = self._last.find(entry)
-            if seen is None or not seen.is_at_rest or not 0.0 <= now - seen.at <= _FRESH_S:
+            if seen is None or seen.rests < rests or not 0.0 <= now - seen.at <= _FRESH_S:
                 return None
             counts.append(self._last.count_of(entry, now) or Count())
         return counts
@@ -242,9 +244,13 @@ class Ledger:
     def forget(self, matches: Callable[[str], bool]) -> None:
         """Drop what this process has of the matching accounts."""
         self._take_replies(may_wait=True)
+        # Matching may be slow, and requests need the lock.
         with self._lock:
-            self._backlog.forget(matches)
-            self._last.forget(matches)
+            accounts = self._backlog.accounts()
+        matching = set(filter(matches, accounts))
+        with self._lock:
+            self._backlog.forget(matching)
+        self._last.forget(matches)
         self.store.forget(matches)
 
     def close(self) -> None:
@@ -327,7 +333,7 @@ class Ledger:
             has_changed = has_changed or bool(entry.cost or entry.opens)
         with self._lock:
             for entry, count in zip(step.entries, outcome.counts, strict=True):
-                self._last.put(entry, Seen(count, at, not has_changed))
+                self._last.put(entry, Seen(count, at, 0 if has_changed else 1))
 
         if has_changed:
             if not self.store.is_remote:
@@ -411,15 +417,16 @@ class Ledger:
         self._note_work()
 
     def _set_backlog_aside(self) -> None:
-        for _ in range(self._backlog.batches):
-            with self._lock:
-                step = self._backlog.take()
-            if step is not None and not self.store.set_aside(step):
+        with self._flushing:
+            for _ in range(self._backlog.batches):
                 with self._lock:
-                    self._backlog.add(step, self.clock())
-                return
-            self._set_aside_count += 1
-            self._set_aside_at = time.monotonic()
+                    step = self._backlog.take()
+                if step is not None and not self.store.set_aside(step):
+                    with self._lock:
+                        self._backlog.add(step, self.clock())
+                    return
+                self._set_aside_count += 1
+                self._set_aside_at = time.monotonic()
 
     def _go_down(self, error: StoreError) -> None:
         was_up = self._failure is None

@@ -36,7 +36,7 @@ _MAX_ANSWERED: Final = 64  # receipts that one step deletes
 # The old workers of a deploy may still write to the usage file or the spool for so long.
 _WATCH_FOR_S: Final = 120.0
 _LOOK_EVERY_S: Final = 2.0
-_TIDY_EVERY_S: Final = 86_400.0
+_TIDY_EVERY_S: Final = 600.0  # each batch of a worker of 0.9.0 lets its month expire again
 
 
 class RedisStore:
@@ -80,10 +80,10 @@ class RedisStore:
     def connect(self) -> None:
         if self._process != os.getpid():
             self._start_anew()
-        if self._pipeline is not None:
+        if (pipeline := self._pipeline) is not None:
             # Redis may have closed a connection that was idle.
-            self._pipeline.read()
-            if not self._pipeline.failure:
+            pipeline.read()
+            if not pipeline.failure:
                 return
 
         self._pipeline = None
@@ -132,6 +132,7 @@ class RedisStore:
             return redis_steps.read_plans(self._client, self._names, [account]).get(account)
 
     def set_aside(self, step: Step) -> bool:
+        self._spool_read_at = -inf
         return self._spool is not None and self._spool.save(step)
 
     def take_set_aside(self) -> Iterator[Step]:
@@ -191,7 +192,10 @@ class RedisStore:
         if (path := self._existing_file()) is not None:
             # ``ezthrottle usage`` warns of a file that cannot be read.
             with suppress(OSError, sqlite3.Error):
-                import_if_changed(self._client, self._names, path)
+                if import_if_changed(self._client, self._names, path):
+                    self._watched_until = time.monotonic() + _WATCH_FOR_S
+        # A large file that keeps changing gets a tenth of the time.
+        self._looked_at += 10 * (time.monotonic() - self._looked_at)
 
     def _take_answered(self) -> list[int]:
         answered: list[int] = []

@@ -1,7 +1,6 @@
 """Operators' changes reach all processes, and do not slow requests down however many customers there are."""
 
 import random
-import sqlite3
 import subprocess
 import sys
 import threading
@@ -16,9 +15,10 @@ from flask import Flask, request
 
 from ezthrottle_provider import Customer, Provider, set_customer
 from ezthrottle_provider.cli import main
-from ezthrottle_provider.inbound.quotas.usage_db import UsageWriter, forget_usage
+from ezthrottle_provider.ledger.patience import Patience
+from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.connection.key_names import CREDIT, KeyNames
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.control_messages import FORGET, PLAN, ControlMessages, account_digest
 from ezthrottle_provider.sharing.control_store import ControlStore
 from flask_ezthrottle import FairQueue
@@ -161,30 +161,20 @@ def test_plan_change_and_forget_do_not_scan_all_callers():
     assert (None, False) == (provider.identify(scope_with("9")), provider.directory.is_known("id:9"))
 
 
-def test_forget_searches_without_the_locks_that_requests_need(tmp_path):
-    provider = Provider(resolve=Customer, usage_db=tmp_path / "usage.db", tiers={"default": {"quota": "9/day"}})
-    provider.quotas.charge(provider.quotas.find(caller_with(provider, "acme")))
-    store, held = provider.quotas.store, []
+def test_forget_searches_without_the_locks_that_requests_need():
+    provider = Provider(resolve=Customer, tiers={"default": {"quota": "9/day"}})
+    quotas, held = provider.quotas, []
+    run_blocking(quotas.charge(quotas.find(caller_with(provider, "acme"), None, None), Patience()))
 
     def matches(account):
-        held.append(any(lock.locked() for lock in (store.lock, store.writer._lock, provider.directory._lock)))
+        held.append(quotas.ledger._lock._is_owned() or provider.directory._lock.locked())
         return True
 
-    provider.quotas.forget(matches)
+    quotas.forget(matches)
     provider.directory.forget(matches)
 
     assert {False} == set(held)
     assert [0] == [quota.used for quota in provider.usage("acme")]
-
-
-def test_credits_are_forgotten_and_their_table_is_optional():
-    writer = UsageWriter("usage.db")
-    writer.add_quota_use("id:acme", "1 day" + CREDIT, 9e9, 5)
-    writer.close()
-    assert (1, 0) == (forget_usage("usage.db", "id:acme"), forget_usage("usage.db", "id:other"))
-    with closing(sqlite3.connect("usage.db")) as db:
-        db.execute("DROP TABLE ezthrottle_credits")
-    assert 0 == forget_usage("usage.db", "id:acme")
 
 
 @pytest.mark.parametrize("options", [{}, {"tiers": {"default": {"quota": "9/day"}}}, {"enforce": False}])

@@ -230,16 +230,31 @@ class Replicas(ExitStack):
 
 
 @pytest.fixture
-def replicas(own_server, patient_sync, monkeypatch):
-    monkeypatch.setattr("ezthrottle_provider.inbound.quotas.evidence._MAX_TOTAL_WAIT_S", 20.0)
-    monkeypatch.setattr("ezthrottle_provider.inbound.middleware.quota_waits._SYNC_WAITS_S", (0.002,) * 10_000)
+def replicas(own_server, patient_sync):
     with Replicas(own_server) as replicas:
         yield replicas
 
 
-async def test_a_new_replica_serves_one_call_to_learn_that_a_route_uses_tokens(replicas):
+async def test_a_new_replica_serves_no_call_to_a_route_that_another_has_seen_use_tokens(replicas):
     await replicas.use_up()
+    assert {429: 20} == await replicas.wave(replicas.start(), "/chat")
+
+
+async def test_the_first_calls_ever_do_not_all_run_before_a_cost_is_known(replicas):
     assert {200: 1, 429: 19} == await replicas.wave(replicas.start(), "/chat")
+
+
+async def test_a_new_replica_expects_the_mean_cost_that_another_has_seen(replicas):
+    replicas.may_end.set()
+    await request("acme", "/chat").through(replicas.start("20000 tokens/month"))
+    replicas.may_end.clear()
+
+    new = replicas.start("20000 tokens/month")
+    tasks = [request("acme", "/chat").start(new) for _ in range(20)]
+    await soon(lambda: 17 == sum(task.done() for task in tasks))
+    assert 1 + 3 == replicas.started["/chat"]
+    replicas.may_end.set()
+    await asyncio.gather(*tasks)
 
 
 async def test_a_replica_that_knows_the_route_serves_none(replicas):
@@ -255,7 +270,8 @@ async def test_a_route_without_tokens_stays_open_on_a_new_replica(replicas):
     assert {200: 20} == await replicas.wave(replicas.start(), "/invoices")
 
 
-async def test_control_a_customer_with_tokens_left_waits_for_nobody(replicas):
+async def test_calls_that_wait_for_each_other_all_run_although_no_cost_is_known(replicas, monkeypatch):
+    monkeypatch.setattr("ezthrottle_provider.inbound.quotas.estimates._MAX_WAIT_FOR_MEAN_S", 0.1)
     new = replicas.start()
     tasks = [request("acme", "/chat").start(new) for _ in range(20)]
     await soon(lambda: 20 == replicas.started["/chat"])
@@ -263,7 +279,7 @@ async def test_control_a_customer_with_tokens_left_waits_for_nobody(replicas):
     await asyncio.gather(*tasks)
 
 
-async def test_a_lone_worker_states_the_right_remainder_in_its_first_response(replicas):
+async def test_a_new_worker_states_the_right_remainder_in_its_first_response(replicas):
     replicas.may_end.set()
     old = replicas.start("100/month")
     for _ in range(90):
@@ -273,6 +289,5 @@ async def test_a_lone_worker_states_the_right_remainder_in_its_first_response(re
 
     new = replicas.start("100/month")
     await request("globex").through(new)
-    await soon(lambda: new.provider.sharing().exchanges > 1 and new.provider.quotas.store.sync.is_alone)
     response = await request("acme").through(new)
     assert b"14" == response.headers[b"x-ratelimit-remaining"]

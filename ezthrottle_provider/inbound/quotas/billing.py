@@ -6,7 +6,7 @@ Both start from the customer's stored plan, which names its counters.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 
 from ezthrottle_provider.config import InboundConfig
@@ -80,11 +80,9 @@ class Billing:
             refunds = self._find_refunds(customer, costs, route)
         except ConnectionError:
             self._is_alone = True
-            refunds = []
-            with suppress(ValueError):
-                refunds = self._find_refunds(customer, costs, route) if is_serving else []
-            if not refunds and (not is_serving or self._has_quota(customer, costs, route)):
+            if not is_serving or (found := self._find_refunds_alone(customer, costs, route)) is None:
                 raise
+            refunds = found
 
         step = Step([charge.entry for charge in refunds], (), "add")
         if refunds and self._is_alone:
@@ -182,10 +180,15 @@ class Billing:
         is_seen = account.startswith("id:") and self._last_seen(account[3:]) is not None
         return is_seen or self._is_active(account)
 
-    def _has_quota(self, customer: CustomerId, units: Iterable[str], route: str) -> bool:
-        caller = self._caller_of(account_of(customer), self._plan_of(customer))
-        plan = self._configured.for_request(caller, None)
-        return bool(route) or any(quota.counted_unit in units for quota in plan)
+    def _find_refunds_alone(self, customer: CustomerId, costs: Mapping[str, int], route: str) -> list[Charge] | None:
+        """Return None if there may be usage that only the store knows."""
+        try:
+            refunds = self._find_refunds(customer, costs, route)
+        except ValueError:
+            return None
+        plan = self._configured.for_request(self._caller_of(account_of(customer), self._plan_of(customer)), None)
+        has_quota = route or any(quota.counted_unit in costs for quota in plan)
+        return None if has_quota and not refunds else refunds
 
     @contextmanager
     def _as_connection_error(self) -> Iterator[None]:

@@ -26,7 +26,8 @@ class Charge(Struct, gc=False):
     paid: float = 0  # the cost that the ledger has
     taken: float = 0  # the part of that which the handler has taken
     is_open: bool = False  # it is among the counter's open requests
-    is_known: bool = False  # a cost has been reported or taken, or the request has ended without
+    is_reported: bool = False  # the response or the handler has stated a cost, which may be 0
+    is_known: bool = False  # it has shown whether its route uses the unit, or has ended
     is_final: bool = False  # ``paid`` stays as it is
     is_short: bool = False  # the handler has asked for more than is left
 

@@ -66,14 +66,18 @@ class Correcting(Charging):
             self._uncount(correction)
         return correction
 
-    def spare_plan(self, charges: Charges) -> Correction:
-        """Take a request that we have rejected out of its plan. A route's quota guards the route, so it stays there."""
+    def spare_plan(self, charges: Charges, *, is_served: bool = False) -> Correction:
+        """Take a request that we have rejected out of its plan. A route's quota guards the route, so it stays there.
+
+        In a dry run it ``is_served`` all the same, and stays in the usage report.
+        """
         correction = Correction(charges, [], [], [])
         with self._lock:
             for charge in charges.items:
                 if not (charge.quota.route or charge.quota.is_in_unit):
                     self._change(correction, charge, 0, is_final=True)
-            self._uncount(correction)
+            if not is_served:
+                self._uncount(correction)
         return correction
 
     def record_costs(self, charges: Charges, costs: Mapping[str, float], status: int, *, has_ended: bool) -> Correction:
@@ -88,6 +92,7 @@ class Correcting(Charging):
                 if charge.is_final or not (is_reported or has_ended or charge.quota.statuses):
                     continue
 
+                charge.is_reported = charge.is_reported or is_reported
                 cost = quota.cost_of(costs, status) if is_reported else charge.taken
                 if quota.is_in_unit and not charge.is_known and (cost or has_ended):
                     charge.is_known = True

@@ -37,8 +37,8 @@ class Window(NamedTuple):
     def reset_s(self, count: Count | None, now: float) -> float:
         """Return the seconds until a count falls; above 0."""
         if self.ends < math.inf:
-            return self.ends - now if self.ends > now else self.length_s
-        return count.ends - now if count is not None and count.ends > now else self.length_s
+            return min(self.ends - now, self.length_s) if self.ends > now else self.length_s
+        return (count is not None and max(0.0, round(count.ends - now, 6))) or self.length_s
 
 
 class Quota:

@@ -15,11 +15,11 @@ from starlette.testclient import TestClient
 
 from ezthrottle_provider import Customer, Provider, set_cost, set_customer, take_quota, take_quota_async
 from ezthrottle_provider.cli import main
-from ezthrottle_provider.inbound.quotas.usage_db import read_usage
 from ezthrottle_provider.instrumentation import QuotaNearlyUsed
 from flask_ezthrottle import FairQueue
 from starlette_ezthrottle import FairQueueMiddleware
 from testsupport.helpers import until
+from testsupport.inbound.usage_rows import usage_of
 
 pytestmark = pytest.mark.slow
 
@@ -259,8 +259,6 @@ def test_forget_deletes_one_customer_and_keeps_the_others(shares, store_server, 
     config = f'[inbound]\nusage_db = "usage.db"\n{redis}[inbound.tiers.default]\nquota = "9/month"\n'
     (tmp_path / "ezthrottle.toml").write_text(config)
     earlier, running = Provider("ezthrottle.toml"), Provider("ezthrottle.toml")
-    # Outside a server, no thread reads the command's message: the next request does. No flush may come before that.
-    running.quotas.store.writer.interval_s = 3600.0
     for provider in (earlier, running):
         get = requester(flask_app(provider).test_client())
         assert [200] * 4 == [get(key) for key in ("ben", "ben", "anna-1", "anna-1")]
@@ -272,5 +270,5 @@ def test_forget_deletes_one_customer_and_keeps_the_others(shares, store_server, 
     get("anna-1")
     until(lambda: [0] == [one.used for one in running.usage(42)])  # a thread deletes it
     assert running.usage(41)[0].used >= 3
+    assert {"id:41"} == {row.customer for row in usage_of(running.quotas)} - {"ip:*"}
     running.close()
-    assert {"id:41"} == {row.customer for row in read_usage("usage.db")} - {"ip:*"}

@@ -281,7 +281,7 @@ async def test_waiting_requests_survive_the_shutdown_of_another_app() -> None:
 async def test_usage_is_saved_when_the_last_app_ends_and_not_before(tmp_path: Any) -> None:
     harness = AppHarness(usage_db=str(tmp_path / "usage.db"), secret=SECRET)
     saved = []
-    harness.provider.quotas.close = lambda: saved.append(1)  # type: ignore[method-assign]
+    harness.provider.quotas.ledger.close = lambda: saved.append(1)  # type: ignore[method-assign]
     async with running(harness.app()):
         async with running(harness.app()):
             pass

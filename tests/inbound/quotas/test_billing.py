@@ -140,7 +140,7 @@ def test_a_refund_that_has_nowhere_to_go_raises_and_changes_nothing(shop, custom
 
 def test_a_script_that_reaches_no_store_cannot_refund():
     customer = Customer(7, quota="5/month")
-    with pytest.raises(ValueError, match="set redis_url or usage_db"):
+    with pytest.raises(ValueError, match="nothing was refunded"):
         Provider().credit(customer, 1)
     with pytest.raises(ConnectionError):
         Provider(redis_url=f"redis://127.0.0.1:{unused_port()}", secret="s" * 32).credit(customer, 1)
@@ -193,28 +193,6 @@ def test_the_first_request_after_a_refund_is_served(shop, plan, unit, identity):
     clock.advance(5)
     assert 1 == serve(1, rows=1)
     assert 0 == worker.usage(7)[0].left
-
-
-@with_redis
-def test_usage_has_a_request_that_is_synced_just_after_redis_was_read(shop, monkeypatch):
-    shop.customer = Customer(7, quota="5000/year")
-    clock = FakeClock(100.0)
-    worker, serve = shop.worker(clock=clock)
-
-    def is_synced():
-        clock.advance(0.1)
-        return not worker.quotas.store.has_unsent
-
-    def read_and_then_sync(keys, read=worker._quota_admin.read_counts):
-        counts = read(keys)
-        until(is_synced)
-        return counts
-
-    serve(1)
-    until(is_synced)
-    serve(1)
-    monkeypatch.setattr(worker._quota_admin, "read_counts", read_and_then_sync)
-    assert 2 == worker.usage(7)[0].used
 
 
 @with_redis

@@ -11,6 +11,7 @@ from ezthrottle_provider import Customer, WSGIFairQueue
 from ezthrottle_provider.instrumentation import LimiterFailed
 from tests.inbound.attack.services import Service
 from testsupport.inbound.asgi_calls import Exchange, Latch, hello, turns
+from testsupport.inbound.usage_rows import usage_of
 
 pytestmark = pytest.mark.unit
 
@@ -108,7 +109,6 @@ async def test_request_without_a_reported_cost_uses_no_tokens():
 async def test_estimates_of_running_requests_limit_the_overshoot():
     latch = Latch()
     api = service("1000 tokens/hour", app=latch)
-    api.provider.quotas.update(api.provider.config.tiers)
     latch.open()
     exchange = Exchange(key=b"k")
     exchange.scope["ezthrottle.cost"] = {"tokens": 300}  # so the first one used 300
@@ -265,12 +265,12 @@ async def test_config_change_during_a_request_leaks_no_estimate():
     assert [401, 401, 429] == [(await request(api, path="/login", status=401)).status for _ in range(3)]
 
 
-async def test_routes_without_a_quota_stay_on_the_fast_path():
+async def test_with_one_quota_the_requests_to_all_routes_are_recorded():
     api = service(routes=[LOGIN])
+    for path in ("/x", "/x", "/login"):
+        await request(api, path=path)
 
-    assert not api.provider.has_custom_costs
-    assert api.provider.policies["GET", "/x", ""].skips_checks
-    assert not api.provider.policies["GET", "/login", ""].skips_checks
+    assert [3] == [row.requests for row in usage_of(api.provider.quotas)]
 
 
 async def test_credit_refunds_a_customer_or_an_address():

@@ -26,9 +26,10 @@ from ezthrottle_provider import (
     take_quota,
     take_quota_async,
 )
-from ezthrottle_provider.inbound.quotas import key_buckets
-from ezthrottle_provider.inbound.quotas.usage_db import read_usage
+from ezthrottle_provider.inbound.quotas import keyed
 from ezthrottle_provider.instrumentation import Refused
+from ezthrottle_provider.ledger.file_report import read_file
+from ezthrottle_provider.ledger.steps import MAX_OWN_COUNTERS
 from ezthrottle_provider.testing import FakeClock, RecordingHook
 from flask_ezthrottle import FairQueue
 from testsupport.helpers import ROOT
@@ -91,7 +92,7 @@ def store(request, tmp_path):
 @pytest.fixture
 def one_bucket(monkeypatch):
     """All keys meet in one bucket, so that a hundred of them do what half a million would."""
-    monkeypatch.setattr(key_buckets, "BUCKETS", 1)
+    monkeypatch.setattr(keyed, "_BUCKETS", 1)
 
 
 def test_the_recipe_of_the_manual_limits_the_address_and_the_email_address():
@@ -198,11 +199,11 @@ def test_units_that_vary_are_bounded(start):
         site.send()
 
 
-def test_the_callers_plan_is_neither_charged_nor_cancelled(start):
+def test_the_callers_plan_is_charged_only_the_requests_that_are_served(start):
     site = start(tiers={"default": {"quota": "4/hour;9 logins/hour"}}, reported_units=["logins"])
     assert [200, 200, 429] == site.statuses(3, customer="acme")
-    assert [200, 429] == site.statuses(2, "bob", customer="acme")
-    assert {"requests": 4, "logins": 0} == {quota.unit: quota.used for quota in site.provider.usage("acme")}
+    assert [200] == site.statuses(1, "bob", customer="acme")
+    assert {"requests": 3, "logins": 0} == {quota.unit: quota.used for quota in site.provider.usage("acme")}
 
 
 def test_no_response_event_or_log_shows_a_key_or_its_count(start, store, caplog):
@@ -237,16 +238,18 @@ def test_usage_db_has_private_files_without_keys_and_no_row_for_them(start, tmp_
         site.send(f"{number}{ADA}")
     site.provider.close()
 
-    assert [("ip:*", 20)] == [(row.customer, row.requests) for row in read_usage(tmp_path / "usage.db")]
-    files = sorted((tmp_path / "usage.db-keys").iterdir())
-    assert [("logins.1.hour", 0o600), ("secret", 0o600)] == [(one.name, one.stat().st_mode & 0o777) for one in files]
-    assert not any(ADA.encode() in file.read_bytes() for file in [*files, tmp_path / "usage.db"])
+    assert [("ip:*", 20)] == [(row.customer, row.requests) for row in read_file(tmp_path / "usage.db")]
+    files = sorted(tmp_path.glob("usage.db*"))
+    assert [("usage.db", 0o600), ("usage.db-secret", 0o600)] == [
+        (one.name, one.stat().st_mode & 0o777) for one in files
+    ]
+    assert not any(ADA.encode() in file.read_bytes() for file in files)
 
 
-def test_a_folder_that_cannot_be_used_is_logged_once_and_fails_no_request(start, tmp_path, caplog):
-    (tmp_path / "usage.db-keys").write_text("")
+def test_a_file_that_cannot_be_used_is_logged_once_and_fails_no_request(start, tmp_path, caplog):
+    (tmp_path / "usage.db").mkdir()
     assert [200, 200, 429] == start(usage_db=str(tmp_path / "usage.db")).statuses(3)
-    assert 1 == caplog.text.count("quotas with a key are counted per process")
+    assert 1 == caplog.text.count("so this worker counts quotas for itself")
 
 
 def test_a_count_from_redis_holds_while_redis_is_unavailable(start, own_server, caplog):
@@ -255,7 +258,7 @@ def test_a_count_from_redis_holds_while_redis_is_unavailable(start, own_server, 
     assert [200, 200] == [site.send(quota="3/hour").status_code for site in (first, second)]
     own_server.kill()
     assert [200, 429] == second.statuses(2, quota="3/hour")
-    assert "until Redis can be used" in caplog.text
+    assert "cannot use Redis" in caplog.text
 
 
 @pytest.mark.slow
@@ -271,7 +274,7 @@ def test_invented_keys_push_out_no_count_and_get_no_more_than_the_quota(start, s
     assert [200, 429] == site.statuses(2, quota=None, customer="acme")
     assert [200] == site.statuses(1)
 
-    for number in range(key_buckets.MAX_OWN - 1):
+    for number in range(MAX_OWN_COUNTERS - 1):
         assert [200, 200] == site.statuses(2, number)
     assert "W067" not in caplog.text
     invented = [site.statuses(3, f"invented {number}") for number in range(60)]
@@ -292,7 +295,7 @@ def test_invented_keys_take_bounded_room_in_redis_and_it_expires(start, store_se
 
     with redis.Redis.from_url(store_server.url) as client:
         [bucket] = client.keys(f"ez:{{{options['namespace']}}}:quota:*")
-        assert key_buckets.MAX_OWN < client.hlen(bucket) <= 96
+        assert MAX_OWN_COUNTERS < client.hlen(bucket) <= 96
         assert 3500 < client.ttl(bucket) <= 3600
         assert ADA not in repr((bucket, client.hgetall(bucket)))
 
@@ -350,7 +353,7 @@ def test_other_requests_stay_on_the_fast_path(start):
 
 
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_concurrent_calls_in_an_event_loop_are_exact(store, is_async, caplog):
+async def test_concurrent_calls_in_an_event_loop_are_exact(store, is_async):
     async def app(scope, receive, send):
         if is_async:
             await take_quota_async(scope, {"logins": 1}, key=ADA, quota="5/hour")
@@ -365,4 +368,3 @@ async def test_concurrent_calls_in_an_event_loop_are_exact(store, is_async, capl
     queue.provider.close()
 
     assert [200] * 5 + [429] * 15 == sorted(response.status_code for response in responses)
-    assert ("redis_url" in store and not is_async) == ("W068" in caplog.text)

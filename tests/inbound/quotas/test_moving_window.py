@@ -9,7 +9,6 @@ import pytest
 
 from ezthrottle_provider.loops import is_in_loop
 from ezthrottle_provider.sharing.connection.client import RedisClient
-from ezthrottle_provider.sharing.rolling_windows import SharedWindows
 from testsupport.frameworks.deployments import ADDRESS, Deployment, in_process, in_servers
 from testsupport.helpers import until
 from testsupport.marks import extended_except
@@ -101,8 +100,7 @@ def assert_ten_of_a_burst_are_served(hosts, redis, app, level):
         statuses = sorted(status for burst in bursts for status in burst.result())
         assert [200] * 10 + [429] * 30 == statuses, (app, level)
         assert 10 == deployment.runs
-        if app in IN_LOOP:
-            assert all("W041" in dict(state["warnings"]) for state in deployment.control())
+
 
 
 @pytest.mark.parametrize("app", [FASTAPI[0], IN_LOOP[0]])
@@ -201,15 +199,3 @@ def test_usage_credit_and_reset_apply_to_all_workers(local, redis):
             worker.provider.reset_quotas()
         assert [0] == [usage.used for usage in provider.usage(1)]
         assert [200] * 10 + [429] == send(deployment, 11)
-
-
-def test_only_a_route_with_a_strategy_makes_a_round_trip(local, store_server, monkeypatch):
-    calls = []
-    original = SharedWindows.run
-    monkeypatch.setattr(SharedWindows, "run", lambda *args: calls.append(args[1]) or original(*args))
-    options = {"tiers": {"default": {"quota": "1000/hour"}}}
-    with Deployment(local, FLASK, store_server, **options) as deployment:
-        assert [200] * 3 == send(deployment, 3, "/view")
-        calls.clear()
-        assert ([200] * 9, []) == (send(deployment, 9), calls)
-        assert ([200] * 6, ["hit"] * 6) == (send(deployment, 6, "/view"), calls)

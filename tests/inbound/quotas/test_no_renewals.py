@@ -83,7 +83,7 @@ def test_zoned_counter_in_the_usage_file_of_the_last_release_still_applies(tmp_p
     label = f"1 day from {now:%Y-%m-%d} {quote(zone, safe='')}"
     with closing(sqlite3.connect(options["usage_db"])) as file, file:
         file.execute(
-            "UPDATE ezthrottle_quotas SET period = ?, ends = ?, used = 4", (label, (now + timedelta(1)).timestamp())
+            "UPDATE ezthrottle_counts SET label = ?, ends = ?, used = 4", (label, (now + timedelta(1)).timestamp())
         )
     with closing(Provider(timezone=zone, **options)) as provider:
         assert 1 == served(provider, "", 5)

@@ -14,14 +14,18 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from ezthrottle_provider.config import Tier
+from ezthrottle_provider.config import InboundConfig, Tier
 from ezthrottle_provider.headers import Policy
-from ezthrottle_provider.inbound.quotas.counters import CounterTable, Quota
+from ezthrottle_provider.inbound.quotas.billing import Billing
 from ezthrottle_provider.inbound.quotas.enforcement import Quotas
-from ezthrottle_provider.inbound.quotas.usage_db import UsageRow, read_usage
+from ezthrottle_provider.ledger.file_report import read_file
+from ezthrottle_provider.ledger.patience import Patience
+from ezthrottle_provider.ledger.steps import Row
+from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 from ezthrottle_provider.testing import FakeClock
-from testsupport.inbound.usage_rows import credit, usage_of
+from testsupport.helpers import ROOT
+from testsupport.inbound.usage_rows import usage_of
 
 pytestmark = pytest.mark.unit
 
@@ -48,14 +52,24 @@ def on_a_shared_queue(customer, tier="pro"):
     return Caller(customer, "hash", True, LIMITS, 5, tier, account_queue=False)
 
 
+def quotas_of(tiers, *, clock=None, usage_db=""):
+    return Quotas(InboundConfig(tiers=tiers, usage_db=str(usage_db)), clock=clock or FakeClock(NOON))
+
+
 def make_quotas(quota, *, clock=None, usage_db="", tier="pro", **options):
-    tiers = {tier: Tier(quota=quota, **options)}
-    return Quotas(tiers, usage_db=str(usage_db), clock=FakeClock(NOON) if clock is None else clock)
+    quotas = quotas_of({tier: Tier(quota=quota, **options)}, clock=clock, usage_db=usage_db)
+    quotas.storage.choose()
+    return quotas
 
 
 def charge_requests(quotas, sender, requests=1):
     """Charge requests. Return the wait of each, or None if it was admitted."""
-    return [quotas.charge(quotas.find(sender)).wait_s or None for _ in range(requests)]
+    steps = (quotas.charge(quotas.find(sender, None, None), Patience()) for _ in range(requests))
+    return [run_blocking(step).wait_s or None for step in steps]
+
+
+def credit(quotas, sender, costs):
+    Billing(quotas, InboundConfig()).credit(sender.account, costs)
 
 
 def admitted(quotas, sender, requests):
@@ -69,10 +83,10 @@ def test_quotas_are_inactive_if_none_is_configured():
     quotas = make_quotas(None)
 
     assert not quotas.active
-    assert quotas.check(quotas.find(caller())) is None
+    assert quotas.check(caller(), None, None) is None
     assert [None] * 5 == charge_requests(quotas, caller(), 5)
     assert () == quotas.policies(caller())
-    quotas.close()
+    quotas.ledger.close()
 
 
 def test_tier_without_a_quota_is_unaffected_by_other_tiers():
@@ -92,20 +106,20 @@ def test_requests_above_the_quota_are_rejected_until_the_period_ends():
     quotas = make_quotas("3/day", clock=clock)
 
     assert [None, None, None, DAY_S / 2, DAY_S / 2] == charge_requests(quotas, caller(), 5)
-    assert DAY_S / 2 == quotas.check(quotas.find(caller())).wait_s
+    assert DAY_S / 2 == quotas.check(caller(), None, None).wait_s
 
     clock.advance(DAY_S / 2 - 1.0)
-    assert 1.0 == quotas.check(quotas.find(caller())).wait_s
+    assert 1.0 == quotas.check(caller(), None, None).wait_s
 
     clock.advance(1.0)
-    assert quotas.check(quotas.find(caller())) is None
+    assert quotas.check(caller(), None, None) is None
     assert 3 == admitted(quotas, caller(), 5)
 
 
 def test_check_does_not_use_the_quota():
     quotas = make_quotas("1/day")
 
-    assert [None] * 5 == [quotas.check(quotas.find(caller())) for _ in range(5)]
+    assert [None] * 5 == [quotas.check(caller(), None, None) for _ in range(5)]
     assert [None] == charge_requests(quotas, caller())
 
 
@@ -113,18 +127,16 @@ def test_allowed_overage_is_counted_and_never_rejected(tmp_path):
     quotas = make_quotas("3/month", overage="allow", overage_price=0.5, usage_db=tmp_path / "usage.db")
 
     assert [None] * 5 == charge_requests(quotas, caller(), 5)
-    assert quotas.check(quotas.find(caller())) is None
-    assert [
-        UsageRow(month="2025-03", customer="id:acme", tier="pro", requests=5, over_quota=2, amount=1.0)
-    ] == usage_of(quotas)
+    assert quotas.check(caller(), None, None) is None
+    assert [Row("2025-03", "id:acme", "pro", requests=5, over_quota=2)] == usage_of(quotas)
 
 
 def test_rejected_request_is_neither_counted_nor_billed(tmp_path):
     quotas = make_quotas("3/month", overage_price=0.5, usage_db=tmp_path / "usage.db")
     charge_requests(quotas, caller(), 10)
 
-    assert [(3, 0, 0.0)] == [(row.requests, row.over_quota, row.amount) for row in usage_of(quotas)]
-    quotas.update({"pro": Tier(quota="4/month")})
+    assert [(3, 0)] == [(row.requests, row.over_quota) for row in usage_of(quotas)]
+    quotas.configure(InboundConfig(tiers={"pro": Tier(quota="4/month")}))
     assert 1 == admitted(quotas, caller(), 5)
 
 
@@ -153,6 +165,7 @@ def test_unverified_callers_are_counted_by_address_and_reported_in_one_row(tmp_p
 
 
 @pytest.mark.parametrize("overage", ["reject", "allow"])
+@pytest.mark.usefixtures("patient_sync")
 def test_threads_together_get_exactly_the_quota(overage, tmp_path):
     quotas = make_quotas("1000/month", overage=overage, usage_db=tmp_path / "usage.db")
     together = threading.Barrier(8)
@@ -240,20 +253,20 @@ def test_changing_a_quota_keeps_the_usage():
     quotas = make_quotas("3/month")
     charge_requests(quotas, caller(), 3)
 
-    quotas.update({"pro": Tier(quota="5/month")})
+    quotas.configure(InboundConfig(tiers={"pro": Tier(quota="5/month")}))
     assert 2 == admitted(quotas, caller(), 5)
 
-    quotas.update({"pro": Tier(quota="2/month")})
+    quotas.configure(InboundConfig(tiers={"pro": Tier(quota="2/month")}))
     assert 0 == admitted(quotas, caller(), 5)
     assert 0 == quotas.policies(caller())[0].remaining
 
-    quotas.update({"pro": Tier()})
+    quotas.configure(InboundConfig(tiers={"pro": Tier()}))
     assert not quotas.active
     assert 5 == admitted(quotas, caller(), 5)
 
 
 def test_changing_a_customers_tier_keeps_its_usage():
-    quotas = Quotas({"free": Tier(quota="3/month"), "pro": Tier(quota="10/month")}, clock=FakeClock(NOON))
+    quotas = quotas_of({"free": Tier(quota="3/month"), "pro": Tier(quota="10/month")}, clock=FakeClock(NOON))
     charge_requests(quotas, caller(tier="free"), 3)
 
     assert 7 == admitted(quotas, caller(tier="pro"), 20)
@@ -279,22 +292,12 @@ def test_credit_in_a_unit_without_a_quota_is_an_error():
         credit(make_quotas("3/hour"), caller(), {"tokens": 2})
 
 
-def test_a_worker_refunds_its_own_usage_once_and_a_restart_knows_of_it(tmp_path):
-    path = tmp_path / "usage.db"
-    a, b = (make_quotas("5/month", usage_db=path) for _ in range(2))
-    assert [5, 5] == [admitted(quotas, caller(), 9) for quotas in (a, b)]
-    credit(a, caller(), {"requests": 2})
-    a.close()
-    b.close()
+def test_workers_on_one_file_share_the_quota_and_its_refunds(tmp_path):
+    a, b = (make_quotas("5/month", usage_db=tmp_path / "usage.db") for _ in range(2))
+    assert [5, 0] == [admitted(quotas, caller(), 9) for quotas in (a, b)]
 
-    assert [2, 0] == [admitted(quotas, caller(), 9) for quotas in (a, b)]
-    a.close()
-    b.close()
-    again = make_quotas("5/month", usage_db=path)
-    assert 0 == admitted(again, caller(), 9)
-    credit(again, caller(), {"requests": 10})
-    assert 5 == admitted(again, caller(), 9)  # 12 were used, 12 given back
-    again.close()
+    credit(a, caller(), {"requests": 2})
+    assert [2, 0] == [admitted(quotas, caller(), 9) for quotas in (b, a)]
 
 
 # Response headers
@@ -338,10 +341,10 @@ def test_a_reset_is_always_ahead_and_at_most_a_period_away(now, steps, amount, m
     quotas = make_quotas(f"{amount} per {multiples} {unit}", clock=lambda: max(0.0, now))
     for step in [0.0, *steps]:
         now += step
-        before = quotas.check(quotas.find(caller()))
+        before = quotas.check(caller(), None, None)
         results = charge_requests(quotas, caller(), 2)
         results += [
-            shortage.wait_s for shortage in (before, quotas.check(quotas.find(caller()))) if shortage is not None
+            shortage.wait_s for shortage in (before, quotas.check(caller(), None, None)) if shortage is not None
         ]
         [policy] = quotas.policies(caller())
 
@@ -372,51 +375,22 @@ def test_each_period_admits_all_requests_up_to_the_quota(requests, amount, unit)
 # Bounds
 
 
-def count(table, quota, account, requests=1, now=NOON):
-    """Count requests of an account; return how many it has made."""
-    found = table.find_or_create(now, quota.window().key(account), quota.window())
-    found.used += requests
-    return found.used
-
-
-def test_full_counter_table_evicts_the_least_used():
-    table, quota = CounterTable(max_size=1000), Quota("1000/month", lambda: NOON)
-    count(table, quota, "id:heavy", 500)
-    for number in range(4_000):
-        count(table, quota, f"id:{number}")
-
-    assert 1000 == len(table._counters)
-    assert 501 == count(table, quota, "id:heavy")
-
-
-def test_new_counters_displace_the_expired_ones():
-    clock = FakeClock(NOON)
-    table, quota = CounterTable(max_size=1000), Quota("1000/month", clock)
-    for number in range(1000):
-        count(table, quota, f"id:{number}")
-    clock.advance(31 * DAY_S)
-    for number in range(400):
-        count(table, quota, f"id:{number}", now=clock())
-
-    assert 400 == len(table._counters)
-
-
 @pytest.mark.extended
 @pytest.mark.slow
-def test_many_one_time_addresses_use_bounded_memory_and_evict_no_customer():
-    tier = Tier(quota="3/month")
-    quotas = Quotas({"pro": tier, "unverified": tier}, clock=FakeClock(NOON))
+def test_many_one_time_addresses_use_bounded_memory_and_evict_no_customer(tmp_path):
+    quotas = quotas_of({"pro": Tier(quota="3/month"), "unverified": Tier(quota="3/month")}, usage_db=tmp_path / "u.db")
+    quotas.storage.choose()
     charge_requests(quotas, caller(), 3)
     charge_requests(quotas, visitor("192.0.2.1"), 3)
     gc.collect()
     before = len(gc.get_objects())
     for number in range(100_000):
-        quotas.charge(quotas.find(visitor(number)))
+        charge_requests(quotas, visitor(number))
 
     gc.collect()
     assert len(gc.get_objects()) - before < 11_000
-    assert quotas.check(quotas.find(caller())) is not None
-    assert quotas.check(quotas.find(visitor("192.0.2.1"))) is not None
+    assert [0, 0] == [admitted(quotas, sender, 1) for sender in (caller(), visitor("192.0.2.1"))]
+    quotas.ledger.close()
 
 
 # The file: restarts, processes, forks
@@ -428,17 +402,19 @@ def test_customer_counters_survive_a_restart(tmp_path):
         name: Tier(quota=quota) for name, quota in {"a": "5/hour", "b": "5/day", "c": "5/month", "d": "5/year"}.items()
     }
     for expected in ([3, 3, 3, 3], [2, 2, 2, 2], [0, 0, 0, 0]):
-        quotas = Quotas(tiers, usage_db=str(tmp_path / "usage.db"), clock=clock)
+        quotas = quotas_of(tiers, usage_db=tmp_path / "usage.db", clock=clock)
+        quotas.storage.choose()
         assert expected == [admitted(quotas, caller(f"id:{tier}", tier), 3) for tier in tiers]
-        quotas.close()
+        quotas.ledger.close()
 
     clock.advance(DAY_S)
-    quotas = Quotas(tiers, usage_db=str(tmp_path / "usage.db"), clock=clock)
+    quotas = quotas_of(tiers, usage_db=tmp_path / "usage.db", clock=clock)
+    quotas.storage.choose()
     assert [3, 3, 0, 0] == [admitted(quotas, caller(f"id:{tier}", tier), 3) for tier in tiers]
-    quotas.close()
+    quotas.ledger.close()
 
 
-def test_counters_reset_on_restart_without_usage_db():
+def test_each_provider_of_a_test_has_its_own_counts():
     for _ in range(2):
         assert 3 == admitted(make_quotas("3/month"), caller(), 5)
 
@@ -450,77 +426,43 @@ def test_usage_db_records_usage_without_any_quota(tmp_path):
     charge_requests(quotas, caller(), 5)
     charge_requests(quotas, visitor("192.0.2.1"), 2)
     assert [("id:acme", 5), ("ip:*", 2)] == [(row.customer, row.requests) for row in usage_of(quotas)]
-    quotas.close()
-
-
-def test_addresses_are_not_written_to_the_file(tmp_path):
-    path = tmp_path / "usage.db"
-    quotas = make_quotas("3/month", tier="unverified", usage_db=path)
-    charge_requests(quotas, visitor("192.0.2.1"), 3)
-    quotas.close()
-
-    assert b"192.0.2.1" not in path.read_bytes()
-    assert 3 == admitted(make_quotas("3/month", tier="unverified", usage_db=path), visitor("192.0.2.1"), 5)
+    quotas.ledger.close()
 
 
 def test_usage_db_that_is_unreadable_at_startup_is_loaded_later(tmp_path, caplog):
     path = tmp_path / "usage.db"
     first = make_quotas("5/month", usage_db=path)
     charge_requests(first, caller(), 2)
-    first.close()
+    first.ledger.close()
     content = path.read_bytes()
     path.write_bytes(b"spoilt " * 1000)
 
     quotas = make_quotas("5/month", usage_db=path)
     assert 2 == admitted(quotas, caller(), 2)
     path.write_bytes(content)
-    quotas.close()
+    quotas.ledger.flush()
 
     assert 1 == admitted(quotas, caller(), 5)
-    quotas.close()
-    assert [5] == [row.requests for row in read_usage(path)]
+    quotas.ledger.close()
+    assert [5] == [row.requests for row in read_file(path)]
     assert 2 == len(caplog.messages)
 
 
 SERVE = """
     import os, sys
-    from ezthrottle_provider.config import Tier
-    from ezthrottle_provider.inbound.quotas.enforcement import Quotas
-    from ezthrottle_provider.inbound.quotas.usage_db import read_usage
-    from ezthrottle_provider.scheduling.callers import Caller, Limits
+    from tests.inbound.quotas.test_quotas import admitted, caller, make_quotas
 
-    path, requests = sys.argv[1], int(sys.argv[2])
-    acme = Caller("id:acme", "k", True, Limits(), 5, "pro")
-    quotas = Quotas({"pro": Tier(quota="100/year")}, usage_db=path)
+    quotas = make_quotas("100/year", usage_db=sys.argv[1])
 
     def serve(requests):
-        return sum(not quotas.charge(quotas.find(acme)).wait_s for _ in range(requests))
+        return admitted(quotas, caller(), requests)
 """
 
 
 def run(source, *args):
     """Run a script in a process of its own; return what it printed."""
     command = [sys.executable, "-W", "ignore", "-c", textwrap.dedent(source), *map(str, args)]
-    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout.strip()
-
-
-@pytest.mark.extended
-def test_two_processes_on_one_file_count_separately_and_report_together(tmp_path):
-    path = tmp_path / "usage.db"
-    meet = """
-    print(serve(requests), flush=True)
-    input()
-    quotas.close()
-    """
-    command = [sys.executable, "-c", textwrap.dedent(SERVE + meet), str(path), "60"]
-    pair = [subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(2)]
-    served = [process.stdout.readline().strip() for process in pair]
-    for process in pair:
-        process.communicate("\n", timeout=30)
-
-    assert ["60", "60"] == served  # both began before either had written
-    assert [120] == [row.requests for row in read_usage(path)]
-    assert "0" == run(SERVE + "\n    print(serve(requests))", path, 60)  # a third one knows of both
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=30, cwd=ROOT).stdout.strip()
 
 
 @pytest.mark.slow
@@ -532,20 +474,19 @@ def test_forked_worker_starts_from_the_file_and_counts_nothing_twice(tmp_path):
         child = os.fork()
         if child == 0:
             print(serve(requests), flush=True)
-            quotas.close()
+            quotas.ledger.close()
             os._exit(0)
         os.waitpid(child, 0)
 
     serve(10)
-    quotas.store.lock.acquire()  # as another thread of the parent might hold it at this moment
+    quotas.ledger._lock.acquire()  # as another thread of the parent might hold it at this moment
     work(30)
     work(30)  # a worker that takes the place of another does not begin at the parent's count
     work(100)
-    quotas.store.lock.release()
+    quotas.ledger._lock.release()
     print(serve(10))
-    quotas.close()
+    quotas.ledger.close()
     """
 
-    # 10 are the parent's, which has not written them yet; each worker begins with what those before it wrote.
-    assert ["30", "30", "40", "10"] == run(SERVE + fork, path, 0).split()
-    assert [120] == [row.requests for row in read_usage(path)]
+    assert ["30", "30", "30", "0"] == run(SERVE + fork, path).split()
+    assert [100] == [row.requests for row in read_file(path)]

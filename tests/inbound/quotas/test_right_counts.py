@@ -44,7 +44,7 @@ def report_and_credit(provider):
 @pytest.mark.slow
 @pytest.mark.parametrize("refund", [take_and_report, report_and_credit])
 @pytest.mark.parametrize("period", ["year", "3 hours"])
-def test_a_refund_does_not_count_in_other_workers(providers, tmp_path, refund, period):
+def test_a_refund_counts_once_for_all_workers(providers, tmp_path, refund, period):
     options = {"resolve": Customer, "usage_db": str(tmp_path / "usage.db")}
     options["tiers"] = {"default": {"quota": f"1000 tokens/{period}"}}
     workers = [providers(**options) for _ in range(2)]
@@ -53,10 +53,8 @@ def test_a_refund_does_not_count_in_other_workers(providers, tmp_path, refund, p
     served = 0
     for _ in range(60):
         served += [ask() for ask in clients].count(200)
-        for worker in workers:
-            worker.quotas.store.writer.flush()
-    # Each worker has the whole quota, and stops when 100 no longer fit.
-    assert 2 * 46 == served
+    # They stop when 100 no longer fit.
+    assert 46 == served
     assert [20 * served] == [one.used for one in providers(**options).usage("key")]
 
 

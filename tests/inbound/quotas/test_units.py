@@ -1,4 +1,4 @@
-"""A quota in "calls" counts requests unless the app reports calls, and a unit that nothing reports is warned of."""
+"""A quota in "calls" counts requests unless the config lists calls, and a unit that nothing reports is warned of."""
 
 from __future__ import annotations
 
@@ -69,25 +69,18 @@ def test_route_quota_in_attempts_counts_its_statuses():
 
 
 @pytest.mark.parametrize("report", [set_cost, take_quota])
-def test_reported_calls_are_not_mixed_with_requests(report, caplog):
-    with serving("2 calls/year", report=report) as (provider, get):
+def test_listed_calls_are_not_mixed_with_requests(report):
+    with serving("2 calls/year", report=report, reported_units=["calls"]) as (provider, get):
         assert [200] * 5 + [429, 200] == statuses(get("a", "dial", "a", "a", "dial", "dial", "a"))
         assert [("calls", 2)] == [(one.unit, one.used) for one in provider.usage("anna")]
-    assert 1 == caplog.text.count("W045")
 
 
 @pytest.mark.parametrize("report", [set_cost, take_quota])
-@pytest.mark.parametrize(("period", "strategy"), [("year", "fixed-window"), ("hour", "moving-window")])
-def test_a_new_route_may_report_calls_after_requests_have_used_them_up(report, period, strategy):
-    with serving(f"2 calls/{period}", report=report, strategy=strategy) as (provider, get):
-        assert [200, 200, 429] == statuses(get(*"aaa"))
-        assert [200, 200, 200, 429, 200] == statuses(get("dial", "a", "dial", "dial", "a"))
-        assert [("calls", 2)] == [(one.unit, one.used) for one in provider.usage("anna")]
-
-
-def test_new_routes_that_report_nothing_get_only_a_few_tries():
-    with serving("1 calls/year") as (_, get):
-        assert [200, 200, 429, 401, 401, 401, 429] == statuses(get(*"abb", *["wrong"] * 4))
+def test_calls_that_are_not_listed_stay_requests_when_the_app_reports_them(report, caplog):
+    with serving("2 calls/year", report=report) as (provider, get):
+        assert [200, 200, 429, 429] == statuses(get("dial", "a", "a", "dial"))
+        assert [("requests", 2)] == [(one.unit, one.used) for one in provider.usage("anna")]
+    assert 1 == caplog.text.count("list it in reported_units")
 
 
 @pytest.mark.parametrize("options", [{"reported_units": ["calls"]}, {"cost": "calls"}])
@@ -96,20 +89,12 @@ def test_declared_unit_never_counts_requests(options):
         assert [200] * 4 == statuses(get(*"aaaa"))
 
 
-def test_stored_count_shows_that_the_app_reports_calls(tmp_path):
-    options = {"usage_db": str(tmp_path / "usage.db")}
-    with serving("2 calls/year", **options) as (_, get):
-        get("dial")
-    with serving("2 calls/year", **options) as (_, get):
-        assert [200] * 5 + [429] == statuses(get(*"aaaa", "dial", "dial"))
-
-
-@pytest.mark.parametrize(("names", "expected"), [(["a", "a"], ("requests", 2)), (["a", "dial"], ("calls", 1))])
-def test_other_process_reads_the_right_count(store_server, names, expected):
+@pytest.mark.parametrize(("listed", "expected"), [([], ("requests", 2)), (["calls"], ("calls", 1))])
+def test_other_process_reads_the_right_count(store_server, listed, expected):
     options = {"redis_url": store_server.url, "secret": "s" * 32, "namespace": store_server.fresh_namespace()}
-    with serving("5 calls/year", **options) as (_, get):
-        get(*names)
-    with serving("5 calls/year", **options) as (provider, _):
+    with serving("5 calls/year", reported_units=listed, **options) as (_, get):
+        get("a", "dial")
+    with serving("5 calls/year", reported_units=listed, **options) as (provider, _):
         assert [expected] == [(one.unit, one.used) for one in provider.usage("anna")]
 
 

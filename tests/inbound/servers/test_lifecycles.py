@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from ezthrottle_provider.inbound.quotas.usage_db import read_usage
+from ezthrottle_provider.ledger.file_report import read_file
 from tests.inbound.servers.server_harness import CONFIG_ERROR, LARGE, Connection, Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
@@ -152,7 +152,7 @@ def test_shutdown_finishes_running_requests_and_saves_usage(server: Server) -> N
     if server.kind != "daphne":  # which closes all connections
         assert [b"late"] * len(connections) == [connection.getresponse().read() for connection in connections]
     server.wait_for(lambda: server.ended)
-    assert len(connections) + 1 == sum(row.requests for row in read_usage(server.folder / "usage.db"))
+    assert len(connections) + 1 == sum(row.requests for row in read_file(server.folder / "usage.db"))
 
 
 @on_asgi

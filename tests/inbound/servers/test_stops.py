@@ -12,10 +12,10 @@ from typing import NamedTuple
 import pytest
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue
-from ezthrottle_provider.inbound.quotas.usage_db import read_usage
+from ezthrottle_provider.ledger.file_report import read_file
+from ezthrottle_provider.ledger.redis_report import read_rows
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.fleet_usage import read_rows
 from tests.inbound.servers.server_harness import Server
 from testsupport.helpers import ROOT, unused_port
 
@@ -107,7 +107,7 @@ def test_the_usage_equals_the_responses(tmp_path, store_server, monkeypatch, com
         server.kill()
 
     if store == "file":
-        counted = sum(row.requests for row in read_usage(tmp_path / "usage.db"))
+        counted = sum(row.requests for row in read_file(tmp_path / "usage.db"))
     elif store == "both":
         with closing(RedisClient(store_server.url, None, names=names, timeout_s=20)) as client:
             counted = sum(row.requests for row in read_rows(client, names, None))
@@ -133,24 +133,6 @@ def shared(url, **options):
     return Provider(redis_url=url, secret=SECRET, resolve=Customer, tiers=tiers, **options)
 
 
-@pytest.mark.slow
-def test_more_customers_than_fit_a_message_are_all_sent(store_server):
-    namespace = store_server.fresh_namespace()
-    customers = [f"customer-{number}" for number in range(1_200)]
-    worker = shared(store_server.url, namespace=namespace)
-    serve(worker, customers[:1])
-    # Without its thread, the worker sends nothing until it stops.
-    worker.sync_thread.stop()
-    worker.sync_thread.wake = lambda: None
-    worker.gate.request_sync = None
-    serve(worker, customers[1:])
-    worker.close()
-
-    with closing(shared(store_server.url, namespace=namespace)) as script:
-        assert {1} == {script.usage(customer)[0].used for customer in customers[::20] + customers[-1:]}
-    assert not worker.quotas.store.has_unsent
-
-
 SCRIPT = """
 import sys
 from ezthrottle_provider import Customer, Provider
@@ -164,19 +146,21 @@ serve(provider, ["acme"] * 60)
 @pytest.mark.slow
 def test_counts_are_written_at_exit_without_close(tmp_path):
     subprocess.run([sys.executable, "-c", SCRIPT, tmp_path / "usage.db"], cwd=ROOT, check=True)
-    assert [60] == [row.requests for row in read_usage(tmp_path / "usage.db")]
+    assert [60] == [row.requests for row in read_file(tmp_path / "usage.db")]
 
 
 def test_usage_that_cannot_be_sent_is_logged(caplog):
     worker = shared(f"redis://127.0.0.1:{unused_port()}")
     serve(worker, ["acme"])
     worker.close()
-    assert "stops with usage or plans that Redis has not received: connection refused" in caplog.text
+    assert "the last usage of this worker is not recorded, because it cannot use Redis" in caplog.text
 
 
 def test_the_last_write_waits_longer_for_other_workers(tmp_path):
     path = tmp_path / "usage.db"
     worker = Provider(usage_db=str(path), resolve=Customer)
+    serve(worker, ["acme"])
+    worker.quotas.ledger.flush()
     serve(worker, ["acme"])
     with closing(sqlite3.connect(path, isolation_level=None, check_same_thread=False)) as other:
         other.execute("BEGIN IMMEDIATE")
@@ -184,4 +168,4 @@ def test_the_last_write_waits_longer_for_other_workers(tmp_path):
         commit.start()
         worker.close()
         commit.join()
-    assert [1] == [row.requests for row in read_usage(path)]
+    assert [2] == [row.requests for row in read_file(path)]
