@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import gzip
 import json
+import os
 import re
+import subprocess
+import sys
 from collections import deque
 from dataclasses import replace
 from heapq import heappop, heappush
@@ -17,6 +20,8 @@ from click.testing import CliRunner
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.replay import prediction
 from ezthrottle_provider.replay.log_reader import ReadOptions, read_logs
+from ezthrottle_provider.replay.simulation.model import Outcome, SentRequest, Service
+from ezthrottle_provider.replay.simulation.runner import Simulation
 from testsupport.replay.scenarios import EPOCH_S, SCENARIOS, Scenario, log_of, replayed
 
 pytestmark = pytest.mark.slow
@@ -133,6 +138,40 @@ def test_a_config_applies_but_its_stores_are_not_touched(flood, tmp_path):
     assert rows["flood-0"]["p99_s"] < 1.5
     assert rows["shop-5"]["unanswered"] > 0.5 > 0.05 > rows["shop-4"]["unanswered"]
     assert [config] == list(tmp_path.iterdir())
+
+
+def test_quotas_apply_alike_in_each_run_and_the_machines_ledger_is_not_touched(flood, tmp_path):
+    config = tmp_path / "ezthrottle.toml"
+    config.write_text('[inbound]\nmax_concurrent = 2\n[inbound.customers.shop-5]\nquota = "1/day"\n')
+    # Under pytest's variables, the ledger would be kept from the machine's file anyway.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST")}
+    environment |= dict.fromkeys(("HOME", "XDG_STATE_HOME", "TMPDIR"), str(tmp_path))
+    environment["EZTHROTTLE_USAGE_DB"] = str(tmp_path / "usage.db")
+    program = "from ezthrottle_provider.cli import main; main()"
+    command = [sys.executable, "-c", program, "replay", "--json", str(flood), "--config", str(config)]
+
+    first, second = (json.loads(subprocess.check_output(command, env=environment, cwd=tmp_path)) for _ in range(2))
+
+    assert first == second
+    rows = {row["customer"]: row["fair"] for row in first["customers"]}
+    # Its one request is served before the slow period.
+    assert rows["shop-5"] is None
+    assert rows["shop-4"]["unanswered"] < 0.05
+    assert [config] == list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("threads", [None, 4])
+@pytest.mark.parametrize("processes", [1, 4])
+def test_simulated_workers_serve_a_quota_once(processes, threads, tmp_path):
+    queue = {"tiers": {"default": {"quota": "10/hour"}}, **prediction.queue_options(str(tmp_path))}
+    requests = [SentRequest(number / 100, "acme", 0.05) for number in range(100)]
+    simulation = Simulation(Service(capacity=4), [requests], queue=queue, processes=processes, threads=threads)
+    simulation.run(10.0)
+    for provider in simulation.providers:
+        provider.close()
+
+    outcomes = [request.outcome for request in simulation.requests]
+    assert (10, 90) == (outcomes.count(Outcome.SERVED), outcomes.count(Outcome.REJECTED))
 
 
 @pytest.mark.extended
