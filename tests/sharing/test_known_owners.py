@@ -117,7 +117,7 @@ def status_of(provider: Provider, process: str) -> bytes:
     for _ in range(5):
         provider.gate.clock.advance(1.0)
         monitor.take_sample()
-    state = ProcessState(provider.gate.scheduler, process=process, totals={}, quotas=None)
+    state = ProcessState(provider.gate.scheduler, process=process, totals={})
     now = provider.gate.clock()
     return encode_status(
         state, provider.gate.scheduler, at=0.0, now=now, findings=monitor.findings, figures=monitor.figures()

@@ -53,7 +53,9 @@ class Worker:
 
     def get(self):
         environ = {"REQUEST_METHOD": "GET", "PATH_INFO": "/", "HTTP_X_API_KEY": "key", "REMOTE_ADDR": "192.0.2.1"}
-        self._queue(environ, lambda *arguments: None).close()
+        headers = []
+        self._queue(environ, lambda status, sent, *error: headers.extend(sent)).close()
+        return {name.lower(): value for name, value in headers}
 
     @property
     def is_asleep(self):
@@ -93,7 +95,7 @@ def commands_in(server, seconds):
 
 
 def usage_in(server):
-    return sum(int(server.ask("GET", key)) for key in server.ask("KEYS", "*:quota:*"))
+    return sum(int(server.ask("GET", key)) for key in server.ask("KEYS", "*:quota:*") if not key.endswith(" state"))
 
 
 @pytest.mark.slow
@@ -101,24 +103,18 @@ def test_sleeper_sends_nothing_until_a_request_wakes_it(sleeper, own_server):
     until(lambda: 0 == commands_in(own_server, 1.1))
 
     sleeper.get()
-    until(lambda: 2 == usage_in(own_server), within_s=10.0)
+    assert 2 == usage_in(own_server)
+    until(lambda: commands_in(own_server, 0.1), within_s=10.0)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_visitor", [False, True])
-def test_sleeper_still_knows_its_counts_unless_another_process_has_come_and_gone(has_visitor, sleeper, start):
-    store = sleeper.provider.quotas.store
-    fell_asleep_at = store.clock()
-    if has_visitor:
-        visitor = Worker(start("visitor"))
-        visitor.get()
-        until(lambda: 2 == visitor.thread.state.processes)
-        visitor.provider.close()
-    until(lambda: not store.sync.has_been_alone(fell_asleep_at, store.clock()))
+def test_sleeper_states_what_is_left_after_another_process_has_come_and_gone(sleeper, start):
+    visitor = Worker(start("visitor"))
+    visitor.get()
+    visitor.provider.close()
+    until(lambda: sleeper.is_asleep)
 
-    sleeper.get()
-    until(lambda: store.sync.has_been_alone(store.clock(), store.clock()))
-    assert has_visitor != store.sync.has_been_alone(fell_asleep_at, store.clock())
+    assert ";r=997;" in sleeper.get()["ratelimit"]
 
 
 @pytest.mark.slow
@@ -145,7 +141,7 @@ def test_sleeper_sends_its_own_changes(sleeper, own_server):
 
     until(lambda: sleeper.is_asleep)
     sleeper.provider.credit("ip:192.0.2.1", 1)
-    until(lambda: own_server.ask("KEYS", "* credit"), within_s=10.0)
+    assert own_server.ask("KEYS", "* credit")
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """The real scripts on a real server, at a time that the test sets.
 
-A server's clock cannot be set. So in copies of the scripts, the commands that read the time, set or read a TTL, or
+A server's clock cannot be set. So in copies of the scripts, the commands that read the time, set a TTL, or
 publish are replaced by functions that use the test's clock (``SEAMS``).
 """
 
@@ -25,17 +25,12 @@ local function test_end(key, ms)
     redis.call('HSET', 'test:ends', key, string.format('%.0f', test_now + ms))
   end
 end
-local function test_left(key) return redis.call('HGET', 'test:ends', key) - test_now end
 local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', channel .. ' ' .. message) end
 """
 # What is replaced, and how often each script must have it: a script that reads another clock is not under test.
 SEAMS = {
     "redis.call('TIME')": ("test_clock", {"charge": 1, "line": 1, "reserve": 1, "bursts": 1, "census": 1}),
-    "redis.call('PEXPIRE', ": (
-        "test_end(",
-        {"charge": 1, "line": 2, "reserve": 2, "count": 2, "bursts": 1, "census": 1},
-    ),
-    "redis.call('PTTL', ": ("test_left(", {"count": 1}),
+    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "line": 2, "reserve": 2, "bursts": 1, "census": 1}),
     "redis.pcall('PUBLISH', ": ("test_wake(", {"line": 1}),
 }
 
@@ -63,7 +58,7 @@ class Replay:
             for seam, (ours, due) in SEAMS.items():
                 assert due.get(script.name, 0) == source.count(seam), (script.name, seam)
                 source = source.replace(seam, ours)
-            assert "'TTL'" not in source
+            assert "TTL'" not in source
             self._shas[script.name] = client.script_load(PRELUDE + source)
 
     def run(self, now_us, script, message):
