@@ -16,19 +16,18 @@ import pytest
 from ezthrottle_provider.testing import RedisServer
 
 PROCESSES = 4
-CLIENTS = 8
 TOKENS = 300_000
 LOGINS = 40
 CREDIT = 100_000
-LATE_S = 0.25  # for two syncs on a busy machine, where a message may take 50 ms
+LATE_S = 0.25  # a request may wait this long for those that are under way, on a busy machine
 
 WORKER = """
     import asyncio, json, random, re, sys, time
-    from ezthrottle_provider import ASGIFairQueue, Provider
+    from ezthrottle_provider import ASGIFairQueue, Customer, Provider
 
     url, namespace, tokens, logins, seed = sys.argv[1], sys.argv[2], *map(int, sys.argv[3:])
     provider = Provider(redis_url=url or None, namespace=namespace, secret="a secret that is as long as it has to be",
-                        trust_keys=True, max_concurrent=64, headers=["ratelimit"],
+                        resolve=lambda key: Customer("acme"), max_concurrent=64, headers=["ratelimit"],
                         tiers={"default": {"quota": [f"{tokens} tokens/day", "1000000/hour"]}},
                         routes=[{"path": "/login", "quota": f"{logins}/day", "quota_statuses": [401]}])
     chance = random.Random(seed)
@@ -47,9 +46,9 @@ WORKER = """
             if message["type"] == "http.response.start":
                 found = re.search(rb'"tokens-per-day";r=([0-9]+)', dict(message["headers"]).get(b"ratelimit", b""))
                 row[1:] = time.time(), message["status"], tokens, found and int(found[1])
-        tokens = 0 if path == "/login" else round(10 * 100 ** chance.random())
+        tokens = round(10 * 100 ** chance.random()) if path == "/x" else 0
         scope = {"type": "http", "method": "GET", "path": path, "headers": [(b"x-api-key", b"k")],
-                 "client": ("192.0.2.1", 50_000), "tokens": tokens}
+                 "client": ("192.0.2.1", 50_000), "asgi": {"spec_version": "2.4"}, "tokens": tokens}
         await queue(scope, None, send)
         return row
 
@@ -65,16 +64,14 @@ WORKER = """
 
     async def main():
         queue = ASGIFairQueue(app, provider=provider)
-        await request(queue, "/login")
+        await request(queue, "/start")
         while url and not provider.sync_thread.state.exchanges:
             await asyncio.sleep(0.01)
         print(flush=True)
         for line in sys.stdin:
             task = json.loads(line)
             if "credit" in task:
-                [customer] = {account.rpartition("/")[0] for account in provider.quotas.store.customers._counters}
-                provider.credit(customer, {"tokens": task["credit"]})
-                await asyncio.sleep(0.5)
+                provider.credit("acme", {"tokens": task["credit"]})
                 print(flush=True)
             else:
                 print(json.dumps(await flood(queue, task["path"], task["seconds"])), flush=True)
@@ -126,9 +123,15 @@ class Workers:
 
 @contextmanager
 def workers(url: str, namespace: str) -> Iterator[Workers]:
-    command = [sys.executable, "-c", textwrap.dedent(WORKER), url, namespace, str(TOKENS), str(LOGINS)]
+    """``{}`` in the namespace stands for the number of the process."""
+    command = [sys.executable, "-c", textwrap.dedent(WORKER), url]
     processes = [
-        subprocess.Popen([*command, str(seed)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        subprocess.Popen(
+            [*command, namespace.format(seed), str(TOKENS), str(LOGINS), str(seed)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
         for seed in range(PROCESSES)
     ]
     try:
@@ -149,11 +152,11 @@ def excess(rows: list[Row], quota: int) -> tuple[int, int, float]:
 
 
 @pytest.mark.extended
-def test_quotas_in_units_hold_over_four_processes(store_server: RedisServer):
-    with workers(store_server.url, store_server.fresh_namespace()) as several:
+@pytest.mark.parametrize("store", ["redis", "file"])
+def test_quotas_in_units_hold_over_four_processes(store: str, store_server: RedisServer):
+    with workers(store_server.url if store == "redis" else "", store_server.fresh_namespace()) as several:
         failed = sum(row.status == 401 for row in several.flood("/login", 1.5))
-        print(f"{failed} failed logins of {LOGINS}")
-        assert LOGINS - PROCESSES <= failed <= LOGINS + 2 * CLIENTS * PROCESSES  # under way, and until a sync
+        assert failed == LOGINS
 
         rows = several.flood("/x", 4.0)
         over, in_flight, late_s = excess(rows, TOKENS)
@@ -162,12 +165,10 @@ def test_quotas_in_units_hold_over_four_processes(store_server: RedisServer):
         assert late_s < LATE_S
         assert 0 == sum(row.status == 200 for row in several.flood("/x", 0.3))
         served = [row for row in rows if row.status == 200]
-        # A process names no remainder until it has read the count.
-        informed = [row for row in served if row.left is not None]
-        assert len(informed) > len(served) / 2
-        for row in informed[:: len(informed) // 100]:
-            used = sum(one.tokens for one in served if one.ended < row.started - 1.0)
-            assert row.left <= max(0, TOKENS - used)  # no header promises what was used more than a second ago
+        assert [] == [row for row in served if row.left is None]
+        for row in served[:: len(served) // 100]:
+            used = sum(one.tokens for one in served if one.ended < row.started)
+            assert row.left <= max(0, TOKENS - used)  # no header promises what was used before its request
 
         several.credit(CREDIT)
         again = sum(row.tokens for row in several.flood("/x", 3.0) if row.status == 200)
@@ -176,7 +177,7 @@ def test_quotas_in_units_hold_over_four_processes(store_server: RedisServer):
 
 
 @pytest.mark.extended
-def test_control_without_a_server_four_processes_serve_four_times_the_quota():
-    with workers("", "alone") as several:
+def test_control_four_processes_with_a_ledger_each_exceed_the_quota():
+    with workers("", "alone{}") as several:
         over, *_ = excess(several.flood("/x", 6.0), TOKENS)
         assert over > TOKENS

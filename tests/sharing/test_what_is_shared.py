@@ -1,7 +1,6 @@
 """The manual's table of what is shared, on real servers: how often does a customer get each limit?"""
 
 import re
-import time
 from itertools import count
 from typing import NamedTuple
 
@@ -20,7 +19,6 @@ class Limit(NamedTuple):
     path: str = "/work"
     options: tuple = ()  # that would get in the way of the other limits
     is_of_all_customers: bool = False
-    pause_s: float = 0.0  # between rounds of requests, for a count that is shared in the background
 
 
 RARE = 0.001  # requests a second, so that only a burst starts
@@ -33,7 +31,7 @@ LIMITS = (
     Limit("`rps_total` of a tier", 1, tier="allpaced", options=AWAITS_REDIS, is_of_all_customers=True),
     Limit("`max_concurrent_total` of a tier", 3, tier="allcapped", is_of_all_customers=True),
     Limit("`max_concurrent_total` of the app", 3, options=(("max_concurrent_total", 3),), is_of_all_customers=True),
-    Limit("a quota", 10, tier="counted", pause_s=0.25),
+    Limit("a quota", 10, tier="counted"),
     Limit("a quota with a `strategy`", 10, tier="exact"),
     Limit("a quota with a `key`", 10, path="/work?login=ada", is_of_all_customers=True),
     Limit("`max_concurrent` of the app", 3, options=(("max_concurrent", 3),), is_of_all_customers=True),
@@ -89,7 +87,6 @@ def times_granted(servers, layout, limit, *, expected):
     customers = count()
 
     def admits_any():
-        time.sleep(limit.pause_s)
         connections = servers.connect_to_each(pins_workers=layout.command != FAIR_WORKER)
         names = [f"{limit.tier}{next(customers) if limit.is_of_all_customers else ''}" for _ in connections]
         keys = [f"{limit.tier}-{name}{len(limit.path)}" for name in names]
@@ -100,8 +97,7 @@ def times_granted(servers, layout, limit, *, expected):
     until(lambda: not admits_any() or servers.started > 3 * limit.amount)
     admitted = servers.started
     servers.end_requests()
-    # A quota in fixed windows may be exceeded a little, but not twice.
-    return admitted // limit.amount if limit.name == "a quota" else admitted / limit.amount
+    return admitted / limit.amount
 
 
 def test_the_manual_lists_the_limits_that_are_tried():
