@@ -14,7 +14,10 @@ from click.testing import CliRunner, Result
 
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.cli.common.stores import open_keyrings
-from ezthrottle_provider.inbound.quotas.usage_db import UsageWriter, forget_usage
+from ezthrottle_provider.ledger.file_report import forget_in_file
+from ezthrottle_provider.ledger.file_store import FileStore
+from ezthrottle_provider.ledger.ledger import Ledger
+from ezthrottle_provider.ledger.steps import Row
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.servers import create_key, gateway
@@ -89,17 +92,17 @@ def test_keys_are_created_and_revoked_for_the_server_while_redis_is_down(closed_
 
 
 def test_usage_has_a_column_for_tokens_once_there_are_some() -> None:
-    writer = UsageWriter("usage.db", clock=lambda: 0)
-    writer.count_request("id:ben", "default")
-    writer.flush()
+    ledger = Ledger(FileStore(Path("usage.db").absolute()), clock=lambda: 0)
+    ledger.add_usage(Row("1970-01", "id:ben", "default", 1))
+    ledger.flush()
     assert "tokens" not in ezthrottle("usage --db usage.db").output
     for _ in range(2):
-        writer.count_request("id:anna", "default", tokens=21)
-        writer.close()
+        ledger.add_usage(Row("1970-01", "id:anna", "default", 1, tokens=21))
+        ledger.close()
     assert [42, 0] == [row["tokens"] for row in json.loads(ezthrottle("usage --db usage.db --json").output)]
     assert "1970-01,id:anna,default,2,0,0.0,42\n" in ezthrottle("usage --db usage.db --csv").output
     assert ["total", "3", "0", "0.0", "42"] == ezthrottle("usage --db usage.db").output.split()[-5:]
-    assert 2 == forget_usage("usage.db", "id:anna")
+    assert 2 == forget_in_file("usage.db", "id:anna")
 
 
 @pytest.mark.parametrize(("line", "option"), [('tiers.pro.quota = "9 tokens/hour"', ""), ("", "--gateway")])

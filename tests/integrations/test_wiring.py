@@ -136,15 +136,6 @@ MISTAKES = {
         FRAMEWORKS[1:],
     ),
     "two queues": Mistake(Setup(outer_queue="own", provider="passed"), "W026", "Remove one", {"outer_queue": "same"}),
-    "a view's quota on several workers": Mistake(
-        Setup(quota_on="/api/search", workers=4), "W014", "redis_url = ", {"workers": 1}
-    ),
-    "a Customer's quota on several workers": Mistake(
-        Setup(call="plan", workers=4), "W014", "redis_url = ", {"call": "set_customer"}
-    ),
-    "a view's and a route's quota on several workers": Mistake(
-        Setup(config=guard("/api/login"), quota_on="/api/search", workers=4), "W014", "redis_url", {"workers": 1}
-    ),
     "a view's quota on an exempt path": Mistake(
         Setup(quota_on="/ready", requests=(("GET", "/ready", {}),)),
         "W018",
@@ -195,6 +186,15 @@ def log_of(framework):
 )
 def test_take_quota_is_silent_where_no_limit_is_meant_to_apply(log_of, setup):
     assert log_of(setup) == log_of(replace(setup, call="take_quota"))
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [Setup(quota_on="/api/search"), Setup(call="plan"), Setup(config=guard("/api/login"), quota_on="/api/search")],
+    ids=["of a view", "of a Customer", "of a view and a route"],
+)
+def test_a_quota_on_several_workers_without_redis_is_no_mistake(log_of, setup):
+    assert [] == log_of(replace(setup, workers=4))
 
 
 @pytest.mark.parametrize("name", MISTAKES)

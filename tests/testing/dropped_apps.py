@@ -76,6 +76,8 @@ FRAMEWORKS = (with_flask, without_lifespan, with_lifespan, in_one_loop, with_dja
 
 def leftovers():
     gc.collect()
+    # Only a loop itself can stop watching a connection that has been shut down.
+    LOOP.run_until_complete(asyncio.sleep(0))
     threads = [thread.name for thread in threading.enumerate() if thread.name.startswith("ezthrottle")]
     return len(LIVE_PROVIDERS), threads, psutil.Process().num_fds()
 

@@ -92,11 +92,6 @@ class Model:
         self._setup = setup
         self.used = Counter()
         self.outcomes = Counter()
-        self.restart()
-
-    def restart(self) -> None:
-        self._succeeded = set()  # routes
-        self._tries = Counter()  # by account and route
 
     def send(self, request: Request) -> Outcome:
         outcome = self._decide(request)
@@ -109,24 +104,12 @@ class Model:
             return Outcome(has_run=True, status=request.status, remaining=None, has_retry_after=False)
 
         account = "the address" if setup.identity == "address" else request.customer
-        is_used_up = self.used[account] >= setup.amount
-        if is_used_up and not self._may_report_calls(account, request.path):
+        if self.used[account] >= setup.amount:
             # The app may name a customer for the first key that it sees, however little the address has left.
             is_first_key = not self.outcomes and setup.identity == "address" and not setup.is_on_a_route
             return Outcome(has_run=is_first_key, status=429, remaining=0, has_retry_after=True)
 
-        self._tries[account, request.path] += 1
-        if request.status != FAILURE:
-            self._succeeded.add(request.path)
-        # A rolling window holds no more hits than its quota.
-        has_room = not is_used_up or setup.strategy == "fixed-window"
-        if has_room and (request.status == FAILURE or not setup.failures_only):
+        if request.status == FAILURE or not setup.failures_only:
             self.used[account] += 1
-        remaining = max(0, setup.amount - self.used[account])
+        remaining = setup.amount - self.used[account]
         return Outcome(has_run=True, status=request.status, remaining=remaining, has_retry_after=False)
-
-    def _may_report_calls(self, account: str, path: str) -> bool:
-        setup = self._setup
-        if setup.unit != "calls" or setup.failures_only or not setup.amount or path in self._succeeded:
-            return False
-        return self._tries[account, path] < (1 if setup.is_on_a_route else 3)

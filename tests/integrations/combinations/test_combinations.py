@@ -121,12 +121,11 @@ def test_a_pause_stops_only_its_customer_and_uses_no_quota(framework, seed, stor
 def test_another_process_reads_and_refunds_usage_and_a_restart_keeps_it(framework, seed, store_server, tmp_path):
     random = Random(f"restart {framework} {seed}")
     setup = draw_setup(framework, random)
-    while not setup.has_names or setup.is_on_a_route or not (setup.redis or setup.strategy == "fixed-window"):
+    while not setup.has_names or setup.is_on_a_route:
         setup = draw_setup(framework, random)
     model = Model(setup)
     options = store_options(setup, store_server)
-    # With Redis alone, a worker serves a customer's first request in a fixed window before it knows the count.
-    if setup.strategy == "fixed-window":
+    if not setup.redis or seed % 2:
         options["usage_db"] = str(tmp_path / "usage.db")
 
     for run in range(2):
@@ -134,7 +133,6 @@ def test_another_process_reads_and_refunds_usage_and_a_restart_keeps_it(framewor
             for number in range(REQUESTS):
                 request = draw_request(random)
                 assert model.send(request) == app.send(request), f"run {run}, request {number}, {request}, {setup}"
-        model.restart()
 
         with App(setup).script(**options) as script:
             for name, used in model.used.items():
