@@ -53,7 +53,6 @@ class Cluster:
             tuple(self.store.charge(at, charge) for charge in sync.charges),
             granted,
             None if sync.reserve is None else self.store.reserve(at, sync.reserve),
-            None,
         )
 
     def sync(self, *numbers):
