@@ -2,6 +2,9 @@
 
 Those have the same tables of usage and plans. Their counts are in ``ezthrottle_quotas`` and ``ezthrottle_credits``, and
 those of keys in a folder beside the file.
+
+``ezthrottle_about`` has the file's ``id``, and its ``marks``: words that only its copies share with it, even those that
+were made before the migration. A file that had no plans then has no marks.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from typing import Final
 _VERSION: Final = "1"
 _TIMEOUT_S: Final = 5.0
 _MIGRATED: Final = "migrated-"  # begins the id of such a file
+_MAX_MARKS: Final = 32
 
 # A test may hide these two behind temporary tables.
 COUNT_TABLES: Final = (
@@ -91,8 +95,11 @@ def prepare(db: sqlite3.Connection, path: Path | None, now: float) -> None:
         for statement in _SCHEMA:
             db.execute(statement)
 
-        file_id = _id_of_earlier(db) if "ezthrottle_usage" in tables else secrets.token_hex(12)
-        db.execute("INSERT INTO ezthrottle_about VALUES ('version', ?), ('id', ?)", (_VERSION, file_id))
+        file_id = marks = secrets.token_hex(12)
+        if "ezthrottle_usage" in tables:
+            file_id, marks = _MIGRATED + file_id, _marks_of_earlier(db)
+        about = {"version": _VERSION, "id": file_id, "marks": marks}
+        db.executemany("INSERT INTO ezthrottle_about VALUES (?, ?)", about.items())
         for table in tables & _EARLIER_TABLES.keys():
             _take_earlier_counts(db, table, now)
         if path is not None:
@@ -100,10 +107,10 @@ def prepare(db: sqlite3.Connection, path: Path | None, now: float) -> None:
             db.executemany(insert, _earlier_keys(Path(f"{path}-keys"), now))
 
 
-def _id_of_earlier(db: sqlite3.Connection) -> str:
-    """Return an id that the copies of a file have too. No two machines have stored their plans at the same times."""
-    plans = db.execute("SELECT * FROM ezthrottle_plans ORDER BY account").fetchall()
-    return _MIGRATED + (blake2b(ascii(plans).encode(), digest_size=12).hexdigest() if plans else secrets.token_hex(12))
+def _marks_of_earlier(db: sqlite3.Connection) -> str:
+    """No two machines have stored a plan in the same microsecond. The oldest plans are the least likely to change."""
+    plans = db.execute("SELECT account, ends FROM ezthrottle_plans ORDER BY stated_at, ends LIMIT ?", (_MAX_MARKS,))
+    return " ".join(blake2b(ascii(plan).encode(), digest_size=12).hexdigest() for plan in plans)
 
 
 def _take_earlier_counts(db: sqlite3.Connection, table: str, now: float) -> None:

@@ -1,11 +1,16 @@
-"""Adds a file of the ledger to Redis: its usage, its counts in fixed windows, and its plans.
+"""Adds a file of the ledger to Redis: its usage, its counts in fixed windows and by key, and its plans.
 
-Redis keeps the totals of each file under a *source*, so a second import adds only what is new. The file's id leads to
-its source, and so does that of a copy. The hash ``usage:sources`` has that map.
+Redis keeps the totals of each file under a *source*, so a second import adds only what is new. The hash
+``usage:sources`` leads a file and its copies to the same one::
 
-A worker of 0.9.0 with Redis has sent most of its file itself. The file then has an *outbox* for the rest:
-``ezthrottle_unsent`` has usage that belongs to no batch, ``ezthrottle_batches`` the batches that Redis has not
-confirmed, and ``ezthrottle_imported`` what imports have taken out of the first.
+    id:<id>, mark:<mark>  -> the source (``file_format.py`` has both)
+    marked:<source>       -> exists if a mark leads to it
+    stamp:<id>            -> the file's totals at its last import
+    sent:<source>         -> "1" if workers of 0.9.0 have sent the file's usage themselves
+
+Such a worker's file has an *outbox* for the rest: ``ezthrottle_unsent`` has usage that belongs to no batch,
+``ezthrottle_batches`` the batches that Redis has not confirmed, and ``ezthrottle_imported`` what imports have taken out
+of the first.
 
 All functions block, and raise ``sqlite3.Error``, ``OSError`` and the errors of ``RedisClient.call``.
 """
@@ -18,7 +23,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
@@ -27,17 +32,23 @@ from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
 from .file_format import is_migrated, open_existing, prepare, read_about, tables_of
 from .file_report import select_rows
 from .plans import Plan
-from .redis_report import digest_of, forgotten_since, is_kept, month_key, month_start
+from .redis_report import digest_of, forgotten_since, is_kept, month_key, month_start, sources_with
 from .redis_steps import call_step, field_of, save_plans
 from .steps import Entry, Mode, Row, Step
 
 _IMPORT: Final = Script("import_usage", read_lua("import_usage", __package__))
 _BATCH_SIZE: Final = 250  # Redis needs a few milliseconds for so many
-_READ_COUNTS: Final = (
-    "SELECT account, label, ends, used FROM ezthrottle_counts WHERE kind = 'fixed-window' AND ends > ?"
-)
+_OLD_WORKER_PAUSE_S: Final = 6.0  # a busy worker of 0.9.0 saves a batch every 5 seconds
+
+_READ_STAMP: Final = """SELECT count(*), total(requests), (SELECT total(tokens) FROM ezthrottle_tokens),
+    (SELECT total(used) FROM ezthrottle_counts) FROM ezthrottle_usage"""
+_READ_PLANS: Final = "SELECT account, stated_at, ends, fields FROM ezthrottle_plans WHERE ends > ?"
+_READ_COUNTS: Final = """SELECT account, label, kind, ends, used FROM ezthrottle_counts
+    WHERE kind IN ('fixed-window', 'keyed') AND used AND ends > ?"""
 _READ_BATCHES: Final = """SELECT month, counted_at, sender, number, counts FROM ezthrottle_batches
     WHERE namespace = ? ORDER BY sender, month, number"""
+_IS_SENT: Final = """SELECT total(requests) > (SELECT total(requests) FROM ezthrottle_unsent)
+    + (SELECT total(requests) FROM ezthrottle_imported) FROM ezthrottle_usage"""
 _TAKE_UNSENT: Final = """INSERT INTO ezthrottle_imported SELECT ?, * FROM ezthrottle_unsent WHERE true
     ON CONFLICT (name, month, customer, tier) DO UPDATE SET requests = requests + excluded.requests,
     over_quota = over_quota + excluded.over_quota, tokens = tokens + excluded.tokens"""
@@ -47,110 +58,181 @@ T = TypeVar("T")
 
 def import_file(client: RedisClient, names: KeyNames, path: Path, name: str = "") -> int:
     """Return the number of requests that are new. ``name`` is the source if the file is of an earlier release."""
-    now = time.time()
     with open_existing(path) as db:
         # This fails for a file of another program, which must stay as it is.
         db.execute("SELECT 1 FROM ezthrottle_usage LIMIT 0")
-        prepare(db, path, now)
-        file_id = read_about(db, "id")
-        source = _source_of(client, names, file_id, name if name and is_migrated(file_id) else file_id)
-
-        has_outbox = has_used_redis(db)
-        # What is written after the stamp is left to the next import.
-        stamp = _stamp_of(db)
-        _import_counts(client, names, db, source, "raise" if has_outbox else "import")
-        totals = _take_unsent(db, source) if has_outbox else {source: select_rows(db)}
-        left = db.execute(_READ_BATCHES, (names.namespace,)).fetchall() if has_outbox else []
-
-    added = 0
-    for imported_as, rows in totals.items():
-        for month, of_month in groupby(sorted(rows), key=lambda row: row.month):
-            for part in _in_batches(of_month) if is_kept(month, now) else ():
-                added += _import_rows(client, names, [month, repr(month_start(month)), "", "0"], part, imported_as)
-    for month, counted_at, sender, number, counts in left:
-        head = [month, repr(counted_at or month_start(month)), sender, str(number)]
-        added += _import_rows(client, names, head, [Row(*row) for row in json.loads(counts)])
-
-    sources = names.key("usage:sources")
-    client.run(sources, ("HSET", sources, "stamp:" + file_id, stamp))
-    return added
+        prepare(db, path, time.time())
+        return _Import(client, names, db).run(name)
 
 
-def is_imported(client: RedisClient, names: KeyNames, path: Path) -> bool:
-    """Return whether Redis has all usage of a file."""
+def import_if_changed(client: RedisClient, names: KeyNames, path: Path) -> bool:
+    """Return whether the file had changed since its last import."""
     with open_existing(path) as db:
-        tables = tables_of(db)
-        if "ezthrottle_usage" not in tables:
-            return True
-        if "ezthrottle_about" not in tables:
-            return False
-        file_id = read_about(db, "id")
-        stamp = _stamp_of(db)
-    sources = names.key("usage:sources")
-    [stored] = client.run(sources, ("HGET", sources, "stamp:" + file_id))
-    return bool(stored == stamp.encode())
-
-
-def import_if_changed(client: RedisClient, names: KeyNames, path: Path) -> None:
-    if not is_imported(client, names, path):
+        has_changed = _Import(client, names, db).has_changed()
+    if has_changed:
         import_file(client, names, path)
+    return has_changed
+
+
+def lacks_usage(client: RedisClient, names: KeyNames, path: Path) -> bool:
+    """Return whether a file has usage that Redis lacks. The file is not changed."""
+    with open_existing(path) as db:
+        if not has_used_redis(db):
+            return _Import(client, names, db).has_changed() and _has_rows(db, "ezthrottle_usage")
+        if _has_rows(db, "ezthrottle_unsent"):
+            return True
+        batches = db.execute(_READ_BATCHES, (names.namespace,)).fetchall()
+
+    for (month, sender), number in {(month, sender): number for month, _, sender, number, _ in batches}.items():
+        key = month_key(names, month)
+        [last] = client.run(key, ("HGET", key, "from:" + sender))
+        if int(last or 0) < number:
+            return True
+    return False
 
 
 def has_used_redis(db: sqlite3.Connection) -> bool:
     return "ezthrottle_unsent" in tables_of(db)
 
 
-def _stamp_of(db: sqlite3.Connection) -> str:
-    """Return a text that changes with the file's usage."""
-    return repr(db.execute("SELECT count(*), total(requests) FROM ezthrottle_usage").fetchone())
+class _Import:
+    """One file, and one Redis."""
+
+    def __init__(self, client: RedisClient, names: KeyNames, db: sqlite3.Connection) -> None:
+        self._client = client
+        self._names = names
+        self._db = db
+        self._has_outbox = has_used_redis(db)
+        self._id = read_about(db, "id") if "ezthrottle_about" in tables_of(db) else ""
+        self._sources = names.key("usage:sources")
+
+    def has_changed(self) -> bool:
+        if not self._id:
+            return "ezthrottle_usage" in tables_of(self._db)
+        return self._read("stamp:" + self._id) != [self._stamp()]
+
+    def run(self, name: str) -> int:
+        # What is written after the stamp is left to the next import.
+        stamp = self._stamp()
+        source = self._find_source(name)
+        if self._has_outbox and self._db.execute(_IS_SENT).fetchone()[0]:
+            self._write("sent:" + source, "1")
+        is_sent = bool(self._read("sent:" + source))
+
+        # Such a worker may be about to send counts that are in the file already.
+        is_settled = not self._has_busy_old_worker()
+        if is_settled:
+            self._import_plans()
+            self._import_counts(source, "raise" if is_sent else "import")
+
+        if self._has_outbox:
+            added = self._import_outbox(source)
+        else:
+            # If the file was sent, this is a copy from before that.
+            added = 0 if is_sent else self._import_totals(source, select_rows(self._db))
+        if is_settled:
+            self._write("stamp:" + self._id, stamp)
+        return added
+
+    def _stamp(self) -> str:
+        return repr(self._db.execute(_READ_STAMP).fetchone())
+
+    def _has_busy_old_worker(self) -> bool:
+        query = "SELECT 1 FROM ezthrottle_batches WHERE abs(saved_at - ?) < ?"
+        return self._has_outbox and bool(self._db.execute(query, (time.time(), _OLD_WORKER_PAUSE_S)).fetchall())
+
+    # -- sources -------------------------------------------------------------------------------------------------
+
+    def _find_source(self, name: str) -> str:
+        fields = ["id:" + self._id, *("mark:" + mark for mark in read_about(self._db, "marks").split())]
+        known = self._read(*fields)
+        source = known[0] if known else (is_migrated(self._id) and self._earlier_source(name)) or self._id
+        if len(fields) > 1:
+            fields.append("marked:" + source)
+        # Other workers may be doing the same.
+        self._client.run(self._sources, *(("HSETNX", self._sources, field, source) for field in fields))
+        return self._read(fields[0])[0]
+
+    def _earlier_source(self, name: str) -> str:
+        """Return the name under which a file of an earlier release may have been imported; "" if there is none."""
+        if self._has_outbox:
+            row = self._db.execute("SELECT name FROM ezthrottle_imported GROUP BY 1 ORDER BY -sum(requests)").fetchone()
+            return str(row[0]) if row else name
+        if name:
+            return name
+
+        rows = [row for row in select_rows(self._db) if is_kept(row.month, time.time())]
+        # A source with other marks is another machine, which has served just the same.
+        same = sorted(sources_with(self._client, self._names, rows))
+        return next((source for source in same if not self._read("marked:" + source)), "")
+
+    def _read(self, *fields: str) -> list[str]:
+        """Return the values of those fields of the sources' hash that exist."""
+        [values] = self._client.run(self._sources, ("HMGET", self._sources, *fields))
+        return [value.decode() for value in values if value]
+
+    def _write(self, field: str, value: str) -> None:
+        self._client.run(self._sources, ("HSET", self._sources, field, value))
+
+    # -- counts and plans ----------------------------------------------------------------------------------------
+
+    def _import_plans(self) -> None:
+        for part in self._select_remembered(_READ_PLANS):
+            save_plans(self._client, self._names, {account: Plan(*plan) for account, *plan in part}, time.time())
+
+    def _import_counts(self, source: str, mode: Mode) -> None:
+        for part in self._select_remembered(_READ_COUNTS):
+            entries = [
+                Entry(account, label, kind, 0, 0, ends, cost=used, spare=label if kind == "keyed" else "")
+                for account, label, kind, ends, used in part
+            ]
+            call_step(self._client, self._names, Step(entries, (), mode, source), time.time())
+
+    def _select_remembered(self, query: str) -> Iterator[list[Any]]:
+        """Yield batches of the rows that have not ended, without those of forgotten accounts."""
+        # A read that waited for Redis would keep old workers from writing.
+        for part in _in_batches(self._db.execute(query, (time.time(),)).fetchall()):
+            forgotten = forgotten_since(self._client, self._names, [row[0] for row in part], 0.0)
+            if rows := [row for row in part if row[0] not in forgotten]:
+                yield rows
+
+    # -- usage ---------------------------------------------------------------------------------------------------
+
+    def _import_outbox(self, source: str) -> int:
+        if _has_rows(self._db, "ezthrottle_unsent"):
+            with self._db:
+                self._db.execute(_TAKE_UNSENT, (source,))
+                self._db.execute("DELETE FROM ezthrottle_unsent")
+
+        added = 0
+        imported = self._db.execute("SELECT * FROM ezthrottle_imported ORDER BY name").fetchall()
+        for imported_as, rows in groupby(imported, key=lambda row: row[0]):
+            added += self._import_totals(imported_as, [Row(*row[1:]) for row in rows])
+        batches = self._db.execute(_READ_BATCHES, (self._names.namespace,)).fetchall()
+        for month, counted_at, sender, number, counts in batches:
+            head = [month, repr(counted_at or month_start(month)), sender, str(number)]
+            added += self._import_rows(head, [Row(*row) for row in json.loads(counts)])
+        return added
+
+    def _import_totals(self, source: str, rows: Iterable[Row]) -> int:
+        added = 0
+        for month, of_month in groupby(sorted(rows), key=lambda row: row.month):
+            for part in _in_batches(of_month) if is_kept(month, time.time()) else ():
+                added += self._import_rows([month, repr(month_start(month)), "", "0"], part, source)
+        return added
+
+    def _import_rows(self, head: list[str], rows: Sequence[Row], *source: str) -> int:
+        arguments = list(head)
+        for row in rows:
+            counts = f"{row.requests} {row.over_quota} {row.tokens}"
+            arguments += [field_of(row.customer, row.tier, *source), digest_of(row.customer), counts]
+        keys = [month_key(self._names, head[0]), self._names.key("usage:months"), self._names.key("usage:forgotten")]
+        [added] = self._client.call([(_IMPORT, keys, arguments)])
+        return int(added)
 
 
-def _source_of(client: RedisClient, names: KeyNames, file_id: str, if_new: str) -> str:
-    key = names.key("usage:sources")
-    _, source = client.run(key, ("HSETNX", key, file_id, if_new), ("HGET", key, file_id))
-    return str(source.decode())
-
-
-def _import_counts(client: RedisClient, names: KeyNames, db: sqlite3.Connection, source: str, mode: Mode) -> None:
-    now = time.time()
-    plans = db.execute(
-        "SELECT account, stated_at, ends, fields FROM ezthrottle_plans WHERE ends > ?", (now,)
-    ).fetchall()
-    for part in _in_batches(plans):
-        forgotten = forgotten_since(client, names, [account for account, *_ in part], 0.0)
-        if kept := {account: Plan(*plan) for account, *plan in part if account not in forgotten}:
-            save_plans(client, names, kept, now)
-
-    for part in _in_batches(db.execute(_READ_COUNTS, (now,)).fetchall()):
-        forgotten = forgotten_since(client, names, [account for account, *_ in part], 0.0)
-        entries = [
-            Entry(account, label, "fixed-window", 0, 0, ends, cost=used)
-            for account, label, ends, used in part
-            if used and account not in forgotten
-        ]
-        call_step(client, names, Step(entries, (), mode, source), now)
-
-
-def _take_unsent(db: sqlite3.Connection, source: str) -> dict[str, list[Row]]:
-    """Add the outbox's unsent usage to the totals of a source. Return the totals of all the file's imports."""
-    with db:
-        db.execute(_TAKE_UNSENT, (source,))
-        db.execute("DELETE FROM ezthrottle_unsent")
-
-    totals: dict[str, list[Row]] = {}
-    for imported_as, *row in db.execute("SELECT * FROM ezthrottle_imported"):
-        totals.setdefault(imported_as, []).append(Row(*row))
-    return totals
-
-
-def _import_rows(client: RedisClient, names: KeyNames, head: list[str], rows: Sequence[Row], *source: str) -> int:
-    arguments = list(head)
-    for row in rows:
-        counts = f"{row.requests} {row.over_quota} {row.tokens}"
-        arguments += [field_of(row.customer, row.tier, *source), digest_of(row.customer), counts]
-    keys = [month_key(names, head[0]), names.key("usage:months"), names.key("usage:forgotten")]
-    [added] = client.call([(_IMPORT, keys, arguments)])
-    return int(added)
+def _has_rows(db: sqlite3.Connection, table: str) -> bool:
+    return bool(db.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchall())  # noqa: S608 - our own names
 
 
 def _in_batches(items: Iterable[T]) -> Iterator[list[T]]:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import blake2b
 from typing import Final
@@ -46,6 +47,17 @@ def read_rows(client: RedisClient, names: KeyNames, month: str | None) -> list[R
     return [Row(*key, *counts) for key, counts in sorted(sums.items()) if counts[0] > 0]
 
 
+def sources_with(client: RedisClient, names: KeyNames, rows: Collection[Row]) -> set[str]:
+    """Return the names under which a file with just these counts has been imported."""
+    found: dict[str, set[Row]] = {}
+    for month in {row.month for row in rows}:
+        for field, value in _scan(client, month_key(names, month), "[").items():
+            with suppress(TypeError, ValueError):
+                customer, tier, source = json.loads(field)
+                found.setdefault(source, set()).add(Row(month, customer, tier, *map(int, value.split())))
+    return {source for source, imported in found.items() if imported == set(rows)}
+
+
 def has_lost_usage(client: RedisClient, names: KeyNames, month: str | None) -> bool:
     """Return whether a process has found that Redis has lost usage, of any month or possibly of this one."""
     for name in _months(client, names):
@@ -53,7 +65,7 @@ def has_lost_usage(client: RedisClient, names: KeyNames, month: str | None) -> b
         lost, fields = client.run(key, ("HGET", key, "lost"), ("HLEN", key))
         is_affected = month is None or month == name or (lost == b"all" and month < name)
         # A month that is listed and has no hash was evicted.
-        if (lost or not fields) and is_affected:
+        if (lost or (not fields and is_kept(name, time.time()))) and is_affected:
             return True
     return False
 

@@ -36,6 +36,8 @@ _MAX_ANSWERED: Final = 64  # receipts that one step deletes
 # The old workers of a deploy may still write to the usage file or the spool for so long.
 _WATCH_FOR_S: Final = 120.0
 _LOOK_EVERY_S: Final = 2.0
+# A file of this size has about 2,000 customers, and takes 0.2 s. A larger one is imported while steps are sent.
+_MAX_AWAITED_BYTES: Final = 512 * 1024
 _TIDY_EVERY_S: Final = 600.0  # each batch of a worker of 0.9.0 lets its month expire again
 
 
@@ -66,6 +68,11 @@ class RedisStore:
         self._process = 0
         self._start_anew()
 
+    def __del__(self) -> None:
+        # An event loop that watches the pipeline would keep it open.
+        if self._pipeline is not None:
+            self._pipeline.close()
+
     def _start_anew(self) -> None:
         self._process = os.getpid()
         self._sender = secrets.token_hex(8)
@@ -91,7 +98,8 @@ class RedisStore:
         with _as_store_error():
             self._probe(self._connector)
             pipeline = Pipeline(self._connector.detach(self._names.key("")))
-            self._import_file()
+            self._looked_at = -inf
+            self._import_file(_MAX_AWAITED_BYTES)
         self._watched_until = min(self._watched_until, time.monotonic() + _WATCH_FOR_S)
         self._spool_read_at = -inf
         self._pipeline = pipeline
@@ -150,7 +158,7 @@ class RedisStore:
     def maintain(self, now: float) -> bool:
         is_watching = time.monotonic() < self._watched_until and self._existing_file() is not None
         with _as_store_error():
-            if is_watching and time.monotonic() - self._looked_at > _LOOK_EVERY_S:
+            if self._looked_at == -inf or (is_watching and time.monotonic() - self._looked_at > _LOOK_EVERY_S):
                 self._import_file()
             if time.monotonic() - self._tidied_at > _TIDY_EVERY_S:
                 redis_report.tidy_months(self._client, self._names, time.time())
@@ -187,15 +195,17 @@ class RedisStore:
         path = self._file()
         return path if path is not None and os.path.exists(path) else None  # noqa: PTH110 - it raises nothing
 
-    def _import_file(self) -> None:
-        self._looked_at = time.monotonic()
-        if (path := self._existing_file()) is not None:
-            # ``ezthrottle usage`` warns of a file that cannot be read.
-            with suppress(OSError, sqlite3.Error):
-                if import_if_changed(self._client, self._names, path):
-                    self._watched_until = time.monotonic() + _WATCH_FOR_S
+    def _import_file(self, max_bytes: float = inf) -> None:
+        began_at = time.monotonic()
+        # ``ezthrottle usage`` warns of a file that cannot be read.
+        with suppress(OSError, sqlite3.Error):
+            path = self._existing_file()
+            if path is not None and path.stat().st_size > max_bytes:
+                return
+            if path is not None and import_if_changed(self._client, self._names, path):
+                self._watched_until = time.monotonic() + _WATCH_FOR_S
         # A large file that keeps changing gets a tenth of the time.
-        self._looked_at += 10 * (time.monotonic() - self._looked_at)
+        self._looked_at = began_at + 10 * (time.monotonic() - began_at)
 
     def _take_answered(self) -> list[int]:
         answered: list[int] = []

@@ -22,8 +22,9 @@ Returns a status, as JSON: [is_applied, is_over, the arguments of `Count.of` for
 
 Modes   try, add  see steps.py. A step that is applied already changes nothing, and is answered as it was
         undo      takes the step back if it is applied, and keeps it from being applied later
-        import    the costs are the totals of the file `sender`. Only their growth since its last import is added
-        raise     like import, for a file whose counts Redis may have already: the counter becomes at least the total
+        raise     the costs are the totals of a file that Redis may have already. Each counter becomes at least that
+        import    they are those of the file `sender`, and their growth since its last import is added. A counter that
+                  is not `born`, or is a key's, is only raised
 --]]
 local OPEN_FOR_S, MAX_OWN_COUNTERS, RECEIPTS_KEPT_S = 60, 32, 30 * 86400
 local REJECTS = 2
@@ -186,12 +187,16 @@ end
 
 -- Turns the total of a file into what is to be added.
 local function take_total(e)
-  local total, from = e.cost, e.state.from or {}
-  local is_apart = mode == 'import' and (e.left == 0 or e.state.born)
-  e.cost = max(0, total - (from[sender] or (is_apart and 0 or e.used)))
-  if not from[sender] and is_apart then e.cost = total end
-  from[sender] = max(total, from[sender] or total)
-  e.state.from = from
+  local total, is_new = e.cost, e.left == 0
+  if mode == 'import' and e.kind ~= 'keyed' and (is_new or e.state.born) then
+    local from = e.state.from or {}
+    if from[sender] then e.cost = max(0, total - from[sender]) end
+    from[sender] = max(total, from[sender] or total)
+    e.state.from = from
+  elseif not is_new or e.refunded > 0 then
+    -- The file may lack refunds that Redis has, and they must stay.
+    e.cost = max(0, total - e.current)
+  end
 end
 
 local function write_entry(e)

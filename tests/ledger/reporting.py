@@ -1,0 +1,105 @@
+"""Workers, files and commands around one Redis, for the tests of reports and imports."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import sqlite3
+import time
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from ezthrottle_provider.cli import main
+from ezthrottle_provider.ledger.file_store import FileStore
+from ezthrottle_provider.ledger.ledger import Ledger
+from ezthrottle_provider.ledger.redis_store import RedisStore
+from ezthrottle_provider.ledger.steps import Entry, Row, Step
+from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.testing import OwnServer, find_server
+
+MONTH = time.strftime("%Y-%m", time.gmtime())
+LAST_MONTH = time.strftime("%Y-%m", time.gmtime(time.time() - 32 * 86_400))
+LABEL = f"1 month from {MONTH}"
+RELEASED = Path(__file__).parents[1] / "released"
+FOLDERS = sorted(path.parent for path in RELEASED.glob("*/*/usage.db.gz"))
+
+
+class Fleet:
+    """Ledgers in one Redis or in files, and the config for commands in the current folder."""
+
+    def __init__(self, server, stack):
+        self.server = server
+        self.names = KeyNames(server.fresh_namespace())
+        self._stack = stack
+        self.config = (
+            f'[inbound]\nredis_url = "{server.url}"\nnamespace = "{self.names.namespace}"\nusage_db = "usage.db"\n'
+            'tiers.pro = {quota = "1/month", overage = "allow", overage_price = 0.1}\n'
+        )
+        Path("ezthrottle.toml").write_text(self.config)
+
+    def connect(self):
+        return self._stack.enter_context(closing(RedisClient(self.server.url, None, names=self.names, timeout_s=20)))
+
+    def worker(self, path="nothing.db"):
+        store = RedisStore(self.connect, self.connect(), self.names, file=Path(path).absolute)
+        ledger = self._stack.enter_context(closing(Ledger(store)))
+        ledger.flush()
+        return ledger
+
+    def billed(self, *options):
+        """Return the requests in the report, and its warnings."""
+        result = run("usage", "--json", *options)
+        assert 0 == result.exit_code, result.output
+        return sum(row["requests"] for row in json.loads(result.stdout)), result.stderr
+
+    def used(self, account="id:acme"):
+        return serve(self.worker(), 0, account)
+
+
+def run(*arguments):
+    return CliRunner().invoke(main, arguments)
+
+
+def serve(ledger, requests, account="id:acme", month=MONTH, **counts):
+    """Charge requests, and return the count. A negative number without usage is a credit."""
+    entry = Entry(account, LABEL, "fixed-window", 0, 0, time.time() + 86_400, cost=requests)
+    rows = [Row(month, account, "pro", requests, **counts)] if requests > 0 or counts else []
+    return ledger.apply_now(Step([entry], rows, "add")).counts[0].used
+
+
+def serve_from_file(path, requests, account="id:acme", **counts):
+    with closing(Ledger(FileStore(Path(path)))) as ledger:
+        return serve(ledger, requests, account, **counts)
+
+
+def unpack(folder: Path, path: Path) -> Path:
+    path.write_bytes(gzip.decompress((folder / "usage.db.gz").read_bytes()))
+    return path
+
+
+def execute(path, statement, *values):
+    with closing(sqlite3.connect(path)) as db, db:
+        return db.execute(statement, values).fetchall()
+
+
+@pytest.fixture(scope="module")
+def durable():
+    with OwnServer(find_server(), options=[("appendonly", "yes")]) as server:
+        yield server
+
+
+@pytest.fixture
+def fleet_on(tmp_path, monkeypatch, patient_sync):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("ezthrottle_provider.cli.forget._PROPAGATION_S", 0.0)
+    with ExitStack() as stack:
+        yield lambda server: Fleet(server, stack)
+
+
+@pytest.fixture
+def fleet(fleet_on, durable):
+    return fleet_on(durable)
