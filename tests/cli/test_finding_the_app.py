@@ -58,7 +58,8 @@ def test_settings_that_cannot_be_loaded_do_not_stop_a_command_that_has_a_config(
 
 def test_only_a_person_is_told_which_file_is_used(tmp_path):
     (tmp_path / "ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"\n')
-    Provider("ezthrottle.toml").close()
+    with closing(Provider("ezthrottle.toml")) as provider:
+        provider.usage("acme")
     told = [CliRunner().invoke(main, ["usage", *options]).stderr for options in ([], ["--json"], ["--csv"])]
     assert ["using ezthrottle.toml\n", "", ""] == told
 

@@ -256,13 +256,15 @@ def test_changes_of_the_latest_release_outlast_a_deploy_and_commands_reach_both_
 
 
 ISOLATED = """
-from ezthrottle_provider import Provider
+from ezthrottle_provider import Provider, WSGIFairQueue
 from ezthrottle_provider.testing import isolated_providers
 
 early = Provider(state_dir="../tmp", usage_db="usage.db")
 with isolated_providers():
     for provider in (early, Provider(state_dir="../tmp", usage_db="usage.db")):
-        assert (False, set(), None) == (provider.is_off, provider.paused, provider.quotas.store.writer)
+        queue = WSGIFairQueue(lambda environ, start: start("200 OK", []) or [], provider=provider)
+        queue({"REQUEST_METHOD": "GET", "PATH_INFO": "/", "REMOTE_ADDR": "192.0.2.1"}, lambda *head: None).close()
+        assert (False, set(), None) == (provider.is_off, provider.paused, provider.quotas.storage.file)
     early.resume("4")
     early.on()
 early.gate.tick()
