@@ -14,6 +14,7 @@ from typing import Any
 
 import uvicorn
 
+import ezthrottle_provider
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider
 
 __all__: list[str] = []
@@ -34,6 +35,8 @@ def main(options: dict[str, Any], path: str) -> None:
                 if kind == "lifespan.shutdown":
                     return
         customer = dict(scope["headers"])[b"x-api-key"]
+        if scope["path"] == "/login":
+            await ezthrottle_provider.take_quota_async(scope, {"logins": 1}, key="anna", quota="3/year")
         os.write(book, b"+" + customer + b"\n")
         await asyncio.sleep(float(scope["query_string"] or 0))
         os.write(book, b"-" + customer + b"\n")

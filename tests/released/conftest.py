@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
+from ezthrottle_provider.testing import OwnServer, find_server
 from testsupport.releases import LATEST, source_of
 
-from .programs import Programs
+from .containers import Site
+from .programs import TIMEOUT_S, Programs
 
 __all__: list[str] = []
 
@@ -27,3 +30,11 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
     """Starts programs in the folder of the test."""
     with Programs(tmp_path) as made:
         yield made
+
+
+@pytest.fixture
+def site(programs: Programs, tmp_path: Path) -> Iterator[Site]:
+    """Servers with a Redis that persists each change."""
+    server = OwnServer(find_server(), options=[("appendonly", "yes"), ("appendfsync", "always")])
+    with server, httpx.Client(timeout=TIMEOUT_S, headers={"x-api-key": "pro"}, verify=False) as client:
+        yield Site(programs, tmp_path, server, client)

@@ -1,35 +1,28 @@
-"""An invoice has all requests of real servers: through a deploy from 0.8.0, stops, kills, and restarts of Redis."""
+"""An invoice has all requests of real servers, and so has the quota: through deploys, kills, and restarts of Redis."""
 
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
-import sys
+import sqlite3
 import threading
-import time
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from pathlib import Path
 
-import httpx
 import pytest
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue
-from ezthrottle_provider.inbound.quotas.usage_db import read_usage
-from ezthrottle_provider.testing import OwnServer, find_server, redis_sentinel
+from ezthrottle_provider.ledger.file_report import read_file
+from ezthrottle_provider.testing import OwnServer, redis_sentinel
 from testsupport.helpers import until
-from testsupport.releases import environment_of, source_of
 
-from .programs import LISTENS, TIMEOUT_S, TODAY, Programs
+from .containers import Container, Site
+from .programs import TODAY
 
-V080 = "64f175d"
-APP = str(Path(__file__).with_name("an_app.py"))
-SECRET = "s" * 32
-TIERS = {"pro": {"quota": "30/year", "overage": "allow", "overage_price": 0.5}}
 PRELOADED = """
 import json, os
 from ezthrottle_provider import Customer, WSGIFairQueue
@@ -42,144 +35,157 @@ app = WSGIFairQueue(hello, resolve=lambda key: Customer(key, tier=key), **json.l
 """
 
 
-class Container:
-    """A server with a disk of its own."""
+class Balancer:
+    """Sends requests to each of its containers in turn."""
 
-    def __init__(self, site: Site, version: Path, disk: str) -> None:
-        self.file = site.folder / disk / "usage.db"
-        options = json.dumps({**site.options, "usage_db": str(self.file)})
-        self.program = site.programs.start(version, APP, options, str(site.folder / "book"))
-        until(lambda: self.program.finds(LISTENS))
-        self.url = str(self.program.finds(LISTENS))
+    def __init__(self, site: Site, containers: list[Container]) -> None:
+        self.containers = containers
+        self._site = site
+        self._lock = threading.Lock()
 
-    def stop(self) -> None:
-        self.program.terminate()
-        until(lambda: not self.program.runs)
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        over = threading.Event()
 
-    def kill(self) -> None:
-        self.program.process.kill()
-        until(lambda: not self.program.runs)
+        def send() -> None:
+            while not over.wait(0.02):
+                with self._lock:
+                    for container in self.containers:
+                        self._site.ask(container.url)
 
+        with ThreadPoolExecutor(1) as pool:
+            sending = pool.submit(send)
+            try:
+                yield
+            finally:
+                over.set()
+                sending.result()
 
-class Site:
-    def __init__(self, programs: Programs, folder: Path, server: OwnServer, client: httpx.Client) -> None:
-        self.programs = programs
-        self.folder = folder
-        self.server = server
-        self.options = {"redis_url": f"{server.url}?socket_timeout=1", "secret": SECRET, "tiers": TIERS}
-        self.served: list[tuple[str, float]] = []  # by which server, and when
-        self._client = client
+    def serve_some(self) -> None:
+        before = len(self._site.served)
+        until(lambda: len(self._site.served) > before + 100)
 
-    def start(self, version: Path, disk: str, *, is_writable: bool = True) -> Container:
-        if is_writable:
-            (self.folder / disk).mkdir(exist_ok=True)
-        return Container(self, version, disk)
-
-    def ask(self, url: str, times: int = 1) -> None:
-        for _ in range(times):
-            assert 200 == self._client.get(url).status_code
-            self.served.append((url, time.monotonic()))
-
-    def usage(self, *arguments: str, version: Path = TODAY) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-c", "from ezthrottle_provider.cli import main; main()", "usage", *arguments]
-        environment = environment_of(version)
-        return subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True, check=True)
-
-    def billed(self, *arguments: str, version: Path = TODAY) -> tuple[int, str]:
-        """Return the requests in the report, and its warnings."""
-        done = self.usage("--json", *(arguments or ("--redis-url", self.server.url)), version=version)
-        return sum(row["requests"] for row in json.loads(done.stdout)), done.stderr
+    def replace(self, leaving: Container, coming: Container, end: Callable[[Container], None] = Container.stop) -> None:
+        """Let both serve for a while."""
+        with self._lock:
+            self.containers.append(coming)
+        self.serve_some()
+        with self._lock:
+            self.containers.remove(leaving)
+        end(leaving)
 
 
-@pytest.fixture
-def site(programs: Programs, tmp_path: Path) -> Iterator[Site]:
-    server = OwnServer(find_server(), options=[("appendonly", "yes"), ("appendfsync", "everysec")])
-    with server, httpx.Client(timeout=TIMEOUT_S, headers={"x-api-key": "pro"}, verify=False) as client:
-        yield Site(programs, tmp_path, server, client)
+def deploy(site: Site, released: Path, *disks: tuple[str, str], to_redis: bool = False) -> Container:
+    """For each pair of disks, replace an old container with a new one, under traffic. Return a new one."""
+    redis_url = site.options.pop("redis_url") if to_redis else None
+    old = [site.start(released, disk) for disk, _ in disks]
+    site.options |= {"redis_url": redis_url} if to_redis else {}
+
+    balancer = Balancer(site, list(old))
+    with balancer.running():
+        balancer.serve_some()
+        for container, (_, disk) in zip(old, disks, strict=True):
+            balancer.replace(container, site.start(TODAY, disk))
+    return balancer.containers[0]
 
 
-def test_a_deploy_from_0_8_0_a_killed_worker_and_a_restart_of_redis(site: Site) -> None:
-    old = [site.start(source_of(V080), disk) for disk in ("volume", "b", "c")]
-    balanced = list(old)
-    lock = threading.Lock()
-    over = threading.Event()
+def requests_in(file: Path) -> int:
+    return sum(row.requests for row in read_file(file))
 
-    def traffic() -> None:
-        while not over.wait(0.02):
-            with lock:
-                for container in balanced:
-                    site.ask(container.url)
 
-    def serve_some() -> None:
-        before = len(site.served)
-        until(lambda: len(site.served) > before + 150)
+def test_a_deploy_on_one_file_counts_each_request_once(site: Site, released: Path) -> None:
+    del site.options["redis_url"]
+    new = deploy(site, released, ("volume", "volume"), ("volume", "volume"))
+    assert len(site.served) + 1 == site.ask(new.url)
+    assert (len(site.served), "") == site.billed("--db", "volume/usage.db")
+    assert len(site.served) == site.billed("--db", "volume/usage.db", version=released)[0]
 
-    def replace(leaving: Container, coming: Container) -> None:
-        with lock:
-            balanced[balanced.index(leaving)] = coming
 
-    client = threading.Thread(target=traffic)
-    client.start()
-    try:
-        # The first has a volume, which old and new share for a while. The last has a disk that cannot be written.
-        for container, disk in zip(old, ("volume", "d", "none"), strict=True):
-            new = site.start(TODAY, disk, is_writable=disk != "none")
-            serve_some()
-            assert "0.8.0 or older" in site.billed()[1]
-            replace(container, new)
-            container.stop()
-        for container in old[1:] * 2:
-            shutil.copy(container.file, site.folder / "copy.db")
-            site.usage("import", "copy.db", "--name", container.file.parent.name, "--redis-url", site.server.url)
+@pytest.mark.parametrize("lock", ["BEGIN", "BEGIN IMMEDIATE", "BEGIN EXCLUSIVE"])
+def test_a_new_worker_serves_while_an_old_one_locks_the_file(site: Site, released: Path, lock: str) -> None:
+    del site.options["redis_url"]
+    old = site.start(released, "volume")
+    site.ask(old.url, 5)
+    old.stop()
 
-        killed = balanced[1]
-        replace(killed, site.start(TODAY, "e"))
-        killed_at = time.monotonic()
-        killed.kill()
-        shutil.rmtree(killed.file.parent)
+    with closing(sqlite3.connect(old.file, isolation_level=None)) as db:
+        db.executescript(f"{lock}; SELECT * FROM ezthrottle_usage")
+        new = site.start(TODAY, "volume")
+        site.ask(new.url, 3)
+    until(lambda: requests_in(old.file) == 8)
+    until(lambda: site.ask(new.url) == len(site.served))
 
+
+def test_a_deploy_on_one_redis_counts_each_request_once(site: Site, released: Path) -> None:
+    new = deploy(site, released, ("volume", "volume"), ("discarded", "fresh"))
+    assert len(site.served) + 1 == site.ask(new.url)
+    assert (len(site.served), "") == site.billed()
+
+    for disk in ("volume", "discarded"):
+        site.import_file(f"{disk}/usage.db")
+    assert len(site.served) + 1 == site.ask(new.url)
+    assert (len(site.served), "") == site.billed()
+    assert len(site.served) == site.billed(version=released)[0]
+
+
+def test_without_usage_db_the_counts_go_on_and_the_usage_begins(site: Site, released: Path) -> None:
+    old = site.start(released)
+    new = site.start(TODAY)
+    for _ in range(20):
+        site.ask(old.url)
+        site.ask(new.url)
+    old.stop()
+    assert 41 == site.ask(new.url)
+    assert (21, "") == site.billed()
+
+
+def test_a_deploy_that_also_moves_to_redis_counts_each_request_once(site: Site, released: Path) -> None:
+    new = deploy(site, released, ("a", "a"), ("b", "b"), to_redis=True)
+    until(lambda: site.billed() == (len(site.served), ""))
+    assert len(site.served) + 1 == site.ask(new.url)
+
+
+def test_a_new_worker_delivers_what_an_old_one_has_left_in_an_outage(site: Site, released: Path) -> None:
+    old = site.start(released, "volume")
+    site.ask(old.url, 5)
+    until(lambda: site.billed()[0] == 5)
+    site.server.kill()
+    site.ask(old.url, 4)
+    old.stop()
+    # What is served without Redis belongs to no batch.
+    redis_url = site.options.pop("redis_url")
+    alone = site.start(released, "volume")
+    site.ask(alone.url, 3)
+    alone.stop()
+
+    site.server.restart()
+    site.options["redis_url"] = redis_url
+    new = site.start(TODAY, "volume")
+    until(lambda: site.billed() == (12, ""))
+    until(lambda: "stamp:" in str(site.server.ask("HKEYS", "ez:{default}:usage:sources")))
+    assert 13 == site.ask(new.url)
+
+
+def test_a_killed_worker_and_a_restart_of_redis_lose_nothing(site: Site) -> None:
+    first, second = (site.start(TODAY, disk, is_writable=disk != "none") for disk in ("a", "none"))
+    balancer = Balancer(site, [first, second])
+    with balancer.running():
+        balancer.replace(first, site.start(TODAY, "b"), Container.kill)
         site.server.kill()
-        serve_some()
+        balancer.serve_some()
         site.server.restart()
-        serve_some()
-    finally:
-        over.set()
-        client.join()
-    for container in balanced:
+        balancer.serve_some()
+    for container in balancer.containers:
         container.stop()
-
-    billed, warnings = site.billed()
-    last_second = sum(url == killed.url and at > killed_at - 1 for url, at in site.served)
-    print(f"served {len(site.served)}, billed {billed}, in the killed worker's last second {last_second}")
-    assert "" == warnings
-    assert len(site.served) - last_second <= billed <= len(site.served)
-    # The control: 0.8.0 still reads the file, and bills that.
-    assert 0 < site.billed("--db", "volume/usage.db", version=source_of(V080))[0] < len(site.served) / 2
+    assert (len(site.served), "") == site.billed()
 
 
 def test_a_rollback_and_a_second_upgrade_count_once(site: Site, released: Path) -> None:
-    site.options["tiers"] = {"pro": {}}
     for version in (released, TODAY, released, TODAY):
         container = site.start(version, "volume")
-        site.ask(container.url, 5)
+        used = site.ask(container.url, 5)
         container.stop()
-    assert (20, "") == site.billed()
-    assert 20 == site.billed("--db", "volume/usage.db", version=released)[0]
-
-
-def test_the_report_warns_of_old_containers_that_have_gone_until_a_file_is_imported(site: Site) -> None:
-    old = site.start(source_of(V080), "old")
-    new = site.start(TODAY, "new")
-    site.ask(old.url, 5)
-    until(lambda: "running worker" in site.billed()[1])
-    site.ask(new.url, 5)
-    new.stop()
-    old.stop()
-    until(lambda: "running worker" not in site.billed()[1])
-
-    assert "Add their usage files" in site.billed()[1]
-    site.usage("import", str(old.file), "--name", "old", "--redis-url", site.server.url)
-    assert (10, "") == site.billed()
+    assert (20, (20, "")) == (used, site.billed())
 
 
 @pytest.mark.parametrize("end", [Container.stop, Container.kill])
@@ -187,26 +193,26 @@ def test_an_idle_worker_delivers_what_another_has_left_in_an_outage(site: Site, 
     first = site.start(TODAY, "volume")
     site.ask(first.url, 5)
     site.server.kill()
-    site.ask(first.url, 5)
+    site.ask(first.url)
     if end is Container.kill:
-        until(lambda: [10] == [row.requests for row in read_usage(first.file)])
+        until(lambda: any(first.file.parent.glob("usage.db-unsent-*/*.json")))
     end(first)
     site.server.restart()
-    assert site.billed()[0] <= 5
+    assert 5 == site.billed()[0]
 
     site.start(TODAY, "volume")
-    until(lambda: site.billed() == (10, ""))
+    until(lambda: site.billed() == (6, ""))
 
 
-def test_an_idle_worker_repairs_an_empty_redis_and_the_report_warns(site: Site, own_server: OwnServer) -> None:
+def test_an_empty_redis_gets_the_count_back_and_the_report_warns(site: Site, own_server: OwnServer) -> None:
     site.server = own_server
     site.options["redis_url"] = own_server.url
-    site.ask(site.start(TODAY, "none", is_writable=False).url, 5)
-    until(lambda: site.billed()[0] == 5 and '"is_asleep":true' in str(own_server.ask("HVALS", "ez:{default}:status")))
+    container = site.start(TODAY)
+    site.ask(container.url, 5)
 
     own_server.restart()
-    until(lambda: site.billed()[0] == 5)
-    assert "Redis has lost usage" in site.billed()[1]
+    assert 6 == site.ask(container.url)
+    until(lambda: "Redis has lost usage" in site.billed()[1])
 
 
 def test_forked_workers_that_are_replaced_share_one_file(site: Site) -> None:
@@ -221,7 +227,7 @@ def test_forked_workers_that_are_replaced_share_one_file(site: Site) -> None:
     assert (60, "") == site.billed()
 
 
-def test_a_failover_to_a_replica_that_lags_loses_nothing_of_a_running_worker(site: Site) -> None:
+def test_the_report_warns_after_a_failover_to_a_replica_that_lags(site: Site) -> None:
     def app(environ, start_response):
         start_response("200 OK", [])
         return [b""]
@@ -233,7 +239,7 @@ def test_a_failover_to_a_replica_that_lags_loses_nothing_of_a_running_worker(sit
     with redis_sentinel() as group:
         quick = {"socket_timeout": 1, "socket_connect_timeout": 1, "retry": Retry(NoBackoff(), 0)}
         sentinel = Sentinel(group.addresses, sentinel_kwargs=quick, **quick)
-        options = {"secret": SECRET, "resolve": Customer, "usage_db": str(site.folder / "own.db")}
+        options = {"secret": site.options["secret"], "resolve": Customer, "usage_db": str(site.folder / "own.db")}
         with (
             closing(sentinel.sentinels[0]),
             closing(sentinel.master_for(group.service)) as master,
@@ -251,5 +257,6 @@ def test_a_failover_to_a_replica_that_lags_loses_nothing_of_a_running_worker(sit
             assert 1 == site.billed("--redis-url", group.replica.url)[0]
 
             group.fail_over()
+            serve()
+            until(lambda: "Redis has lost usage" in site.billed("--redis-url", group.replica.url)[1])
             until(lambda: site.billed("--redis-url", group.replica.url)[0] == 2)
-            assert "Redis has lost usage" in site.billed("--redis-url", group.replica.url)[1]
