@@ -27,6 +27,7 @@ from ezthrottle_provider.testing import (
 from testsupport.helpers import unused_port
 
 pytest_plugins = ["tests.stages"]
+pytest.register_assert_rewrite("tests.ledger.judge")
 
 # Examples run on shared machines, where a single slow one says nothing: no deadline. They are the same in every run, so
 # that a red run is about the change. The profile "thorough" tries new ones, which is how bugs are found.

@@ -8,6 +8,7 @@ SQLite's own wait for a lock would sleep in C, and so stop an event loop. A lock
 
 from __future__ import annotations
 
+import itertools
 import os
 import sqlite3
 import threading
@@ -28,7 +29,7 @@ from .errors import NotReadyError, StoreError
 from .file_format import COUNT_TABLES, HITS_INDEX, prepare, read_about
 from .file_upkeep import Upkeep
 from .plans import Plan
-from .steps import REJECTS, Count, LastSeen, Outcome, Step
+from .steps import REJECTS, Count, Entry, LastSeen, Outcome, Row, Step
 
 _STEP: Final = files(__package__).joinpath("sql", "step.sql").read_text(encoding="utf-8")
 _READ_ANSWERS: Final = """SELECT used, previous, ifnull(ends - ?1, 0), open, ?1 - opened_at, mean, is_alert,
@@ -42,6 +43,8 @@ _SHORTEN: Final = (
         WHERE account = ?1 AND label = ?2 AND ends > ?3 + ?4 * (1 + (kind = 'sliding-window-counter'))""",
     "UPDATE ezthrottle_hits SET at = ?3 WHERE account = ?1 AND label = ?2 AND at > ?3 AND ?4",
 )
+_ENTRY_FIELDS: Final = len(Entry.__struct_fields__)
+_ROW_FIELDS: Final = len(Row._fields)
 _LOCK_WAIT_S: Final = 0.05  # for another thread of this process
 _LOCKED: Final = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
@@ -66,6 +69,7 @@ class FileStore:
         self._has_own_counts = path is None
         self._upkeep = Upkeep(path)
         self._db: sqlite3.Connection | None = None
+        self._answers = 0  # the rows of its table ``answer``
         self._process = os.getpid()
         self._lock = threading.Lock()
         register_at_fork(before=weak_callback(self.close))
@@ -142,13 +146,20 @@ class FileStore:
 
     def _apply(self, db: sqlite3.Connection, step: Step, now: float) -> Outcome:
         entries = step.entries
+        while self._answers < len(entries):
+            db.execute("INSERT INTO answer (position) VALUES (?)", (self._answers,))
+            self._answers += 1
+
         values: list[Any] = [now, step.mode == "try"]
+        view = "part"
         for entry in entries:
             values += astuple(entry)
+            if entry.kind != "fixed-window":
+                view = "any_part"
         for row in step.rows:
-            values += (row.customer, row.tier, row.month, row.requests, row.over_quota, row.tokens)
+            values += row
         if entries or step.rows:
-            db.execute(_insert(len(entries), len(step.rows)), values)
+            db.execute(_insert(view, len(entries), len(step.rows)), values)
         else:
             self._upkeep.write(db)
         self._upkeep.writes += 1
@@ -217,6 +228,7 @@ class FileStore:
             if self._has_own_counts and self.path is not None:
                 db.executescript(";".join([*(f"CREATE TEMP {table}" for table in COUNT_TABLES), HITS_INDEX]))
             db.executescript(_STEP)
+            self._answers = 0
         except BaseException:  # also if a signal interrupts the migration
             db.close()
             raise
@@ -255,8 +267,14 @@ class FileStore:
 
 
 @cache
-def _insert(entries: int, rows: int) -> str:
-    """Return the statement for a step. Its first two variables are the time, and whether it may be rejected."""
-    parts = [f"(?1, ?2, {position}, 1{', ?' * 14})" for position in range(entries)]
-    parts += [f"(?1, ?2, {entries}, 0{', ?' * 6}{', 0' * 8})"] * rows
-    return "INSERT INTO part VALUES " + ", ".join(parts)  # noqa: S608 - only numbers
+def _insert(view: str, entries: int, rows: int) -> str:
+    """Return the statement for a step. Its variables are the time, whether it may be rejected, its entries and rows."""
+    variables = (f"?{number}" for number in itertools.count(3))
+    of_entries = [[str(position), *itertools.islice(variables, _ENTRY_FIELDS)] for position in range(entries)]
+    of_rows = [list(itertools.islice(variables, _ROW_FIELDS)) for _ in range(rows)]
+    of_entries += [["NULL"] * (1 + _ENTRY_FIELDS)] * (rows - 1 if entries else rows)
+    of_rows = [["NULL"] * _ROW_FIELDS] * (len(of_entries) - rows) + of_rows
+    parts = (
+        ", ".join(["?1", "?2", str(entries), *entry, *row]) for entry, row in zip(of_entries, of_rows, strict=True)
+    )
+    return f"INSERT INTO {view} VALUES ({'), ('.join(parts)})"  # noqa: S608 - only our own words

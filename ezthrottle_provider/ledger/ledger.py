@@ -151,10 +151,11 @@ class Ledger:
         """Return the counts that are known without a wait: a local store's, or those seen a moment ago."""
         if entries and not self.store.is_remote and self._failure is None:
             self.post(Step(entries, (), "add"))
+            now = self.clock()
         counts = []
         for entry in entries:
             seen = self._last.find(entry)
-            is_fresh = seen is not None and (self._failure is not None or 0.0 <= now - seen.at <= _FRESH_S)
+            is_fresh = seen is not None and (self._failure is not None or abs(now - seen.at) <= _FRESH_S)
             counts.append(self._last.count_of(entry, now) if is_fresh else None)
         return counts
 
@@ -186,7 +187,7 @@ class Ledger:
         counts = []
         for entry in entries:
             seen = self._last.find(entry)
-            if seen is None or seen.rests < rests or not 0.0 <= now - seen.at <= _FRESH_S:
+            if seen is None or seen.rests < rests or abs(now - seen.at) > _FRESH_S:
                 return None
             counts.append(self._last.count_of(entry, now) or Count())
         return counts

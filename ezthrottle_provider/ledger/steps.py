@@ -108,7 +108,7 @@ class Count(Struct, gc=False):
     def of(cls, entry: Entry, fields: Sequence[float], now: float) -> Count:
         """Return the count for the numbers with which both stores answer."""
         current, previous, left_s, open_, open_age_s, mean, is_alert, is_shared, refunded = fields
-        used = round(current - refunded, DECIMALS)
+        used = round(current - refunded, DECIMALS) if refunded else current
         if entry.kind == "sliding-window-counter":
             used, left_s = _slide(entry, current, previous, left_s)
         elif entry.kind == "moving-window":

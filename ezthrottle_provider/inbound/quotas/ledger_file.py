@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from contextlib import suppress
 from pathlib import Path
@@ -64,17 +65,16 @@ def _lasting_folder() -> list[Path]:
 def _test_that_started_this() -> str:
     """Return a name for the test and its run if pytest has started this process, such as a server, or else ""."""
     test = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]
-    if not test:
-        return ""
+    return test and digest(f"{_pytest_process()} {test}")
 
+
+def _pytest_process() -> str:
+    """Return the id and the starting time of the nearest pytest above this process. Only Linux tells that."""
     process = os.getppid()
-    began = ""
-    # Only pytest itself was started without the variable. Other systems than Linux do not tell.
     with suppress(OSError):
         while True:
-            fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].decode().split()
-            began = fields[19]
-            if b"\0PYTEST_CURRENT_TEST=" not in b"\0" + Path(f"/proc/{process}/environ").read_bytes():
-                break
+            fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
+            if re.search(rb"py\.?test[^/\0]*(/__main__\.py)?\0", Path(f"/proc/{process}/cmdline").read_bytes()):
+                return f"{process} {int(fields[19])}"
             process = int(fields[1])
-    return digest(f"{process} {began} {test}")
+    return str(os.getppid())

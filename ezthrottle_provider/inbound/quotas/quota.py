@@ -38,7 +38,8 @@ class Window(NamedTuple):
         """Return the seconds until a count falls; above 0."""
         if self.ends < math.inf:
             return min(self.ends - now, self.length_s) if self.ends > now else self.length_s
-        return (count is not None and max(0.0, round(count.ends - now, 6))) or self.length_s
+        left_s = 0.0 if count is None else count.ends - now
+        return left_s if left_s > 0 and abs(left_s - self.length_s) > _EPSILON_S else self.length_s
 
 
 class Quota:

@@ -76,7 +76,9 @@ class Storage:
         from ezthrottle_provider.ledger.redis_store import RedisStore
         from ezthrottle_provider.ledger.spool import Spool
 
-        file = partial(_file_beside_redis, self._config, self._usage_db)
+        # The ledger outlives its provider, so it must not keep the config, whose ``resolve`` may refer to the app.
+        place = InboundConfig(state_dir=self._config.state_dir, namespace=self._config.namespace)
+        file = partial(_file_beside_redis, place, self._usage_db)
         spool = Spool(lambda: (path := file()) and Path(f"{path}-unsent-{scope}"))
         self.ledger.use(RedisStore(new_client, client, names, spool=spool, file=file))
         self.is_chosen = True

@@ -1,54 +1,53 @@
 -- Applies a step (steps.py has the rule). The twin of lua/step.lua.
 --
--- A step is one INSERT into the view `part`, with a row for each entry and then one for each row of usage. One statement
--- is one call into SQLite, so the file's lock is never held while its holder waits for Python's GIL. An entry that
--- rejects aborts the statement. Afterwards `answer` has the counts, by the position of their entries.
+-- A step is one INSERT into a view. One statement is one call into SQLite, so the file's lock is never held while its
+-- holder waits for Python's GIL. An entry that rejects aborts the statement. Afterwards `answer` has the counts.
+--
+-- Each inserted row has an entry and a row of usage, either of which may be NULL. The usage is in the last rows.
+-- A step with only fixed windows goes to `part`. Any other goes to `any_part`, which does more before and after.
 --
 -- All of this belongs to one connection. Nothing here is stored in the file. The constants are those of steps.py.
 
--- A row of usage has its customer in `account`, its tier in `label` and its month in `kind`. Its three counts follow.
 CREATE TEMP VIEW part (
-    now, may_reject, position, is_entry,
-    account, label, kind, amount, length_s, ends, "check", cost, opens, estimate, alert_at, holds_open, is_sample, spare
-) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0;
+    now, may_reject, entries, position,
+    account, label, kind, amount, length_s, ends, "check", cost, opens, estimate, alert_at, holds_open, is_sample, spare,
+    month, customer, tier, requests, over_quota, tokens
+) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0;
+CREATE TEMP VIEW any_part AS SELECT * FROM part;
 
--- `weighted` is what a sliding window counter adds for its previous window.
+-- It has a row for each position. A counter that is not found has the defaults, and no `ends`.
 CREATE TEMP TABLE answer (
     position INTEGER PRIMARY KEY,
-    label, ends, used, previous, weighted, open, opened_at, mean, alerted, is_over DEFAULT 0, is_alert DEFAULT 0
+    label,
+    ends,
+    used NOT NULL ON CONFLICT REPLACE DEFAULT 0,
+    previous NOT NULL ON CONFLICT REPLACE DEFAULT 0,
+    weighted NOT NULL ON CONFLICT REPLACE DEFAULT 0,  -- what a sliding window counter adds for its previous window
+    open NOT NULL ON CONFLICT REPLACE DEFAULT 0,
+    opened_at NOT NULL ON CONFLICT REPLACE DEFAULT 0,
+    mean NOT NULL ON CONFLICT REPLACE DEFAULT 0,
+    alerted NOT NULL ON CONFLICT REPLACE DEFAULT 0,
+    is_over,
+    is_alert
 );
 
--- These views are subroutines: an INSERT calls one.
-CREATE TEMP VIEW roll (now, account, label, kind, length_s) AS SELECT 0, 0, 0, 0, 0;
-CREATE TEMP VIEW hit (now, position, account, label, amount, length_s, cost) AS SELECT 0, 0, 0, 0, 0, 0, 0;
-
-CREATE TEMP TRIGGER apply_entry INSTEAD OF INSERT ON part WHEN new.is_entry BEGIN
-    INSERT INTO roll SELECT new.now, new.account, new.label, new.kind, new.length_s WHERE new.kind != 'fixed-window';
-
-    -- Read the counter. It has no `ends` if its window is not running. The clock may have been set back.
-    REPLACE INTO answer (position, label, ends, used, previous, weighted, open, opened_at, mean, alerted)
-    SELECT
-        new.position,
-        name,
-        CASE WHEN new.length_s
-            THEN min(ends, new.now + new.length_s * (1 + (new.kind = 'sliding-window-counter'))) ELSE ends END,
-        ifnull(used, 0),
-        ifnull(previous, 0),
-        CASE WHEN previous THEN CAST(previous * min(1, (ends - new.now) / new.length_s - 1) AS INTEGER) ELSE 0 END,
-        CASE WHEN opened_at > new.now - 60 THEN open ELSE 0 END,
-        ifnull(opened_at, 0),
-        ifnull(mean, 0),
-        ifnull(alerted, 0)
-    FROM (
-        SELECT CASE
-            WHEN new.spare = '' THEN new.label
-            WHEN EXISTS (SELECT 1 FROM ezthrottle_counts WHERE account = new.account AND label = new.label) THEN new.label
-            WHEN EXISTS (SELECT 1 FROM ezthrottle_counts WHERE account = new.account AND label = new.spare) THEN new.spare
-            WHEN (SELECT count(*) FROM ezthrottle_counts WHERE account = new.account AND length(label) > 2) < 32
-                THEN new.label
-            ELSE new.spare
-        END AS name
-    ) LEFT JOIN ezthrottle_counts ON account = new.account AND label = name AND ends > new.now;
+CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
+    -- Read the counter. The clock may have been set back.
+    UPDATE answer SET label = new.label, is_over = 0, is_alert = 0,
+        (ends, used, previous, weighted, open, opened_at, mean, alerted) = (
+            SELECT
+                CASE WHEN new.length_s
+                    THEN min(ends, new.now + new.length_s * (1 + (new.kind = 'sliding-window-counter'))) ELSE ends END,
+                used,
+                previous,
+                CASE WHEN previous THEN CAST(previous * min(1, (ends - new.now) / new.length_s - 1) AS INTEGER) END,
+                CASE WHEN opened_at > new.now - 60 THEN open END,
+                opened_at,
+                mean,
+                alerted
+            FROM ezthrottle_counts WHERE account = new.account AND label = new.label AND ends > new.now
+        )
+    WHERE position = new.position;
 
     UPDATE answer SET is_over = CASE WHEN new."check" = 2 AND new.may_reject THEN RAISE(ABORT, 'no room') ELSE 1 END
     WHERE position = new.position AND new."check" AND NOT (
@@ -61,7 +60,10 @@ CREATE TEMP TRIGGER apply_entry INSTEAD OF INSERT ON part WHEN new.is_entry BEGI
             WHEN new.kind = 'moving-window' THEN new.now + new.length_s
             WHEN new.kind = 'sliding-window-counter' THEN ifnull(ends, new.now + 2 * new.length_s)
             ELSE ifnull(ends, new.ends) END,
-        used = CASE WHEN new.kind = 'fixed-window' THEN round(used + new.cost, 9) ELSE max(0, used + new.cost) END,
+        used = CASE
+            WHEN new.kind != 'fixed-window' THEN max(0, used + new.cost)
+            WHEN typeof(used + new.cost) = 'real' THEN round(used + new.cost, 9)
+            ELSE used + new.cost END,
         previous = max(0, previous + min(0, used + new.cost)),
         open = max(0, open + new.opens),
         opened_at = CASE WHEN new.opens > 0 THEN new.now ELSE opened_at END,
@@ -78,15 +80,22 @@ CREATE TEMP TRIGGER apply_entry INSTEAD OF INSERT ON part WHEN new.is_entry BEGI
         CASE WHEN is_alert THEN new.amount ELSE alerted END
     FROM answer WHERE position = new.position AND (new.cost OR new.opens) AND ends IS NOT NULL;
 
-    INSERT INTO hit SELECT new.now, new.position, new.account, new.label, new.amount, new.length_s, new.cost
-    WHERE new.kind = 'moving-window';
+    INSERT INTO ezthrottle_usage
+    SELECT
+        new.month, new.customer, new.tier, new.requests,
+        new.over_quota + new.requests * EXISTS (SELECT 1 FROM answer WHERE position < new.entries AND is_over)
+    WHERE new.month IS NOT NULL
+    ON CONFLICT (month, customer, tier) DO UPDATE
+    SET requests = requests + excluded.requests, over_quota = over_quota + excluded.over_quota;
+
+    INSERT INTO ezthrottle_tokens SELECT new.month, new.customer, new.tier, new.tokens WHERE new.tokens
+    ON CONFLICT (month, customer, tier) DO UPDATE SET tokens = tokens + excluded.tokens;
 END;
 
--- Brings a rolling window or a bucket up to the present.
-CREATE TEMP TRIGGER roll INSTEAD OF INSERT ON roll BEGIN
+CREATE TEMP TRIGGER apply_any_part INSTEAD OF INSERT ON any_part BEGIN
+    -- Bring a bucket or a rolling window up to the present. A sliding window counter ends one length after its window.
     DELETE FROM ezthrottle_counts WHERE new.kind = 'keyed' AND account = new.account AND ends <= new.now;
 
-    -- A sliding window counter ends one length after its current window.
     UPDATE ezthrottle_counts SET previous = used, used = 0, ends = ends + new.length_s
     WHERE new.kind = 'sliding-window-counter' AND account = new.account AND label = new.label
         AND ends > new.now AND ends < new.now + new.length_s;
@@ -95,32 +104,36 @@ CREATE TEMP TRIGGER roll INSTEAD OF INSERT ON roll BEGIN
     WHERE new.kind = 'moving-window' AND account = new.account AND label = new.label AND at <= new.now - new.length_s;
     UPDATE ezthrottle_counts SET used = max(0, used - changes())
     WHERE changes() AND account = new.account AND label = new.label;
-END;
 
--- Adds hits to a moving window or takes the latest back, and answers when its count falls.
-CREATE TEMP TRIGGER hit INSTEAD OF INSERT ON hit BEGIN
-    INSERT INTO ezthrottle_hits SELECT new.account, new.label, new.now FROM (
-        WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < new.cost)
-        SELECT n FROM numbers WHERE new.cost > 0
+    INSERT INTO part VALUES (
+        new.now, new.may_reject, new.entries, new.position, new.account,
+        CASE
+            WHEN new.spare = '' THEN new.label
+            WHEN EXISTS (SELECT 1 FROM ezthrottle_counts WHERE account = new.account AND label = new.label) THEN new.label
+            WHEN EXISTS (SELECT 1 FROM ezthrottle_counts WHERE account = new.account AND label = new.spare) THEN new.spare
+            WHEN (SELECT count(*) FROM ezthrottle_counts WHERE account = new.account AND length(label) > 2) < 32
+                THEN new.label
+            ELSE new.spare
+        END,
+        new.kind, new.amount, new.length_s, new.ends, new."check", new.cost, new.opens, new.estimate, new.alert_at,
+        new.holds_open, new.is_sample, new.spare,
+        new.month, new.customer, new.tier, new.requests, new.over_quota, new.tokens
     );
-    DELETE FROM ezthrottle_hits WHERE rowid IN (
+
+    -- Add hits to a moving window or take the latest back, and answer when its count falls.
+    INSERT INTO ezthrottle_hits SELECT new.account, new.label, new.now FROM (
+        WITH RECURSIVE numbers (n) AS (
+            SELECT 1 WHERE new.kind = 'moving-window' AND new.cost > 0
+            UNION ALL SELECT n + 1 FROM numbers WHERE n < new.cost
+        )
+        SELECT n FROM numbers
+    );
+    DELETE FROM ezthrottle_hits WHERE new.kind = 'moving-window' AND new.cost < 0 AND rowid IN (
         SELECT rowid FROM ezthrottle_hits WHERE account = new.account AND label = new.label
-        ORDER BY at DESC LIMIT max(0, -CAST(new.cost AS INTEGER))
+        ORDER BY at DESC LIMIT -CAST(new.cost AS INTEGER)
     );
     UPDATE answer SET ends = new.length_s + (
         SELECT at FROM ezthrottle_hits WHERE account = new.account AND label = new.label ORDER BY at
         LIMIT 1 OFFSET (SELECT max(0, CAST(used - new.amount AS INTEGER)) FROM answer WHERE position = new.position)
-    ) WHERE position = new.position;
-END;
-
--- `position` is the number of entries, and the three counts are in `amount`, `length_s` and `ends`.
-CREATE TEMP TRIGGER add_usage INSTEAD OF INSERT ON part WHEN NOT new.is_entry BEGIN
-    INSERT INTO ezthrottle_usage VALUES (
-        new.kind, new.account, new.label, new.amount,
-        new.length_s + new.amount * EXISTS (SELECT 1 FROM answer WHERE position < new.position AND is_over)
-    ) ON CONFLICT (month, customer, tier) DO UPDATE
-    SET requests = requests + excluded.requests, over_quota = over_quota + excluded.over_quota;
-
-    INSERT INTO ezthrottle_tokens SELECT new.kind, new.account, new.label, new.ends WHERE new.ends
-    ON CONFLICT (month, customer, tier) DO UPDATE SET tokens = tokens + excluded.tokens;
+    ) WHERE new.kind = 'moving-window' AND position = new.position;
 END;

@@ -18,6 +18,7 @@ import time
 import weakref
 from collections import deque
 from contextlib import suppress
+from contextvars import Context
 from typing import TYPE_CHECKING, Final
 
 from ezthrottle_provider.loops import running_loop
@@ -69,7 +70,7 @@ class Reply:
         self.loop = loop
         future = self.future = loop.create_future()
         if not self.is_done:
-            timer = loop.call_later(self.deadline - time.monotonic(), self.wake)
+            timer = Context().run(loop.call_later, self.deadline - time.monotonic(), self.wake)
             try:
                 await future
             finally:
@@ -149,7 +150,7 @@ class Pipeline:
         """Let the running loop read from now on. Return False if it cannot, as the default loop of Windows."""
         if loop not in self._loops:
             try:
-                loop.add_reader(self._descriptor, _Reader(self, loop))
+                Context().run(loop.add_reader, self._descriptor, _Reader(self, loop))
             except NotImplementedError:
                 return False
             self._loops.add(loop)
