@@ -253,8 +253,10 @@ def test_the_report_warns_after_a_failover_to_a_replica_that_lags(site: Site) ->
             group.replica.ask("CONFIG", "SET", "masteruser", "nobody", "masterauth", "wrong")
             group.primary.ask("CLIENT", "KILL", "TYPE", "replica")
             serve()
-            until(lambda: site.billed("--redis-url", group.primary.url)[0] == 2)
-            assert 1 == site.billed("--redis-url", group.replica.url)[0]
+            # The Sentinel promotes no replica that has been cut off for seconds, so there is no time for a command.
+            [month] = group.primary.ask("KEYS", "*:usage:2*")
+            until(lambda: "2 0 0" in group.primary.ask("HVALS", month))
+            assert "1 0 0" in group.replica.ask("HVALS", month)
 
             group.fail_over()
             serve()

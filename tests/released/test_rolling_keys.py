@@ -2,51 +2,36 @@
 
 from __future__ import annotations
 
-import json
-from contextlib import closing
 from pathlib import Path
 
-import httpx
 import pytest
-from werkzeug.test import Client
 
-from ezthrottle_provider import Provider, WSGIFairQueue, take_quota
-from ezthrottle_provider.testing import RedisServer
-from testsupport.helpers import until
-
-from .programs import LISTENS, TIMEOUT_S, Programs
-
-APP = str(Path(__file__).with_name("an_app.py"))
+from .containers import Container, Site
+from .programs import TODAY
 
 
-def login(environ, start_response):
-    take_quota(environ, {"logins": 1}, key="ada@example.com", quota="2/hour")
-    start_response("200 OK", [])
-    return [b""]
+def log_in(site: Site, *containers: Container) -> list[int]:
+    """The key has a quota of 3."""
+    return [site.client.get(container.url + "/login").status_code for container in containers]
 
 
 @pytest.mark.parametrize("has_redis", [True, False])
-def test_a_key_keeps_its_count_through_a_rollback(
-    programs: Programs, released: Path, store_server: RedisServer, tmp_path: Path, has_redis: bool
-) -> None:
-    options = {"secret": "s" * 32, "usage_db": str(tmp_path / "usage.db"), "tiers": {"counted": {"quota": "1/year"}}}
-    if has_redis:
-        options |= {"redis_url": f"{store_server.url}?socket_timeout=1", "namespace": store_server.fresh_namespace()}
+def test_a_key_keeps_its_count_through_a_rollback(site: Site, released: Path, has_redis: bool) -> None:
+    if not has_redis:
+        del site.options["redis_url"]
+    new = site.start(TODAY, "volume")
+    assert [200, 200] == log_in(site, new, new)
+    new.stop()
 
-    def log_in(times: int) -> list[int]:
-        with closing(Provider(**options)) as provider:
-            client = Client(WSGIFairQueue(login, provider=provider))
-            return [client.post("/", buffered=True).status_code for _ in range(times)]
+    old = site.start(released, "volume")
+    site.ask(old.url)
+    old.stop()
 
-    assert [200] == log_in(1)
+    new = site.start(TODAY, "volume")
+    assert [200, 429] == log_in(site, new, new)
+    assert "Traceback" not in old.program.output
 
-    old = programs.start(released, APP, json.dumps(options), str(tmp_path / "book"))
-    until(lambda: old.finds(LISTENS))
-    with httpx.Client(timeout=TIMEOUT_S, headers={"x-api-key": "counted"}, verify=False) as client:
-        assert [200, 429] == [client.get(str(old.finds(LISTENS))).status_code for _ in range(2)]
-    assert [200] == log_in(1)
-    old.terminate()
-    until(lambda: not old.runs)
 
-    assert [429] == log_in(1)
-    assert "Traceback" not in old.output
+def test_both_versions_count_a_key_together_in_redis(site: Site, released: Path) -> None:
+    old, new = (site.start(version) for version in (released, TODAY))
+    assert [200, 200, 200, 429, 429] == log_in(site, old, new, old, new, old)
