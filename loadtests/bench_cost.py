@@ -16,8 +16,7 @@ without a limiter. Two slow cores cannot carry five, so each store is measured b
 
 The measurement begins after a minute, when the first windows have ended. CPU time is that of the whole server, with our
 background threads, minus that of the app without a limiter. A figure is the median of five periods. Redis's commands
-include those inside scripts. The peers ask Redis before each request; we count afterwards, so several workers can
-exceed a quota briefly.
+include those inside scripts. Without Redis, the peers count in each worker's memory, and we in a file.
 
     python -m loadtests.bench_cost [--quick] [--only Flask]
 """

@@ -12,7 +12,6 @@ from __future__ import annotations
 import secrets
 import sqlite3
 import struct
-from collections.abc import Iterator
 from contextlib import closing, suppress
 from hashlib import blake2b
 from pathlib import Path
@@ -56,6 +55,11 @@ _EARLIER_TABLES: Final = {
     "ezthrottle_credits": ("substr({0}period, 1, length({0}period) - length(' credit'))", "-"),
 }
 _SQL_NOW: Final = "(julianday('now') - 2440587.5) * 86400"
+# A key's counter has no mean, so that column has what was taken last time.
+_ADD_EARLIER_KEY: Final = """INSERT INTO ezthrottle_counts (account, label, kind, ends, used, mean)
+    VALUES (?1, ?2, 'keyed', ?3, ?4, ?4) ON CONFLICT (account, label) DO UPDATE
+    SET used = ?4 + (used - mean) * (ends > ?5), mean = ?4, ends = CASE WHEN ends > ?5 THEN ends ELSE ?3 END
+    WHERE mean < ?4 OR ends <= ?5"""
 _EARLIER_KEY: Final = struct.Struct("<QQd")  # its name, the units used, and the end in Unix time
 _EARLIER_KEYS_IN_BUCKET: Final = 96
 
@@ -103,8 +107,8 @@ def prepare(db: sqlite3.Connection, path: Path | None, now: float) -> None:
         for table in tables & _EARLIER_TABLES.keys():
             _take_earlier_counts(db, table, now)
         if path is not None:
-            insert = "REPLACE INTO ezthrottle_counts (account, label, kind, ends, used) VALUES (?, ?, 'keyed', ?, ?)"
-            db.executemany(insert, _earlier_keys(Path(f"{path}-keys"), now))
+            for quota in earlier_keys_of(path).glob("*.*"):
+                _take_keys(db, quota, quota.read_bytes(), 0, now)
 
 
 def _marks_of_earlier(db: sqlite3.Connection) -> str:
@@ -126,16 +130,24 @@ def _take_earlier_counts(db: sqlite3.Connection, table: str, now: float) -> None
         db.execute(f"CREATE TRIGGER {table}_{event.lower()} AFTER {event} ON {table} BEGIN {add}; END")
 
 
-def _earlier_keys(folder: Path, now: float) -> Iterator[tuple[str, str, float, int]]:
-    """Yield the bucket, the name, the end and the count of each running counter. Each quota has a file of buckets."""
-    for path in folder.glob("*.*"):
-        packed = path.read_bytes()
-        counters = _EARLIER_KEY.iter_unpack(packed[: len(packed) - len(packed) % _EARLIER_KEY.size])
-        for index, (name, used, ends) in enumerate(counters):
-            if ends > now and 0 < used < 2**63:
-                yield (
-                    f"by-key/{path.name.replace('.', ' ')}/{index // _EARLIER_KEYS_IN_BUCKET}",
-                    f"{name:x}",
-                    ends,
-                    used,
-                )
+def earlier_keys_of(path: Path) -> Path:
+    """Return the folder that has a file of buckets for each quota with keys."""
+    return Path(f"{path}-keys")
+
+
+def take_earlier_bucket(db: sqlite3.Connection, folder: Path, bucket: str, now: float) -> None:
+    """Add what the old workers of a rolling deploy have counted in a bucket since the migration."""
+    _, label, number = bucket.split("/")
+    size = _EARLIER_KEYS_IN_BUCKET * _EARLIER_KEY.size
+    quota = folder / label.replace(" ", ".")
+    with suppress(OSError), quota.open("rb", buffering=0) as file:
+        file.seek(int(number) * size)
+        _take_keys(db, quota, file.read(size), int(number), now)
+
+
+def _take_keys(db: sqlite3.Connection, quota: Path, packed: bytes, first_bucket: int, now: float) -> None:
+    counters = _EARLIER_KEY.iter_unpack(packed[: len(packed) - len(packed) % _EARLIER_KEY.size])
+    for index, (name, used, ends) in enumerate(counters):
+        if ends > now and 0 < used < 2**63:
+            bucket = f"by-key/{quota.name.replace('.', ' ')}/{first_bucket + index // _EARLIER_KEYS_IN_BUCKET}"
+            db.execute(_ADD_EARLIER_KEY, (bucket, f"{name:x}", ends, used, now))

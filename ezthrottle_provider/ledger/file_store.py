@@ -26,7 +26,7 @@ from ezthrottle_provider.internal.private_files import make_folder, open_private
 from ezthrottle_provider.internal.process_hooks import register_at_fork, weak_callback
 
 from .errors import NotReadyError, StoreError
-from .file_format import COUNT_TABLES, HITS_INDEX, prepare, read_about
+from .file_format import COUNT_TABLES, HITS_INDEX, earlier_keys_of, prepare, read_about, take_earlier_bucket
 from .file_upkeep import Upkeep
 from .plans import Plan
 from .steps import REJECTS, Count, Entry, LastSeen, Outcome, Row, Step
@@ -69,6 +69,7 @@ class FileStore:
         self._has_own_counts = path is None
         self._upkeep = Upkeep(path)
         self._db: sqlite3.Connection | None = None
+        self._earlier_keys: Path | None = None
         self._answers = 0  # the rows of its table ``answer``
         self._process = os.getpid()
         self._lock = threading.Lock()
@@ -85,6 +86,9 @@ class FileStore:
     def send(self, step: Step, now: float, timeout_s: float, last: LastSeen) -> Outcome:
         db = self._acquire(now)
         try:
+            if self._earlier_keys is not None:
+                for entry in filter(lambda entry: entry.spare, step.entries):
+                    take_earlier_bucket(db, self._earlier_keys, entry.account, now)
             try:
                 return self._apply(db, step, now)
             except sqlite3.IntegrityError:
@@ -229,6 +233,8 @@ class FileStore:
                 db.executescript(";".join([*(f"CREATE TEMP {table}" for table in COUNT_TABLES), HITS_INDEX]))
             db.executescript(_STEP)
             self._answers = 0
+            keys = None if self.path is None or self._has_own_counts else earlier_keys_of(self.path)
+            self._earlier_keys = keys if keys is not None and keys.is_dir() else None
         except BaseException:  # also if a signal interrupts the migration
             db.close()
             raise

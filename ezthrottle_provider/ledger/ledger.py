@@ -337,8 +337,10 @@ class Ledger:
                 self._last.put(entry, Seen(count, at, 0 if has_changed else 1))
 
         if has_changed:
-            if not self.store.is_remote:
-                self._note_work()
+            if self.store.is_private:
+                self.store.maintain(at)
+            elif not self.store.is_remote:
+                self._keeper.note_work()
             for entry, count in zip(step.entries, outcome.counts, strict=True):
                 if count.is_alert:
                     self._on_alert(entry, count)

@@ -9,12 +9,12 @@ import pytest
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.quotas.ledger_file import file_of
-from tests.ledger.test_servers import Shop
+from tests.ledger.shops import Shop
 
 WITH_CLIENT = """
 import os
 os.environ["SHOP"] = "Flask"
-from tests.ledger.shop import app
+from tests.ledger.shop_site import app
 
 def test_quota():
     responses = [app.test_client().post("/orders", headers={"x-api-key": "acme"}, buffered=True) for _ in range(4)]
@@ -25,7 +25,7 @@ if __name__ == "__main__":
 """
 WITH_SERVER = """
 import os, pathlib
-from tests.ledger.test_servers import Shop
+from tests.ledger.shops import Shop
 
 def test_quota():
     served = []

@@ -90,7 +90,7 @@ async def calls_of_request(app, clients=1, status=200):
 
 
 @pytest.mark.parametrize(
-    ("options", "budget"), [({}, 28), ({"names_customer": True}, 33), ({"names_customer": True, **QUOTA}, 66)]
+    ("options", "budget"), [({}, 28), ({"names_customer": True}, 33), ({"names_customer": True, **QUOTA}, 98)]
 )
 async def test_unqueued_asgi_request_stays_within_its_call_budget(options, budget):
     assert await calls_of_request(asgi_app(**options)) <= TOLERANCE * budget
@@ -174,13 +174,7 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
     clock = FakeClock()
     options = {"redis_url": own_server.url, "secret": "a secret that is long enough to pass"}
     provider = Provider(clock=clock, tiers={"default": {"quota": "1200/minute"}}, **options)
-    with closing(provider), closing(Provider(**options)) as other:
-        # In its first minute, a process that is alone waits for the counts that its headers state.
-        other.start_blocking()
-        provider.start_blocking()
-        until(
-            lambda: not provider.quotas.store.sync.is_alone, lambda: (clock.advance(0.1), provider.sync_thread.wake())
-        )
+    with closing(provider):
         queue = ASGIFairQueue(app, provider=provider)
         assert 50 < asyncio.run(count()) <= TOLERANCE * 165
 

@@ -21,7 +21,7 @@ OUR_PACKAGES = ("http_sf", "limits", "msgspec", "redis", "difflib", "sqlite3", "
 OPTIONAL = {
     *("aiohttp", "http_sf", "limits", "redis", "tomllib"),
     *("ezthrottle_provider.page", "ezthrottle_provider.outbound", "ezthrottle_provider.sharing.sync_thread"),
-    *(QUOTAS, f"{INBOUND}.quotas.counters", f"{INBOUND}.quotas.usage_db"),
+    *(QUOTAS, "ezthrottle_provider.ledger.ledger"),
     *(f"{INBOUND}.identity.resolver", f"{INBOUND}.concurrency.shadow_mode", f"{INBOUND}.wiring.unmatched_routes"),
 }
 ONLY_WITH_A_FRAMEWORK = {"anyio", "click", "difflib", "django", "fastapi", "flask", "jinja2", "sqlite3", "starlette"}
@@ -93,7 +93,7 @@ def test_default_app_loads_no_optional_part_and_nothing_in_a_request(tmp_path, d
     ("door", "case", "module", "statuses"),
     [
         *((door, {"config": TWO_A_DAY}, QUOTAS, OVER_QUOTA) for door in ("bare_wsgi", "bare_asgi")),
-        *((door, {"policy": ROLLING}, "limits", OVER_QUOTA) for door in ("fastapi", "flask", "django_wsgi")),
+        *((door, {"policy": ROLLING}, QUOTAS, OVER_QUOTA) for door in ("fastapi", "flask", "django_wsgi")),
         *((door, TAKE_QUOTA, QUOTAS, OVER_QUOTA) for door in ("bare_wsgi", "fastapi")),
         *((door, APP_POOL, "pools_ezthrottle.sqlalchemy_pools", USUAL) for door in DOORS),
         *(
@@ -110,7 +110,7 @@ def test_part_is_loaded_at_startup_and_nothing_in_a_request(tmp_path, door, case
 
 SETTINGS = {
     "a tier's limit": ({"config": {"tiers": {"unverified": {"max_concurrent": 5}}}}, "http_sf", USUAL),
-    "a tier's strategy": ({"config": {"tiers": {"unverified": ROLLING}}}, "limits", OVER_QUOTA),
+    "a tier's strategy": ({"config": {"tiers": {"unverified": ROLLING}}}, QUOTAS, OVER_QUOTA),
     "a path's quota": ({"config": {"routes": [{"path": "/work", "quota": "2/day"}]}}, QUOTAS, OVER_QUOTA),
     "usage_db": ({"config": {"usage_db": "usage.db"}, **TAKE_QUOTA}, "sqlite3", OVER_QUOTA),
     "a dry run": ({"config": {"enforce": False}}, f"{INBOUND}.concurrency.shadow_mode", [200] * 4),

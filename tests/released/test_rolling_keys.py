@@ -35,3 +35,9 @@ def test_a_key_keeps_its_count_through_a_rollback(site: Site, released: Path, ha
 def test_both_versions_count_a_key_together_in_redis(site: Site, released: Path) -> None:
     old, new = (site.start(version) for version in (released, TODAY))
     assert [200, 200, 200, 429, 429] == log_in(site, old, new, old, new, old)
+
+
+def test_what_an_old_worker_counts_after_the_migration_of_its_file_is_added_once(site: Site, released: Path) -> None:
+    del site.options["redis_url"]
+    old, new = (site.start(version, "volume") for version in (released, TODAY))
+    assert [200, 200, 200, 429] == log_in(site, old, new, old, new)

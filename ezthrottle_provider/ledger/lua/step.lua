@@ -78,6 +78,8 @@ write['fixed-window'] = function(e)
     e.left = e.ends - sent_at
     if e.length == 0 then e.state.born = true end
   end
+  -- A restored count may have a file's counts in it.
+  if e.is_restored then e.state.born = nil end
   if e.cost > 0 then e.current = min(2 ^ 53, rounded(e.current + e.cost)) end
   if e.cost < 0 then e.refunded = min(2 ^ 53, rounded(e.refunded - e.cost)) end
 

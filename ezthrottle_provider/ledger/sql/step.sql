@@ -74,11 +74,7 @@ CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
     WHERE position = new.position AND (new.cost OR new.opens)
         AND (ends IS NOT NULL OR new.cost > 0 OR new.opens > 0 OR NOT new.length_s);
 
-    REPLACE INTO ezthrottle_counts
-    SELECT
-        new.account, label, new.kind, ends, used, previous, open, opened_at, mean,
-        CASE WHEN is_alert THEN new.amount ELSE alerted END
-    FROM answer WHERE position = new.position AND (new.cost OR new.opens) AND ends IS NOT NULL;
+    INSERT INTO save VALUES (new.position, new.account, new.kind, new.amount, new.cost OR new.opens);
 
     INSERT INTO ezthrottle_usage
     SELECT
@@ -90,6 +86,16 @@ CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
 
     INSERT INTO ezthrottle_tokens SELECT new.month, new.customer, new.tier, new.tokens WHERE new.tokens
     ON CONFLICT (month, customer, tier) DO UPDATE SET tokens = tokens + excluded.tokens;
+END;
+
+-- Within the trigger that has read the table, SQLite would copy the row to a temporary table first.
+CREATE TEMP VIEW save (position, account, kind, amount, has_changed) AS SELECT 0, 0, 0, 0, 0;
+CREATE TEMP TRIGGER save INSTEAD OF INSERT ON save BEGIN
+    REPLACE INTO ezthrottle_counts
+    SELECT
+        new.account, label, new.kind, ends, used, previous, open, opened_at, mean,
+        CASE WHEN is_alert THEN new.amount ELSE alerted END
+    FROM answer WHERE position = new.position AND new.has_changed AND ends IS NOT NULL;
 END;
 
 CREATE TEMP TRIGGER apply_any_part INSTEAD OF INSERT ON any_part BEGIN

@@ -102,7 +102,6 @@ def assert_ten_of_a_burst_are_served(hosts, redis, app, level):
         assert 10 == deployment.runs
 
 
-
 @pytest.mark.parametrize("app", [FASTAPI[0], IN_LOOP[0]])
 def test_three_workers_serve_exactly_ten_of_a_burst(local, store_server, app):
     assert_ten_of_a_burst_are_served(local, store_server, app, "tier")
