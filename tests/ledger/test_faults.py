@@ -10,6 +10,7 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
+import trio
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue
 from ezthrottle_provider.ledger.errors import StoreError
@@ -143,6 +144,29 @@ def test_no_request_waits_for_more_than_half_a_second(workers, fault, is_async):
     worker.get(20, is_async=is_async)
     end()
     assert worker.longest_s < 0.5
+
+
+def test_on_trio_it_does_so_too(workers, proxy):
+    worker = workers(redis_url=proxy.url)
+    queue = ASGIFairQueue(hello, provider=worker.provider)
+
+    async def served(count):
+        statuses = []
+
+        async def send(message):
+            statuses.append(message.get("status"))
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(count):
+                nursery.start_soon(queue, Exchange(key=b"acme").scope, trio.sleep_forever, send)
+        return statuses.count(200)
+
+    assert 4 == trio.run(served, 4)
+    assert (4, 4) == worker.stored()
+    proxy.black_hole()
+    assert 6 == trio.run(served, 9)
+    proxy.pass_through()
+    assert (10, 10) == worker.stored()
 
 
 def test_what_a_worker_could_not_send_before_its_end_is_sent_by_the_next(workers, proxy, tmp_path):

@@ -19,7 +19,7 @@ import weakref
 from collections import deque
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from ezthrottle_provider.loops import running_loop
 
@@ -70,7 +70,8 @@ class Reply:
         self.loop = loop
         future = self.future = loop.create_future()
         if not self.is_done:
-            timer = Context().run(loop.call_later, self.deadline - time.monotonic(), self.wake)
+            # An empty context keeps the loop from holding on to the request.
+            timer: Any = Context().run(loop.call_later, max(0.0, self.deadline - time.monotonic()), self.wake)
             try:
                 await future
             finally:
