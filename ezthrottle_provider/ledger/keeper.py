@@ -6,18 +6,16 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
 
 from ezthrottle_provider.internal.lifetimes import ThreadSignal, join_at_exit
 
-_INTERVAL_S: Final = 0.25
-
 
 class Keeper:
-    """Calls ``do_round`` four times a second, for as long as that returns True or ``note_work`` is called."""
+    """Calls ``do_round`` after each ``pause_s``, for as long as it returns True or ``note_work`` is called."""
 
-    def __init__(self, do_round: Callable[[], bool]) -> None:
+    def __init__(self, do_round: Callable[[], bool], pause_s: Callable[[], float]) -> None:
         self._do_round = do_round
+        self._pause_s = pause_s
         self._process = os.getpid()
         self._running = threading.Lock()  # held while there is a thread
         self._signal = ThreadSignal()
@@ -25,7 +23,7 @@ class Keeper:
         self._thread: threading.Thread | None = None
 
     def note_work(self) -> None:
-        """Have a round follow within the interval. Never waits for a lock, so a finalizer may call it."""
+        """Have a round follow after the pause. Never waits for a lock, so a finalizer may call it."""
         self._has_work = True
         # A server may fork without running Python's hooks.
         if self._process != os.getpid():
@@ -65,7 +63,7 @@ class Keeper:
     def _run(self) -> None:
         while True:
             try:
-                self._signal.wait(_INTERVAL_S)
+                self._signal.wait(self._pause_s())
                 self._has_work = False
                 if self._do_round():
                     self._has_work = True

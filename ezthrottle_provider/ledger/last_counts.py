@@ -25,7 +25,7 @@ class Seen(Struct, gc=False):
 
 
 class LastCounts:
-    """Only ``put`` and ``decide`` need the ledger's lock."""
+    """Only ``decide`` needs the ledger's lock."""
 
     def __init__(self) -> None:
         self._customers: OrderedDict[tuple[str, str], Seen] = OrderedDict()
@@ -46,12 +46,12 @@ class LastCounts:
         is_other = entry.account.startswith(_OTHERS)
         table = self._others if is_other else self._customers
         name = (entry.account, entry.label)
-        earlier = table.pop(name, None)
+        earlier = table.get(name)
         if earlier is not None and seen.rests and earlier.count.used == seen.count.used:
             seen.rests += earlier.rests
         # Two threads may come here in another order than their replies.
         table[name] = earlier if earlier is not None and 0 < earlier.at - seen.at < _REORDERED_S else seen
-        if len(table) > (_MAX_OF_OTHERS if is_other else _MAX_OF_CUSTOMERS):
+        if earlier is None and len(table) > (_MAX_OF_OTHERS if is_other else _MAX_OF_CUSTOMERS):
             table.popitem(last=False)
 
     def decide(self, step: Step, now: float) -> Outcome:

@@ -43,6 +43,8 @@ _PAUSE_S: Final = 0.0002
 _MAX_PAUSE_S: Final = 0.004
 # Each step that was set aside makes the pause before the next ones longer, so that a long outage leaves few.
 _SET_ASIDE_PAUSE_S: Final = 0.01
+_SHORT_PAUSE_S: Final = 0.25  # between two rounds of the thread
+_LONG_PAUSE_S: Final = 1.0
 _BEHIND_BATCHES: Final = 100
 _LOG_INTERVAL_S: Final = 60.0
 _FAILED: Final = "cannot use %s, so this worker counts quotas for itself, and adds its usage later: %s"
@@ -78,7 +80,7 @@ class Ledger:
         self._failure: StoreError | None = None  # set during an outage
         self._logged_at = -inf
         self._is_failure_logged = False
-        self._keeper = Keeper(self._do_round)
+        self._keeper = Keeper(self._do_round, self._pause_s)
         self._is_closing = False
         self._posted: deque[_Posted] = deque()
         self._set_aside_count = 0  # in this outage
@@ -106,6 +108,7 @@ class Ledger:
                 return (yield from self._ask(step, now, began_at + patience.timeout_s(), self._await_connection))
             except StoreError as error:
                 self._go_down(error)
+                self.start()
             except GeneratorExit:
                 self._add_later(step, is_wanted=step.mode == "add")
                 raise
@@ -276,6 +279,10 @@ class Ledger:
         elif not self._flushing.locked():
             self._do_round()
 
+    def _pause_s(self) -> float:
+        """A file has the thread for its upkeep, so with a short pause it would wake often for nothing."""
+        return _SHORT_PAUSE_S if self.store.is_remote or self._failure is not None else _LONG_PAUSE_S
+
     def _do_round(self) -> bool:
         """Do the work of the thread. Return whether there is more."""
         if self._is_closing:
@@ -331,19 +338,17 @@ class Ledger:
     def _record(self, step: Step, outcome: Outcome, at: float) -> None:
         has_changed = False
         for entry in step.entries if outcome.is_applied else ():
-            has_changed = has_changed or bool(entry.cost or entry.opens)
-        with self._lock:
-            for entry, count in zip(step.entries, outcome.counts, strict=True):
-                self._last.put(entry, Seen(count, at, 0 if has_changed else 1))
+            if entry.cost or entry.opens:
+                has_changed = True
 
-        if has_changed:
-            if self.store.is_private:
-                self.store.maintain(at)
-            elif not self.store.is_remote:
-                self._keeper.note_work()
-            for entry, count in zip(step.entries, outcome.counts, strict=True):
-                if count.is_alert:
-                    self._on_alert(entry, count)
+        for entry, count in zip(step.entries, outcome.counts, strict=True):
+            self._last.put(entry, Seen(count, at, 0 if has_changed else 1))
+            if count.is_alert:
+                self._on_alert(entry, count)
+        if has_changed and self.store.is_private:
+            self.store.maintain(at)
+        elif has_changed and not self.store.is_remote:
+            self._keeper.note_work()
 
     def _take_replies(self, *, may_wait: bool = False) -> None:
         """Record the outcomes of the steps that were posted."""

@@ -59,7 +59,7 @@ def check_config(**options: Any) -> list[CheckMessage]:
     was_disabled = _logger.disabled
     _logger.disabled = True
     try:
-        # A check must create no file, not even the secret beside a usage file.
+        # A check may run as another user, so it must create nothing beside the usage file.
         make_provider(usage_db="").close()
     except ConfigError as error:
         return [Error(*_message_and_hint(problem), id="ezthrottle.E001") for problem in error.problems]

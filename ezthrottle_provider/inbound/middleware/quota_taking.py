@@ -82,7 +82,7 @@ def _take_quota(
     if keyed is None:
         provider.check_units(amounts)
     else:
-        meter = meter or _start_metering(provider, ticket, request)
+        meter = meter or start_metering(provider, ticket, request)
     if meter is None:
         return
 
@@ -106,7 +106,7 @@ def _has_left_queue(ticket: Ticket) -> bool:
     return admission is None or admission.has_ended
 
 
-def _start_metering(provider: Provider, ticket: Ticket, request: Any) -> Meter:
+def start_metering(provider: Provider, ticket: Ticket, request: Any) -> Meter:
     """Return a meter for a request that had no quota when it arrived. Other requests stay on the fast path."""
     # The fast path does not look for the off switch.
     provider.controls.poll(provider.gate.clock())

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
 from ezthrottle_provider.ledger.steps import Count, Entry, Row
 from ezthrottle_provider.scheduling import Caller, RequestClass
 
-from .presumptions import Presumption
+from .presumptions import Presumption, is_customer
 from .quota import Quota, Window
 
 if TYPE_CHECKING:
     from .probation import Probation
+
+_IS_FINAL: Final = attrgetter("is_final")
 
 
 class Charge(Struct, gc=False):
@@ -40,13 +43,14 @@ class Charges:
     """The charges of one request to one account. ``route`` is None for a request that does not run."""
 
     __slots__ = (
-        "account", "caller", "evidence", "is_counted", "is_over", "items", "presumption", "probations", "route", "row",
-        "scout_wait_s", "scouts",
+        "account", "caller", "evidence", "has_customer", "is_counted", "is_over", "items", "presumption", "probations",
+        "route", "row", "scout_wait_s", "scouts",
     )  # fmt: skip
 
     def __init__(self, caller: Caller, account: str, items: list[Charge], route: RequestClass | None) -> None:
         self.caller = caller
         self.account = account  # as it is stored
+        self.has_customer = is_customer(caller)
         self.items = items
         self.route = route
         self.presumption: Presumption | None = None  # set while the charges are holds
@@ -64,4 +68,4 @@ class Charges:
     @property
     def is_pending(self) -> bool:
         """Whether the response may change a cost."""
-        return not all(charge.is_final for charge in self.items)
+        return not all(map(_IS_FINAL, self.items))

@@ -19,7 +19,6 @@ from ezthrottle_provider.loops.steps import Steps
 from .charges import Charge, Charges
 from .charging import Charging
 from .configured import ConfiguredQuotas
-from .presumptions import is_customer
 from .shortage import NO_SHORTAGE, Shortage
 
 
@@ -39,11 +38,11 @@ class Correcting(Charging):
 
     def confirm(self, charges: Charges, status: int = 0, *, is_named: bool = False) -> None:
         """End the holds of a request, and keep their charges. Unless it ``is_named``, the app has named nobody."""
-        if is_customer(charges.caller) and charges.is_counted:
+        if charges.has_customer and charges.is_counted:
             charges.presumption = None
             return
 
-        has_failed = not is_named and (bool(charges.probations) or not is_customer(charges.caller))
+        has_failed = not is_named and (bool(charges.probations) or not charges.has_customer)
         self._holds.end(charges, status, self.ledger.clock(), has_failed=has_failed)
         correction = Correction(charges, [], [], [])
         with self._lock:

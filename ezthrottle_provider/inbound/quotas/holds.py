@@ -14,7 +14,7 @@ from typing import Final
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
 
 from .charges import Charge, Charges
-from .presumptions import Presumption, is_customer
+from .presumptions import Presumption
 from .probation import RUNNING_RETRY_S, Probation
 from .shortage import Shortage
 
@@ -40,7 +40,7 @@ class Holds:
     def judge(self, charges: Charges, short: Sequence[Charge], shortage: Shortage, now: float) -> Shortage:
         """Add to a shortage whether its request waits for holds, or gets probation. One that runs then begins it."""
         with self._lock:
-            if is_customer(charges.caller):
+            if charges.has_customer:
                 shortage = shortage._replace(gets_probation=self._may_be_someone_else(charges, short, now))
             else:
                 shortage = self._for_address(charges, short, shortage, now)

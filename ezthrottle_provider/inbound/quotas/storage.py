@@ -103,12 +103,9 @@ class Storage:
             self._choose("script")
 
     def keeps_plans(self) -> bool:
-        # The workers of a dispatcher have the ledger.
-        if THIS_SERVER.is_dispatcher:
-            return False
         if not self.is_chosen and (self._usage_db or self._is_in_server()):
             self.choose()
-        return not self.ledger.store.is_private
+        return not (self.ledger.store.is_private or THIS_SERVER.is_dispatcher)
 
     def reset(self) -> None:
         """Start all counts from 0. A file is not changed. Raises ``StoreError``."""
@@ -116,7 +113,8 @@ class Storage:
         self.ledger.store.reset()
 
     def _choose(self, user: _User) -> None:
-        if self.is_chosen:
+        # The workers of a dispatcher have the ledger.
+        if self.is_chosen or THIS_SERVER.is_dispatcher:
             return
         if is_test_process():
             user = "test run"
@@ -146,8 +144,8 @@ class Storage:
         if file is not None:
             with suppress(OSError):
                 make_folder(file.parent)
-            if file.suffix == TEST_SUFFIX:
-                remove_abandoned(file)
+            for companion in ("", "-wal", "-shm", "-secret") if file.suffix == TEST_SUFFIX else ():
+                remove_abandoned(Path(f"{file}{companion}"))
             if is_private(file.parent):
                 return file
         _log.warning(_NO_FOLDER)
