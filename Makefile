@@ -1,4 +1,4 @@
-# Everything a newcomer needs, from a plain python3 (3.11 or newer), without root. `make help` lists it.
+# Everything a newcomer needs, from a plain python3 (3.15 or newer), without root. `make help` lists it.
 # Written for GNU make 3.81 as well, which is what macOS ships.
 
 PYTHON ?= python3
@@ -19,7 +19,7 @@ help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo '  ARGS="..." is handed on, e.g.  make test ARGS="-k fairness -x"   make demo ARGS="--serve"'
-	@echo '  PYTHON=... names another interpreter, e.g.  make test PYTHON=python3.13'
+	@echo '  PYTHON=... names another interpreter, e.g.  make test PYTHON=python3.15'
 
 demo: $(VENV)/.demo ## a noisy neighbour being contained, live in your terminal (at most a minute)
 	@$(BIN)/ezthrottle demo $(ARGS)
@@ -42,7 +42,7 @@ test-extended: $(VENV)/.dev ## the tests that run long, start many servers or me
 	 $(BIN)/python -m pytest -m timed $(ARGS); one=$$?; \
 	 case "$$all $$one" in "0 0"|"0 5"|"5 0") ;; *) exit 1 ;; esac # 5: ARGS selected none of these
 
-versions: $(VENV)/.dev ## the wheel on other Pythons, and on the lowest versions (needs PyPI)
+versions: $(VENV)/.dev ## the wheel with the lowest versions of its dependencies (needs PyPI)
 	@$(BIN)/python -m pytest $(VERSIONS) --timeout 1200 --override-ini faulthandler_timeout=1300 \
 	     --numprocesses auto --dist load --maxschedchunk 1 $(ARGS)
 
@@ -112,9 +112,9 @@ $(VENV)/.dev: pyproject.toml
 
 define install
 	@command -v "$(PYTHON)" >/dev/null || \
-	    { echo "There is no '$(PYTHON)' here. Python 3.11 or newer is needed: make $(or $(MAKECMDGOALS),test) PYTHON=/path/to/python3" >&2; exit 1; }
-	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	    { echo "$$("$(PYTHON)" --version 2>&1) is too old: 3.11 or newer is needed. If there is one under another name: make $(or $(MAKECMDGOALS),test) PYTHON=python3.12" >&2; exit 1; }
+	    { echo "There is no '$(PYTHON)' here. Python 3.15 or newer is needed: make $(or $(MAKECMDGOALS),test) PYTHON=/path/to/python3" >&2; exit 1; }
+	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+	    { echo "$$("$(PYTHON)" --version 2>&1) is too old: 3.15 or newer is needed. If there is one under another name: make $(or $(MAKECMDGOALS),test) PYTHON=python3.15" >&2; exit 1; }
 	@echo "==> Making $(VENV) with $$("$(PYTHON)" --version)"
 	@"$(PYTHON)" -m venv $(VENV) || \
 	    { echo "Python's venv module does not work here (on Debian and Ubuntu it is the package python3-venv)." >&2; exit 1; }

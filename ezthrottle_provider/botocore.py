@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from inspect import iscoroutinefunction
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from .outbound.client_mode.adapters import DEFAULT_MAX_WAIT_S, AdapterCore
 from .outbound.client_mode.call_arguments import UserId, header_pairs, user_id_of
@@ -20,7 +20,6 @@ from .outbound.rules.retry.wait_limits import WaitLimits
 
 __all__ = ["EZThrottleHook"]
 
-_Client = TypeVar("_Client")
 
 _HANDLER_ID: Final = "ezthrottle"
 _CONTEXT_KEY: Final = "ezthrottle_attempt"
@@ -50,7 +49,7 @@ class EZThrottleHook:
         self._core = AdapterCore(redis_url=redis_url, config=config, max_wait=max_wait, **options)
         self._core.guard.require_names_only("botocore")
 
-    def register(self, client: _Client) -> _Client:
+    def register[Client](self, client: Client) -> Client:
         """Apply the limits to a client of botocore or boto3, and return it. That replaces a hook that it has."""
         events = getattr(getattr(client, "meta", None), "events", None)
         if events is None:

@@ -33,7 +33,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from .internal.escaping import escape_controls
 from .internal.records import positional_record
@@ -67,8 +67,6 @@ CLIENT_CLOSED: Final = 499  # nginx's status for a client that has disconnected
 _BARE_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _MAX_NAME_LENGTH = 64
 _MAX_TEXT_LENGTH: Final = 512
-
-_Error = TypeVar("_Error", bound=BaseException)
 
 
 class EZThrottleError(Exception):
@@ -293,7 +291,7 @@ def _short_line(text: str) -> str:
     return "".join(letter if letter.isprintable() else "?" for letter in text[:_MAX_TEXT_LENGTH])
 
 
-def shown(error: _Error) -> _Error:
+def shown[Error: BaseException](error: Error) -> Error:
     """Mark one of this library's errors as safe to log, because its message contains no user data."""
     error.__dict__["is_shown"] = True
     return error

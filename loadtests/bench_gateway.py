@@ -125,7 +125,7 @@ async def _measure(plan: Plan, folder: Path, report: Report, stack: AsyncExitSta
             costs_us[name].append((server.cpu_s() - before_s) * 1e6 / (clients * times * chunks))
         for name, costs in costs_us.items():
             # Each round against nginx's in the same round, because the machine's speed drifts.
-            ratio = median(map(truediv, costs, costs_us[name.replace("gateway", "nginx")]))
+            ratio = median(map(truediv, costs, costs_us[name.replace("gateway", "nginx")], strict=False))
             report.row(f"{unit}, {name}", median(costs), ratio)
             if name.startswith("gateway"):
                 report.at_most(f"CPU for a {unit} / nginx, {name}", ratio, _CPU_BOUNDS[unit], goal=_CPU_GOALS[unit])

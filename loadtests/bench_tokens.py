@@ -140,7 +140,7 @@ def _work(case: Case, seed: int, seconds: float, pipe: Connection) -> None:
             text = f"answer:{output_tokens} ".ljust(prompt_tokens if case.is_cached else 4 * prompt_tokens, "x")
             try:
                 call([{"role": "user", "content": text}], output_tokens)
-            except (openai.OpenAIError, anthropic.AnthropicError):
+            except openai.OpenAIError, anthropic.AnthropicError:
                 failures += 1
         return failures
 

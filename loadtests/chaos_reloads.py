@@ -142,7 +142,7 @@ def _measure(options: str, plan: Plan, *, grace: float = 25.0) -> dict[str, floa
             for job_id in filter(None, (job_id for job_id, _ in orders)):
                 try:
                     outcomes["failed"] += not client.wait(job_id, 60).ok
-                except (JobNotFoundError, TimeoutError):
+                except JobNotFoundError, TimeoutError:
                     outcomes["lost"] += 1
         logged = log.read_text()
         was_read = [f"got /{number};" in logged for number, (job_id, _) in enumerate(orders) if not job_id]

@@ -1,7 +1,7 @@
 # The shop with this checkout's library. In the checkout's root:
 #
 #   docker build -f examples/fleet/Dockerfile -t shop .
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 COPY pyproject.toml README.md LICENSE /src/
 COPY ezthrottle_provider /src/ezthrottle_provider

@@ -41,7 +41,7 @@ class Client:
             async with asyncio.timeout(timeout_s), self._session.get(next(self._urls) + path, headers=headers) as reply:
                 await reply.read()
                 return reply.status
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
 

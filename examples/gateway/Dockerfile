@@ -5,7 +5,7 @@
 #   docker run --detach --network host -v ezthrottle:/data ezthrottle
 #
 # With the host's network, Ollama and the gateway both stay on 127.0.0.1, and only nginx (nginx.conf) is public.
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 COPY pyproject.toml README.md LICENSE /src/
 COPY ezthrottle_provider /src/ezthrottle_provider

@@ -84,7 +84,7 @@ def _read_batches(file: Any, first_line: int) -> Iterator[_Batch]:
 
         try:
             job = json.loads(line.decode("utf-8-sig"))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             job = None
         batch.file_offset = offset
         batch.last_line = number
@@ -172,5 +172,5 @@ class _DeferredInterrupt:
 def _file_size(file: Any) -> int | None:
     try:
         return os.fstat(file.fileno()).st_size or None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

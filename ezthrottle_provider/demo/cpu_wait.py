@@ -36,5 +36,5 @@ class CpuWait:
         # The second field is the time on a run queue, in nanoseconds (Documentation/scheduler/sched-stats.rst).
         try:
             return int(self._file.read_text().split()[1]) / 1e9
-        except (OSError, IndexError, ValueError):
+        except OSError, IndexError, ValueError:
             return 0.0

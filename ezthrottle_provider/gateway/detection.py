@@ -39,7 +39,7 @@ class _Reply:
         """Return a field of the JSON object in the body, or None."""
         try:
             return json.loads(self.body).get(name)
-        except (AttributeError, ValueError, RecursionError):
+        except AttributeError, ValueError, RecursionError:
             return None
 
 

@@ -152,7 +152,7 @@ class _HttpRelay:
                 await send({"type": "http.response.body", "body": last_chunk, "more_body": True})
                 last_chunk = b""
                 await self._wait_for_upload(uploading)
-        except (ClientError, HttpProcessingError, OSError):
+        except ClientError, HttpProcessingError, OSError:
             watchdog.abort(502, "the upstream has the request, but sent no valid response")
         finally:
             uploading.cancel()

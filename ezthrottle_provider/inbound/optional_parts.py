@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from importlib import import_module
-from typing import Final, TypeAlias
+from typing import Final
 
 from ezthrottle_provider.config import CustomerEntry, InboundConfig, Route, Tier
 
-Part: TypeAlias = tuple[str, ...]
+type Part = tuple[str, ...]
 """The modules of a part. A name that starts with a dot is relative to ``inbound``."""
 
 # The RateLimit headers state a customer's limits and quotas.

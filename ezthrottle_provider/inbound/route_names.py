@@ -7,8 +7,10 @@ reach logs and the dashboard, so what may be a secret is masked in both.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from http import HTTPMethod
+from itertools import takewhile
 from typing import Final
 
 from ezthrottle_provider.config.path_patterns import PathSet, glob_of
@@ -105,3 +107,9 @@ def _looks_random(segment: str) -> bool:
     if _MANY_CAPITALS.match(segment) and not segment.isupper():
         return True
     return not all(map(_READABLE_WORD.fullmatch, _LONG_WORD.findall(segment)))
+
+
+def common_path(paths: Iterable[Sequence[str]]) -> str:
+    """Return the path that all of these begin with. Each is a sequence of segments."""
+    shared = takewhile(lambda segments: len(set(segments)) == 1, zip(*paths, strict=False))
+    return "/".join(segments[0] for segments in shared)

@@ -10,11 +10,8 @@ import gc
 import threading
 from collections.abc import Callable, Sized
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 from weakref import WeakSet, ref
-
-_R = TypeVar("_R")
-_T = TypeVar("_T")
 
 # With Redis, so many providers have about a hundred descriptors. macOS allows a process 256.
 _MANY: Final = 16
@@ -40,10 +37,10 @@ class ThreadSignal:
         return self._lock.acquire(timeout=-1 if timeout_s is None else timeout_s)
 
 
-class WeakOwner(ThreadSignal, Generic[_T]):
+class WeakOwner[T](ThreadSignal):
     """What a background thread holds in place of its owner. It wakes the thread when the owner is collected."""
 
-    def __init__(self, owner: _T) -> None:
+    def __init__(self, owner: T) -> None:
         super().__init__()
         self._owner = ref(owner, lambda reference: self.wake())
 
@@ -51,7 +48,7 @@ class WeakOwner(ThreadSignal, Generic[_T]):
     def is_alive(self) -> bool:
         return self._owner() is not None
 
-    def call(self, method: Callable[[_T], _R]) -> _R | None:
+    def call[R](self, method: Callable[[T], R]) -> R | None:
         """Call a method of the owner; None if that is gone. The thread must keep no reference between two calls."""
         owner = self._owner()
         return None if owner is None else method(owner)

@@ -9,9 +9,6 @@ import sys
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ParamSpec
-
-_P = ParamSpec("_P")
 
 # Windows has no fork.
 register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda **hooks: None)
@@ -58,11 +55,11 @@ def call_at_exit(callback: Callable[[], object]) -> None:
         Finalize(None, handler, exitpriority=0)
 
 
-def weak_callback(method: Callable[_P, object]) -> Callable[_P, None]:
+def weak_callback[**P](method: Callable[P, object]) -> Callable[P, None]:
     """Wrap a method without keeping its object alive, for what outlasts that: a fork hook, a thread or a timer."""
     reference = weakref.WeakMethod(method)
 
-    def call_if_alive(*arguments: _P.args, **options: _P.kwargs) -> None:
+    def call_if_alive(*arguments: P.args, **options: P.kwargs) -> None:
         bound = reference()
         if bound is not None:
             bound(*arguments, **options)

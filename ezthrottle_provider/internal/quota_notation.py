@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 if TYPE_CHECKING:
     from limits import RateLimitItem
 
-Quotas: TypeAlias = "str | RateLimitItem | Sequence[str | RateLimitItem]"
+type Quotas = str | RateLimitItem | Sequence[str | RateLimitItem]
 Strategy = Literal["fixed-window", "moving-window", "sliding-window-counter"]
 
 EXPECTED: Final = (

@@ -7,31 +7,29 @@ share these three methods. They are a few times slower to call, so a class that 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
-from typing import Any, TypeVar, dataclass_transform
-
-_Class = TypeVar("_Class", bound=type)
+from typing import Any, dataclass_transform
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(field,))
-def record(cls: _Class) -> _Class:
+def record[Class: type](cls: Class) -> Class:
     """Make a class a ``dataclass(frozen=True, slots=True, kw_only=True)``. The class may have its own ``__repr__``."""
     return _make_record(cls, kw_only=True)
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def positional_record(cls: _Class) -> _Class:
+def positional_record[Class: type](cls: Class) -> Class:
     """Like ``record``, for a class whose fields may also be passed by position."""
     return _make_record(cls, kw_only=False)
 
 
-def _make_record(cls: _Class, *, kw_only: bool) -> _Class:
+def _make_record[Class: type](cls: Class, *, kw_only: bool) -> Class:
     made: Any = dataclass(frozen=True, slots=True, kw_only=kw_only, repr=False, eq=False)(cls)
     made.__eq__ = _equals
     made.__hash__ = _hash
     if "__repr__" not in vars(made):
         made.__repr__ = _repr
 
-    result: _Class = made
+    result: Class = made
     return result
 
 

@@ -35,7 +35,7 @@ def decode_entries(document: bytes | None) -> list[KeyEntry]:
         return []
     try:
         return msgspec.json.decode(document, type=list[KeyEntry])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise KeyStorageError(
             "the stored API keys are damaged; restore them from a backup, or create new ones"
         ) from None

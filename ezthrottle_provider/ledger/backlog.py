@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Container, Mapping
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,9 +17,6 @@ _MAX_ITEMS: Final = 100_000
 _OVERFLOW_CUSTOMER: Final = "*"
 # A store needs about a millisecond for so many, and every SQLite takes their variables in one statement.
 _BATCH_SIZE: Final = 40
-
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 
 
 class Backlog:
@@ -104,5 +101,5 @@ class Backlog:
             self._entries[name] = replace(entry, check=IGNORES, is_sample=False)
 
 
-def _pop_oldest(items: dict[_K, _V]) -> dict[_K, _V]:
+def _pop_oldest[K, V](items: dict[K, V]) -> dict[K, V]:
     return {name: items.pop(name) for name in list(islice(items, _BATCH_SIZE))}

@@ -17,6 +17,8 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from .file_connection import connect
+
 _VERSION: Final = "1"
 _TIMEOUT_S: Final = 5.0
 _MIGRATED: Final = "migrated-"  # begins the id of such a file
@@ -65,11 +67,9 @@ _EARLIER_KEYS_IN_BUCKET: Final = 96
 
 
 def open_existing(path: str | Path, timeout_s: float = _TIMEOUT_S) -> closing[sqlite3.Connection]:
-    # "rw" does not create the file, and works for a read-only one. "ro" could not recover after a writer's crash.
-    db = sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=rw", uri=True, timeout=timeout_s)
-    # Only ``file_store.py`` knows when a checkpoint is safe.
-    with suppress(sqlite3.Error):
-        db.execute("PRAGMA wal_autocheckpoint = 0")
+    db = connect(Path(path), timeout_s)
+    # ``with db`` is a transaction.
+    db.isolation_level = "DEFERRED"
     return closing(db)
 
 

@@ -59,9 +59,11 @@ def read_windows(path: Path, account: str, now: float) -> dict[str, float]:
 def forget_in_file(path: str | Path, account: str) -> int:
     """Delete all rows of an account from the file; return their number. Raises ``sqlite3.Error``."""
     with open_existing(path) as db:
-        db.execute("PRAGMA secure_delete = ON")
         with db:
             removed = _delete_rows(db, account)
+        # Earlier releases have left copies of replaced rows in the file's free space.
+        if removed and "ezthrottle_quotas" in tables_of(db):
+            db.execute("VACUUM")
         _empty_log(db, path)
     return removed
 

@@ -26,6 +26,7 @@ from ezthrottle_provider.internal.private_files import make_folder, open_private
 from ezthrottle_provider.internal.process_hooks import register_at_fork, weak_callback
 
 from .errors import NotReadyError, StoreError
+from .file_connection import connect
 from .file_format import COUNT_TABLES, HITS_INDEX, earlier_keys_of, prepare, read_about, take_earlier_bucket
 from .file_upkeep import Upkeep
 from .plans import Plan
@@ -47,9 +48,6 @@ _ENTRY_FIELDS: Final = len(Entry.__struct_fields__)
 _ROW_FIELDS: Final = len(Row._fields)
 _LOCK_WAIT_S: Final = 0.05  # for another thread of this process
 _LOCKED: Final = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
-
-# Closing a connection that was carried across a fork would end the locks of the child's own.
-_INHERITED: Final[list[sqlite3.Connection]] = []
 
 
 class FileStore:
@@ -74,11 +72,6 @@ class FileStore:
         self._process = os.getpid()
         self._lock = threading.Lock()
         register_at_fork(before=weak_callback(self.close))
-
-    def __del__(self) -> None:
-        self._leave_parent()
-        if self._db is not None:
-            self._db.close()
 
     def connect(self) -> None:
         """``send`` does that."""
@@ -220,10 +213,10 @@ class FileStore:
         if self.path is not None:
             self._create(self.path)
 
-        db = sqlite3.connect(self.path or ":memory:", timeout=0, isolation_level=None, check_same_thread=False)
+        db = connect(self.path, timeout_s=0)
         try:
             # A step rewrites whole pages, so these are small.
-            db.executescript("PRAGMA page_size = 1024; PRAGMA temp_store = MEMORY; PRAGMA wal_autocheckpoint = 0")
+            db.executescript("PRAGMA page_size = 1024; PRAGMA temp_store = MEMORY")
             db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL")
             prepare(db, self.path, now)
             if self._tester and not self._has_own_counts:
@@ -267,7 +260,6 @@ class FileStore:
         if self._process != os.getpid():
             self._process = os.getpid()
             self._lock = threading.Lock()
-            _INHERITED.extend(filter(None, (self._db, self._upkeep.db)))
             self._db = None
             self._upkeep = Upkeep(self.path)
 

@@ -17,6 +17,8 @@ from typing import Final
 
 from ezthrottle_provider.internal.private_files import try_lock
 
+from .file_connection import connect
+
 _CHECKPOINT_EVERY_S: Final = 5.0  # what a power failure can lose
 _CHECKPOINT_EVERY_WRITES: Final = 1_000
 # A log that is written without a pause never starts anew. Beyond this size, writers wait for that.
@@ -41,9 +43,9 @@ class Upkeep:
 
     def __init__(self, path: Path | None) -> None:
         self.writes = 0  # since the last checkpoint
-        self.db: sqlite3.Connection | None = None  # for checkpoints, which must not keep requests waiting
+        self._db: sqlite3.Connection | None = None  # for checkpoints, which must not keep requests waiting
         self._path = path
-        self._lock = threading.Lock()  # guards ``db``
+        self._lock = threading.Lock()  # guards ``_db``
         self._checkpoint_at = time.monotonic()
         self._swept_at: float | None = None
         self._swept_until = ""  # an account; empty between two sweeps
@@ -88,17 +90,17 @@ class Upkeep:
 
     def close(self) -> None:
         with self._lock:
-            db, self.db = self.db, None
+            db, self._db = self._db, None
             if db is not None:
                 db.close()
 
     def _checkpoint_locked(self, path: Path) -> None:
-        if self.db is None:
-            self.db = sqlite3.connect(path, timeout=_BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
-        self.db.executescript("PRAGMA wal_autocheckpoint = 0; PRAGMA synchronous = NORMAL")
+        if self._db is None:
+            self._db = connect(path, _BUSY_TIMEOUT_S)
+        self._db.execute("PRAGMA synchronous = NORMAL")
 
-        self.write(self.db)
-        _, pages, _ = self.db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        self.write(self._db)
+        _, pages, _ = self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if pages > _MAX_LOG_PAGES:
-            self.write(self.db)
-            self.db.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()
+            self.write(self._db)
+            self._db.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()

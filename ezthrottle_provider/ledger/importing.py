@@ -23,7 +23,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
@@ -52,8 +52,6 @@ _IS_SENT: Final = """SELECT total(requests) > (SELECT total(requests) FROM ezthr
 _TAKE_UNSENT: Final = """INSERT INTO ezthrottle_imported SELECT ?, * FROM ezthrottle_unsent WHERE true
     ON CONFLICT (name, month, customer, tier) DO UPDATE SET requests = requests + excluded.requests,
     over_quota = over_quota + excluded.over_quota, tokens = tokens + excluded.tokens"""
-
-T = TypeVar("T")
 
 
 def import_file(client: RedisClient, names: KeyNames, path: Path, name: str = "") -> int:
@@ -235,7 +233,7 @@ def _has_rows(db: sqlite3.Connection, table: str) -> bool:
     return bool(db.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchall())  # noqa: S608 - our own names
 
 
-def _in_batches(items: Iterable[T]) -> Iterator[list[T]]:
+def _in_batches[T](items: Iterable[T]) -> Iterator[list[T]]:
     remaining = iter(items)
     while batch := list(islice(remaining, _BATCH_SIZE)):
         yield batch

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from ezthrottle_provider.internal.process_hooks import register_at_fork, weak_callback
-from ezthrottle_provider.loops.steps import Steps, T, run_blocking
+from ezthrottle_provider.loops.steps import Steps, run_blocking
 
 from .backlog import Backlog
 from .errors import NotReadyError, StoreError
@@ -453,7 +453,7 @@ class Ledger:
             _log.warning("quotas are counted in %s again", self.store.name)
 
 
-def _when_ready(call: Callable[[], T]) -> T:
+def _when_ready[T](call: Callable[[], T]) -> T:
     deadline = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(NotReadyError):

@@ -31,7 +31,7 @@ class Plan(NamedTuple):
         try:
             fields = json.loads(self.fields)
             return Customer(account.removeprefix("id:"), **{name: fields[name] for name in _FIELDS if name in fields})
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return None
 
 

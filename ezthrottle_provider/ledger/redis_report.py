@@ -42,7 +42,7 @@ def read_rows(client: RedisClient, names: KeyNames, month: str | None) -> list[R
                 customer, tier, *_ = json.loads(field)
                 before = sums.get((name, customer, tier), [0, 0, 0])
                 sums[name, customer, tier] = [old + int(new) for old, new in zip(before, value.split(), strict=True)]
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 raise BadReplyError(f"{month_key(names, name)} has a malformed row") from None
     return [Row(*key, *counts) for key, counts in sorted(sums.items()) if counts[0] > 0]
 

@@ -73,7 +73,7 @@ def outcome_of(step: Step, line: bytes, now: float) -> Outcome:
         is_applied, is_over, *counts = _decode(line)
         pairs = zip(step.entries, counts, strict=True)
         return Outcome(is_applied == 1, is_over == 1, [Count.of(entry, fields, now) for entry, fields in pairs])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise BadReplyError("step: the reply is malformed") from None
 
 

@@ -57,7 +57,7 @@ class Spool:
             try:
                 saved_at = path.stat().st_mtime
                 step = msgspec.json.decode(read_own(path) or b"", type=Step)
-            except (OSError, msgspec.DecodeError):
+            except OSError, msgspec.DecodeError:
                 # Another worker has sent it, or it is not ours.
                 continue
             yield step, saved_at

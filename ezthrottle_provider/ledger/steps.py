@@ -14,7 +14,7 @@ after the last of them began, because a worker that is killed closes nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
+from typing import Final, Literal, NamedTuple, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,8 +24,8 @@ from ezthrottle_provider.loops.steps import Steps
 
 from .plans import Plan
 
-Kind: TypeAlias = Strategy | Literal["keyed"]
-Mode: TypeAlias = Literal["try", "add", "undo", "import", "raise"]
+type Kind = Strategy | Literal["keyed"]
+type Mode = Literal["try", "add", "undo", "import", "raise"]
 
 # What it means if an entry has no room: nothing, that the step's usage is over quota, or that the step is rejected.
 IGNORES: Final = 0

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Generator
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 from . import Signal
-
-T = TypeVar("T")
 
 
 class Waitable(Protocol):
@@ -22,10 +20,10 @@ class Waitable(Protocol):
     async def wait(self) -> None: ...
 
 
-Steps: TypeAlias = Generator[float | Waitable, None, T]
+type Steps[T] = Generator[float | Waitable, None, T]
 
 
-def run_blocking(steps: Steps[T]) -> T:
+def run_blocking[T](steps: Steps[T]) -> T:
     try:
         while True:
             step = next(steps)
@@ -41,7 +39,7 @@ def run_blocking(steps: Steps[T]) -> T:
         steps.close()
 
 
-async def run_async(steps: Steps[T]) -> T:
+async def run_async[T](steps: Steps[T]) -> T:
     try:
         while True:
             step = next(steps)

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import msgspec
 
 from .allowances import Lease
-
-F = TypeVar("F")  # a flow
 
 
 class ClusterTotals(msgspec.Struct, frozen=True):
@@ -22,7 +19,7 @@ class ClusterTotals(msgspec.Struct, frozen=True):
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Peers(Generic[F]):
+class Peers[F]:
     """The defaults describe a process that is alone."""
 
     processes: int = 1  # the workers of this server, each of which has such a pool

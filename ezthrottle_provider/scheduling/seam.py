@@ -13,14 +13,10 @@ from __future__ import annotations
 import enum
 from collections.abc import Container, Iterable
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from .callers import Caller, RequestClass
 from .causes import WaitCause
-
-# The module of these two classes imports this one.
-Ticket = TypeVar("Ticket")
-Flow = TypeVar("Flow")
 
 MIN_TICK_S: Final = 0.1
 """A protection never needs ticks more often than this."""
@@ -31,7 +27,7 @@ QUICK_S: Final = 0.5
 Answer = tuple[float, float, bool]
 """A ticket's ``headers_s``, ``first_byte_s`` and ``has_failed``. Records hold no ticket, which may hold its request."""
 
-EndedRequest = tuple[Flow, Caller, RequestClass, float, float, Answer, float, int]
+type EndedRequest[Flow] = tuple[Flow, Caller, RequestClass, float, float, Answer, float, int]
 """A request's flow, caller and class, its grant and its end, its answer, its time in statements, and how many others
 ran then."""
 
@@ -61,7 +57,8 @@ class Patience(enum.Enum):
     NONE = enum.auto()  # the request may not wait at all
 
 
-class Protection(Generic[Ticket, Flow]):
+# ``Ticket`` and ``Flow`` are parameters, because the module of these classes imports this one.
+class Protection[Ticket, Flow]:
     """What the queue knows of the rules that protect one pool. A protection can delay requests in two ways.
 
     It *blocks* a request for a lasting reason, such as a reserve of slots. The queue then parks the customer.

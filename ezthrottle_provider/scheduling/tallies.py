@@ -28,7 +28,7 @@ class Totals(NamedTuple):
     cost: float = 0.0  # as charged
 
     def since(self, earlier: tuple[float, ...]) -> Totals:
-        return Totals(*map(sub, self, earlier))
+        return Totals(*map(sub, self, earlier, strict=False))
 
 
 @dataclass(slots=True, eq=False, repr=False)

@@ -39,6 +39,6 @@ def parse_notes(texts: Iterable[bytes]) -> list[Notes]:
     for text in texts:
         try:
             found.append(msgspec.json.decode(text, type=Notes))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             continue
     return found

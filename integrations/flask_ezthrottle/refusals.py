@@ -75,7 +75,7 @@ class ErrorHandlers:
 
         try:
             return self._handle_user_exception(error)
-        except (QueueFull, ServiceFull, QuotaExceededError):
+        except QueueFull, ServiceFull, QuotaExceededError:
             # No handler has wanted it, and Flask would respond with a 500.
             return error.get_response()
 

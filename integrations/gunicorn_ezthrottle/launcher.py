@@ -107,6 +107,6 @@ def claim_dispatcher_lock(descriptor: int) -> bool:
     """Take the lock that the running dispatcher holds. Return False if one does."""
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _RUNNING)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True

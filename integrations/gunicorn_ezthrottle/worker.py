@@ -193,7 +193,7 @@ class FairWorker(SyncWorker):
                 if self._spare_thread is not None:
                     self._spare_thread.join(_MAX_SPARE_WAIT_S)
                 return
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 self._close_channels()
             if not self.alive or not self.is_parent_alive():
                 return
@@ -396,7 +396,7 @@ def _is_asgi(app: Any) -> bool:
     # Some middleware is a plain function that returns the coroutine of the app.
     try:
         return list(inspect.signature(app, follow_wrapped=False).parameters) == ["scope", "receive", "send"]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

@@ -133,7 +133,7 @@ def current_commit(folder: Path) -> str:
     try:
         commit = git("rev-parse", "--short=7", "HEAD").decode().strip()
         changes = git("diff", "HEAD", "--", ":/", f":!{FILE_NAME}")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
     return f"{commit}-dirty-{hashlib.sha256(changes).hexdigest()[:7]}" if changes else commit
 

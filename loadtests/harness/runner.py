@@ -8,17 +8,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from types import UnionType
-from typing import Any, NoReturn, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, NoReturn, get_args, get_origin, get_type_hints
 
 from .reports import Report
 from .servers import Placement, stack
 
 __all__ = ["pinned", "run"]
 
-Plan = TypeVar("Plan")
 
-
-def run(
+def run[Plan](
     measure: Callable[[Plan], Report], full: Plan, quick: Plan | None = None, *, argv: Sequence[str] | None = None
 ) -> NoReturn:
     """Measure by the plan that the command line asks for, show the report, and exit with its code.
@@ -45,7 +43,7 @@ def run(
     sys.exit(report.show())
 
 
-def pinned(measure: Callable[[Plan, Placement], Report]) -> Callable[[Plan], Report]:
+def pinned[Plan](measure: Callable[[Plan, Placement], Report]) -> Callable[[Plan], Report]:
     """Give a measurement its ``Placement``. Only for those that want it: all that they start is bound to one core."""
 
     def placed(plan: Plan) -> Report:

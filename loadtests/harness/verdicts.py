@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from testsupport.judge import Judgement
 from testsupport.simulation.random_scenarios import FIRST_UNSEEN
 
 __all__ = ["Verdicts", "read_verdicts", "write_verdicts"]
 
-Verdicts: TypeAlias = Mapping[str, Sequence[Judgement]]
+type Verdicts = Mapping[str, Sequence[Judgement]]
 """By row, in the order of the seeds."""
 
 _PATH: Final = Path(__file__).parents[1] / "verdicts.json"

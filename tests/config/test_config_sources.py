@@ -133,7 +133,7 @@ def has_path(node: Any, path: tuple[str | int, ...]) -> bool:
     for step in path:
         try:
             node = node[step]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return False
     return True
 

@@ -159,7 +159,7 @@ def test_error_in_a_view_releases_the_slot(raised):
 
     try:
         response = harness.request("/broken")
-    except (SystemExit, KeyboardInterrupt):  # raised in a worker that is being stopped
+    except SystemExit, KeyboardInterrupt:  # raised in a worker that is being stopped
         pass
     else:
         assert 500 == response.status_code

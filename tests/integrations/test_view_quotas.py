@@ -68,7 +68,8 @@ def test_flask_views_with_one_name_are_numbered_deterministically():
             view = policies.policy(quota="1/day")(policies.policy(quota="1/hour")(lambda: ""))
             app.add_url_rule(f"/{name}", name, view)
         return [
-            (quota.path.rpartition(".")[2], len(chain(quota))) for quota in map(flask_quota, [app] * 2, ["/b", "/a"])
+            (quota.path.rpartition(".")[2], len(chain(quota)))
+            for quota in map(flask_quota, [app] * 2, ["/b", "/a"], strict=False)
         ]
 
     assert [("<lambda>#2", 2), ("<lambda>", 2)] == names() == names()

@@ -85,7 +85,7 @@ def test_killed_workers_lose_and_double_no_answered_request(tmp_path, store, kil
         while not has_ended.is_set() or unanswered:
             try:
                 status, left, worker = shop.post(shop.ports[0], "/orders", key)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 unanswered += 1
                 continue
             # A request without an answer may have been charged.

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import httpx
 from aiohttp import web
@@ -29,7 +29,7 @@ CLIENT_ROUTES: Final = (
 )
 """Routes that the OpenAPI document leaves out. Released clients, monitoring and browsers call them."""
 
-Handler: TypeAlias = Callable[[web.Request], Awaitable[web.Response]]
+type Handler = Callable[[web.Request], Awaitable[web.Response]]
 
 _SERVE: Final = "from ezthrottle_provider.cli import main; main()"
 

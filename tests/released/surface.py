@@ -17,11 +17,11 @@ import traceback
 from collections.abc import Iterable
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 __all__ = ["FAILED", "Surface", "load_surface", "surface_of"]
 
-Surface: TypeAlias = dict[str, dict[str, dict[str, Any]]]
+type Surface = dict[str, dict[str, dict[str, Any]]]
 """Kind (``names``, ``commands``, ``routes``, ...) -> name -> description."""
 
 FAILED: Final = "failed"

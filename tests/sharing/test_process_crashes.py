@@ -167,7 +167,7 @@ def test_fork_during_a_sync_does_not_deadlock_the_child(server: OwnServer) -> No
     try:
         for _ in range(5):
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns where there are threads
+                warnings.simplefilter("ignore", DeprecationWarning)  # Python warns where there are threads
                 child = os.fork()
             if not child:
                 provider.gate.poll()  # would wait forever for a lock whose owner is gone

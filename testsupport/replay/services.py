@@ -124,4 +124,4 @@ async def flood(url, per_s, addresses=None, *, calm_s=15.0, seed=0):
             else:
                 await asyncio.gather(*(scrape(session, random) for _ in range(120)))
 
-    await asyncio.gather(*map(customer, range(5), ("scraper", "anna", "ben", "cleo", "dora")))
+    await asyncio.gather(*map(customer, range(5), ("scraper", "anna", "ben", "cleo", "dora"), strict=False))

@@ -197,7 +197,7 @@ def _main(spec):
     if spec["fork"] == "late":  # when it shares already, and holds a lease
         asyncio.run(request_once(provider))
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of forks where there are threads
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of forks where there are threads
         if spec["fork"] and os.fork() == 0:
             number = number + 100
             place = 1

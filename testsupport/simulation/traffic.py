@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count, pairwise
 from math import ceil, inf, log
 from random import Random
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
 from ezthrottle_provider.instrumentation import CapacityFound, Hinted
@@ -289,7 +289,7 @@ class ClosedLoop(_Source):
     rejected_s: float = 0.05
 
 
-Traffic: TypeAlias = Arrivals | ClosedLoop | Iterable[SentRequest]
+type Traffic = Arrivals | ClosedLoop | Iterable[SentRequest]
 """Requests in the order of their times, or a description of them."""
 
 

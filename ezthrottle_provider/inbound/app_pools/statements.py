@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from ezthrottle_provider.inbound.middleware.admission import RUNNING_REQUEST, Admission
 from ezthrottle_provider.scheduling import State
 from ezthrottle_provider.scheduling.statement_time import StatementTime
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def timed(execute: Callable[P, T]) -> Callable[P, T]:
+def timed[**P, T](execute: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function that runs a statement."""
 
     @wraps(execute)
@@ -32,7 +29,7 @@ def timed(execute: Callable[P, T]) -> Callable[P, T]:
     return execute_timed
 
 
-def timed_async(execute: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def timed_async[**P, T](execute: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Like ``timed``, for a coroutine function."""
 
     @wraps(execute)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Final, TypeAlias
+from typing import Final
 
 from ezthrottle_provider.scheduling.callers import Caller
 
@@ -18,9 +18,9 @@ CACHE_TTL_S: Final = 60.0  # also for how long a raw credential is kept
 KNOWN_KEY_TTL_S: Final = 300.0
 _MAX_EVICTIONS: Final = 4  # expired entries evicted per cache and insert; bounded to keep requests fast
 
-_Entry: TypeAlias = tuple[float, Caller, int]
+type _Entry = tuple[float, Caller, int]
 """The expiry time, the caller, and the version of its account."""
-_Table: TypeAlias = OrderedDict[object, _Entry]  # oldest first
+type _Table = OrderedDict[object, _Entry]  # oldest first
 
 
 class CallerCache:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 from ezthrottle_provider.config import CustomerEntry, Tier
@@ -16,8 +16,6 @@ from ezthrottle_provider.config.overrides import ReweightedEntry
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.internal.request_keys import Key, key_bytes, public_hash
 from ezthrottle_provider.scheduling.callers import Caller, Limits
-
-T = TypeVar("T")
 
 _BUILTIN_TIERS: Final = ("default", "unverified")
 _DEFAULT_LIMITS: Final = Limits()
@@ -166,7 +164,7 @@ class CallerFactory:
         return entry or self.customers.get(account)
 
 
-def _coalesce(value: T | None, default: T) -> T:
+def _coalesce[T](value: T | None, default: T) -> T:
     return default if value is None else value
 
 

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
-
-E = TypeVar("E", bound=Exception)
+from typing import Any, Final
 
 _hidden_classes: Final[set[type]] = set()
 
 
-def hidden_from_sentry(error: E) -> E:
+def hidden_from_sentry[E: Exception](error: E) -> E:
     """Return the exception for a rejection. If the app has loaded Sentry, that ignores its class from now on."""
     # Without this function of Sentry's, the exception is reported like any other.
     add_processor = getattr(sys.modules.get("sentry_sdk.scope"), "add_global_event_processor", None)

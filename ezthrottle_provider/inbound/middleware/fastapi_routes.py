@@ -12,11 +12,11 @@ from __future__ import annotations
 import sys
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from os.path import commonprefix
 from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
+from ezthrottle_provider.inbound.route_names import common_path
 from ezthrottle_provider.inbound.routes import RouteQuota
 from ezthrottle_provider.inbound.scope import Scope
 
@@ -150,6 +150,6 @@ def _infer_routers(routes: Sequence[Any]) -> _Declarers:
     for depends_id, group in users.items():
         endpoints = {id(route.endpoint) for route in group}
         if len(endpoints) > 1:
-            segments = commonprefix([route.path.split("/") for route in group])  # noqa: RUF071 - by segment
-            declarers[depends_id] = _Router(endpoints, "/".join(segments).rstrip("/"))
+            prefix = common_path(route.path.split("/") for route in group)
+            declarers[depends_id] = _Router(endpoints, prefix.rstrip("/"))
     return declarers

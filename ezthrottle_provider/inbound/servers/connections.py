@@ -156,7 +156,7 @@ def _is_closed(fileno: Callable[[], int]) -> bool:
         return False
     try:
         return call_with_socket(_has_given_up, fd)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return True
 
 

@@ -72,7 +72,7 @@ def _try_lock(file: int, command: int, start: int, length: int) -> bool:
     os.lseek(file, start, os.SEEK_SET)
     try:
         os.lockf(file, command, length)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

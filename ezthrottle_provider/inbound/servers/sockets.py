@@ -7,9 +7,7 @@ import socket
 import struct
 import sys
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 _IS_LINUX: Final = sys.platform == "linux"
 
@@ -68,7 +66,7 @@ def accept_queue_length(listener: socket.socket) -> int:
     return int(length)
 
 
-def call_with_socket(function: Callable[[socket.socket], T], fd: int) -> T:
+def call_with_socket[T](function: Callable[[socket.socket], T], fd: int) -> T:
     """Call a function with a socket object for a descriptor, which stays open and keeps its blocking mode."""
     # Without SOCK_NONBLOCK, ``socket.setdefaulttimeout`` would make the constructor change the descriptor's mode.
     kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)

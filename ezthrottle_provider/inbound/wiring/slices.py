@@ -5,11 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Generator, Iterable
 from time import perf_counter
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
-_T = TypeVar("_T")
-
-Sliced: TypeAlias = Generator[None, None, _T]
+type Sliced[T] = Generator[None, None, T]
 """A computation that yields after each short step, and returns its result."""
 
 _SLICE_S: Final = 0.02
@@ -39,7 +37,7 @@ class SlicedWork:
             self._lock.release()
 
 
-def collect(items: Iterable[_T], is_wanted: Callable[[_T], bool] = lambda item: True) -> Sliced[list[_T]]:
+def collect[T](items: Iterable[T], is_wanted: Callable[[T], bool] = lambda item: True) -> Sliced[list[T]]:
     """Return the wanted items, with a step for each item."""
     wanted = []
     for item in items:

@@ -43,7 +43,7 @@ def header_pairs(headers: Headers) -> list[tuple[str, str]]:
     try:
         items = headers.items() if hasattr(headers, "items") else headers
         return [(_text_of(name), _text_of(value)) for name, value in items]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(f"headers must be a mapping, or pairs of name and value, not {_kind(headers)}") from None
 
 

@@ -232,7 +232,7 @@ def _may_be_error(start: bytes) -> bool:
     text = start.decode("utf-8-sig", "replace")
     try:
         json.JSONDecoder().raw_decode(text.lstrip())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # The first value is not complete.
         return not text or _ERROR_START.match(text) is not None
     return parse_error_in_success(start) is not None

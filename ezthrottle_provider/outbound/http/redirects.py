@@ -36,7 +36,7 @@ def build_redirect(request: Request, response: RawResponse) -> Request | None:
         # Many servers send UTF-8 here. Invalid bytes become surrogates, which ``check_url`` rejects.
         url = urljoin(request.url, headers["location"].encode("latin-1").decode("utf-8", "surrogateescape"))
         same_origin = check_url("location", url) == origin_of(request.url)
-    except (JobError, ValueError):
+    except JobError, ValueError:
         # A redirect that cannot be followed is itself the response.
         return None
 

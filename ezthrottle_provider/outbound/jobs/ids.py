@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
-
-T = TypeVar("T")
 
 Id = str | int | UUID
 """An id that the application has chosen: that of a user, an idempotency key or an order key."""
@@ -17,7 +15,7 @@ ID_FIELDS: Final = frozenset({"user_id", "idempotent_key", "order_key"})
 _MAX_BITS: Final = 2_048
 
 
-def id_text(value: T | int | UUID) -> T | int | str:
+def id_text[T](value: T | int | UUID) -> T | int | str:
     """Return a whole number or a UUID as text, as ``Customer`` does. Other values stay, for the caller to check."""
     if isinstance(value, UUID):
         return str(value)

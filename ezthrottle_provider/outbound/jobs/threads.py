@@ -27,7 +27,7 @@ class DaemonPool(ThreadPoolExecutor):
         self._lock = threading.Lock()
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call a function in a thread; in the caller's if the pool has none, and Python starts none (3.12 at exit)."""
+        """Call a function in a thread; in the caller's if the pool has none, and Python starts none (at exit)."""
         future: Future[Any] = Future()
 
         def call() -> None:

@@ -14,8 +14,6 @@ READ_BYTES: Final = 8192
 """gunicorn reads this much at a time, and checks its limits in between."""
 
 _UNPREFIXED: Final = ("CONTENT_TYPE", "CONTENT_LENGTH")
-# gunicorn 23 has only one protocol.
-_parser_of: Final[Any] = getattr(http, "get_parser", http.RequestParser)
 
 
 class _IncompleteError(Exception):
@@ -36,7 +34,7 @@ class HeadParser:
     def parse(self, received: bytes, peer: Any) -> dict[str, Any] | None:
         """Return a request's WSGI environ, without its streams. None: more must arrive. {}: gunicorn will refuse it."""
         try:
-            request: Any = next(_parser_of(self.config, _chunks_of(received), peer))
+            request: Any = next(http.get_parser(self.config, _chunks_of(received), peer))
         except _IncompleteError:
             return None
         except Exception:  # the worker's parser fails alike, and sends the error

@@ -10,18 +10,17 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 __all__ = ["Line", "Lines"]
 
-T = TypeVar("T")
 
 # Rejections get about an eighth of the time beside customers' requests.
 _REJECTIONS_WEIGHT: Final = 0.15
 _MEAN_SPAN: Final = 8
 
 
-class Line(Generic[T]):
+class Line[T]:
     def __init__(self, weight: float) -> None:
         self.waiting: OrderedDict[T, None] = OrderedDict()
         self.weight = weight
@@ -29,7 +28,7 @@ class Line(Generic[T]):
         self.mean_s = 0.0  # of its requests
 
 
-class Lines(Generic[T]):
+class Lines[T]:
     def __init__(self) -> None:
         self.granted: Line[T] = Line(1.0)
         self.unqueued: Line[T] = Line(1.0)  # exempt, not enforced, or malformed

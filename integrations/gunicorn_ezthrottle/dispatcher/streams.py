@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import replace
 from functools import lru_cache
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.identity.key_owners import put_bounded
@@ -24,7 +24,6 @@ from ezthrottle_provider.scheduling.protection.rules import PoolProtection, prot
 
 __all__ = ["Streams", "Verdict"]
 
-T = TypeVar("T")
 
 _PLACES_PER_KEPT: Final = 10
 # Behind streams that end within this time, a request gets a thread well before the default ``max_wait``.
@@ -32,7 +31,7 @@ _SOON_S: Final = 5.0
 _MAX_ROUTES: Final = 1024
 
 
-class Verdict(NamedTuple, Generic[T]):
+class Verdict[T](NamedTuple):
     """The end of a stream's wait."""
 
     stream: T
@@ -40,7 +39,7 @@ class Verdict(NamedTuple, Generic[T]):
     retry_after_s: float
 
 
-class Streams(Generic[T]):
+class Streams[T]:
     """The streams of one server. Call ``decide`` after each change, and as time passes."""
 
     def __init__(self) -> None:

@@ -87,7 +87,7 @@ class _Connection:
         for _ in range(2):
             try:
                 return await self._exchange(customer, target)
-            except (OSError, asyncio.IncompleteReadError):
+            except OSError, asyncio.IncompleteReadError:
                 self.close()
         return NO_RESPONSE
 

@@ -43,7 +43,7 @@ async def run_faulty_clients(port, requests, *, seed=0):
             try:
                 async with asyncio.timeout(_TIMEOUT_S):
                     ended[await _request(port, path, ending, key, random_)] += 1
-            except (OSError, asyncio.IncompleteReadError):
+            except OSError, asyncio.IncompleteReadError:
                 ended["connection lost"] += 1
 
     await asyncio.gather(*(client() for _ in range(_AT_ONCE)))

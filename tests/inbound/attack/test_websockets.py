@@ -38,7 +38,7 @@ async def rejected(server):
             return "accepted"
     except InvalidStatus as error:
         return error.response.status_code
-    except (InvalidHandshake, InvalidMessage, OSError):
+    except InvalidHandshake, InvalidMessage, OSError:
         return None
 
 

@@ -209,7 +209,7 @@ async def read_response(
                 body += await reader.read(2000)
                 await asyncio.sleep(0.1)
             body += await reader.readexactly(length - len(body))
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return ["the connection was closed"]
     if ("content-encoding", "gzip") in headers:
         body = gzip.decompress(body)

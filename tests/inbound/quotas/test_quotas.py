@@ -439,7 +439,8 @@ def test_usage_db_that_is_unreadable_at_startup_is_loaded_later(tmp_path, caplog
 
     quotas = make_quotas("5/month", usage_db=path)
     assert 2 == admitted(quotas, caller(), 2)
-    path.write_bytes(content)
+    (repaired := tmp_path / "repaired.db").write_bytes(content)
+    repaired.replace(path)
     quotas.ledger.flush()
 
     assert 1 == admitted(quotas, caller(), 5)

@@ -70,7 +70,7 @@ def header_families(server: Server) -> set[str]:
     connection = server.connection()
     try:
         connection.fetch()
-    except (OSError, http.client.HTTPException):  # its worker has just ended
+    except OSError, http.client.HTTPException:  # its worker has just ended
         return set()
     return connection.families
 

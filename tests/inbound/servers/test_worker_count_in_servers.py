@@ -59,7 +59,7 @@ def pid_and_count(server: Server) -> tuple[int, int]:
     connection = server.connection()
     try:
         status, body = connection.fetch()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return 0, 0
     finally:
         connection.close()

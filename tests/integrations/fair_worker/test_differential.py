@@ -107,7 +107,7 @@ def test_answers_are_those_of_the_sync_worker(gunicorn, seed, has_waited):
         fair.hold()
         clients = [begin(fair, exchange) for exchange in exchanges]
         fair.release()
-        actual = list(map(finish, clients, exchanges))
+        actual = list(map(finish, clients, exchanges, strict=False))
     else:
         actual = [finish(begin(fair, exchange), exchange) for exchange in exchanges]
 

@@ -30,7 +30,6 @@ from django.utils.functional import SimpleLazyObject
 from flask import Flask
 from flask import request as flask_request
 from starlette.datastructures import UploadFile
-from werkzeug.datastructures import FileStorage
 
 from ezthrottle_provider import Throttle
 from ezthrottle_provider.aiohttp import EZThrottleMiddleware
@@ -156,7 +155,7 @@ def test_a_named_file_is_sent_again_from_where_it_stood(way, send, api, call):
     assert [5000, 5000, 5000] == sizes(api)
 
 
-@pytest.mark.parametrize("send", [post_form, post_base64])
+@pytest.mark.parametrize("send", [post, post_base64])
 @pytest.mark.parametrize("kind", FILES)
 def test_each_kind_of_file_is_rewound(kind, send, api, call):
     with kind() as file:
@@ -164,11 +163,11 @@ def test_each_kind_of_file_is_rewound(kind, send, api, call):
         file.seek(0)
         call(lambda: send(api.url, file))
     first, second = (len(request.body) for request in api.calls)
-    assert 5000 < first == second
+    assert 5000 <= first == second
 
 
 def test_a_file_among_the_arguments_of_requests_is_rewound(api, call):
-    call(partial(requests.post, api.url, files=[("file", ("name", FileStorage(io.BytesIO(DATA))))]))
+    call(partial(requests.post, api.url, files=[("file", ("name", File(io.BytesIO(DATA))))]))
     assert [5000, 5000] == sizes(api)
 
 
@@ -199,7 +198,7 @@ def test_one_named_file_does_not_vouch_for_another(api, call):
 
 def test_an_upload_of_flask_is_sent_once(api, call):
     with Flask(__name__).test_request_context(method="POST", data={"file": (io.BytesIO(DATA), "name")}):
-        assert 429 == call(lambda: post_form(api.url, flask_request.files["file"])).status_code
+        assert 429 == call(lambda: post(api.url, flask_request.files["file"])).status_code
     assert [5000] == sizes(api)
 
 

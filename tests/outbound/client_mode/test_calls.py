@@ -141,7 +141,7 @@ def run_wrapped(throttle, send, url):
             asyncio.run(result)
     except HTTPError as error:
         error.close()
-    except (TurnTimeoutError, TypeError):
+    except TurnTimeoutError, TypeError:
         raise
     except Exception:
         return True

@@ -338,6 +338,7 @@ def test_waiters_of_a_closed_event_loop_do_not_block_the_pacer() -> None:
     assert 1 == sum(task.done() for task in waiting)
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_child_sends_while_parent_has_waiters(destination: API) -> None:
     transport = EZThrottleTransport(rps=20)
     with httpx.Client(transport=transport, timeout=30) as client, ThreadPoolExecutor(8) as pool:

@@ -138,7 +138,7 @@ def outcome_of(entry_point, *arguments):
         status = asyncio.run(result) if asyncio.iscoroutine(result) else result
     except TurnTimeoutError:
         return GAVE_UP
-    except (TimeoutError, httpx.ReadTimeout, requests.ReadTimeout, ReadTimeoutError):
+    except TimeoutError, httpx.ReadTimeout, requests.ReadTimeout, ReadTimeoutError:
         return TIMED_OUT
     return GAVE_UP if status in (429, 503) else status
 

@@ -116,7 +116,7 @@ class Call:
         waiting = {one.path: one.waiting for one in self.message.reports[0].entries}
         for name, one in self.before.entries:
             if name == self.message.process:
-                turns[name, one["path"]] -= sum(map(min, one["offers"], waiting.get(one["path"], (0, 0))))
+                turns[name, one["path"]] -= sum(map(min, one["offers"], waiting.get(one["path"], (0, 0)), strict=False))
             else:
                 turns[name, one["path"]] -= one["turns"]
         return +turns

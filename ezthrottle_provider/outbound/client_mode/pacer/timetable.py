@@ -6,15 +6,13 @@ from collections.abc import Hashable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
+from typing import Final
 
 # The heap is rebuilt when it has more than twice the entries that it needs, plus this many.
 _SPARE_ENTRIES: Final = 64
 
 
-class Timetable(Generic[T]):
+class Timetable[T: Hashable]:
     """Each item has one time. Iterating yields the items in the order in which they were added."""
 
     def __init__(self) -> None:

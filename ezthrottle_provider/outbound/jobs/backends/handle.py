@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate
 
 from ezthrottle_provider.outbound.jobs.engine.events import Listener
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
@@ -15,11 +15,8 @@ from .interface import Backend, Secrets
 from .standby import Standby
 from .tracing import NO_TRACING, Tracing
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _forward(method: Callable[Concatenate[Backend, P], T]) -> Callable[Concatenate[BackendHandle, P], T]:
+def _forward[**P, T](method: Callable[Concatenate[Backend, P], T]) -> Callable[Concatenate[BackendHandle, P], T]:
     """Return a method of the handle that calls this method of its target."""
 
     def call(self: BackendHandle, /, *args: P.args, **kwargs: P.kwargs) -> T:

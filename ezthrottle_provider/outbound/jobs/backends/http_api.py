@@ -265,7 +265,7 @@ async def _decode_body(request: Request, type_: Any, error_text: str, limit: int
 def _decode(encoded: bytes | msgspec.Raw, type_: Any, error_text: str) -> Any:
     try:
         return msgspec.json.decode(encoded, type=type_)
-    except (ValueError, RecursionError):  # msgspec's errors are ValueErrors
+    except ValueError, RecursionError:  # msgspec's errors are ValueErrors
         raise BadRequestError(error_text) from None
 
 

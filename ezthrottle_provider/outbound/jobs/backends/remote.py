@@ -13,7 +13,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import AsyncExitStack, suppress
 from io import BytesIO
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import aiohttp
 import msgspec
@@ -42,8 +42,6 @@ from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destinatio
 
 from .interface import BackendBase, SubmitCallback
 from .tracing import NO_TRACING, Tracing
-
-T = TypeVar("T")
 
 _CONNECT_TIMEOUT_S: Final = 5.0
 _RESPONSE_TIMEOUT_S: Final = 30.0
@@ -258,19 +256,19 @@ class Remote(BackendBase):
             with suppress(RuntimeError):
                 listener(JobEvent(kind="closed", job_id=job_id))
 
-    def _schedule(self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> Future[T]:
+    def _schedule[T](self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> Future[T]:
         """Start a coroutine on the background loop. Raises ``RuntimeError`` if the client is closed."""
         with self._use_lock:
             self.check_open()
             return asyncio.run_coroutine_threadsafe(function(*arguments), self._loop)
 
-    def _run(self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
+    def _run[T](self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
         try:
             return self._schedule(function, *arguments).result()
         except CancelledError:
             raise RuntimeError("the client is closed") from None
 
-    def request(self, method: str, path: str, type_: type[T], payload: object = None) -> T:
+    def request[T](self, method: str, path: str, type_: type[T], payload: object = None) -> T:
         return msgspec.json.decode(self._run(self._send, method, path, payload), type=type_)
 
     async def _submit(self, jobs: Sequence[Job]) -> Sequence[Accepted]:

@@ -7,7 +7,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from msgspec import structs
 
@@ -32,8 +32,6 @@ _MAX_JOBS_ON_LOOP: Final = 500  # a larger batch is encoded in a thread
 _MAX_LISTED_FOR_TENANT: Final = 10_000
 _POLL_S: Final = 1.0
 _OUTAGE_POLL_S: Final = 0.2
-
-T = TypeVar("T")
 
 
 class Tenant(NamedTuple):
@@ -140,7 +138,7 @@ class TenantJobs:
         is_due = record is not None and not record.next_at and not record.waits_for
         return is_due and await self.in_thread(self.backend.store.reader.position, job_id) is None
 
-    async def stream_events(self, job_id: str) -> AsyncGenerator[JobEvent | int, None]:
+    async def stream_events(self, job_id: str) -> AsyncGenerator[JobEvent | int]:
         """Yield all events of a job in order, including past ones, and its queue position whenever that changes.
 
         The job's webhooks are delayed meanwhile, and are not sent at all once the final event has been consumed.
@@ -233,7 +231,7 @@ class TenantJobs:
         waiting = await self._await_checked(self._check_available, query)
         return {"active": len(waiting), "backlog": sum(waiting.values())}
 
-    async def in_thread(self, function: Callable[..., T], *arguments: Any, **options: Any) -> T:
+    async def in_thread[T](self, function: Callable[..., T], *arguments: Any, **options: Any) -> T:
         """Run a blocking store call in a thread, first waiting for a restarting store. Raises ``StoreError``."""
         store = self.backend.store
         # The wait is on the event loop, because asyncio has few threads. The check raises once the outage has lasted
@@ -243,7 +241,7 @@ class TenantJobs:
             await asyncio.sleep(_OUTAGE_POLL_S)
         return await self._await_checked(store.check_writable, asyncio.to_thread(function, *arguments, **options))
 
-    async def _await_checked(self, check: Callable[[], None], operation: Coroutine[Any, Any, T]) -> T:
+    async def _await_checked[T](self, check: Callable[[], None], operation: Coroutine[Any, Any, T]) -> T:
         """Await a store operation while polling ``check``, whose exception aborts the wait."""
         # A SQLite file cannot become unreachable.
         if not self._in_redis:

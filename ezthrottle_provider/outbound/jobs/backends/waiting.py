@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextvars import copy_context
 from functools import lru_cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent
 from ezthrottle_provider.outbound.jobs.engine.loop import Mailbox
@@ -21,14 +21,12 @@ from .handle import BackendHandle
 from .interface import Backend
 from .receipts import Receipt, build_receipts
 
-T = TypeVar("T")
-
 # A ``Mailbox`` runs callbacks from other threads on an event loop. Cache only 8, as loops may be short-lived.
 _mailbox_of: Final = lru_cache(maxsize=8)(Mailbox)
 _THREADS_AT_EXIT: Final = DaemonPool(32, "ezthrottle-exit")
 
 
-async def in_thread(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+async def in_thread[T](function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
     """Like ``asyncio.to_thread``, but it also works after the main thread has ended."""
     loop = asyncio.get_running_loop()
     call = partial(copy_context().run, function, *args, **kwargs)
@@ -46,7 +44,7 @@ async def opened(backend: Backend) -> Backend:
     return backend
 
 
-class AwaitableList(Sequence[T]):
+class AwaitableList[T](Sequence[T]):
     """A list that is fetched in another thread. Await it, or use it as a list, which blocks until it is loaded."""
 
     def __init__(self, fetch: Callable[[], Sequence[T]]) -> None:
@@ -88,7 +86,7 @@ async def receipts_async(backend: Backend, accepted: Sequence[Accepted], jobs: S
     return build_receipts(accepted, jobs, backend.statuses)
 
 
-async def follow_async(backend: Backend, job_id: str, *, final_only: bool = False) -> AsyncGenerator[JobEvent, None]:
+async def follow_async(backend: Backend, job_id: str, *, final_only: bool = False) -> AsyncGenerator[JobEvent]:
     """Yield a job's events from now until it finishes (``final_only``: just the last). Raises ``JobNotFoundError``."""
     loop = asyncio.get_running_loop()
     events: asyncio.Queue[JobEvent] = asyncio.Queue()
@@ -114,7 +112,7 @@ async def follow_async(backend: Backend, job_id: str, *, final_only: bool = Fals
         backend.unlisten(job_id, on_event)
 
 
-def follow(backend: Backend, job_id: str, timeout: float | None = None) -> Generator[JobEvent, None, None]:
+def follow(backend: Backend, job_id: str, timeout: float | None = None) -> Generator[JobEvent]:
     """The blocking version of ``follow_async``. Raises ``TimeoutError`` after ``timeout`` seconds."""
     events: queue.SimpleQueue[JobEvent] = queue.SimpleQueue()
     deadline = None if timeout is None else time.monotonic() + timeout

@@ -74,7 +74,7 @@ class PreciseTimer:
         self._serials = count()  # breaks ties in the heap
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="ezthrottle-timer", daemon=True)
-        # The thread cannot start on first use, because Python 3.12 starts no thread during exit.
+        # The thread cannot start on first use, because Python starts no thread during exit.
         self._thread.start()
 
     async def sleep_until(self, at: float) -> None:

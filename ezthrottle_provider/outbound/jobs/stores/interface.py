@@ -9,14 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from ezthrottle_provider.errors import JobError, StoreError
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobLink, JobOutcome, JobRecord, PendingJob, Status, Usage
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes
 from ezthrottle_provider.outbound.rules.job import Job
-
-T = TypeVar("T")
 
 # A large batch sleeps between its pages. A thread that only yields keeps the GIL from others for up to a second.
 PAGE_PAUSE_S: Final = 0.005
@@ -37,7 +35,7 @@ class BatchTooLargeError(JobError, StoreError):
     """A submission has more jobs than the store accepts at once."""
 
 
-def pages(items: Sequence[T], size: int = 500) -> Iterator[Sequence[T]]:
+def pages[T](items: Sequence[T], size: int = 500) -> Iterator[Sequence[T]]:
     """Split the items of a long operation, so that other users of the store get their turn between the pages."""
     return (items[first : first + size] for first in range(0, len(items), size))
 

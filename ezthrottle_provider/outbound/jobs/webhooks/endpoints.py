@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -42,7 +42,6 @@ class _Failures(NamedTuple):
 
 _Gone = dict[bytes, int]  # by ``_receiver_key``: until when it counts as gone, in seconds since the epoch
 _Failing = dict[bytes, _Failures]
-_Entry = TypeVar("_Entry")
 
 
 class Receivers:
@@ -154,13 +153,13 @@ class Receivers:
         if receiver in self._failing:
             self._update(_FAILING, _decode_failing, delivery, lambda previous: None)
 
-    def _update(
+    def _update[Entry](
         self,
         key: str,
-        decode: Callable[[bytes | None], dict[bytes, _Entry]],
+        decode: Callable[[bytes | None], dict[bytes, Entry]],
         delivery: Job,
-        change: Callable[[_Entry | None], _Entry | None],
-    ) -> _Entry | None:
+        change: Callable[[Entry | None], Entry | None],
+    ) -> Entry | None:
         """Apply ``change`` to a receiver's entry in a stored table, and return the previous entry. None is no entry."""
         receiver = _receiver_key(delivery)
         before = None

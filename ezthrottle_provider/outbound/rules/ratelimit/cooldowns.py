@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from itertools import chain
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from .limiter import MAX_COOLDOWN_S, RateLimiter, RateLimitInfo
 
@@ -37,8 +37,6 @@ _SHORT_COOLDOWN_S: Final = 10.0
 # For this long after a scope's cooldown, a new 429 in that scope is attributed to it.
 _SCOPE_MEMORY_S: Final = 120.0
 _MAX_DEADLINES: Final = 1_000
-
-_Request = TypeVar("_Request")
 
 
 def route_in(scopes: Scopes) -> str:
@@ -151,9 +149,9 @@ class Cooldowns:
         is_useful = self.is_scope_unknown(now) and self._limiter.not_before - now > 1.0 / self._limiter.rps
         return is_useful and self.limited_until((_PROBE, self._scoped_probe_name())) <= now
 
-    def choose_probe(
-        self, now: float, requests: Iterable[_Request], scopes_of: Callable[[_Request], Scopes]
-    ) -> _Request | None:
+    def choose_probe[Request](
+        self, now: float, requests: Iterable[Request], scopes_of: Callable[[Request], Scopes]
+    ) -> Request | None:
         """Return a request outside a suspect, preferring wide suspects; None if no such request may be sent."""
         best = None
         best_index = inf

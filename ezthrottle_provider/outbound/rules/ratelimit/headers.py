@@ -431,7 +431,7 @@ def parse_http_date(text: str) -> float | None:
         return None
     try:
         return parsedate_to_datetime(text).replace(tzinfo=UTC).timestamp()
-    except (TypeError, ValueError, OverflowError):  # a 31st of February, or no date at all
+    except TypeError, ValueError, OverflowError:  # a 31st of February, or no date at all
         return None
 
 
@@ -446,5 +446,5 @@ def _parse_instant(text: str) -> float | None:
         if at.tzinfo is None:
             at = at.replace(tzinfo=UTC)
         return at.timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

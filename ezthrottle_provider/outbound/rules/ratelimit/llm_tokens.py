@@ -81,7 +81,7 @@ class Estimator:
             return None
         try:
             request = msgspec.json.decode(body, type=dict[str, Any])
-        except (msgspec.MsgspecError, ValueError, RecursionError):
+        except msgspec.MsgspecError, ValueError, RecursionError:
             return None
 
         sizes = {name: self._factor * _count_tokens(request.get(name)) for name in _PROMPT_FIELDS}

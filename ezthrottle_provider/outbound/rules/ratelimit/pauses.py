@@ -33,7 +33,7 @@ def parse_destination(text: str) -> str:
     problem = "name one destination by its host or origin, such as api.example.com or https://api.example.com:8443"
     try:
         host = HostPattern.parse(text)
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         # The text is not repeated, because it may be a URL with a secret.
         raise ValueError(problem) from None
 

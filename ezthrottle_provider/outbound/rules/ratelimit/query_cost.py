@@ -56,7 +56,7 @@ def with_query_cost(info: RateLimitInfo, body: bytes) -> RateLimitInfo:
     """Add the limits in a response's body to those of its headers. Implausible values are ignored."""
     try:
         cost = _decode(body).extensions.cost
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return info
 
     size = cost.throttle_status.maximum_available

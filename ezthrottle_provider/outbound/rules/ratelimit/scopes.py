@@ -142,7 +142,7 @@ def _body_field(name: str, body: bytes) -> str:
     """Return a top-level string or number from a JSON or form body."""
     try:
         return bytes(_read_body(body).get(name, b"")).decode().strip('"')
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return dict(parse_qsl(body[:_MAX_FORM_BYTES].decode("utf-8", "replace"))).get(name, "")
 
 
@@ -291,7 +291,7 @@ def _body_fields(body: bytes) -> list[tuple[str, str]]:
         return []
     try:
         return list(_flatten("", msgspec.json.decode(body)))
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return parse_qsl(body.decode("utf-8", "replace"))[:_MAX_FIELDS]
 
 

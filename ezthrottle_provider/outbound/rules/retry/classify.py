@@ -303,7 +303,7 @@ def parse_error(body: bytes) -> ErrorBody:
     start = body[:_MAX_ERROR_BYTES].lstrip(_BOM_AND_SPACE)
     try:
         _collect(msgspec.json.decode(start), found)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         found.codes.extend(code.decode() for code in _XML_CODE.findall(start)[:_MAX_LISTED_ERRORS])
         found.messages.append(start.decode("utf-8", "replace"))
     return found
@@ -321,7 +321,7 @@ def parse_error_in_success(body: bytes) -> ErrorBody | None:
         return None
     try:
         document = msgspec.json.decode(body)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return None
 
     errors = [document[name] for name in _ERROR_FIELDS if document.get(name)]

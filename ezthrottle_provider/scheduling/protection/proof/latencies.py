@@ -37,10 +37,10 @@ class Sums(NamedTuple):
     squares: float = 0.0
 
     def plus(self, other: Sums) -> Sums:
-        return Sums(*map(add, self, other))
+        return Sums(*map(add, self, other, strict=False))
 
     def minus(self, other: Sums) -> Sums:
-        return Sums(*map(sub, self, other))
+        return Sums(*map(sub, self, other, strict=False))
 
     def gain(self, other: Sums) -> float:
         """Return by how many standard errors these requests are quicker than the others; 0 if that hardly matters."""

@@ -174,7 +174,7 @@ class Contract:
         second["execute_before"] = 1
         third = self.new_fields(user_id=first["user_id"], order_key=first["order_key"])
         batch = [first, second, third]
-        head, expired, last = map(self.add, self.client.submit_many(batch), batch)
+        head, expired, last = map(self.add, self.client.submit_many(batch), batch, strict=False)
         assert head == self.client.status(last).waits_for
 
         assert self.client.cancel(head)

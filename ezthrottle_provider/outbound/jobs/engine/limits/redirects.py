@@ -146,7 +146,7 @@ class RedirectKeeper:
                 return await self._wait_for_limits(handle, job)
         except OverBudgetError:
             return Failure(OVER_BUDGET, maybe_sent=False, final=True)
-        except (TimeoutError, StoreError):
+        except TimeoutError, StoreError:
             return POSTPONED
         finally:
             self._waits.discard(wait)

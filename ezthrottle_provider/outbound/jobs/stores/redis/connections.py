@@ -177,7 +177,7 @@ class Connections:
         with closing(self.open()) as client:
             try:
                 [reply] = client.run(key, ("SET", key, "1", "NX", "EX", str(_WARNING_INTERVAL_S)))
-            except (RedisUnavailableError, BadReplyError):
+            except RedisUnavailableError, BadReplyError:
                 return True
         return reply is not None
 

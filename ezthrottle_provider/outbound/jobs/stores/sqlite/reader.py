@@ -317,7 +317,7 @@ def split_id(job_id: str) -> tuple[int, int]:
     try:
         number = int(job_id[:16], 16)
         nonce = int(job_id[16:], 16)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return 0, 0
     is_valid = len(job_id) == 32 and 0 < number < 2**63 and 0 <= nonce < 2**63
     return (number, nonce) if is_valid else (0, 0)
