@@ -409,7 +409,8 @@ def test_idle_queue_keeps_its_usage_and_its_jobs_can_be_retried(store: SQLiteSto
 
 
 def test_interrupted_writer_blocks_no_other_writer(tmp_path: Path) -> None:
-    commits = GroupCommitter(sqlite3.connect(tmp_path / "x.db", isolation_level=None, check_same_thread=False))
+    connection = sqlite3.connect(tmp_path / "x.db", isolation_level=None, check_same_thread=False)
+    commits = GroupCommitter(connection)
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
@@ -426,3 +427,4 @@ def test_interrupted_writer_blocks_no_other_writer(tmp_path: Path) -> None:
     other.join(5)
     assert not other.is_alive()
     commits.close()
+    connection.close()
