@@ -158,11 +158,9 @@ def test_off_and_on_reach_the_quota_of_a_key_under_fair_worker(serve, store_serv
 
 
 @pytest.mark.parametrize("name", extended_except(SERVERS, "Flask"))
-def test_control_without_a_store_each_worker_counts_apart_and_the_log_says_so(serve, name):
+def test_with_nothing_set_the_workers_count_a_key_together(serve, name):
     with serve(name) as site:
-        guesses = statuses(site.guess_at_ada())[401]
-    assert 10 < guesses <= 10 * WORKERS
-    assert "W014: the quota of each key that takes 'logins' applies to each of 4 processes" in site.server.output
+        assert 10 == statuses(site.guess_at_ada())[401]
 
 
 @pytest.mark.parametrize("name", extended_except(SERVERS, "Flask on sync workers"))

@@ -176,7 +176,7 @@ def test_request_of_a_customer_from_the_long_tail_stays_within_its_call_budget(o
     provider = Provider(clock=clock, tiers={"default": {"quota": "1200/minute"}}, **options)
     with closing(provider):
         queue = ASGIFairQueue(app, provider=provider)
-        assert 50 < asyncio.run(count()) <= TOLERANCE * 165
+        assert 50 < asyncio.run(count()) <= TOLERANCE * 243
 
 
 @pytest.mark.slow

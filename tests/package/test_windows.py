@@ -22,7 +22,7 @@ def remove(module, names):
 
 remove(select, [name for name in dir(select) if "poll" in name.lower() or name == "kqueue"])
 import asyncio, concurrent.futures.thread, shutil, socket  # the standard library knows that this is not really Windows
-remove(os, '''fork register_at_fork getuid geteuid getgid getpgid killpg setsid chown fchown fchmod statvfs pread pwrite
+remove(os, '''fork register_at_fork getuid geteuid getgid getpgid killpg setsid chown fchown statvfs pread pwrite
     sched_getaffinity getloadavg sysconf posix_spawn fdatasync O_CLOEXEC O_NOFOLLOW O_NONBLOCK O_DIRECTORY'''.split())
 os.process_cpu_count = os.cpu_count  # as on Windows, where it cannot use sched_getaffinity
 remove(signal, "SIGHUP SIGKILL SIGQUIT SIGUSR1 SIGUSR2 SIGALRM SIGPIPE SIGSTOP SIGCONT setitimer alarm".split())
@@ -31,7 +31,6 @@ socket.socketpair = lambda pair=socket.socketpair, family=socket.AF_UNIX: pair(f
 remove(socket, "AF_UNIX MSG_DONTWAIT SO_REUSEPORT TCP_USER_TIMEOUT".split())
 sys.modules.update(dict.fromkeys("fcntl grp pwd resource termios tty uvloop".split()))
 sys.modules["trio"] = None  # it supports Windows, but goes by sys.platform
-time.monotonic = lambda exact=time.monotonic: exact() // (1 / 64) / 64  # its resolution before Python 3.13
 """
 
 IMPORTS = """

@@ -1,6 +1,7 @@
 """The statements of each library are timed, with a pool or without, so that the windows at the database apply."""
 
 import asyncio
+import inspect
 import sqlite3
 import subprocess
 import sys
@@ -58,7 +59,7 @@ def measure(run, url, statement):
     async def app(scope, receive, send):
         clock = asyncio.get_running_loop().time
         began_at = clock()
-        call = run(url, statement) if asyncio.iscoroutinefunction(run) else asyncio.to_thread(run, url, statement)
+        call = run(url, statement) if inspect.iscoroutinefunction(run) else asyncio.to_thread(run, url, statement)
         [error] = await asyncio.gather(call, return_exceptions=True)
         found.extend((RUNNING_REQUEST.get().ticket.statement_time, clock() - began_at, error))
         await hello(scope, receive, send)

@@ -134,6 +134,7 @@ async def test_client_created_during_redis_outage_starts_when_redis_returns(dest
 
 
 @stores("sqlite", "redis")
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_every_client_raises_the_same_error_in_a_forked_child(clients: Clients, destination: API) -> None:
     for client in (clients(), clients()):
         if not (child := os.fork()):

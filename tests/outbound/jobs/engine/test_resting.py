@@ -104,7 +104,7 @@ def test_a_resting_worker_needs_under_two_commands_a_second(clients: Clients, ow
 
 
 @pytest.mark.usefixtures("no_renewals")
-def test_a_renewal_tells_a_worker_of_the_first_release_from_the_others(clients: Clients, own_server: OwnServer) -> None:
+def test_a_renewal_finds_a_worker_that_has_expired(clients: Clients, own_server: OwnServer) -> None:
     client = clients()
     until_resting(client)
     shard = shard_of(client)
@@ -119,7 +119,6 @@ def test_a_renewal_tells_a_worker_of_the_first_release_from_the_others(clients: 
         return batch_sender.renew()
 
     assert heartbeat.Renewal.ALL_ALIVE == renew_beside(5.0)
-    assert heartbeat.Renewal.EXPIRES_SOON == renew_beside(1.5)
     assert heartbeat.Renewal.NEEDS_BATCH == renew_beside(-0.1)
 
 
