@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from django.db import connections
@@ -18,6 +19,16 @@ def time_statements() -> None:
     connection_created.connect(_add_wrapper, dispatch_uid=__name__)
     for connection in connections.all(initialized_only=True):
         _add_wrapper(connection=connection)
+    if any(database["ENGINE"] == "django.db.backends.sqlite3" for database in connections.settings.values()):
+        _time_opening_of_sqlite()
+
+
+@cache
+def _time_opening_of_sqlite() -> None:
+    """Django runs a query as it opens a connection. So that is where a request waits for a locked file."""
+    from django.db.backends.sqlite3.base import DatabaseWrapper
+
+    DatabaseWrapper.get_new_connection = timed(DatabaseWrapper.get_new_connection)  # type: ignore[method-assign]
 
 
 def _add_wrapper(*, connection: Any, **details: Any) -> None:

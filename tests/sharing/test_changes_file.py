@@ -133,7 +133,7 @@ def test_root_changes_the_file_of_the_user_that_runs_the_app() -> None:
     app = worker()  # its lock on the file ends when it is collected
     files = LocalApp(app.config).own()
     other = files._replace(user=4321)
-    os.chown(files.path(".0.process").rename(other.path(".0.process")), 4321, -1)
+    os.chown(files.path(".0.worker").rename(other.path(".0.worker")), 4321, -1)
     assert 0 == run("pause", "acme")[0]
     assert {"id:acme"} == ChangesFile(other).read().paused
 
