@@ -15,7 +15,6 @@ import redis
 from werkzeug.test import Client
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue, set_customer
-from testsupport.helpers import until
 from testsupport.launcher import Launched
 
 SECRET = "0123456789abcdef" * 4
@@ -97,7 +96,7 @@ def test_zoned_counter_in_redis_from_the_last_release_still_applies(store):
         client.set(f"ez:{{{store['namespace']}}}:quota:id:acme/{label}", 5_000, ex=3_600)
     with closing(Provider(timezone=zone, tiers={"default": {"quota": "5000/day"}}, **store)) as provider:
         assert 0 == provider.usage("acme")[0].left
-        until(lambda: not served(provider, "", 1), within_s=10)  # from its first sync with Redis on
+        assert 0 == served(provider, "", 1)
 
 
 @pytest.mark.extended
@@ -115,8 +114,4 @@ def test_stored_counts_survive_worker_recycling(store, period, flags, tmp_path):
             responses = [client.get("/") for _ in range(20)]
     workers = [response.headers["x-worker"] for response in responses if response.status_code == 200]
     assert len(set(workers)) >= 3
-    if "redis_url" in store:  # a new worker admits requests until its first sync with Redis
-        with closing(Provider(**options)) as provider:
-            assert 10 <= len(workers) == provider.usage("acme")[0].used
-    else:
-        assert (10 if store else 20) == len(workers)
+    assert 10 == len(workers)
