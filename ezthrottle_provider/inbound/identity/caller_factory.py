@@ -21,6 +21,9 @@ _BUILTIN_TIERS: Final = ("default", "unverified")
 _DEFAULT_LIMITS: Final = Limits()
 _NO_OVERRIDES: Final = CustomerEntry()
 _MAX_REPORTED_TIERS: Final = 100
+# Costs are divided by a weight, and weights are summed. Beyond these, floats lose the other customers or overflow.
+_MIN_WEIGHT: Final = 0.001
+_MAX_WEIGHT: Final = 1_000_000
 _DEFAULT_PRIORITY: Final = 5  # the middle of 0 to 9
 
 # Users' logging configs may name this logger.
@@ -143,7 +146,7 @@ class CallerFactory:
             self._customer_limits[account] = own
 
         own.tier = tier
-        own.resolved_weight = weight
+        own.resolved_weight = None if weight is None else min(max(weight, _MIN_WEIGHT), _MAX_WEIGHT)
         self._refresh_limits(account, own)
         return own
 
