@@ -104,34 +104,19 @@ SCRAPERS = {
 }
 
 
-GETS_TOO_MUCH = pytest.mark.xfail(strict=True, reason="the scraper gets 28 to 32 % under the automatic limit")
-
-
 @pytest.mark.parametrize(("scraper", "limit"), each_value_once(SCRAPERS, [CAPACITY, "auto"]))
-def test_a_scraper_with_many_addresses_leaves_customers_their_share(scraper, limit, request):
-    # The customer fills the service from the worker's start, so its own queue there passes for usual.
-    if limit == "auto" and SCRAPERS[scraper].get("sends_keys"):
-        request.applymarker(GETS_TOO_MUCH)
+def test_a_scraper_with_many_addresses_leaves_customers_their_share(scraper, limit):
     simulation = Simulation(**SCRAPERS[scraper], customer_connections=ALWAYS_WAITING).run(max_concurrent=limit)
     assert 0.1 < simulation.scraper_share < 0.25
 
 
-@pytest.mark.parametrize(
-    "scraper",
-    [
-        "no key",
-        "a new address each time",
-        pytest.param("invented keys", marks=GETS_TOO_MUCH),
-        pytest.param("invented keys and wrong paths", marks=GETS_TOO_MUCH),
-        pytest.param("a new address and key each time", marks=GETS_TOO_MUCH),
-    ],
-)
+@pytest.mark.parametrize("scraper", SCRAPERS)
 def test_a_scraper_leaves_their_share_also_to_customers_with_fewer_connections(scraper):
     simulation = Simulation(**SCRAPERS[scraper], customer_connections=16).run(max_concurrent="auto")
     assert 0.1 < simulation.scraper_share < 0.25
 
 
-@pytest.mark.parametrize("limit", [CAPACITY, pytest.param("auto", marks=GETS_TOO_MUCH)])
+@pytest.mark.parametrize("limit", [CAPACITY, "auto"])
 def test_the_share_is_the_same_with_resolve(limit):
     assert (
         0.1
