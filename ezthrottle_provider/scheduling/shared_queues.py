@@ -100,10 +100,9 @@ def charge_queue(queue: Flow, ticket: Ticket, *, in_turn: bool) -> None:
         level.add_demand(queue, weight, ticket.granted_at)
 
     queue.running += 1
-    if queue.virtual_service > level.virtual_time and in_turn:
-        level.virtual_time = queue.virtual_service
     ticket.queue_inverse_weight = 1.0 / weight
-    level.charge(queue, ticket.charged * ticket.queue_inverse_weight)
+    charge = level.take_turn if in_turn else level.charge
+    charge(queue, ticket.charged * ticket.queue_inverse_weight)
 
 
 def settle_queue(now: float, queue: Flow, ticket: Ticket, charged: float) -> None:

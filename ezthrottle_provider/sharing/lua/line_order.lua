@@ -24,6 +24,7 @@ local CREDIT_REQUESTS = 3 -- as in scheduling/pools.py
 -- A search for the next turn passes this many members of the root that the reserve holds back, and of any other node.
 local MAX_PASSED = 16
 local MAX_PASSED_IN_GROUP = 4
+local MAX_COUNTED = 32 -- waiting members of one node and length
 
 local function sum(by_length)
   return by_length[QUICK] + by_length[LONG]
@@ -194,10 +195,15 @@ local function settle(line, entry, charged)
     local node = edit_node(line, path)
     node.tag = math.max(0, node.tag + service_of(charged, weight) + (node.is_new and parent.clock or 0))
     node.is_new = nil
+    if node.clock_share and node.tag > node.counted_tag then
+      parent.clock = parent.clock + (node.tag - node.counted_tag) * node.clock_share
+      node.counted_tag = node.tag
+    end
     if is_waiting(node) and not node.listed then
       -- A node may not claim the service that it has left unused.
       node.tag = math.max(node.tag, parent.clock - CREDIT_REQUESTS * entry.cost / weight)
       node.waits_since = line.now
+      node.counted_tag = node.clock_share and math.max(node.counted_tag, node.tag)
     elseif not is_waiting(parent) then
       -- While nobody waits, nobody has a debt.
       parent.clock = math.max(parent.clock, node.tag)
@@ -250,13 +256,45 @@ local function move_to_offers(entry, length, requests)
   entry.pending = entry.pending + requests * entry.cost
 end
 
--- Give one waiting request of an entry its turn, and advance the clock of each node above it.
+local function waiting_members(line, path, length, most)
+  local prefix = length .. path .. '/'
+  return redis.call('ZRANGE', line.order_key, '[' .. prefix, '(' .. prefix .. '~', 'BYLEX', 'LIMIT', 0, most), #prefix
+end
+
+local function count_newcomer(line, path, node, member)
+  member.has_had_turn = true
+  if sum(node.waiting) == sum(member.waiting) then
+    node.turns_until_stall = nil
+  elseif node.turns_until_stall and node.turns_until_stall > 0 then
+    node.turns_until_stall = node.turns_until_stall - 1
+  else
+    local members = #waiting_members(line, path, QUICK, MAX_COUNTED) + #waiting_members(line, path, LONG, MAX_COUNTED)
+    if node.turns_until_stall then
+      member.clock_share = 1 / members
+      member.counted_tag = member.tag
+    else
+      node.turns_until_stall = members - 1
+    end
+  end
+end
+
+-- Advance the clock of the node at ``path`` for a member whose turn it is. See rule 4 of scheduling/round_robin.py.
+local function advance_clock(line, path, member)
+  local node = edit_node(line, path)
+  member.clock_share = nil
+  if not member.has_had_turn then
+    count_newcomer(line, path, node, member)
+  elseif member.tag > node.clock then
+    node.turns_until_stall = nil
+  end
+  node.clock = math.max(node.clock, member.tag)
+end
+
+-- Give one waiting request of an entry its turn.
 local function take_turn(line, id, entry, length)
-  local parent = line.root
   for depth = 1, #entry.weights do
-    local node = edit_node(line, entry.path:sub(1, depth * NAME_CHARS))
-    parent.clock = math.max(parent.clock, node.tag)
-    parent = node
+    local path = entry.path:sub(1, depth * NAME_CHARS)
+    advance_clock(line, path:sub(1, -NAME_CHARS - 1), edit_node(line, path))
   end
 
   count(line, entry, -1)
@@ -273,11 +311,11 @@ local function first_below(line, path, length, admits)
   local is_customer = node.key ~= nil
   if is_customer and not admits(line, path, length) then return nil end
 
-  local prefix = length .. path .. '/'
   local most = is_customer and 1 or path == '' and MAX_PASSED or MAX_PASSED_IN_GROUP
-  for _, member in ipairs(redis.call('ZRANGE', line.order_key, '[' .. prefix, '(' .. prefix .. '~', 'BYLEX', 'LIMIT', 0, most)) do
-    local rank = member:sub(#prefix + 1, #prefix + RANK_CHARS)
-    local name = member:sub(#prefix + RANK_CHARS + 1)
+  local members, prefix_chars = waiting_members(line, path, length, most)
+  for _, member in ipairs(members) do
+    local rank = member:sub(prefix_chars + 1, prefix_chars + RANK_CHARS)
+    local name = member:sub(prefix_chars + RANK_CHARS + 1)
     if is_customer then return rank, name, path end
     local ranks, id, customer = first_below(line, path .. name, length, admits)
     if ranks then return rank .. name .. ranks, id, customer end

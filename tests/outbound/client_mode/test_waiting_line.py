@@ -35,6 +35,16 @@ def test_a_newcomer_is_next_behind_any_backlog() -> None:
     assert "ada" == serve(line).user
 
 
+def test_ever_new_users_do_not_starve_a_regular_one() -> None:
+    line = line_of(ada=100, first=1, second=1)
+    served = []
+    for number in range(100):
+        served.append(serve(line).user)
+        if served[-1] != "ada":
+            line.add(PacerWaiter(user=f"user{number}"))
+    assert 20 <= served.count("ada") <= 34
+
+
 def test_a_turn_takes_no_longer_with_more_requests_or_users() -> None:
     few = line_of(**{f"user{number}": 2 for number in range(100)})
     many = line_of(importer=10_000, **{f"user{number}": 2 for number in range(10_000)})

@@ -3,7 +3,7 @@
 A seed draws a limit, 2 to 32 servers, a load balancer, quiet customers, and the heavy ones of a kind. It passes if
 
 * no limit is ever exceeded,
-* the quiet customers lose at most 1 % more requests than on one server,
+* the quiet customers lose no request on one server, and at most 1 % on many,
 * their p95 wait is at most 1.5 times as long, plus 0.1 s, and
 * each heavy customer gets at least 0.75 of the slot time that it gets on one server.
 
@@ -13,6 +13,7 @@ A seed draws a limit, 2 to 32 servers, a load balancer, quiet customers, and the
 from __future__ import annotations
 
 import sys
+from itertools import count
 from math import inf
 from random import Random
 from typing import NamedTuple
@@ -94,7 +95,16 @@ def scraper(fleet, service, random):
         fleet.flood("heavy", 1, 1.0, at=[number], caller=unnamed(number, f"192.0.2.{number}"))
 
 
-KINDS = {kind.__name__: kind for kind in (exports, script, weights, several_exporters, own_limit, free_tier, scraper)}
+def newcomers(fleet, service, random):
+    """Each request comes from a customer that has never sent one, and together they keep all slots in use."""
+    numbers = count()
+    fleet.flood("heavy", 2 * service.total, random.uniform(0.5, 1.0), caller=lambda _: named(next(numbers))(_))
+
+
+KINDS = {
+    kind.__name__: kind
+    for kind in (exports, script, weights, several_exporters, own_limit, free_tier, scraper, newcomers)
+}
 
 
 def run(client, kind, seed, **options):
@@ -119,7 +129,7 @@ def judge(client, kind, seed, **options):
     faults = [f"{many.most_of[name]} of {name} ran" for name, most in own_limits.items() if many.most_of[name] > most]
     if many.most > service.total:
         faults.append(f"{many.most} ran")
-    if lost(many) > lost(one) + 0.01:
+    if lost(one) or lost(many) > 0.01:
         faults.append("quiet customers lose requests")
     if p95_s(many) > 1.5 * p95_s(one) + 0.1:
         faults.append("quiet customers wait")

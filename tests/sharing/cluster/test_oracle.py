@@ -21,6 +21,7 @@ QUICK_SEED = 1  # two servers
 # Without the ranks, the line serves its customers in the order of their hashes.
 UNORDERED = changed(LINE, "format(RANK_FORMAT, node.tag)", "format(RANK_FORMAT, 0)")
 UNRESERVED = changed(LINE, "  if not has_rivals(line) then return true end", "  do return true end")
+STALLING = changed(LINE, "member.clock_share = 1 / members", "member.clock_share = 0")
 
 
 @pytest.fixture
@@ -44,8 +45,8 @@ def test_up_to_32_servers_fare_as_one(client, kind, seed):
     assert [] == verdict.faults, verdict.text
 
 
-@pytest.mark.parametrize(("kind", "script"), [("weights", UNORDERED), ("exports", UNRESERVED)])
-def test_control_a_line_without_its_order_or_its_reserve_fails_the_judge(client, kind, script):
+@pytest.mark.parametrize(("kind", "script"), [("weights", UNORDERED), ("exports", UNRESERVED), ("newcomers", STALLING)])
+def test_control_a_line_without_one_of_its_rules_fails_the_judge(client, kind, script):
     assert judge(client, kind, 2, line=script).faults
 
 

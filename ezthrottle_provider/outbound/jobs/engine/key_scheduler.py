@@ -233,8 +233,7 @@ class KeyScheduler:
             turn = 1.0 / flow.limits.weight
             # Shortcut: charges only order the users, so a key's only user need not be charged more than one turn.
             if len(round_robin.children) > 1 or flow.virtual_service != round_robin.virtual_time + turn:
-                round_robin.virtual_time = max(round_robin.virtual_time, flow.virtual_service)
-                round_robin.charge(flow, turn)
+                round_robin.take_turn(flow, turn)
 
             ready: OrderedDict[JobQueue, None] = flow.context
             queue = next(iter(ready))
