@@ -101,7 +101,8 @@ def prepare(db: sqlite3.Connection, path: Path | None, now: float) -> None:
 
         file_id = marks = secrets.token_hex(12)
         if "ezthrottle_usage" in tables:
-            file_id, marks = _MIGRATED + file_id, _marks_of_earlier(db)
+            file_id = _MIGRATED + file_id
+            marks = _marks_of_earlier(db)
         about = {"version": _VERSION, "id": file_id, "marks": marks}
         db.executemany("INSERT INTO ezthrottle_about VALUES (?, ?)", about.items())
         for table in tables & _EARLIER_TABLES.keys():

@@ -145,8 +145,10 @@ class CallerFactory:
             own = CustomerLimits()
             self._customer_limits[account] = own
 
+        if weight is not None:
+            weight = min(max(weight, _MIN_WEIGHT), _MAX_WEIGHT)
         own.tier = tier
-        own.resolved_weight = None if weight is None else min(max(weight, _MIN_WEIGHT), _MAX_WEIGHT)
+        own.resolved_weight = weight
         self._refresh_limits(account, own)
         return own
 

@@ -256,6 +256,7 @@ local function move_to_offers(entry, length, requests)
   entry.pending = entry.pending + requests * entry.cost
 end
 
+-- Return the first waiting members of a node as the order lists them, and the length of their common prefix.
 local function waiting_members(line, path, length, most)
   local prefix = length .. path .. '/'
   return redis.call('ZRANGE', line.order_key, '[' .. prefix, '(' .. prefix .. '~', 'BYLEX', 'LIMIT', 0, most), #prefix

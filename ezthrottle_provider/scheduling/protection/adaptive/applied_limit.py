@@ -54,11 +54,11 @@ class AppliedLimit:
                 return True
             return ticket.flow is not customer and self._is_newcomer(ticket)
 
-        if (pool.has_waiting_customers and not in_turn) or self._has_unverified_share():
+        if (pool.has_waiting_customers and not in_turn) or self._is_unverified_share_used_up():
             return False
         return adaptive.admits(now, contender.id, route, pool.unverified_flow.in_flight)
 
-    def _has_unverified_share(self) -> bool:
+    def _is_unverified_share_used_up(self) -> bool:
         """Return whether unverified callers have their share, while customers alone exceed the capacity.
 
         Such customers may wait inside the app, where the round robin does not see them.
@@ -67,7 +67,8 @@ class AppliedLimit:
         running = self.adaptive.loads.limited.running
         unverified = pool.unverified_flow.in_flight
         is_filled_by_customers = running - unverified > pool.slots
-        return is_filled_by_customers and unverified + 1 > max(1.0, pool.unverified_share * (running + 1))
+        allowed = max(1.0, pool.unverified_share * (running + 1))
+        return is_filled_by_customers and unverified + 1 > allowed
 
     def may_overtake_own(self, now: float, ticket: Ticket) -> bool:
         """Return whether the waiting requests of a customer are throttled for another route or credential."""
