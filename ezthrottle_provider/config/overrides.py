@@ -11,10 +11,11 @@ from ezthrottle_provider.errors import ConfigError, Problem
 from .inbound import CustomerEntry, InboundConfig
 
 
-class ReweightedEntry(CustomerEntry):
-    """An entry whose weight an operator has set. Unlike a configured weight, it wins over that of a ``Customer``."""
+class OverriddenEntry(CustomerEntry):
+    """An entry with limits that an operator has set. Unlike configured ones, these win over those of a ``Customer``."""
 
-    __slots__ = ()
+    __slots__ = ("overridden",)
+    overridden: frozenset[str]
 
 
 def with_overrides(
@@ -45,6 +46,7 @@ def _entry_name(config: InboundConfig, customer: str) -> str:
 def _with_entries(config: InboundConfig, entries: Mapping[str, Mapping[str, Any]]) -> InboundConfig:
     customers = dict(config.updated(customers=entries).customers)
     for name, limits in entries.items():
-        if limits.get("weight") is not None:
-            customers[name] = ReweightedEntry(**asdict(customers[name]))
+        customers[name] = OverriddenEntry(**asdict(customers[name]))
+        overridden = frozenset(key for key, value in limits.items() if value is not None)
+        object.__setattr__(customers[name], "overridden", overridden)
     return replace(config, customers=customers)

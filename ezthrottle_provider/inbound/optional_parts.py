@@ -19,9 +19,8 @@ from ezthrottle_provider.config import CustomerEntry, InboundConfig, Route, Tier
 type Part = tuple[str, ...]
 """The modules of a part. A name that starts with a dot is relative to ``inbound``."""
 
-# The RateLimit headers state a customer's limits and quotas.
-LIMIT_HEADERS: Final[Part] = ("http_sf",)
-QUOTAS: Final[Part] = (".quotas.enforcement", ".quotas.billing", *LIMIT_HEADERS)
+QUOTAS: Final[Part] = (".quotas.enforcement", ".quotas.billing", "http_sf")  # the last is for the RateLimit headers
+LIMITS: Final[Part] = (".plan_sharing", *QUOTAS)
 # These warn of a path in the config that no view has.
 PATH_CHECKS: Final[Part] = (".wiring.unmatched_routes", ".middleware.view_listing", "difflib")
 
@@ -34,13 +33,20 @@ def load(part: Part) -> None:
 
 def parts_of(config: InboundConfig) -> Iterator[Part]:
     """Yield the parts that requests may need under a config."""
-    if any(plan.rps or plan.max_concurrent for plan in _plans_of(config)):
-        yield LIMIT_HEADERS
-    # ``resolve`` may return a ``Customer`` with a quota.
-    if uses_quotas(config) or config.resolve is not None:
+    # ``resolve`` may return a ``Customer`` with a limit or a quota.
+    if uses_limits(config) or config.resolve is not None:
+        yield LIMITS
+    if uses_quotas(config):
         yield QUOTAS
     if names_paths(config):
         yield PATH_CHECKS
+
+
+def uses_limits(config: InboundConfig) -> bool:
+    """Return whether a config has a rate or a concurrency limit for all processes."""
+    has_totals = any(tier.rps_total or tier.max_concurrent_total for tier in config.tiers.values())
+    has_own = any(plan.rps for plan in _plans_of(config)) or any(entry.max_concurrent for entry in _entries_of(config))
+    return bool(config.max_concurrent_total) or has_totals or has_own
 
 
 def uses_quotas(config: InboundConfig) -> bool:

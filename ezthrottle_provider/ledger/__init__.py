@@ -1,12 +1,14 @@
 """The ledger: what each customer has used, in one store for all workers.
 
 A request asks the store, and nothing is counted in the worker. Start with ``steps``, which has the rule of a charge,
-and then read ``ledger``, which is the interface and goes on when the store fails.
+and then read ``ledger``, which is the interface and goes on when the store fails. ``limits`` has the rule of rates and
+concurrency limits, and ``holdings`` a process's part in it.
 
 ============  ===============================  ===========================
               one machine                      with Redis
 ============  ===============================  ===========================
 the store     ``file_store``, ``sql/step``     ``redis_store``, ``lua/step``
+the limits    ``file_limits``, ``totals``      ``lua/limits``
 the report    ``file_report``                  ``redis_report``
 ============  ===============================  ===========================
 

@@ -17,6 +17,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from . import file_limits
 from .file_connection import connect
 
 _VERSION: Final = "1"
@@ -88,6 +89,7 @@ def is_migrated(file_id: str) -> bool:
 
 def prepare(db: sqlite3.Connection, path: Path | None, now: float) -> None:
     """Create the tables, or migrate them, unless that is done. Raises ``sqlite3.Error`` and ``OSError``."""
+    db.execute(file_limits.TABLE)
     if "ezthrottle_about" in tables_of(db):
         return
 

@@ -13,7 +13,7 @@ import os
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from importlib.resources import files
@@ -25,10 +25,14 @@ from msgspec.structs import astuple, replace
 from ezthrottle_provider.internal.private_files import make_folder, open_private
 from ezthrottle_provider.internal.process_hooks import register_at_fork, weak_callback
 
+from . import file_limits
 from .errors import NotReadyError, StoreError
 from .file_connection import connect
 from .file_format import COUNT_TABLES, HITS_INDEX, earlier_keys_of, prepare, read_about, take_earlier_bucket
+from .file_limits import Swap
 from .file_upkeep import Upkeep
+from .limits import address_of
+from .mailbox import deliver
 from .plans import Plan
 from .steps import REJECTS, Count, Entry, LastSeen, Outcome, Row, Step
 
@@ -46,6 +50,7 @@ _SHORTEN: Final = (
 )
 _ENTRY_FIELDS: Final = len(Entry.__struct_fields__)
 _ROW_FIELDS: Final = len(Row._fields)
+_SWAP_FIELDS: Final = len(Swap._fields)
 _LOCK_WAIT_S: Final = 0.05  # for another thread of this process
 _LOCKED: Final = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
@@ -57,6 +62,7 @@ class FileStore:
     """
 
     is_remote = False
+    interruptions = 0
 
     def __init__(self, path: Path | None = None, *, tester: str = "", makes_folder: bool = False) -> None:
         self.path = path
@@ -82,14 +88,39 @@ class FileStore:
             if self._earlier_keys is not None:
                 for entry in filter(lambda entry: entry.spare, step.entries):
                     take_earlier_bucket(db, self._earlier_keys, entry.account, now)
+            decision = None if step.claim is None else file_limits.decide(db, step.claim, now)
             try:
-                return self._apply(db, step, now)
-            except sqlite3.IntegrityError:
+                outcome = self._apply(db, step, now) if decision is None else self._apply_with(db, step, now, decision)
+            except sqlite3.IntegrityError as error:
+                if str(error) == file_limits.CONFLICT:
+                    raise NotReadyError("other workers keep changing a limit") from None
                 return self._read_rejected(db, step, now)
         except sqlite3.Error as error:
             raise self._failure(error) from None
         finally:
             self._lock.release()
+
+        for worker, name in () if decision is None else decision.woken:
+            self.wake(address_of(worker), name)
+        return outcome
+
+    def wake(self, address: str, message: str) -> None:
+        """Send a message to the ``Mailbox`` of a worker."""
+        if self.path is not None:
+            deliver(self.path, address, message)
+
+    def read_states(self, names: Sequence[str], now: float) -> list[bytes | None]:
+        """Return rows of the limits' table, in order to ``swap`` them."""
+        with self._using(now) as db:
+            return [file_limits.read_state(db, name) for name in names]
+
+    def swap(self, swaps: Sequence[Swap], now: float) -> None:
+        """Raises ``NotReadyError`` also if another worker has changed one of the rows."""
+        with self._using(now) as db:
+            try:
+                self._swap(db, swaps)
+            except sqlite3.IntegrityError:
+                raise NotReadyError("other workers keep changing a limit") from None
 
     def save_plans(self, plans: Mapping[str, Plan], now: float) -> None:
         for account, plan in plans.items():
@@ -141,7 +172,21 @@ class FileStore:
             self._disconnect_locked()
             self._lock.release()
 
-    def _apply(self, db: sqlite3.Connection, step: Step, now: float) -> Outcome:
+    def _swap(self, db: sqlite3.Connection, swaps: Sequence[Swap]) -> None:
+        if swaps:
+            db.execute(file_limits.swapping(len(swaps)), [*itertools.chain(*swaps)])
+            self._upkeep.writes += 1
+
+    def _apply_with(self, db: sqlite3.Connection, step: Step, now: float, decision: file_limits.Decision) -> Outcome:
+        answer = decision.answer
+        if answer.is_granted and (step.entries or step.rows):
+            outcome = self._apply(db, step, now, decision.swaps)
+            outcome.answer = answer
+            return outcome
+        self._swap(db, decision.swaps)
+        return Outcome(is_applied=answer.is_granted, is_over=False, counts=[], answer=answer)
+
+    def _apply(self, db: sqlite3.Connection, step: Step, now: float, swaps: Sequence[Swap] = ()) -> Outcome:
         entries = step.entries
         while self._answers < len(entries):
             db.execute("INSERT INTO answer (position) VALUES (?)", (self._answers,))
@@ -155,8 +200,10 @@ class FileStore:
                 view = "any_part"
         for row in step.rows:
             values += row
+        for swap in swaps:
+            values += swap
         if entries or step.rows:
-            db.execute(_insert(view, len(entries), len(step.rows)), values)
+            db.execute(_insert(view, len(entries), len(step.rows), len(swaps)), values)
         else:
             self._upkeep.write(db)
         self._upkeep.writes += 1
@@ -265,14 +312,19 @@ class FileStore:
 
 
 @cache
-def _insert(view: str, entries: int, rows: int) -> str:
-    """Return the statement for a step. Its variables are the time, whether it may be rejected, its entries and rows."""
+def _insert(view: str, entries: int, rows: int, swaps: int) -> str:
+    """Return the statement for a step. Its variables are the time, whether it may be rejected, and then its parts."""
     variables = (f"?{number}" for number in itertools.count(3))
     of_entries = [[str(position), *itertools.islice(variables, _ENTRY_FIELDS)] for position in range(entries)]
     of_rows = [list(itertools.islice(variables, _ROW_FIELDS)) for _ in range(rows)]
-    of_entries += [["NULL"] * (1 + _ENTRY_FIELDS)] * (rows - 1 if entries else rows)
-    of_rows = [["NULL"] * _ROW_FIELDS] * (len(of_entries) - rows) + of_rows
+    of_swaps = [list(itertools.islice(variables, _SWAP_FIELDS)) for _ in range(swaps)]
+
+    length = max(swaps, entries + max(0, rows - 1) if entries else rows)
+    of_entries += [["NULL"] * (1 + _ENTRY_FIELDS)] * (length - entries)
+    of_rows = [["NULL"] * _ROW_FIELDS] * (length - rows) + of_rows
+    of_swaps += [["NULL"] * _SWAP_FIELDS] * (length - swaps)
     parts = (
-        ", ".join(["?1", "?2", str(entries), *entry, *row]) for entry, row in zip(of_entries, of_rows, strict=True)
+        ", ".join(["?1", "?2", str(entries), *entry, *row, *swap])
+        for entry, row, swap in zip(of_entries, of_rows, of_swaps, strict=True)
     )
     return f"INSERT INTO {view} VALUES ({'), ('.join(parts)})"  # noqa: S608 - only our own words

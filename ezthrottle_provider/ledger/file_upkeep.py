@@ -17,6 +17,7 @@ from typing import Final
 
 from ezthrottle_provider.internal.private_files import try_lock
 
+from . import file_limits
 from .file_connection import connect
 
 _CHECKPOINT_EVERY_S: Final = 5.0  # what a power failure can lose
@@ -26,6 +27,7 @@ _MAX_LOG_PAGES: Final = 20_000
 _BUSY_TIMEOUT_S: Final = 0.05
 _SWEEP_EVERY_S: Final = 60.0
 _SWEPT_ROWS: Final = 500  # at a time, so that the file is locked for about a millisecond
+_SWEPT_LIMITS: Final = 5_000  # each address may have one
 
 _NEXT_ACCOUNT: Final = "SELECT account FROM ezthrottle_counts WHERE account > ? ORDER BY account LIMIT 1 OFFSET ?"
 _EXPIRED: Final = "FROM ezthrottle_counts WHERE account > :after AND account <= :last AND ends <= :now"
@@ -49,10 +51,11 @@ class Upkeep:
         self._checkpoint_at = time.monotonic()
         self._swept_at: float | None = None
         self._swept_until = ""  # an account; empty between two sweeps
+        self._has_limits_left = False
 
     @property
     def has_work(self) -> bool:
-        return bool(self.writes or self._swept_until)
+        return bool(self.writes or self._swept_until or self._has_limits_left)
 
     def write(self, db: sqlite3.Connection) -> None:
         db.execute("REPLACE INTO ezthrottle_about VALUES ('written', hex(randomblob(4)))")
@@ -60,7 +63,7 @@ class Upkeep:
     def is_sweep_due(self, now: float) -> bool:
         if self._swept_at is None:
             self._swept_at = now
-        return bool(self._swept_until) or abs(now - self._swept_at) >= _SWEEP_EVERY_S
+        return bool(self._swept_until or self._has_limits_left) or abs(now - self._swept_at) >= _SWEEP_EVERY_S
 
     def sweep(self, db: sqlite3.Connection, now: float) -> None:
         """Look at the next few accounts."""
@@ -68,6 +71,10 @@ class Upkeep:
         values = {"after": self._swept_until, "last": last[0] if last else _AFTER_ALL, "now": now, "rows": _SWEPT_ROWS}
         for statement in _SWEEP:
             db.execute(statement, values)
+        if not self._swept_until or self._has_limits_left:
+            self._has_limits_left = (
+                db.execute(file_limits.SWEEP, values | {"rows": _SWEPT_LIMITS}).rowcount == _SWEPT_LIMITS
+            )
         self._swept_until = last[0] if last else ""
         self._swept_at = now
 

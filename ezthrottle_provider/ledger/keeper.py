@@ -1,4 +1,4 @@
-"""The ledger's thread. It runs only while there is work, so an idle process has none."""
+"""A thread of the ledger. It runs only while there is work, so an idle process has none."""
 
 from __future__ import annotations
 
@@ -13,7 +13,16 @@ from ezthrottle_provider.internal.lifetimes import ThreadSignal, join_at_exit
 class Keeper:
     """Calls ``do_round`` after each ``pause_s``, for as long as it returns True or ``note_work`` is called."""
 
-    def __init__(self, do_round: Callable[[], bool], pause_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        do_round: Callable[[], bool],
+        pause_s: Callable[[], float],
+        *,
+        name: str = "ledger",
+        signal: ThreadSignal | None = None,
+    ) -> None:
+        self._name = name
+        self._own_signal = signal
         self._do_round = do_round
         self._pause_s = pause_s
         self._process = os.getpid()
@@ -33,8 +42,8 @@ class Keeper:
             return
 
         # Under gevent, only a signal that is made after the patching lets other greenlets run.
-        self._signal = ThreadSignal()
-        self._thread = threading.Thread(target=self._run, name="ezthrottle-ledger", daemon=True)
+        self._signal = self._own_signal or ThreadSignal()
+        self._thread = threading.Thread(target=self._run, name=f"ezthrottle-{self._name}", daemon=True)
         try:
             self._thread.start()
         except RuntimeError:

@@ -28,6 +28,7 @@ from .backlog import Backlog
 from .errors import NotReadyError, StoreError
 from .keeper import Keeper
 from .last_counts import LastCounts, Seen
+from .limits import Claim
 from .patience import Patience
 from .plans import Plan
 from .steps import IGNORES, REJECTS, Count, Entry, Outcome, Row, Sent, Step, Store
@@ -47,7 +48,7 @@ _SHORT_PAUSE_S: Final = 0.25  # between two rounds of the thread
 _LONG_PAUSE_S: Final = 1.0
 _BEHIND_BATCHES: Final = 100
 _LOG_INTERVAL_S: Final = 60.0
-_FAILED: Final = "cannot use %s, so this worker counts quotas for itself, and adds its usage later: %s"
+_FAILED: Final = "cannot use %s, so this worker applies quotas and limits by itself, and adds its usage later: %s"
 
 _log = logging.getLogger("ezthrottle_provider")
 
@@ -78,6 +79,7 @@ class Ledger:
     def _start_anew(self) -> None:
         """A forked child leaves the backlog to its parent."""
         self._failure: StoreError | None = None  # set during an outage
+        self._outages = 0
         self._logged_at = -inf
         self._is_failure_logged = False
         self._keeper = Keeper(self._do_round, self._pause_s)
@@ -126,7 +128,7 @@ class Ledger:
                     self._record(step, sent, now)
                 else:
                     self._posted.append(_Posted(step, sent, now))
-                    self._note_work()
+                    self.note_work()
                 return
 
         self._apply_alone(step)
@@ -134,17 +136,43 @@ class Ledger:
             # The thread finds out whether this is an outage.
             self.start()
 
+    def post_claim(self, claim: Claim) -> None:
+        """Send a claim whose answer nobody needs. Never waits. Raises ``NotReadyError`` if the file is locked."""
+        step = Step((), claim=claim)
+        for tries_left in reversed(range(_QUICK_TRIES if self._failure is None else 0)):
+            try:
+                self.store.send(step, self.clock(), _TIMEOUT_S, self._last)
+            except NotReadyError:
+                # A connection that has broken ends the session.
+                if not tries_left and not self.store.is_remote:
+                    raise
+            except StoreError as error:
+                self._go_down(error)
+                self.start()
+                return
+            else:
+                return
+
+    @property
+    def is_down(self) -> bool:
+        return self._failure is not None
+
+    @property
+    def session(self) -> tuple[int, int]:
+        """This changes whenever the store may have missed a claim."""
+        return self._outages, self.store.interruptions
+
     def add_usage(self, row: Row) -> None:
         """Add to the report in the background."""
         with self._lock:
             self._backlog.add_row(row)
-        self._note_work()
+        self.note_work()
 
     def save_plan(self, account: str, plan: Plan) -> None:
         """Store a plan in the background."""
         with self._lock:
             self._backlog.add_plan(account, plan)
-        self._note_work()
+        self.note_work()
 
     def last_count(self, entry: Entry, now: float) -> Count | None:
         """Return the count that this process has last seen, however long ago."""
@@ -273,7 +301,8 @@ class Ledger:
         self._is_closing = True
         self._keeper.finish()
 
-    def _note_work(self) -> None:
+    def note_work(self) -> None:
+        """Have the backlog sent, and the store kept up, in the background."""
         if not self.store.is_private:
             self._keeper.note_work()
         elif not self._flushing.locked():
@@ -341,13 +370,13 @@ class Ledger:
             if entry.cost or entry.opens:
                 has_changed = True
 
-        for entry, count in zip(step.entries, outcome.counts, strict=True):
+        for entry, count in zip(step.entries, outcome.counts, strict=False):
             self._last.put(entry, Seen(count, at, 0 if has_changed else 1))
             if count.is_alert:
                 self._on_alert(entry, count)
         if has_changed and self.store.is_private:
             self.store.maintain(at)
-        elif has_changed and not self.store.is_remote:
+        elif (has_changed or step.claim is not None) and not self.store.is_remote:
             self._keeper.note_work()
 
     def _take_replies(self, *, may_wait: bool = False) -> None:
@@ -421,8 +450,8 @@ class Ledger:
         """Rule 3."""
         if is_wanted or step.number:
             with self._lock:
-                self._backlog.add(replace(step, mode="add" if is_wanted else "undo"), self.clock())
-        self._note_work()
+                self._backlog.add(replace(step, mode="add" if is_wanted else "undo", claim=None), self.clock())
+        self.note_work()
 
     def _set_backlog_aside(self) -> None:
         with self._flushing:
@@ -446,11 +475,12 @@ class Ledger:
             _log.warning(_FAILED, self.store.name, error)
 
     def _come_up(self) -> None:
+        self._outages += 1
         self._failure = None
         self._set_aside_count = 0
         if self._is_failure_logged:
             self._is_failure_logged = False
-            _log.warning("quotas are counted in %s again", self.store.name)
+            _log.warning("quotas and limits are counted in %s again", self.store.name)
 
 
 def _when_ready[T](call: Callable[[], T]) -> T:

@@ -18,6 +18,7 @@ from ezthrottle_provider.sharing.connection.errors import BadReplyError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
 
+from .limits import Answer, Claim
 from .plans import Plan
 from .steps import Count, Entry, LastSeen, Outcome, Step
 
@@ -45,7 +46,8 @@ def _functions_of_limits() -> str:
     return "".join(f"local function {name}(KEYS, ARGV)\n{source}\nend\n" for name, source in sources.items())
 
 
-STEP: Final = Script("step", _functions_of_limits() + read_lua("step", __package__))
+STEP: Final = Script("step", _functions_of_limits() + read_lua("limits", __package__) + read_lua("step", __package__))
+CLAIM: Final = Script("claim", read_lua("limits", __package__) + read_lua("claim", __package__))
 
 
 def keys_of(step: Step, names: KeyNames) -> list[str]:
@@ -57,6 +59,13 @@ def keys_of(step: Step, names: KeyNames) -> list[str]:
     for row in step.rows:
         keys.append(f"{prefix}usage:{row.month}")
     return keys
+
+
+def claim_call_of(claim: Claim, names: KeyNames) -> tuple[list[str], list[bytes]]:
+    """Return the keys and the arguments that a claim adds to a call."""
+    prefix = names.key("")
+    keys = [prefix + "limits", *(f"{prefix}rate:{limit.name}" for limit in claim.limits)]
+    return keys, [_encode(claim), f"{prefix}wake:".encode()]
 
 
 def argument_of(
@@ -71,9 +80,10 @@ def outcome_of(step: Step, line: bytes, now: float) -> Outcome:
     """Raises ``BadReplyError``."""
     try:
         is_applied, is_over, *counts = _decode(line)
-        pairs = zip(step.entries, counts, strict=True)
-        return Outcome(is_applied == 1, is_over == 1, [Count.of(entry, fields, now) for entry, fields in pairs])
-    except TypeError, ValueError:
+        answer = None if step.claim is None else msgspec.convert(counts.pop(), Answer | None)
+        pairs = zip(step.entries if answer is None or answer.is_granted else (), counts, strict=True)
+        return Outcome(is_applied == 1, is_over == 1, [Count.of(entry, fields, now) for entry, fields in pairs], answer)
+    except TypeError, ValueError, IndexError:
         raise BadReplyError("step: the reply is malformed") from None
 
 
@@ -87,6 +97,11 @@ def call_step(client: RedisClient, names: KeyNames, step: Step, now: float, conf
     """Apply a step without the pipeline. This and the next functions raise the errors of ``RedisClient.call``."""
     [line] = client.call([(STEP, keys_of(step, names), [argument_of(step, now, confirmed=confirmed)])])
     return outcome_of(step, line, now)
+
+
+def load_claim(client: RedisClient, names: KeyNames) -> None:
+    """Make sure that Redis has the script for claims."""
+    client.call([(CLAIM, *claim_call_of(Claim("look", ()), names))])
 
 
 def save_plans(client: RedisClient, names: KeyNames, plans: Mapping[str, Plan], now: float) -> None:
@@ -118,8 +133,8 @@ def forget_counts(client: RedisClient, names: KeyNames, account: str) -> int:
 
 
 def reset_counts(client: RedisClient, names: KeyNames) -> None:
-    """Delete the counters and plans of all accounts. Scans all keys, so it is meant for tests."""
-    client.delete(list(_find_keys(client, names.key("quota:"))))
+    """Delete the counters, rates and plans of all accounts. Scans all keys, so it is meant for tests."""
+    client.delete([*_find_keys(client, names.key("quota:")), *_find_keys(client, names.key("rate:"))])
 
 
 def pattern_of(prefix: str) -> str:

@@ -31,7 +31,8 @@ from .plans import Plan
 from .spool import Spool
 from .steps import LastSeen, Outcome, Row, Step
 
-_SHA: Final = redis_steps.STEP.sha.encode()
+_STEP_SHA: Final = redis_steps.STEP.sha.encode()
+_CLAIM_SHA: Final = redis_steps.CLAIM.sha.encode()
 _MAX_ANSWERED: Final = 64  # receipts that one step deletes
 # The old workers of a deploy may still write to the usage file or the spool for so long.
 _WATCH_FOR_S: Final = 120.0
@@ -66,6 +67,7 @@ class RedisStore:
         self._spool = spool
         self._file = file
         self._process = 0
+        self.interruptions = 0
         self._start_anew()
 
     def __del__(self) -> None:
@@ -92,11 +94,13 @@ class RedisStore:
             pipeline.read()
             if not pipeline.failure:
                 return
+            self.interruptions += 1
 
         self._pipeline = None
         self._connector = self._connector or self._new_client()
         with _as_store_error():
             self._probe(self._connector)
+            redis_steps.load_claim(self._connector, self._names)
             pipeline = Pipeline(self._connector.detach(self._names.key("")))
             self._looked_at = -inf
             self._import_file(_MAX_AWAITED_BYTES)
@@ -110,17 +114,31 @@ class RedisStore:
             raise NotReadyError("it is not connected")
 
         is_first_try = not step.number
-        if is_first_try and _changes_something(step):
+        if step.claim is not None and not step.entries and not step.rows:
+            sha = _CLAIM_SHA
+            keys, arguments = redis_steps.claim_call_of(step.claim, self._names)
+        else:
+            sha = _STEP_SHA
+            keys, arguments = self._call_of(step, now, last)
+
+        command = pack(b"EVALSHA", sha, b"%d" % len(keys), *[key.encode() for key in keys], *arguments)
+        reply = pipeline.send(command, time.monotonic() + timeout_s)
+        return _Sent(self, pipeline, reply, step, now, is_first_try=is_first_try)
+
+    def _call_of(self, step: Step, now: float, last: LastSeen) -> tuple[list[str], list[bytes]]:
+        if not step.number and _changes_something(step):
             step.sender = self._sender
             step.number = next(self._numbers)
         is_own = step.sender == self._sender
         answered = self._take_answered() if is_own else []
         confirmed = self._confirmed_in(step.rows[0].month) if is_own and step.rows else -1
 
-        keys = [key.encode() for key in redis_steps.keys_of(step, self._names)]
-        argument = redis_steps.argument_of(step, now, last, answered, confirmed)
-        reply = pipeline.send(pack(b"EVALSHA", _SHA, b"%d" % len(keys), *keys, argument), time.monotonic() + timeout_s)
-        return _Sent(self, pipeline, reply, step, now, is_first_try=is_first_try)
+        keys = redis_steps.keys_of(step, self._names)
+        arguments = [redis_steps.argument_of(step, now, last, answered, confirmed)]
+        if step.claim is None:
+            return keys, arguments
+        claim_keys, claim_arguments = redis_steps.claim_call_of(step.claim, self._names)
+        return keys + claim_keys, arguments + claim_arguments
 
     def note_answer(self, step: Step, outcome: Outcome, *, is_first_try: bool) -> None:
         if step.sender != self._sender or not outcome.is_applied or step.mode == "undo":
@@ -175,6 +193,7 @@ class RedisStore:
     def close(self) -> None:
         pipeline, self._pipeline = self._pipeline, None
         if pipeline is not None:
+            self.interruptions += 1
             pipeline.close()
             with suppress(StoreError), _as_store_error():
                 self._check_usage_at_end()

@@ -5,7 +5,8 @@ The rule, which ``sql/step.sql`` and ``lua/step.lua`` both follow::
     an entry has room  =  used + open * estimate < amount  and  used + cost <= amount
 
 If an entry that ``REJECTS`` has no room, nothing changes. Otherwise each ``cost`` is added to its ``used``, each
-``opens`` to its ``open``, and the rows to the usage. A refund is a negative cost.
+``opens`` to its ``open``, and the rows to the usage. A refund is a negative cost. A step may also have a claim
+(``limits.py``), which is decided first. If that is refused, the step only joins lines.
 
 ``open`` counts the running requests whose cost may still change: to what they have spent, or to 0. It lapses a minute
 after the last of them began, because a worker that is killed closes nothing.
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from ezthrottle_provider.internal.quota_notation import Strategy
 from ezthrottle_provider.loops.steps import Steps
 
+from .limits import Answer, Claim
 from .plans import Plan
 
 type Kind = Strategy | Literal["keyed"]
@@ -90,6 +92,7 @@ class Step(Struct, array_like=True):
     # These are set once the step has been sent to Redis. Under them it is applied once, however often it is sent.
     sender: str = ""
     number: int = 0
+    claim: Claim | None = None
 
 
 class Count(Struct, gc=False):
@@ -128,7 +131,8 @@ class Count(Struct, gc=False):
 class Outcome(Struct, gc=False):
     is_applied: bool
     is_over: bool  # an entry that is checked had no room
-    counts: list[Count]  # one for each entry
+    counts: list[Count]  # one for each entry, or none if the claim is refused
+    answer: Answer | None = None  # None if an entry has rejected the step, or the store cannot be used
 
 
 class Sent(Protocol):
@@ -148,6 +152,7 @@ class Store(Protocol):
     name: str  # for the log
     is_remote: bool  # each step costs a round trip
     is_private: bool  # it is in this process's memory, so it needs no thread
+    interruptions: int  # how often replies may have been lost without an error
 
     def connect(self) -> None:
         """Prepare for ``send``, unless that is done."""

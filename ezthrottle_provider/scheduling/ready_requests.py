@@ -1,8 +1,7 @@
 """Finds the waiting requests that lack only a slot of a shared limit. They stand in its line (``line.py``).
 
-A request asks for its slots in one order: of its route's limit, its customer's, its tier's, the pool's total, and a
-server's. So no two requests wait for each other, and none takes a slot of the total that its own limit would not let it
-use.
+A request asks for its slots in one order: of its tier's total, the pool's, and a server's. So no two requests wait for
+each other.
 """
 
 from __future__ import annotations

@@ -165,6 +165,9 @@ class Protection[Ticket, Flow]:
     def attached(self, ticket: Ticket) -> None:
         """Record that a detached request has its slot again."""
 
+    def taken_back(self, now: float, ticket: Ticket) -> None:
+        """Record that a request that has ``started`` returns to its queue. Nothing can be learnt from it."""
+
     def ended(self, now: float, ticket: Ticket, *, has_run: bool) -> None:
         """Record the end of a request that has ``started``. Unless it ``has_run``, it never reached the app."""
 

@@ -11,17 +11,10 @@ configured tiers bound their number.
 
 from __future__ import annotations
 
-from itertools import islice
-from typing import Final
-
-from .allowances import SharedRateLimit
 from .callers import EQUAL_WEIGHT, Caller
 from .cost_estimates import CostProfile
 from .flows import Flow, PoolState, Ticket
 from .round_robin import RoundRobin
-
-# ``count_ready`` counts one request for each further member.
-_MAX_INSPECTED_MEMBERS: Final = 16
 
 
 def queue_of(pool: PoolState, caller: Caller) -> Flow:
@@ -58,30 +51,6 @@ def find_members(pool: PoolState, customer: Flow) -> list[Flow]:
 def is_capped(flow: Flow) -> bool:
     """Return whether a flow is a shared queue with a limit for its whole tier."""
     return flow.is_group and (flow.limits.max_concurrent is not None or flow.limits.rps is not None)
-
-
-def count_ready(flow: Flow) -> int:
-    """Return how many waiting requests could use a flow's limit, and so are worth a reservation.
-
-    In a shared queue, requests that a member's own limit holds back must not take the tier's from other processes.
-    """
-    if not flow.is_group:
-        return flow.waiting
-
-    assert flow.sublevel is not None
-    inspected = list(islice(flow.sublevel.upcoming(_MAX_INSPECTED_MEMBERS), _MAX_INSPECTED_MEMBERS))
-    others = flow.sublevel.active_count - len(inspected)
-    return others + sum(_count_ready_of_member(member) for member in inspected)
-
-
-def _count_ready_of_member(member: Flow) -> int:
-    ready = member.waiting
-    if member.limits.max_concurrent is not None:
-        ready = min(ready, member.limits.max_concurrent - member.in_flight)
-    if member.limits.rps is not None and isinstance(member.rate_limit, SharedRateLimit):
-        ready = min(ready, len(member.rate_limit.times))
-    # Only its turn shows whether an active member is held back.
-    return max(1, ready)
 
 
 def note_waiting(now: float, queue: Flow) -> None:

@@ -42,7 +42,7 @@ def predict_wait(leaf: Flow, requests: int, service_s: float) -> float:
         if limits.max_concurrent is not None:
             wait_s = max(wait_s, ahead * service_s / limits.max_concurrent)
         if limits.rps is not None:
-            # Only Redis may know how much of a burst is left.
+            # Only the ledger may know how much of a burst is left.
             wait_s = max(wait_s, (ahead - limits.burst + 1) / limits.rps)
     return wait_s
 

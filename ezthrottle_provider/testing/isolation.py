@@ -8,7 +8,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Container, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
@@ -127,7 +127,6 @@ def _reset(providers: list[Provider], *, resting: Container[Provider]) -> None:
 
         try:
             provider.reset_quotas()
-            _reset_shared_rates(provider)
         except (ConnectionError, RedisUnavailableError) as error:
             # The provider may be left over from a test whose Redis has ended.
             _log.warning("%s: its counts are not reset", error)
@@ -135,11 +134,3 @@ def _reset(providers: list[Provider], *, resting: Container[Provider]) -> None:
     for provider, thread in threads.items():
         if provider not in resting:
             thread.ensure_awake()
-
-
-def _reset_shared_rates(provider: Provider) -> None:
-    thread = provider.sync_thread
-    if thread is not None:
-        prefix = thread.names.key("pace:")
-        with closing(thread.connect()) as client:
-            client.delete(list(client.find_keys(prefix, prefix + "*")))

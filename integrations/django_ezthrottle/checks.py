@@ -26,7 +26,7 @@ from django.utils.module_loading import import_string
 from django.views import View
 
 from ezthrottle_provider.config import examine
-from ezthrottle_provider.config.checks import NEED_REDIS, depends_on_app
+from ezthrottle_provider.config.checks import depends_on_app
 from ezthrottle_provider.errors import ConfigError, Problem
 from ezthrottle_provider.inbound.middleware.view_methods import ignored_methods
 
@@ -73,8 +73,6 @@ def check_config_warnings(**options: Any) -> list[CheckMessage]:
     arguments = provider_arguments()
     found = examine(arguments["config"], framework=arguments["framework"])
     warnings = [one for one in found.warnings if not (found.config and depends_on_app(one, found.config))]
-    if arguments.get("redis") is not None:
-        warnings = [one for one in warnings if one.id not in NEED_REDIS]
     return [Warning(*_message_and_hint(warning), id="ezthrottle.W004") for warning in warnings]
 
 

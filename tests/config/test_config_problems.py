@@ -117,7 +117,6 @@ WARNINGS: list[tuple[dict[str, Any], str, str]] = [
     *each("W011", "max_queue", 10_000),
     ({**SHARED, "max_concurrent": 3}, "W012", "inbound.max_concurrent"),
     ({**SHARED, "tiers": {"unverified": {"max_concurrent": 3}}}, "W012", "inbound.tiers.unverified.max_concurrent"),
-    *each("W014", "max_concurrent_total", 2),
     ({"identify": "ip", "customers": {"a": {"key_hashes": [HASH]}}}, "W015", "inbound.identify"),
     *each("W016", "customers.a", {}),
     *each("W016", "tiers.gold", {}),

@@ -138,7 +138,6 @@ def test_both_quotas_are_exact_on_four_workers_with_redis(serve, store_server, n
     assert all(3500 < answer.retry_after_s <= 3600 for answer in at_ada if answer.status == 429)
     assert {401: 5, 429: len(from_one_address) - 5} == statuses(from_one_address)
     assert (200, 429) == (bob.status, ada.status)
-    assert "W014" not in site.server.output
     with redis.Redis.from_url(store_server.url) as client:
         assert [] == client.keys("*example.com*")
 

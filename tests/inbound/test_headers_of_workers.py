@@ -21,6 +21,8 @@ def announced(*, workers=3, cluster=None, keys=("anna",), **options):
     harness = AppHarness(app, **{"threads": 2, "max_concurrent": "auto", **options})
     harness.provider.hosting.count_processes = lambda: workers
     harness.provider.gate.scheduler.pools["default"].peers.cluster = cluster
+    if "max_concurrent_total" in options:
+        harness.provider.gate.scheduler.pools["default"].peers.total = options["max_concurrent_total"]
     for key in keys * 8:
         harness.provider.gate.tick()
         response = harness.request(key=key)

@@ -62,7 +62,7 @@ def naming_app(work, *, before=lambda scope: None, lookup_s=0.01):
         await asyncio.sleep(lookup_s)
         before(scope)
         await asyncio.sleep(lookup_s)
-        set_customer(scope, named_by(scope))
+        await set_customer_async(scope, named_by(scope))
         await work()
         await hello(scope, receive, send)
 
@@ -75,10 +75,10 @@ def test_a_plans_limit_holds_from_a_keys_first_wave():
     assert 2 == work.most
 
 
-def test_requests_that_start_before_the_first_is_named_escape():
+def test_requests_that_start_before_the_first_is_named_wait_in_set_customer():
     work = Work()
-    statuses_of(naming_app(work), [request("acme") for _ in range(9)], gap_s=0, tiers=FREE)
-    assert 9 == work.most
+    assert [200] * 9 == statuses_of(naming_app(work), [request("acme") for _ in range(9)], gap_s=0, tiers=FREE)
+    assert 2 == work.most
 
 
 def test_resolve_is_exact():
@@ -91,10 +91,10 @@ def test_resolve_is_exact():
     assert 2 == work.most
 
 
-def test_of_each_new_token_only_the_first_request_escapes():
+def test_a_new_token_does_not_escape():
     work = Work()
     statuses_of(naming_app(work), [request(f"acme.{number // 5}") for number in range(10)], tiers=FREE)
-    assert 3 == work.most
+    assert 2 == work.most
 
 
 def test_a_handler_that_names_a_user_and_then_its_organisation_has_one_customer():

@@ -75,7 +75,7 @@ def test_a_plan_neither_carries_a_name_nor_removes_one() -> None:
     provider.directory.remember(Customer("7", name="Acme"))
     provider.change(Customer("7", weight=2, name="Acme"))
     sent = json.loads(provider.controls.messages.entries["plan/7"][1])
-    assert {"id", "tier", "weight", "priority", "timezone", "billing_day", "quota"} == sent.keys()
+    assert {"id", "tier", "weight", "priority", "timezone", "quota"} == sent.keys()
     assert Customer("7", weight=2, name="Acme") == provider.directory.accounts["7"]
 
 

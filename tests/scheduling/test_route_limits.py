@@ -88,7 +88,7 @@ def test_a_wait_for_the_cleanup_of_the_last_export_is_no_reason_to_reject():
 def test_a_named_request_frees_its_address_and_takes_its_customers_slot():
     queue = SchedulerHarness(slots=8)
     first, of_address = (queue.submit(unverified_caller("ip:192.0.2.7"), **EXPORT) for _ in range(2))
-    queue.scheduler.count_for(queue.now, first, caller("acme"))
+    queue.scheduler.requeue_named(queue.now, first, caller("acme"), may_wait=True)
     assert [of_address] == queue.dispatch()
 
     known = queue.submit("acme", **EXPORT)
@@ -104,13 +104,31 @@ def test_a_named_request_counts_against_the_plan_for_as_long_as_it_runs(is_of_ti
         acme = Caller("acme", "key", True, Limits(), tier="free", account_queue=False, tier_limits=one)
     queue = SchedulerHarness(slots=8)
     first = queue.submit(unverified_caller("ip:192.0.2.7"))
-    queue.scheduler.count_for(queue.now, first, acme)
+    queue.scheduler.requeue_named(queue.now, first, acme, may_wait=True)
     queue.now += 60.0
     queue.scheduler.evict_idle(queue.now)
 
     second = queue.submit(acme)
     assert WAITING == second.state
     assert [second] == queue.finish(first)
+
+
+@pytest.mark.parametrize(
+    ("acme", "request_class"),
+    [(caller(limits=Limits(max_concurrent=1)), {}), (caller(), EXPORT)],
+    ids=["plan", "route"],
+)
+def test_a_named_request_waits_for_its_customers_slot_and_holds_none_meanwhile(acme, request_class):
+    queue = SchedulerHarness(slots=2)
+    known = queue.submit(acme, **request_class)
+    named = queue.submit(unverified_caller("ip:192.0.2.7"), **request_class)
+    stand_in = queue.scheduler.requeue_named(queue.now, named, acme, may_wait=True)
+    other = queue.submit("globex")
+    assert [WAITING, GRANTED] == states(stand_in, other)
+
+    assert [stand_in] == queue.finish(known)
+    assert (State.FINISHED, True) == (stand_in.state, named.holds_slot)
+    assert WAITING == queue.submit(acme, **request_class).state
 
 
 KINDS = ((), EXPORT["limits"], (ROUTER,), (*EXPORT["limits"], ROUTER))

@@ -8,8 +8,6 @@ from collections import Counter
 import pytest
 
 from ezthrottle_provider.scheduling import Caller, Limits, State, customers_to_report, is_within_share, share_of
-from ezthrottle_provider.sharing.exchange.messages import ReserveReply
-from ezthrottle_provider.sharing.exchange.rate_reservations import RateSync
 from testsupport.inbound.scheduler_harness import EQUAL, SchedulerHarness, caller
 
 pytestmark = pytest.mark.unit
@@ -178,34 +176,3 @@ def test_a_wait_for_the_rate_of_a_tier_is_predicted():
     anna = member("anna", total=Limits(rps=1))
     *_, last = [harness.submit(anna) for _ in range(6)]
     assert ("predicted_wait", 5.0) == (last.reason, last.predicted_s)
-
-
-def reserve(harness, sync, names):
-    """Answer one request for send times as Redis would: one time, now, for each of these limits."""
-    request = sync.build_request(harness.now)
-    times = tuple((0,) if one.name in names else () for one in request.reservations)
-    sync.apply_reply(harness.now, request, ReserveReply(0, times))
-    return harness.dispatch()
-
-
-def test_a_request_starts_although_its_own_time_and_that_of_its_tier_are_far_apart():
-    harness = SchedulerHarness(8)
-    sync = RateSync(harness.scheduler, harness.scheduler.share_limits({}))
-    ticket = harness.submit(member("anna", Limits(rps=1), total=Limits(rps=1)))
-    assert [] == reserve(harness, sync, ["anna"])
-    harness.now += 0.5
-    assert [ticket] == reserve(harness, sync, ["tier:free"])
-
-
-@pytest.mark.parametrize("make", [caller, lambda limits: member("anna", total=limits)], ids=["customer", "tier"])
-def test_a_shared_rate_works_after_an_abandoned_request_and_a_long_pause(make):
-    harness = SchedulerHarness(8)
-    sync = RateSync(harness.scheduler, harness.scheduler.share_limits({}))
-    sender = make(limits=Limits(rps=1))
-    harness.scheduler.cancel(harness.now, harness.submit(sender))
-    for _ in range(2):
-        sync.build_request(harness.now)
-        harness.dispatch(60.0)
-
-    ticket = harness.submit(sender)
-    assert [ticket] == reserve(harness, sync, [sender.queue_name])

@@ -16,6 +16,8 @@ SITE = "tests.sharing.plan_site"
 UVICORN = f"uvicorn --factory {SITE}:{{app}} --port {{port}} --workers {{workers}} --timeout-keep-alive 600"
 GUNICORN = f"gunicorn {SITE}:{{app}}() --bind 127.0.0.1:{{port}} --workers {{workers}} --keep-alive 600"
 THREADS = GUNICORN + " --threads 32"
+GEVENT = GUNICORN + " -k gevent"
+TRIO = f"hypercorn {SITE}:{{app}}() --bind 127.0.0.1:{{port}} --workers {{workers}} -k trio --keep-alive 600"
 FAIR_WORKER = THREADS + " -k gunicorn_ezthrottle.FairWorker"
 
 
@@ -61,6 +63,10 @@ class Servers(ExitStack):
 
     def connect_to_each(self, *, pins_workers=True):
         """Return a new connection to each worker; unless that ``pins_workers``, to each server."""
+        return list(self.connect_to_workers(pins_workers=pins_workers).values())
+
+    def connect_to_workers(self, *, pins_workers=True):
+        """The same, by process id."""
         found = {}
 
         def add_some(port):
@@ -71,13 +77,18 @@ class Servers(ExitStack):
 
         for port in self.ports:
             until(lambda port=port: add_some(port))
-        return [connection for by_pid in found.values() for connection in by_pid.values()]
+        return {pid: connection for by_pid in found.values() for pid, connection in by_pid.items()}
 
     @property
     def started(self):
         """How many requests have begun to be held since ``end_requests``."""
         file = self._signals / f"{self._hold}.started"
         return len(file.read_text().split()) if file.exists() else 0
+
+    def spans(self, customer):
+        """Return when each request with ``?seconds`` of a customer has begun and ended its work, in order."""
+        lines = (self._signals / f"{customer}.spans").read_text().splitlines()
+        return sorted(tuple(map(float, line.split())) for line in lines)
 
     def send(self, connection, path, key, *, is_held=True):
         query = f"hold={self._hold}" if is_held else ""

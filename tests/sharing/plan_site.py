@@ -1,16 +1,17 @@
 """An app in each framework, with the settings in OPTIONS. A key is ``TIER-CUSTOMER``, and perhaps ``-ANYTHING``.
 
-A request with ``?hold=NAME`` adds a line to the file NAME.started, and ends once the file NAME.ended exists. Both are
-in the folder SIGNALS, which all servers share.
+A request with ``?hold=NAME`` adds a line to the file NAME.started, and ends once the file NAME.ended exists. One with
+``?seconds=N`` works for so long, and adds its times to CUSTOMER.spans. All servers have these in the folder SIGNALS.
 """
 
-import asyncio
 import json
 import os
 import time
 from pathlib import Path
 
-from ezthrottle_provider import Customer, set_customer, take_quota_async
+import anyio
+
+from ezthrottle_provider import Customer, set_customer, set_customer_async, take_quota_async
 
 OPTIONS = json.loads(os.environ["OPTIONS"])
 SIGNALS = Path(os.environ["SIGNALS"])
@@ -23,8 +24,13 @@ def customer_of(key):
     return Customer(name, tier=tier)
 
 
-def pauses(name):
-    """Yield for as long as a request is held."""
+def pauses(request, name, seconds):
+    """Yield the times for which a request sleeps."""
+    if seconds:
+        began = time.time()
+        yield float(seconds)
+        with (SIGNALS / f"{customer_of(request.headers['authorization']).id}.spans").open("a") as lines:
+            lines.write(f"{began} {time.time()}\n")
     if name:
         with (SIGNALS / f"{name}.started").open("a") as lines:
             lines.write("request\n")
@@ -34,6 +40,7 @@ def pauses(name):
 
 def fastapi():
     from fastapi import Depends, FastAPI, Request
+    from fastapi.responses import StreamingResponse
 
     from starlette_ezthrottle import FairQueueMiddleware, policy
 
@@ -41,13 +48,21 @@ def fastapi():
     app.add_middleware(FairQueueMiddleware, **OPTIONS)
     app.get("/-/pid")(lambda: os.getpid())
 
-    async def work(request: Request, hold: str = "", login: str = ""):
+    async def work(request: Request, hold: str = "", login: str = "", seconds: str = ""):
         if "resolve" not in OPTIONS:
-            set_customer(request, customer_of(request.headers["authorization"]))
+            await set_customer_async(request, customer_of(request.headers["authorization"]))
         if login:
             await take_quota_async(request, {"logins": 1}, key=login, quota="10/hour")
-        for pause_s in pauses(hold):
-            await asyncio.sleep(pause_s)
+        for pause_s in pauses(request, hold, seconds):
+            await anyio.sleep(pause_s)
+
+    async def answer():
+        yield "Hello"
+        await anyio.sleep_forever()
+
+    @app.get("/chat", dependencies=[Depends(policy(max_concurrent=1))])
+    async def chat():
+        return StreamingResponse(answer())
 
     app.get("/export", dependencies=[Depends(policy(max_concurrent=1))])(work)
     app.get("/{other}")(work)
@@ -61,7 +76,7 @@ def work_in_thread(request, query):
         set_customer(request, customer_of(request.headers["authorization"]))
     if "login" in query:
         take_quota(request, {"logins": 1}, key=query["login"], quota="10/hour")
-    for pause_s in pauses(query.get("hold")):
+    for pause_s in pauses(request, query.get("hold"), query.get("seconds")):
         time.sleep(pause_s)
 
 

@@ -1,4 +1,4 @@
-"""The manual's table of what is shared, on real servers: how often does a customer get each limit?"""
+"""The manual's word on what is shared, on real servers: how often does a customer get each limit?"""
 
 import re
 from itertools import count
@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 import pytest
 
+from ezthrottle_provider.config import CustomerEntry, InboundConfig, Route, Tier
+from ezthrottle_provider.config.schema import options_of
 from tests.sharing.plan_servers import FAIR_WORKER, SITE, THREADS, UVICORN, Servers, has_response, status_of
 from testsupport.helpers import ROOT, until
 
@@ -13,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 
 class Limit(NamedTuple):
-    name: str  # the first cell of its row in the manual
+    name: str  # as the manual has it
     amount: int
     tier: str = "default"
     path: str = "/work"
@@ -22,20 +24,19 @@ class Limit(NamedTuple):
 
 
 RARE = 0.001  # requests a second, so that only a burst starts
-# A request that gives up before Redis has answered has used its start, and at this rate no other follows.
-AWAITS_REDIS = (("max_wait", 2),)
 LIMITS = (
-    Limit("`rps` of a tier or customer", 3, tier="paced", options=AWAITS_REDIS),
-    Limit("`max_concurrent` of a tier or customer", 3, tier="capped"),
-    Limit("`max_concurrent` of a route", 3, path="/limited"),
-    Limit("`rps_total` of a tier", 1, tier="allpaced", options=AWAITS_REDIS, is_of_all_customers=True),
+    Limit("`rps`", 1, tier="steady"),
+    Limit("`burst`", 3, tier="paced"),
+    Limit("`max_concurrent` of a customer, tier", 3, tier="capped"),
+    Limit("or route", 3, path="/limited"),
+    Limit("`rps_total`", 1, tier="allpaced", is_of_all_customers=True),
     Limit("`max_concurrent_total` of a tier", 3, tier="allcapped", is_of_all_customers=True),
-    Limit("`max_concurrent_total` of the app", 3, options=(("max_concurrent_total", 3),), is_of_all_customers=True),
-    Limit("a quota", 10, tier="counted"),
-    Limit("a quota with a `strategy`", 10, tier="exact"),
-    Limit("a quota with a `key`", 10, path="/work?login=ada", is_of_all_customers=True),
+    Limit("or the app", 3, options=(("max_concurrent_total", 3),), is_of_all_customers=True),
+    Limit("Quotas", 10, tier="counted"),
+    Limit("Quotas", 10, tier="exact"),
+    Limit("Quotas", 10, path="/work?login=ada", is_of_all_customers=True),
     Limit("`max_concurrent` of the app", 3, options=(("max_concurrent", 3),), is_of_all_customers=True),
-    Limit("`max_concurrent` of a route pool", 3, path="/pooled", is_of_all_customers=True),
+    Limit("route pool", 3, path="/pooled", is_of_all_customers=True),
     Limit("`max_streams`", 3, path="/stream"),
 )
 OPTIONS = {
@@ -44,6 +45,7 @@ OPTIONS = {
     "reserve": False,
     "max_streams": 3,
     "tiers": {
+        "steady": {"rps": RARE},
         "paced": {"rps": RARE, "burst": 3},
         "capped": {"max_concurrent": 3},
         "allpaced": {"shared_queue": True, "rps_total": RARE},
@@ -61,25 +63,25 @@ OPTIONS = {
 
 
 class Layout(NamedTuple):
-    column: str  # in the manual
     command: str
     servers: int
     workers: int
+    has_redis: bool = False
 
 
 LAYOUTS = {
-    "one worker": Layout("Without Redis", UVICORN, 1, 1),
-    "several workers": Layout("Without Redis", UVICORN, 1, 2),
-    "several workers of FairWorker": Layout("`FairWorker` without Redis", FAIR_WORKER, 1, 2),
-    "several servers with Redis": Layout("With Redis", UVICORN, 2, 1),
-    "several servers of FairWorker with Redis": Layout("With Redis", FAIR_WORKER, 2, 1),
+    "one worker": Layout(UVICORN, 1, 1),
+    "several workers": Layout(UVICORN, 1, 2),
+    "several workers of FairWorker": Layout(FAIR_WORKER, 1, 2),
+    "several servers with Redis": Layout(UVICORN, 2, 1, has_redis=True),
+    "several servers of FairWorker with Redis": Layout(FAIR_WORKER, 2, 1, has_redis=True),
 }
 
 
-def table_of_the_manual():
+def sentences_of_the_manual():
+    """Return that on the shared limits, and that on those of each worker."""
     section = (ROOT / "docs/deploy.md").read_text().partition("## What is shared")[2].partition("\n#")[0]
-    head, _, *rows = [re.split(r" ?\| ?", line)[1:-1] for line in section.splitlines() if line.startswith("|")]
-    return {name: dict(zip(head[1:], cells, strict=True)) for name, *cells in rows}
+    return " ".join(section.split()).split(". ")
 
 
 def times_granted(servers, layout, limit, *, expected):
@@ -92,7 +94,7 @@ def times_granted(servers, layout, limit, *, expected):
         keys = [f"{limit.tier}-{name}{len(limit.path)}" for name in names]
         return any([servers.is_admitted(one, limit.path, key) for one, key in zip(connections, keys, strict=True)])  # noqa: C419
 
-    # On a busy machine, a request may be rejected before Redis has answered.
+    # On a busy machine, a request may be rejected before the line of a total has answered.
     until(lambda: servers.started >= expected * limit.amount, admits_any, within_s=20)
     until(lambda: not admits_any() or servers.started > 3 * limit.amount)
     admitted = servers.started
@@ -101,14 +103,21 @@ def times_granted(servers, layout, limit, *, expected):
 
 
 def test_the_manual_lists_the_limits_that_are_tried():
-    assert [limit.name for limit in LIMITS] == list(table_of_the_manual())
+    shared, of_each_worker = sentences_of_the_manual()
+    assert all((limit.name in shared) != (limit.name in of_each_worker) for limit in LIMITS)
+
+    tables = (InboundConfig, Tier, CustomerEntry, Route)
+    keys = {
+        key for table in tables for key in options_of(table) if re.match("rps|burst|max_concurrent|max_streams", key)
+    }
+    assert keys == set(re.findall("`(.+?)`", shared + of_each_worker))
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_each_limit_holds_where_the_manual_says(name, server, tmp_path):
     layout = LAYOUTS[name]
-    times = {"each worker": layout.servers * layout.workers, "each server": layout.servers, "all": 1}
-    expected = {limit: times[columns[layout.column]] for limit, columns in table_of_the_manual().items()}
+    shared, _ = sentences_of_the_manual()
+    expected = {limit: 1 if limit.name in shared else layout.servers * layout.workers for limit in LIMITS}
 
     found = {}
     for options in dict.fromkeys(limit.options for limit in LIMITS):
@@ -118,11 +127,11 @@ def test_each_limit_holds_where_the_manual_says(name, server, tmp_path):
             app="fastapi" if layout.command == UVICORN else "flask",
             servers=layout.servers,
             workers=layout.workers,
-            redis=server if layout.column == "With Redis" else None,
+            redis=server if layout.has_redis else None,
             **OPTIONS | dict(options),
         ) as servers:
             for limit in (one for one in LIMITS if one.options == options):
-                found[limit.name] = times_granted(servers, layout, limit, expected=expected[limit.name])
+                found[limit] = times_granted(servers, layout, limit, expected=expected[limit])
         for signal in tmp_path.glob("hold*"):
             signal.unlink()
     assert expected == found

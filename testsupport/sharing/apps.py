@@ -97,8 +97,7 @@ class Api:
         }
         if sync_thread is not None:
             sharing = sync_thread.state
-            limits = {"c/" + name: one.held for name, (one, _) in sharing.shares.customer_leases.items()}
-            limits |= {"t/" + name: one.held for name, one in sharing.shares.pool_leases.items()}
+            limits = {line.name: line.held for line in sharing.shares.lines()}
             state |= {
                 "process": sharing.process,
                 "alone": sharing.alone,

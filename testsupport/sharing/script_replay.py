@@ -29,9 +29,9 @@ local function test_wake(channel, message) redis.call('RPUSH', 'test:wakes', cha
 """
 # What is replaced, and how often each script must have it: a script that reads another clock is not under test.
 SEAMS = {
-    "redis.call('TIME')": ("test_clock", {"charge": 1, "line": 1, "reserve": 1, "bursts": 1, "census": 1}),
-    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "line": 2, "reserve": 2, "bursts": 1, "census": 1}),
-    "redis.pcall('PUBLISH', ": ("test_wake(", {"line": 1}),
+    "redis.call('TIME')": ("test_clock", {"charge": 1, "line": 1, "claim": 1, "bursts": 1, "census": 1}),
+    "redis.call('PEXPIRE', ": ("test_end(", {"charge": 1, "line": 2, "claim": 1, "bursts": 1, "census": 1}),
+    "redis.pcall('PUBLISH', ": ("test_wake(", {"line": 1, "claim": 1}),
 }
 
 

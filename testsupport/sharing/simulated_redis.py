@@ -11,7 +11,7 @@ from os import getpid
 
 import redis
 
-from ezthrottle_provider.sharing.connection.scripts import BURSTS, CENSUS, CHARGE, LINE, RESERVE
+from ezthrottle_provider.sharing.connection.scripts import BURSTS, CENSUS, CHARGE, LINE
 from ezthrottle_provider.sharing.exchange.round_trip import parse_answers, render_calls
 from ezthrottle_provider.sharing.exchange.state import ProcessState
 from ezthrottle_provider.testing import redis_server
@@ -38,7 +38,7 @@ class SimulatedRedis:
         self._calls = Counter()  # by script
         self._cpu_s = 0.0
         self._outage_s = outage_s
-        self._replay = Replay(_client_of(getpid()), CHARGE, LINE, RESERVE, BURSTS, CENSUS)
+        self._replay = Replay(_client_of(getpid()), CHARGE, LINE, BURSTS, CENSUS)
         self._members = {}
         self._numbers = count()
 

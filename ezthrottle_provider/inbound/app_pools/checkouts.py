@@ -15,9 +15,9 @@ from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.scope import CUSTOMER
 from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller
 from ezthrottle_provider.scheduling.callers import NO_KEY
-from ezthrottle_provider.scheduling.semaphore.claims import Borrower, PlaceClaim
+from ezthrottle_provider.scheduling.semaphore.claims import Borrower, PlaceClaim, VisitedSemaphore
 
-from .app_pool import AppPool
+from .app_pool import AppPool, enter_all_claims
 
 
 class RequestBorrower(Borrower):
@@ -38,6 +38,11 @@ class RequestBorrower(Borrower):
     def named_account(self) -> str:
         request = self.request()
         return "" if request is None else request.named_account()
+
+    def held_pools(self) -> list[VisitedSemaphore]:
+        """Return the pools of which the request holds a place."""
+        enter_all_claims()
+        return [pool for pool, visit in tuple(self.visits.items()) if visit.held]
 
     def is_in_statement(self) -> bool:
         request = self.request()

@@ -12,12 +12,13 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from ezthrottle_provider.config import CustomerEntry, Tier
-from ezthrottle_provider.config.overrides import ReweightedEntry
+from ezthrottle_provider.config.overrides import OverriddenEntry
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.internal.request_keys import Key, key_bytes, public_hash
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 
 _BUILTIN_TIERS: Final = ("default", "unverified")
+_LIMITS: Final = ("rps", "burst", "max_concurrent")
 _DEFAULT_LIMITS: Final = Limits()
 _NO_OVERRIDES: Final = CustomerEntry()
 _MAX_REPORTED_TIERS: Final = 100
@@ -31,32 +32,37 @@ logger = logging.getLogger("ezthrottle_provider.inbound.identity.directory")
 
 
 class CustomerLimits(Limits):
-    """The effective limits of one customer. ``resolved_weight`` is from the user's key lookup (``resolve``), if any."""
+    """The effective limits of one customer. ``stated`` has those that its ``Customer`` brings, by name."""
 
-    __slots__ = ("__weakref__", "resolved_weight", "tier")
+    __slots__ = ("__weakref__", "stated", "tier")
 
     def __init__(self) -> None:
         super().__init__()
         self.tier = ""
-        self.resolved_weight: float | None = None
+        self.stated: dict[str, float] = {}
 
 
 class CallerFactory:
     """The configured tiers and customers, and their limits. ``update`` and building a caller need the directory's lock.
 
-    ``accounts`` is the directory's live table of the customers that were reported or resolved, by id.
+    ``accounts`` is the directory's live table of the customers that were reported or resolved, by id. ``on_limits`` is
+    called when the first of them brings a rate or a concurrency limit.
     """
 
-    def __init__(self, accounts: Mapping[str, Customer], on_failure: Callable[[str], None]) -> None:
+    def __init__(
+        self, accounts: Mapping[str, Customer], on_failure: Callable[[str], None], on_limits: Callable[[], None]
+    ) -> None:
         self.tiers: dict[str, Tier] = {}
         self.customers: dict[str, CustomerEntry] = {}
         self.ids_by_key_hash: dict[str, str] = {}
         self.tier_limits = {name: Limits() for name in _BUILTIN_TIERS}
         self._queue_limits: dict[str, Limits] = {}  # by tier: those of its shared queue as a whole
         self._customer_limits: WeakValueDictionary[str, CustomerLimits] = WeakValueDictionary()
+        self.has_stated_limits = False  # some ``Customer`` has brought a rate or a concurrency limit
         self._unknown_tiers: set[str] = set()
         self._accounts = accounts
         self._on_failure = on_failure
+        self._on_limits = on_limits
 
     def update(self, tiers: Mapping[str, Tier], customers: Mapping[str, CustomerEntry]) -> None:
         """Replace the config, and update the limits that existing callers refer to."""
@@ -121,7 +127,7 @@ class CallerFactory:
         if known and (known.timezone or known.billing_day):
             calendar = (known.timezone, known.billing_day)
 
-        limits = self._own_limits(account, tier, weight) or self.tier_limits[tier]
+        limits = self._own_limits(account, tier, _stated_limits(weight, known)) or self.tier_limits[tier]
         caller = Caller(account, key, verified, limits, priority, tier, True, is_anonymous, calendar)
         if settings is not None and settings.shared_queue:
             caller.account_queue = False
@@ -135,38 +141,45 @@ class CallerFactory:
             logger.warning("a customer has the unknown tier %r: add it to tiers; until then it counts as default", name)
         self._on_failure("UnknownTier")
 
-    def _own_limits(self, account: str, tier: str, weight: float | None) -> CustomerLimits | None:
+    def _own_limits(self, account: str, tier: str, stated: dict[str, float]) -> CustomerLimits | None:
         """Return the up-to-date limits of a customer, or None if it simply has those of its tier."""
         own = self._customer_limits.get(account)
-        # Replace the object if the tier has changed: the scheduler then rechecks requests that the old limits blocked.
-        if own is None or own.tier != tier:
-            if weight is None and self._config_entry(account) is None:
+        # Replace the object if the plan has changed: the scheduler then rechecks requests that the old limits blocked.
+        if own is None or own.tier != tier or any(own.stated.get(name) != stated.get(name) for name in _LIMITS):
+            if not stated and self._config_entry(account) is None:
                 return None
             own = CustomerLimits()
             self._customer_limits[account] = own
 
-        if weight is not None:
-            weight = min(max(weight, _MIN_WEIGHT), _MAX_WEIGHT)
+        if not self.has_stated_limits and not stated.keys().isdisjoint(_LIMITS):
+            self.has_stated_limits = True
+            self._on_limits()
         own.tier = tier
-        own.resolved_weight = weight
+        own.stated = stated
         self._refresh_limits(account, own)
         return own
 
     def _refresh_limits(self, account: str, own: CustomerLimits) -> None:
         tier = self.tier_limits.get(own.tier, self.tier_limits["default"])
         entry = self._config_entry(account) or _NO_OVERRIDES
-        resolved_weight = None if isinstance(entry, ReweightedEntry) else own.resolved_weight
+        overridden = entry.overridden if isinstance(entry, OverriddenEntry) else ()
 
         # Assign each value only once: the scheduler may read it at any time, and must not see an intermediate value.
-        own.weight = _coalesce(resolved_weight, _coalesce(entry.weight, tier.weight))
-        own.rps = _coalesce(entry.rps, tier.rps)
-        own.burst = _coalesce(entry.burst, tier.burst)
-        own.max_concurrent = _coalesce(entry.max_concurrent, tier.max_concurrent)
+        for name in ("weight", *_LIMITS):
+            configured = _coalesce(getattr(entry, name), getattr(tier, name))
+            setattr(own, name, configured if name in overridden else own.stated.get(name, configured))
 
     def _config_entry(self, account: str) -> CustomerEntry | None:
         """Return the entry that the config has under an account's id, or under its full name ("ip:192.0.2.7")."""
         entry = self.customers.get(account[3:]) if account.startswith("id:") else None
         return entry or self.customers.get(account)
+
+
+def _stated_limits(weight: float | None, customer: Customer | None) -> dict[str, float]:
+    stated = {} if weight is None else {"weight": min(max(weight, _MIN_WEIGHT), _MAX_WEIGHT)}
+    if customer is not None and (customer.rps or customer.burst or customer.max_concurrent):
+        stated |= {name: value for name in _LIMITS if (value := getattr(customer, name))}
+    return stated
 
 
 def _coalesce[T](value: T | None, default: T) -> T:

@@ -7,7 +7,7 @@ request that would take the last free sync worker.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 from weakref import ref
 
@@ -38,10 +38,11 @@ _WAITING: Final = State.WAITING
 class BlockingAdmission(Admission):
     """Waits for its slot by blocking its thread."""
 
-    __slots__ = ("_has_left_server", "_in_table", "_may_have_waited", "_outer", "_watched_since")
+    __slots__ = ("_environ", "_has_left_server", "_in_table", "_may_have_waited", "_outer", "_watched_since")
 
     def __init__(self, provider: Provider, scope: Scope, policy: RoutePolicy | None = None) -> None:
         super().__init__(provider, scope, policy)
+        self._environ: Mapping[str, Any] | None = None  # while it ``charge``s
         self._may_have_waited = True  # for long enough that its client may have left
         self._has_left_server = False  # an ``EarlyAdmission`` has measured its wait there
         self._watched_since: float | None = None  # when it left the server's queue, if that queue is being watched
@@ -113,7 +114,17 @@ class BlockingAdmission(Admission):
             return None
 
         refusal = self.after_wait()
-        return run_blocking(self.charge()) if self.must_charge else refusal
+        if not self.must_charge:
+            return refusal
+        # The environ may refer to this object.
+        self._environ = environ
+        try:
+            return run_blocking(self.charge())
+        finally:
+            self._environ = None
+
+    def disconnect_check(self) -> Callable[[], bool] | None:
+        return super().disconnect_check() if self._environ is None else wsgi_disconnect_check(self._environ)
 
     def _wait(self, ticket: Ticket, environ: Mapping[str, Any]) -> None:
         gate = self.provider.gate

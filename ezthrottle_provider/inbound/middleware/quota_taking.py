@@ -7,13 +7,11 @@ from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.cost import parse_credit
-from ezthrottle_provider.inbound.provider import Provider, provider_of
+from ezthrottle_provider.inbound.provider import provider_of
 from ezthrottle_provider.inbound.quotas.keyed import KeyedCost
 from ezthrottle_provider.inbound.scope import (
     loaded_user,
-    merge_app_values,
     reported_customer,
-    scope_of,
     scope_or_environ,
     ticket_of,
 )
@@ -23,6 +21,7 @@ from ezthrottle_provider.loops.steps import Steps, run_async, run_blocking
 from ezthrottle_provider.scheduling import Ticket
 
 from .admission import RUNNING_REQUEST
+from .late_metering import start_metering
 from .metering import Meter
 from .outside_queue import note_call_outside_queue, warn_if_not_queued
 
@@ -104,32 +103,6 @@ def _has_left_queue(ticket: Ticket) -> bool:
         return False
     admission = RUNNING_REQUEST.get()
     return admission is None or admission.has_ended
-
-
-def start_metering(provider: Provider, ticket: Ticket, request: Any) -> Meter:
-    """Return a meter for a request that had no quota when it arrived. Other requests stay on the fast path."""
-    # The fast path does not look for the off switch.
-    provider.controls.poll(provider.gate.clock())
-
-    admission = RUNNING_REQUEST.get()
-    # A thread that the handler has started may know no request, or another one.
-    if admission is not None and admission.ticket is not ticket:
-        admission = None
-    scope = copy_scope(request) if admission is None else admission.scope
-    merge_app_values(ticket, scope)
-
-    policy: Any = ticket.request_class  # a RoutePolicy
-    meter = Meter(provider, scope, policy, ticket.caller)
-    meter.attach(ticket)
-    if admission is not None:
-        # The admission lets the meter replace an error response by the 429.
-        admission.meter = meter
-    return meter
-
-
-def copy_scope(request: Any) -> dict[str, Any]:
-    copy = dict(scope_or_environ(request))
-    return scope_of(copy) if "REQUEST_METHOD" in copy else copy
 
 
 def reported_by(request: Any) -> Any:

@@ -78,7 +78,7 @@ class Storage:
 
         # The ledger outlives its provider, so it must not keep the config, whose ``resolve`` may refer to the app.
         place = InboundConfig(state_dir=self._config.state_dir, namespace=self._config.namespace)
-        file = partial(_file_beside_redis, place, self._usage_db)
+        file = (lambda: None) if THIS_SERVER.is_dispatcher else partial(_file_beside_redis, place, self._usage_db)
         spool = Spool(lambda: (path := file()) and Path(f"{path}-unsent-{scope}"))
         self.ledger.use(RedisStore(new_client, client, names, spool=spool, file=file))
         self.is_chosen = True
@@ -102,6 +102,11 @@ class Storage:
         elif self._user in (None, "script"):
             self._choose("script")
 
+    @property
+    def is_of_server(self) -> bool:
+        """Whether the requests of this process are a server's, and no test's."""
+        return self._user == "server"
+
     def keeps_plans(self) -> bool:
         if not self.is_chosen and (self._usage_db or self._is_in_server()):
             self.choose()
@@ -113,8 +118,7 @@ class Storage:
         self.ledger.store.reset()
 
     def _choose(self, user: _User) -> None:
-        # The workers of a dispatcher have the ledger.
-        if self.is_chosen or THIS_SERVER.is_dispatcher:
+        if self.is_chosen:
             return
         if is_test_process():
             user = "test run"
@@ -133,6 +137,8 @@ class Storage:
             self.is_chosen = user in ("server", "test run")
 
     def _file_for(self, user: _User) -> Path | None:
+        if THIS_SERVER.is_dispatcher:
+            return THIS_SERVER.ledger_file
         if self._usage_db:
             return self._usage_db if user in ("server", "script") or not self._is_served(self._usage_db) else None
         if user in ("test client", "test run"):

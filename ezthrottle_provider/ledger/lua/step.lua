@@ -1,7 +1,7 @@
 --[[ step: applies a step of the ledger (steps.py has the rule), once. The twin of sql/step.sql.
 
 redis_store.py prepends the scripts of `limits` as the functions acquire_moving, read_moving, acquire_sliding and
-read_sliding, each of which takes KEYS and ARGV.
+read_sliding, each of which takes KEYS and ARGV. It also prepends limits.lua.
 
 KEYS    with one hash tag
     1 receipts  hash  number of a step -> 1 if it is applied, 2 if also over quota, 0 if it must not be
@@ -13,12 +13,15 @@ KEYS    with one hash tag
       second    a fixed window: the refunded whole units; a sliding one: the previous window
       state     JSON; see parse_state
     then one for each row: its month (redis_report.py)
+    then those of its claim, if it has one (limits.lua)
 ARGV    1 JSON: [mode, sender, number, answered, confirmed, now, entries, floors, rows]
         answered: the numbers whose receipts are no longer needed
         confirmed: the sender's last number that Redis has confirmed for the first row's month; -1 if it is not kept
         floors: for each entry 0, or the [units, refunds, seconds left] that Redis has confirmed, in case it has lost them
         rows: each [month, field, requests, over_quota, tokens]
-Returns a status, as JSON: [is_applied, is_over, the arguments of `Count.of` for each entry]
+        2, 3: with a claim, those of claim.lua
+Returns a status, as JSON: [is_applied, is_over, the arguments of `Count.of` for each entry, the claim's Answer or null]
+        A claim that is refused leaves the entries out
 
 Modes   try, add  see steps.py. A step that is applied already changes nothing, and is answered as it was
         undo      takes the step back if it is applied, and keeps it from being applied later
@@ -255,6 +258,17 @@ end
 
 -- Decide
 
+local receipt = number > 0 and tonumber(redis.call('HGET', KEYS[1], number))
+local was_applied = receipt and receipt > 0
+
+local is_granted, apply_claim = true, nil
+if ARGV[2] then is_granted, apply_claim = decide_claim(ARGV[2], ARGV[3], 3 + 3 * #entries + #rows, now(), was_applied) end
+if not is_granted then
+  local answer = apply_claim()
+  if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
+  return {ok = '[0,0,' .. answer .. ']'}
+end
+
 local counters = {}
 local is_over, is_rejected = false, false
 for i = 1, #entries do
@@ -266,8 +280,6 @@ for i = 1, #entries do
   end
 end
 
-local receipt = number > 0 and tonumber(redis.call('HGET', KEYS[1], number))
-local was_applied = receipt and receipt > 0
 if was_applied then is_over, is_rejected = receipt == 2, false end
 if receipt == 0 and mode == 'try' then is_over, is_rejected = true, true end
 
@@ -298,4 +310,5 @@ for i, e in ipairs(counters) do
     state.open and now() - state.opened_at or 0, state.mean or 0, e.is_alert and 1 or 0, e.is_shared and 1 or 0, e.refunded)
 end
 for i = 1, sign ~= 0 and #rows or 0 do add_row(i, sign, is_over) end
+if apply_claim then reply[#reply + 1] = is_rejected and 'null' or apply_claim() end
 return {ok = '[' .. table.concat(reply, ',') .. ']'}

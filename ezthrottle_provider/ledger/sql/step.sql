@@ -3,7 +3,7 @@
 -- A step is one INSERT into a view. One statement is one call into SQLite, so the file's lock is never held while its
 -- holder waits for Python's GIL. An entry that rejects aborts the statement. Afterwards `answer` has the counts.
 --
--- Each inserted row has an entry and a row of usage, either of which may be NULL. The usage is in the last rows.
+-- Each inserted row has an entry, a row of usage and a swap, any of which may be NULL. The usage is in the last rows.
 -- A step with only fixed windows goes to `part`. Any other goes to `any_part`, which does more before and after.
 --
 -- All of this belongs to one connection. Nothing here is stored in the file. The constants are those of steps.py.
@@ -11,8 +11,9 @@
 CREATE TEMP VIEW part (
     now, may_reject, entries, position,
     account, label, kind, amount, length_s, ends, "check", cost, opens, estimate, alert_at, holds_open, is_sample, spare,
-    month, customer, tier, requests, over_quota, tokens
-) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0;
+    month, customer, tier, requests, over_quota, tokens,
+    swapped, state_before, state_after, state_ends
+) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0;
 CREATE TEMP VIEW any_part AS SELECT * FROM part;
 
 -- It has a row for each position. A counter that is not found has the defaults, and no `ends`.
@@ -32,6 +33,8 @@ CREATE TEMP TABLE answer (
 );
 
 CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
+    INSERT INTO swap SELECT new.swapped, new.state_before, new.state_after, new.state_ends WHERE new.swapped IS NOT NULL;
+
     -- Read the counter. The clock may have been set back.
     UPDATE answer SET label = new.label, is_over = 0, is_alert = 0,
         (ends, used, previous, weighted, open, opened_at, mean, alerted) = (
@@ -88,6 +91,14 @@ CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
     ON CONFLICT (month, customer, tier) DO UPDATE SET tokens = tokens + excluded.tokens;
 END;
 
+-- See file_limits.py.
+CREATE TEMP VIEW swap (name, state_before, state_after, ends) AS SELECT 0, 0, 0, 0;
+CREATE TEMP TRIGGER swap INSTEAD OF INSERT ON swap BEGIN
+    SELECT RAISE(ABORT, 'swapped') WHERE (SELECT state FROM ezthrottle_limits WHERE name = new.name) IS NOT new.state_before;
+    REPLACE INTO ezthrottle_limits SELECT new.name, new.state_after, new.ends WHERE new.state_after IS NOT NULL;
+    DELETE FROM ezthrottle_limits WHERE new.state_after IS NULL AND name = new.name;
+END;
+
 -- Within the trigger that has read the table, SQLite would copy the row to a temporary table first.
 CREATE TEMP VIEW save (position, account, kind, amount, has_changed) AS SELECT 0, 0, 0, 0, 0;
 CREATE TEMP TRIGGER save INSTEAD OF INSERT ON save BEGIN
@@ -123,7 +134,8 @@ CREATE TEMP TRIGGER apply_any_part INSTEAD OF INSERT ON any_part BEGIN
         END,
         new.kind, new.amount, new.length_s, new.ends, new."check", new.cost, new.opens, new.estimate, new.alert_at,
         new.holds_open, new.is_sample, new.spare,
-        new.month, new.customer, new.tier, new.requests, new.over_quota, new.tokens
+        new.month, new.customer, new.tier, new.requests, new.over_quota, new.tokens,
+        new.swapped, new.state_before, new.state_after, new.state_ends
     );
 
     -- Add hits to a moving window or take the latest back, and answer when its count falls.

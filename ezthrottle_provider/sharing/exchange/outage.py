@@ -1,7 +1,7 @@
 """The stages of *degraded mode*, in which a process cannot reach Redis. No I/O.
 
-The process keeps its fair queue, applies each rate limit whole, and reports its charges later. Its concurrency limits
-go through three stages (``scheduling/line.py``):
+The process keeps its fair queue, and reports its charges later. Its totals go through three stages
+(``scheduling/line.py``):
 
 1. One reply may have been lost, so Redis still counts its slots. Of a limit for which requests waited, it uses only
    those. Of any other, it uses an equal part.

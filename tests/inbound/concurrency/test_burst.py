@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider
 from ezthrottle_provider.config import examine
-from ezthrottle_provider.scheduling.allowances import LocalRateLimit, SharedRateLimit
+from ezthrottle_provider.scheduling.allowances import LocalRateLimit
 from testsupport.helpers import soon
 from testsupport.inbound.asgi_calls import Exchange, hello
 
@@ -17,7 +17,7 @@ from testsupport.inbound.asgi_calls import Exchange, hello
 def starts_at(limit, now, rps, burst):
     """Start as many requests as the limit allows at one moment; return their number."""
     started = 0
-    while limit.ready_at(now, rps, burst) <= now + 1e-9:
+    while limit.ready_at(rps, burst) <= now + 1e-9:
         limit.take(now, rps)
         started += 1
     return started
@@ -41,12 +41,6 @@ def test_no_span_has_more_than_the_burst_and_the_rate(rps, burst, pauses):
     assert all(len(starts) - index <= burst + rps * (now - at) + 1.001 for index, at in enumerate(starts))
 
 
-def test_without_redis_each_process_has_the_whole_burst():
-    limit = SharedRateLimit()
-    limit.enter_degraded()
-    assert 20 == starts_at(limit, 100.0, 1.0, 20)
-
-
 async def served_of(queues, requests, expected):
     """Send requests at once. Return how many are served, a while after the expected number has been."""
     exchanges = [Exchange(key=b"acme") for _ in range(requests)]
@@ -62,7 +56,6 @@ async def served_of(queues, requests, expected):
 @pytest.mark.parametrize(("workers", "burst"), [(1, None), (1, 12), (3, None), (3, 12)])
 async def test_a_burst_holds_over_all_workers_and_shows_in_the_headers(store_server, workers, burst):
     async def app(scope, receive, send):
-        # Longer than a reserved start stays usable without a burst.
         await asyncio.sleep(0.06)
         await hello(scope, receive, send)
 

@@ -1,4 +1,4 @@
-"""``max_concurrent_total`` in a provider: its reserve, its threads, and each worker's part of it without Redis."""
+"""``max_concurrent_total`` in a provider: its reserve and its threads."""
 
 from __future__ import annotations
 
@@ -25,50 +25,15 @@ def count(tickets, state=State.GRANTED):
     return sum(ticket.state is state for ticket in tickets)
 
 
-# -- without Redis
-
-
-def worker_of(workers, **options):
-    provider = Provider(clock=FakeClock(100.0), **{"max_concurrent": 100, "max_concurrent_total": 24, **options})
-    provider.hosting.count_processes = lambda: workers
-    provider.gate.tick()
-    return provider
-
-
-def beside_others(provider):
-    [ticket] = submit(provider, QUIET)
-    provider.gate.release(ticket)
-    return provider
-
-
-@pytest.mark.parametrize(("workers", "part"), [(2, 9), (4, 4), (30, 1)])
-def test_without_redis_one_customer_gets_its_workers_part_less_a_reserve(workers, part):
-    provider = beside_others(worker_of(workers))
-    assert part == count(submit(provider, HEAVY, 30))
-    assert 1 == count(submit(provider, QUIET))
-
-
-def test_control_without_the_reserve_one_customer_gets_the_whole_limit_in_each_worker():
-    assert 24 == count(submit(beside_others(worker_of(4, reserve=False)), HEAVY, 30))
-
-
-def test_without_redis_the_limit_of_a_lone_customer_applies_to_each_worker():
-    assert 24 == count(submit(worker_of(4), HEAVY, 30))
-
-
-def test_without_redis_many_customers_together_are_not_held_to_a_part():
-    provider = worker_of(4)
-    crowd = [Caller(f"id:{number}", str(number), True, Limits()) for number in range(30)]
-    assert 24 == sum(count(submit(provider, one)) for one in crowd)
+# -- in one process
 
 
 def test_a_new_total_applies_to_running_and_waiting_requests():
-    provider = beside_others(worker_of(4, max_concurrent_total=8))
+    provider = Provider(clock=FakeClock(100.0), max_concurrent=100, max_concurrent_total=4)
     heavy = submit(provider, HEAVY, 30)
-    provider.update(max_concurrent_total=32)
-    assert 6 == count(heavy)
-    provider.update(max_concurrent_total=0)
-    assert 30 == count(heavy)
+    assert 4 == count(heavy)
+    provider.update(max_concurrent_total=12)
+    assert 12 == count(heavy)
 
 
 # -- with Redis

@@ -249,7 +249,7 @@ def test_usage_db_has_private_files_without_keys_and_no_row_for_them(start, tmp_
 def test_a_file_that_cannot_be_used_is_logged_once_and_fails_no_request(start, tmp_path, caplog):
     (tmp_path / "usage.db").mkdir()
     assert [200, 200, 429] == start(usage_db=str(tmp_path / "usage.db")).statuses(3)
-    assert 1 == caplog.text.count("so this worker counts quotas for itself")
+    assert 1 == caplog.text.count("so this worker applies quotas and limits by itself")
 
 
 def test_a_count_from_redis_holds_while_redis_is_unavailable(start, own_server, caplog):

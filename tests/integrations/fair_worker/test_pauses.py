@@ -52,10 +52,3 @@ def test_a_dry_run_rejects_no_paused_customer(gunicorn):
     command(server, "pause", "acme")
     until(lambda: 200 == server.get(key="acme").status and "would have rejected" in server.log)
     assert [200] * 3 == [server.get(key="acme").status for _ in range(3)]
-
-
-@pytest.mark.parametrize(("worker", "is_logged"), [("gunicorn_ezthrottle.FairWorker", False), ("gthread", True)])
-def test_a_total_without_redis_is_warned_of_only_where_it_applies_to_each_worker(gunicorn, worker, is_logged):
-    server = gunicorn("--workers", 2, "--threads", 4, worker=worker, max_concurrent_total=4)
-    assert [200] * 5 == [server.get().status for _ in range(5)]
-    assert is_logged == ("W014" in server.log)

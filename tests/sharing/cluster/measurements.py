@@ -60,10 +60,8 @@ class Measurements:
         self.full_at: dict[str | tuple[str, str], float] = defaultdict(float)  # by limit, or by process and pool
         self.line_anchors: dict[tuple[str, str], tuple[int, int, float]] = {}
         self.backlogs: dict[str, int] = defaultdict(int)  # how often each customer has begun to wait anywhere
-        # Each customer's leaky bucket: the starts above its rate, and the time of the last one.
-        self.levels: dict[str | tuple[str, str], tuple[float, float]] = {}
-        # The shortest and the longest delay of each customer's reserved send times.
-        self.delays: dict[str, tuple[float, float]] = {}
+        # Each customer's leaky bucket in each process: the starts above its rate, and the time of the last one.
+        self.levels: dict[tuple[str, str], tuple[float, float]] = {}
         self.waiting: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))  # by customer and process
         # A customer's epoch ends when it waits in other processes than before, or is served out of turn.
         self.epochs: dict[str, int] = defaultdict(int)
@@ -75,7 +73,6 @@ class Measurements:
         self.unsure: set[str] = set()  # processes that may have dropped charges, as after a long time without a reply
         self.excused_until = 0.0
         self.set_back_s = 0.0  # the store's clock, by steps that others have not made up for
-        self.rate_excused_until = 0.0
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -217,17 +214,6 @@ class Measurements:
             self.unsure.add(host.name)
         self.replied_at[host.name] = last, now
 
-    def send_times_received(self, host: Host, sync: SyncRequest, replies: SyncReply, now: float) -> None:
-        """Note the delay from granting send times until they start to count; see ``rate_limits_hold``."""
-        if sync.reserve is None or replies.reserved is None:
-            return
-        delay_s = min(now, host.when(sync.built_at) + invariants.TIMEOUT_S) - host.given_at
-        delay_s = max(delay_s, -sync.reserve.horizon_us / 1e6)  # no time lies further ahead, so no start is earlier
-        for reservation, times in zip(sync.reserve.reservations, replies.reserved.times, strict=True):
-            if times:
-                shortest, longest = self.delays.get(reservation.name, (delay_s, delay_s))
-                self.delays[reservation.name] = min(shortest, delay_s), max(longest, delay_s)
-
     # -- the store ----------------------------------------------------------------------------------------------------
 
     def store_lost_data(self, now: float, *, is_noticed: bool = False) -> None:
@@ -235,14 +221,12 @@ class Measurements:
         self.reported_us.clear()
         if not is_noticed:
             self.excused_until = max(self.excused_until, now + EXCUSED_S)
-        self.rate_excused_until = max(self.rate_excused_until, now + EXCUSED_S)
 
     def store_clock_stepped(self, now: float, step_s: float) -> None:
         """Note a step of the store's clock: forward, it ends leases that their holders still believe in."""
         self.set_back_s = max(0.0, self.set_back_s - step_s)
         if step_s > _TOLERATED_STEP_S:
             self.excused_until = max(self.excused_until, now + EXCUSED_S)
-        self.rate_excused_until = max(self.rate_excused_until, now + EXCUSED_S)
 
     def figures(self) -> dict[str, Any]:
         """Return the totals of a run."""

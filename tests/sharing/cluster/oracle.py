@@ -1,4 +1,4 @@
-"""The judge of shared limits: random traffic must fare on many servers with Redis as it does on one server.
+"""The judge of shared limits: random traffic must fare on many workers as it does in one queue.
 
 A seed draws a limit, 2 to 32 servers, a load balancer, quiet customers, and the heavy ones of a kind. It passes if
 
@@ -7,7 +7,9 @@ A seed draws a limit, 2 to 32 servers, a load balancer, quiet customers, and the
 * their p95 wait is at most 1.5 times as long, plus 0.1 s, and
 * each heavy customer gets at least 0.75 of the slot time that it gets on one server.
 
-    python -m tests.sharing.cluster.oracle [FIRST_SEED [SEEDS [KIND ...]]]
+The workers share a Redis, or with ``--machine`` a ledger's file.
+
+    python -m tests.sharing.cluster.oracle [--machine] [FIRST_SEED [SEEDS [KIND ...]]]
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ import redis
 from ezthrottle_provider.scheduling import Limits
 from ezthrottle_provider.testing import redis_server
 
-from .fleet import BALANCERS, Fleet, named, unnamed
+from .fleet import BALANCERS, MACHINE, Fleet, named, unnamed
 
 CALM_S = 3.0
 FLOOD_S = 12.0
@@ -151,13 +153,15 @@ def p95_s(fleet):
 
 
 def main():
-    first, seeds = map(int, [*sys.argv[1:3], *("0", "12")[len(sys.argv[1:3]) :]])
+    arguments = [one for one in sys.argv[1:] if one != "--machine"]
+    first, seeds = map(int, [*arguments[:2], *("0", "12")[len(arguments[:2]) :]])
     with (
         redis_server(own=True) as server,
         redis.Redis.from_url(server.url, protocol=2, decode_responses=True) as client,
     ):
-        for kind in sys.argv[3:] or KINDS:
-            verdicts = {seed: judge(client, kind, seed) for seed in range(first, first + seeds)}
+        store = MACHINE if "--machine" in sys.argv else client
+        for kind in arguments[2:] or KINDS:
+            verdicts = {seed: judge(store, kind, seed) for seed in range(first, first + seeds)}
             print(f"{kind}: {sum(not one.faults for one in verdicts.values())} of {seeds} pass", flush=True)
             for seed, one in verdicts.items():
                 print(f"  {seed} {'; '.join(one.faults) or 'ok'}: {one.text}")

@@ -91,10 +91,9 @@ class Scenario:
         return self.faults == NO_FAULTS
 
     def limits_of(self, client: Client) -> dict[str, int]:
-        """Return the shared concurrency limits that apply to a client's requests, by their names in Redis."""
+        """Return the totals that apply to a client's requests, by their names in Redis."""
         customer = client.customer
         amounts = {
-            "c/" + customer.id: customer.limits.max_concurrent,
             "c/tier:" + _TIER: customer.tier and customer.tier.max_concurrent,
             "t/" + client.pool: self.totals.get(client.pool),
         }

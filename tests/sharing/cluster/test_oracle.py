@@ -1,4 +1,4 @@
-"""Many servers with Redis treat their customers as one server does, also while messages are lost and Redis is down."""
+"""Many workers treat their customers as one queue does, also while messages are lost and Redis is down."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from math import inf
 import pytest
 import redis
 
+from ezthrottle_provider.ledger import totals
 from ezthrottle_provider.scheduling import Limits
 from ezthrottle_provider.sharing.connection.scripts import LINE
 from testsupport.sharing.script_replay import changed
 
-from .fleet import BALANCERS, Fleet, named
+from .fleet import BALANCERS, MACHINE, Fleet, named
 from .oracle import KINDS, judge
 
 pytestmark = pytest.mark.slow
@@ -30,9 +31,14 @@ def client(own_server):
         yield connected
 
 
+@pytest.fixture(params=["Redis", "machine"])
+def store(request):
+    return MACHINE if request.param == "machine" else request.getfixturevalue("client")
+
+
 @pytest.mark.parametrize("kind", KINDS)
-def test_two_servers_fare_as_one(client, kind):
-    verdict = judge(client, kind, QUICK_SEED)
+def test_two_servers_fare_as_one(store, kind):
+    verdict = judge(store, kind, QUICK_SEED)
     assert [] == verdict.faults, verdict.text
 
 
@@ -40,8 +46,8 @@ def test_two_servers_fare_as_one(client, kind):
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "several_exporters"])
 @pytest.mark.parametrize("seed", [0, 2, 3, 4])
-def test_up_to_32_servers_fare_as_one(client, kind, seed):
-    verdict = judge(client, kind, seed)
+def test_up_to_32_servers_fare_as_one(store, kind, seed):
+    verdict = judge(store, kind, seed)
     assert [] == verdict.faults, verdict.text
 
 
@@ -50,9 +56,18 @@ def test_control_a_line_without_one_of_its_rules_fails_the_judge(client, kind, s
     assert judge(client, kind, 2, line=script).faults
 
 
+@pytest.mark.parametrize(
+    ("kind", "rule", "without"),
+    [("weights", "_rank", lambda self, entry: [entry.path]), ("exports", "_admits", lambda *_: True)],
+)
+def test_control_a_machines_line_without_one_of_its_rules_fails_the_judge(monkeypatch, kind, rule, without):
+    monkeypatch.setattr(totals._Tally, rule, without)
+    assert judge(MACHINE, kind, 2).faults
+
+
 @pytest.mark.parametrize("balancer", BALANCERS)
-def test_shares_follow_the_weights_however_many_servers_a_customer_reaches(client, balancer):
-    fleet = Fleet(client, 12, 8)
+def test_shares_follow_the_weights_however_many_servers_a_customer_reaches(store, balancer):
+    fleet = Fleet(store, 12, 8)
     fleet.balancer = balancer
     fleet.flood("pro", 24, 0.05, at=[0], caller=named("pro", Limits(weight=4)))
     fleet.flood("free", 24, 0.05)
@@ -63,8 +78,8 @@ def test_shares_follow_the_weights_however_many_servers_a_customer_reaches(clien
     assert fleet.served_s.total() > 0.9 * 8 * 4
 
 
-def test_a_customers_quick_requests_pass_its_exports(client):
-    fleet = Fleet(client, 4, 8)
+def test_a_customers_quick_requests_pass_its_exports(store):
+    fleet = Fleet(store, 4, 8)
     fleet.quiet_customers()
     fleet.run(2)
     fleet.flood("heavy", 20, LOCKED_S)
@@ -74,8 +89,8 @@ def test_a_customers_quick_requests_pass_its_exports(client):
     assert fleet.longest_wait_s("items") < 0.3
 
 
-def test_a_customer_with_a_rate_limit_gets_its_rate_beside_a_flood(client):
-    fleet = Fleet(client, 4, 8)
+def test_a_customer_with_a_rate_limit_gets_its_rate_beside_a_flood(store):
+    fleet = Fleet(store, 4, 8)
     fleet.flood("heavy", 40, 0.1)
     fleet.flood("paced", 8, 0.05, caller=named("paced", Limits(rps=10)))
     fleet.run(1)
@@ -87,10 +102,9 @@ def test_a_customer_with_a_rate_limit_gets_its_rate_beside_a_flood(client):
 # -- round trips
 
 
-@pytest.mark.parametrize(("total", "limits"), [(100, Limits()), (0, Limits(max_concurrent=50))], ids=["total", "own"])
-def test_a_limit_that_is_far_from_full_costs_no_round_trip(client, total, limits):
-    fleet = Fleet(client, 12, total)
-    fleet.stream("calm", 100, 0.02, callers=[named(name, limits) for name in ("one", "other")])
+def test_a_total_that_is_far_from_full_costs_no_round_trip(store):
+    fleet = Fleet(store, 12, 100)
+    fleet.stream("calm", 100, 0.02, callers=[named(name) for name in ("one", "other")])
     fleet.run(2)
     fleet.forget_results()
     fleet.run(3)
@@ -153,8 +167,8 @@ def test_lost_wakeups_only_delay_a_turn(client):
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
-def test_the_slots_of_a_silent_worker_are_back_within_two_seconds(client, fault):
-    fleet = Fleet(client, 2, 8)
+def test_the_slots_of_a_silent_worker_are_back_within_two_seconds(store, fault):
+    fleet = Fleet(store, 2, 8)
     fleet.flood("heavy", 8, LOCKED_S, at=[0])
     fleet.run(0.5)
     fleet.flood("next", 8, LOCKED_S, at=[1], caller=named("heavy"))

@@ -1,14 +1,11 @@
-"""``ProcessState`` message by message: charges, slots, send times and outages."""
+"""``ProcessState`` message by message: charges, slots and outages."""
 
 from __future__ import annotations
-
-from itertools import pairwise
 
 import pytest
 import redis
 
 from ezthrottle_provider.scheduling import Caller, Limits, RequestClass, Scheduler, State, announced_slots_of, share_of
-from ezthrottle_provider.scheduling.line import HANDOVER_S
 from ezthrottle_provider.scheduling.protection.rules import PoolProtection
 from ezthrottle_provider.scheduling.round_robin import DEMAND_WINDOW_S
 from ezthrottle_provider.sharing.exchange.contention import MIN_QUEUED, Contention
@@ -19,6 +16,16 @@ from .mutants import applied
 from .store import Lines, Store
 
 PLAIN = Limits()
+
+
+class TierTotals(Limits):
+    """The limits of a shared queue, in which the customer waits."""
+
+
+def caller_with(limits, customer="acme", key="key"):
+    if isinstance(limits, TierTotals):
+        return Caller(customer, key, True, PLAIN, tier="free", account_queue=False, tier_limits=limits)
+    return Caller(customer, key, True, limits)
 
 
 @pytest.fixture
@@ -52,7 +59,6 @@ class Cluster:
         return SyncReply(
             tuple(self.store.charge(at, charge) for charge in sync.charges),
             granted,
-            None if sync.reserve is None else self.store.reserve(at, sync.reserve),
         )
 
     def sync(self, *numbers):
@@ -81,7 +87,7 @@ class Cluster:
         self.lines.flush()
 
     def submit(self, number, customer="acme", *, limits=PLAIN, key="key", kind=None):
-        caller = Caller(customer, key, True, limits)
+        caller = caller_with(limits, customer, key)
         ticket = self.schedulers[number].submit(self.now, caller, kind or RequestClass())
         self.schedulers[number].dispatch(self.now)
         return ticket
@@ -208,7 +214,7 @@ def test_slow_replies_do_not_delay_the_heartbeat_of_an_idle_process(client):
     assert [set(), None, set(), None, set()] == sent
 
 
-@pytest.mark.parametrize(("limits", "renewals"), [(PLAIN, 0), (Limits(max_concurrent=2), 4)])
+@pytest.mark.parametrize(("limits", "renewals"), [(PLAIN, 0), (TierTotals(max_concurrent=2), 4)])
 def test_in_a_very_large_cluster_a_process_sends_only_heartbeats_and_renews_its_leases(client, limits, renewals):
     cluster = Cluster(client, 1)
     cluster.submit(0, limits=limits)
@@ -314,7 +320,7 @@ def test_joining_raises_the_tag_only_of_an_idle_customer(client):
 
 def test_concurrency_limit_holds_while_slots_move_between_processes(client):
     cluster = Cluster(client, 2)
-    capped = Limits(max_concurrent=3)
+    capped = TierTotals(max_concurrent=3)
     tickets = [cluster.submit(number, limits=capped) for number in (0, 0, 0, 0, 1, 1)]
     assert {State.WAITING} == {ticket.state for ticket in tickets}
     for _ in range(3):
@@ -333,15 +339,15 @@ def test_concurrency_limit_holds_while_slots_move_between_processes(client):
 
 
 def test_control_concurrency_limit_is_exceeded_without_sharing():
-    capped = Limits(max_concurrent=3)
+    capped = TierTotals(max_concurrent=3)
     schedulers = [Scheduler(protect=PoolProtection, slots=4), Scheduler(protect=PoolProtection, slots=4)]
-    caller = Caller("acme", "key", True, capped)
+    caller = caller_with(capped)
     assert 6 == sum(s.submit(0.0, caller).state is State.GRANTED for s in schedulers for _ in range(4))
 
 
 def test_no_request_starts_on_an_expired_lease(client):
     cluster = Cluster(client, 1)
-    capped = Limits(max_concurrent=2)
+    capped = TierTotals(max_concurrent=2)
     ticket = cluster.submit(0, limits=capped)
     cluster.sync()
     assert State.GRANTED is ticket.state
@@ -361,59 +367,9 @@ def test_pool_total_holds_across_processes(client):
     assert 5 == announced_slots_of(cluster.schedulers[0].pools["default"])
 
 
-def test_rate_limit_holds_across_processes(client):
-    cluster = Cluster(client, 2)
-    paced = Limits(rps=10.0)
-    tickets = [cluster.submit(number % 2, limits=paced) for number in range(10)]
-    starts = []
-    for _ in range(200):
-        cluster.sync()
-        for number in (0, 1):
-            cluster.schedulers[number].dispatch(cluster.now)
-        starts += [cluster.now for ticket in tickets if ticket.state is State.GRANTED]
-        for number in range(10):
-            if tickets[number].state is State.GRANTED:
-                cluster.finish(number % 2, tickets[number])
-        cluster.now += 0.01
-    assert 10 == len(starts)
-    assert starts[9] - starts[0] >= 0.7 - 1e-6  # ten, less the tolerance of one interval and the ends
-    for first in range(10):
-        for last in range(first, 10):
-            assert last - first + 1 <= 10.0 * (starts[last] - starts[first]) + 3
-
-
-def test_unused_send_times_are_returned(client):
-    cluster = Cluster(client, 2)
-    paced = Limits(rps=10.0)
-    waiting = [cluster.submit(0, limits=paced) for _ in range(3)]
-    cluster.sync(0)
-    for ticket in waiting:
-        if ticket.state is State.WAITING:
-            cluster.schedulers[0].cancel(cluster.now, ticket)
-    cluster.sync(0)
-    other = cluster.submit(1, limits=paced)
-    cluster.sync(1)
-    cluster.now += 0.11
-    cluster.schedulers[1].dispatch(cluster.now)
-    assert State.GRANTED is other.state
-
-
-def test_send_times_that_passed_while_their_process_was_paused_are_lost(client):
-    cluster = Cluster(client, 2)
-    paced = Limits(rps=10.0)
-    cluster.submit(0, limits=paced)
-    cluster.submit(0, limits=paced)
-    sync = cluster.states[0].build_request(cluster.now)
-    replies = cluster.send(sync)
-    cluster.now += 3.0
-    cluster.states[0].apply_reply(cluster.now, sync, replies)
-    assert [] == cluster.schedulers[0].dispatch(cluster.now)  # by now others may start at the same times
-    assert 1 == len(cluster.sync(0))
-
-
 def test_degraded_process_keeps_its_share_and_rejoins_within_the_limit(client):
     cluster = Cluster(client, 2)
-    capped = Limits(max_concurrent=4)
+    capped = TierTotals(max_concurrent=4)
     cluster.submit(0, limits=capped)
     cluster.submit(1, limits=capped)
     cluster.sync()
@@ -491,9 +447,9 @@ def test_idle_pool_is_synced_at_once_after_a_failure(client):
 
 # -- slots ------------------------------------------------------------------------------------------------------------
 
-# Runs a test with a limit of 3 on a pool, and on a customer.
+# Runs a test with a limit of 3 on a pool, and on a tier.
 each_limit = pytest.mark.parametrize(
-    ("totals", "limits"), [({"default": 3}, PLAIN), (None, Limits(max_concurrent=3))], ids=["total", "customer"]
+    ("totals", "limits"), [({"default": 3}, PLAIN), (None, TierTotals(max_concurrent=3))], ids=["total", "tier"]
 )
 
 
@@ -548,53 +504,6 @@ def test_control_weight_gains_nothing_if_the_line_ignores_it(client):
         assert ["far"] == first_to_start(client, weight=4.0)
 
 
-def test_slot_of_a_total_follows_the_slot_of_a_customers_limit_to_another_process(client):
-    cluster = Cluster(client, 2, totals={"default": 2})
-    capped = Limits(weight=10.0, max_concurrent=1)
-    heavy = cluster.submit(0, "heavy")
-    first = cluster.submit(0, limits=capped)
-    cluster.deliver()
-    later = cluster.submit(0, "heavy")
-    cluster.submit(0, "heavy")
-    cluster.deliver()
-    pass_time(cluster, 0.3)
-    cluster.finish(0, heavy)
-    cluster.deliver()
-    assert {State.GRANTED} == {later.state, first.state}
-    second = cluster.submit(1, limits=capped)
-    cluster.deliver()
-    pass_time(cluster, 0.3)
-
-    cluster.finish(0, first)
-    cluster.deliver()
-    cluster.now += HANDOVER_S
-    assert cluster.states[0].due_at() <= cluster.now
-    cluster.sync(0)
-    cluster.deliver()
-    assert State.GRANTED is second.state
-
-
-def test_requests_whose_send_times_have_passed_in_the_line_of_a_total_do_not_start_all_at_once(client):
-    cluster = Cluster(client, 9, slots=8, totals={"default": 8}, max_wait=60.0)
-    heavy = [(0, cluster.submit(0, "heavy")) for _ in range(8)]
-    cluster.deliver()
-    heavy += [(number, cluster.submit(number, "heavy")) for number in range(1, 9)]
-    paced = Limits(weight=10.0, rps=5.0)
-    tickets = [cluster.submit(number, limits=paced) for number in range(1, 9)]
-
-    started = [0]
-    for step in range(100):
-        cluster.now += 0.041
-        for number, ticket in heavy:
-            if step >= 50 and ticket.state is State.GRANTED:
-                cluster.finish(number, ticket)
-        cluster.sync()
-        cluster.deliver()
-        started.append(sum(ticket.state is State.GRANTED for ticket in tickets))
-    assert 8 == started[-1]
-    assert max(after - before for before, after in pairwise(started)) <= 3
-
-
 def test_weights_hold_in_a_process_that_runs_the_whole_total(client):
     cluster = Cluster(client, 1, slots=1, totals={"default": 1}, max_wait=60.0)
     plans = {"pro": Limits(weight=10.0), "free": PLAIN}
@@ -606,7 +515,7 @@ def test_weights_hold_in_a_process_that_runs_the_whole_total(client):
     assert pytest.approx(5, abs=1) == sum(ticket.state is State.FINISHED for ticket in tickets[55:])
 
 
-@pytest.mark.parametrize(("totals", "limits"), [({"default": 50}, PLAIN), (None, Limits(max_concurrent=50))])
+@pytest.mark.parametrize(("totals", "limits"), [({"default": 50}, PLAIN), (None, TierTotals(max_concurrent=50))])
 def test_limit_that_is_far_from_full_costs_no_round_trip(client, totals, limits):
     cluster = Cluster(client, 2, totals=totals)
     tickets = [cluster.submit(number, limits=limits) for number in (0, 1)]
@@ -639,7 +548,7 @@ def test_spare_slots_are_returned_as_soon_as_a_request_waits_elsewhere(client, t
 
 def test_control_lease_dropped_without_release_blocks_other_processes(client):
     with applied("drops_lease_without_release"):
-        assert [0, 1] == running_after_a_recall(client, None, Limits(max_concurrent=3))
+        assert [0, 1] == running_after_a_recall(client, None, TierTotals(max_concurrent=3))
 
 
 def test_control_spare_slots_that_are_not_recalled_block_other_processes(client):
@@ -821,9 +730,8 @@ def test_limit_holds_after_a_failover_if_the_first_caller_has_seen_a_lost_call(c
         assert [3, 0] == running(cluster)
 
 
-@each_limit
-def test_limit_holds_for_a_backlog_through_an_outage_with_data_loss(client, totals, limits):
-    cluster, here = saturated_cluster(client, totals, limits)
+def test_limit_holds_for_a_backlog_through_an_outage_with_data_loss(client):
+    cluster, here = saturated_cluster(client, {"default": 3}, PLAIN)
     stay_down(cluster, 2.0)
     assert [3, 0] == running(cluster)
     cluster.flush()
@@ -839,9 +747,8 @@ def test_limit_holds_for_a_backlog_through_an_outage_with_data_loss(client, tota
     assert [0, 3] == running(cluster)
 
 
-@each_limit
-def test_limit_holds_if_the_first_sync_after_rejoining_fails_too(client, totals, limits):
-    cluster, _ = saturated_cluster(client, totals, limits)
+def test_limit_holds_if_the_first_sync_after_rejoining_fails_too(client):
+    cluster, _ = saturated_cluster(client, {"default": 3}, PLAIN)
     fail(cluster, 1)
     cluster.now += 0.25
     cluster.sync()
@@ -905,9 +812,8 @@ def test_the_first_process_to_rejoin_leaves_room_for_what_the_others_run(client,
     assert [3, 0] == running(cluster)
 
 
-@each_limit
-def test_backlog_gets_an_equal_part_after_half_of_max_wait(client, totals, limits):
-    cluster, _ = saturated_cluster(client, totals, limits)
+def test_backlog_gets_an_equal_part_after_half_of_max_wait(client):
+    cluster, _ = saturated_cluster(client, {"default": 3}, PLAIN)
     stay_down(cluster, 4.9)
     assert [3, 0] == running(cluster)
     stay_down(cluster, 0.2)

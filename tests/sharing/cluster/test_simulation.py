@@ -26,12 +26,11 @@ QUICK_SEEDS = 4
 WITHIN = 256
 # Where the search begins for those that the quick seeds miss. A number that is out of date only makes it longer.
 RARE = {
+    "nothing_is_unparked": 1,
     "keeps_released_slots": 4,
     "spare_slots_are_not_counted": 4,
     "late_replies_are_applied": 5,
-    "late_times_are_used": 6,
     "rate_timers_are_lost": 6,
-    "send_times_do_not_unpark": 6,
     "leases_never_expire": 7,
     "leases_start_at_the_reply": 7,
     "no_starvation_relief": 8,
@@ -43,7 +42,6 @@ PLAIN = {
     "deadlines_are_not_due",
     "joins_always_lift",
     "line_grants_a_slot_too_many",
-    "nothing_is_unparked",
     "weights_do_not_count",
 }
 # Those that need a set order of messages. They are the controls of test_process_state and test_deploys.

@@ -1,22 +1,15 @@
-"""The reserve of a pool's slots: the last ones are kept for other customers than those who hold many.
-
-Without Redis, ``max_concurrent_total`` applies to each worker. But beside others, one customer gets only its worker's
-part of it, less a reserve.
-"""
+"""The reserve of a pool's slots: the last ones are kept for other customers than those who hold many."""
 
 from __future__ import annotations
 
 from math import inf
-from typing import Final
 
 from ezthrottle_provider.scheduling.callers import Caller
 from ezthrottle_provider.scheduling.flows import Ticket
 from ezthrottle_provider.scheduling.seam import QUICK_S
 
-from .holders import Holder, Holders, Holding
-from .reserve import ALONE_S, MIN_PLACES, Reserve, competing, is_moving, is_quick, least_reserve
-
-_MIN_RESERVE_OF_TOTAL: Final = 2  # without Redis
+from .holders import Holders, Holding
+from .reserve import ALONE_S, MIN_PLACES, Reserve, is_moving, is_quick
 
 
 class _Slot(Holding):
@@ -34,7 +27,6 @@ class SlotReserve:
     def __init__(self) -> None:
         self.size = 0  # the slots of which a reserve is kept; 0: none is
         self.total = 0  # ``max_concurrent_total``, if it has a reserve over several processes
-        self.unshared_workers = 1  # without Redis, the workers to each of which that applies
         self._holders = Holders()
         self._reserve = Reserve(self._holders)
         self._holdings: dict[Ticket, _Slot] = {}
@@ -63,14 +55,7 @@ class SlotReserve:
         if not self.is_counting:
             return True
         leaf = self._holders.find(now, caller)
-        if self.unshared_workers > 1 and self._has_its_part(now, leaf):
-            return False
         return not self.size or self._reserve.admits(now, leaf, route, self.size)
-
-    def _has_its_part(self, now: float, leaf: Holder) -> bool:
-        """The credentials of an address may be as many customers, so each has a part."""
-        for_one = self.total - max(_MIN_RESERVE_OF_TOTAL, least_reserve(now, self._holders, self.total))
-        return competing(now, leaf) is not None and leaf.held >= max(1, for_one // self.unshared_workers)
 
     def note_rivals_elsewhere(self, now: float) -> None:
         """Keep the reserve although this process has seen only one customer."""

@@ -1,0 +1,154 @@
+"""Holds a running request to the rates and concurrency limits of the customer that the app names for it.
+
+Such a request has queued under another name, usually its address. It now waits for its customer's limits, without a
+slot (``scheduling/requeuing.py``). It is rejected where it cannot wait:
+
+1. if its wait would block an event loop, or
+2. if the requests that wait here would have more than half of the server's threads, or of one of the app's pools. The
+   running requests may need these to end, and other customers to start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from ezthrottle_provider.inbound.concurrency.plan_entry import PlanEntry
+from ezthrottle_provider.inbound.provider import Provider
+from ezthrottle_provider.inbound.refusals import Refusal, reject_ticket
+from ezthrottle_provider.inbound.scope import CURRENT_ADMISSION, User
+from ezthrottle_provider.ledger.patience import Patience
+from ezthrottle_provider.loops import is_in_loop
+from ezthrottle_provider.loops.steps import Steps
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, Caller, Ticket
+from ezthrottle_provider.scheduling.flows import StandIn
+
+from . import wait_reports
+from .late_metering import queued_scope, start_metering
+from .metering import Meter
+
+_USUAL_THREADS: Final = 40  # of an ASGI app, for its sync code
+_IN_LOOP: Final = (
+    "a customer was named in an event loop, where its request cannot wait for the customer's rps or max_concurrent. "
+    "So it was rejected: use await set_customer_async(...)"
+)
+
+
+def find_unenforced(provider: Provider, ticket: Ticket, request: Any, reported: Any) -> Caller | None:
+    """Return the caller of what the app has named, if that has limits which have not been applied to the request."""
+    policy: Any = ticket.request_class  # a RoutePolicy
+    is_enforced = provider.enforce and not provider.is_off and policy.pool != UNENFORCED_POOL
+    has_responded = ticket.context.has_handler_run or ticket.headers_s < inf
+    if not provider.learns_customers or not is_enforced or has_responded:
+        return None
+
+    identify = provider.auto_identify
+    if not isinstance(reported, User):
+        identify.record_naming(policy.masked_path, is_named=True)
+    elif identify.is_named_on(policy.masked_path):
+        # The app is about to name a customer, which wins over a framework's user.
+        return None
+
+    caller = identify.caller_of(reported, ticket.caller, queued_scope(request, ticket))
+    planned = ticket.context.planned
+    if caller.is_unnamed or caller.account == (ticket.flow.customer.id if planned is None else planned.account):
+        return None
+    return caller if (caller.is_limited or policy.limits) and provider.is_enforced(caller, policy) else None
+
+
+def name_customer(
+    provider: Provider,
+    ticket: Ticket,
+    request: Any,
+    reported: Any,
+    unenforced: Caller | None,
+    *,
+    may_wait: bool = True,
+    is_call: bool = False,
+) -> Steps[None]:
+    """Apply the quotas of a customer or ``User``, and the limits of what ``find_unenforced`` has returned for it.
+
+    Raises ``QuotaExceededError``.
+    """
+    meter: Meter | None = ticket.context.meter
+    charge = None if meter is None else partial(meter.name, reported, may_wait=may_wait, is_call=is_call)
+    if unenforced is None:
+        if charge is not None:
+            yield from charge()
+        return
+
+    refusal = yield from enforce_plan(provider, ticket, request, unenforced, may_wait=may_wait, charge=charge)
+    if refusal is not None:
+        (meter or start_metering(provider, ticket, request)).raise_refusal(refusal)
+
+
+def enforce_plan(
+    provider: Provider,
+    ticket: Ticket,
+    request: Any,
+    caller: Caller,
+    *,
+    may_wait: bool = True,
+    charge: Callable[[PlanEntry], Steps[None]] | None = None,
+) -> Steps[Refusal | None]:
+    """Wait for a caller's limits, or return a refusal. The claim goes with the step of the meter's ``charge``."""
+    gate = provider.gate
+    provider.share_plan(caller, queued_scope(request, ticket))
+    held = _HeldWhileWaiting(provider, ticket)
+    stand_in = gate.requeue_named(ticket, caller, may_wait=may_wait and held.has_room())
+    plan = PlanEntry(gate, stand_in, before_wait=held.begin)
+    patience = Patience()
+    patience.blocks_loop = not may_wait
+    try:
+        if (yield from plan.wait()) and charge is not None:
+            yield from charge(plan)
+        is_taken = yield from plan.take(patience)
+    finally:
+        held.end()
+        plan.close()
+        gate.end_requeue(stand_in)
+
+    if plan.has_waited and (admission := CURRENT_ADMISSION.get()) is not None and admission.ticket is ticket:
+        wait_reports.note_queue_wait(admission, stand_in)
+    if is_taken:
+        ticket.context.planned = caller
+        ticket.context.is_dispatched = False
+        return None
+    if not may_wait:
+        provider.reporter.warn_once("W041", _IN_LOOP)
+    return _reject(provider, stand_in)
+
+
+def _reject(provider: Provider, stand_in: StandIn) -> Refusal:
+    record = stand_in.context.waits
+    waits = () if record is None else record.waits
+    refusal, event = reject_ticket(stand_in, at=provider.gate.clock(), headers=(), waits=waits)
+    provider.gate.outcomes.reject(stand_in.running, event)
+    return refusal
+
+
+class _HeldWhileWaiting:
+    """Counts what one request holds while it waits (rule 2)."""
+
+    def __init__(self, provider: Provider, ticket: Ticket) -> None:
+        self._holders = provider.held_by_named
+        threads = provider.hosting.max_requests(provider.config) or _USUAL_THREADS
+        self._sizes: dict[object, int] = {} if is_in_loop() else {"threads": threads}
+        request = CURRENT_ADMISSION.get()
+        if request is not None and request.ticket is ticket and request.borrower is not None:
+            self._sizes |= {pool: pool.size for pool in request.borrower.held_pools()}
+
+    def has_room(self) -> bool:
+        if not self._holders:
+            return True
+        held = [kind for sizes in tuple(self._holders.values()) for kind in sizes]
+        return all(held.count(kind) < max(1, size // 2) for kind, size in self._sizes.items())
+
+    def begin(self) -> None:
+        if self._sizes:
+            self._holders[self] = self._sizes
+
+    def end(self) -> None:
+        self._holders.pop(self, None)
