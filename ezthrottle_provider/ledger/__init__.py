@@ -2,7 +2,7 @@
 
 A request asks the store, and nothing is counted in the worker. Start with ``steps``, which has the rule of a charge,
 and then read ``ledger``, which is the interface and goes on when the store fails. ``limits`` has the rule of rates and
-concurrency limits, and ``holdings`` a process's part in it.
+concurrency limits, and ``holdings`` a process's part in it, with ``equal_parts`` for an outage.
 
 ============  ===============================  ===========================
               one machine                      with Redis

@@ -7,7 +7,7 @@ states all its slots again: after an outage, a lost reply, a pause of its own, o
 from __future__ import annotations
 
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import batched, count
 from math import inf
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from ezthrottle_provider.loops.steps import run_blocking
 
+from .equal_parts import EqualParts
 from .errors import NotReadyError
 from .ledger import Ledger
 from .limits import ALIVE_FOR_S, Action, Answer, Claim, Limit
@@ -50,6 +51,8 @@ class Holdings:
         # This guards the fields below. The garbage collector may end a request inside it.
         self._lock = threading.RLock()
         self._holds: dict[Hold, None] = {}
+        self._held: Counter[str] = Counter()  # the number of these, by the limit's name
+        self._parts = EqualParts()
         self._numbers = count()
         self._worker = ""
         self._session: object = None  # what that name is valid for
@@ -58,31 +61,52 @@ class Holdings:
         self._beat_at = -inf  # when the last beat was sent that the store has answered
 
     def __bool__(self) -> bool:
-        return bool(self._holds or self._unsent or self._retired)
+        return bool(self._holds or self._unsent or self._retired or self._parts)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether a slot that comes free may be this worker's without a word from the store (``equal_parts.py``)."""
+        return bool(self._parts) and self._parts.is_in_doubt(self._clock())
 
     def sign(self, action: Action, limits: Sequence[Limit]) -> Claim:
-        """Return a claim of this worker, with a beat if one is due. Pass its answer to ``note_answer``."""
+        """Return a claim of this worker, with a beat if one is due. Pass its answer to ``review``."""
+        now = self._clock()
         session = (self._ledger.session, self._address())
-        if session != self._session:
-            with self._lock:
-                if session != self._session:
-                    self._session = session
-                    self._rename_locked()
-        return Claim(action, limits, self._worker, self._clock() - self._beat_at >= BEAT_S)
-
-    def note_answer(self, claim: Claim, answer: Answer, sent_at: float) -> None:
-        if not claim.beats:
-            return
         with self._lock:
-            if claim.worker != self._worker:
-                return
-            has_expired = not answer.was_alive or self._clock() - self._beat_at >= ALIVE_FOR_S
-            if has_expired and self._beat_at > -inf and self._holds:
+            if session != self._session:
+                if self._session is not None:
+                    self._parts.note_doubt(now)
+                self._session = session
                 self._rename_locked()
-            else:
-                self._beat_at = max(self._beat_at, sent_at)
+            elif -inf < self._beat_at <= now - ALIVE_FOR_S and not self._holds:
+                # The name has expired with nothing to retire.
+                self._take_new_name_locked()
+            # Only a beat finds out that the store has lost its data.
+            is_contended = bool(self._parts) and any(limit.name in self._parts for limit in limits)
+            return Claim(action, limits, self._worker, is_contended or now - self._beat_at >= BEAT_S)
 
-    def note_doubt(self) -> None:
+    def review(self, claim: Claim, answer: Answer | None, sent_at: float) -> Answer | None:
+        """Learn from the store's answer, or from its absence. Return the answer that applies; None lets all pass."""
+        now = self._clock()
+        with self._lock:
+            if answer is None:
+                self._parts.note_doubt(now)
+            elif claim.beats and claim.worker == self._worker and sent_at >= self._beat_at:
+                self._note_beat_locked(now, sent_at, was_alive=answer.was_alive)
+            if self._parts.is_in_doubt(now):
+                return self._parts.apply(now, claim, answer, self._held)
+            assert answer is not None
+            self._parts.learn(now, claim, answer)
+            return answer
+
+    def _note_beat_locked(self, now: float, sent_at: float, *, was_alive: bool) -> None:
+        if self._beat_at == -inf or was_alive:
+            self._beat_at = sent_at
+        else:
+            self._parts.note_doubt(now)
+            self._rename_locked()
+
+    def note_lost_answer(self) -> None:
         """Record that a claim may have been granted, although its request has not learnt of that."""
         with self._lock:
             self._rename_locked()
@@ -93,6 +117,7 @@ class Holdings:
         with self._lock:
             for hold in holds:
                 self._holds[hold] = None
+                self._held[hold.limit.name] += 1
             is_uncounted = bool(holds) and worker != self._worker
             self._must_restate |= is_uncounted
         if is_uncounted and not self._ledger.is_down:
@@ -103,7 +128,12 @@ class Holdings:
         """Give slots back. Never waits, and repeats do nothing."""
         with self._lock:
             worker = self._worker
-            counted = [hold.limit for hold in holds if self._holds.pop(hold, True) is None and hold.worker == worker]
+            ended = [hold for hold in holds if self._holds.pop(hold, True) is None]
+            for hold in ended:
+                self._held[hold.limit.name] -= 1
+                if not self._held[hold.limit.name]:
+                    del self._held[hold.limit.name]
+        counted = [hold.limit for hold in ended if hold.worker == worker]
         if limits := [replace(limit, slots=-limit.slots, takes_start=False) for limit in counted]:
             self._post(Claim("add", limits, worker))
 
@@ -116,25 +146,32 @@ class Holdings:
         """Beat if that is due, and look at the lines of the ``awaited`` limits. Blocks; None means no answer."""
         for _ in range(len(self._unsent)):
             self._post(self._unsent.popleft())
+        with self._lock:
+            self._parts.forget_unneeded(self._clock())
+        if not (awaited or self._holds or self._retired):
+            return None
+
         claim = self.sign("look", awaited)
         if self._ledger.is_down:
-            return None
+            return self.review(claim, None, self._clock())
         if self._must_restate:
             self._restate()
 
         claim.retires, self._retired = self._retired, ""
         # A turn of the thread that comes a moment early must not put the beat off to the next.
         claim.beats = self._clock() - self._beat_at >= BEAT_S / 2 or bool(claim.retires)
-        is_needed = bool(awaited or claim.retires) or (claim.beats and bool(self._holds))
-        return self._ask(claim) if is_needed else None
+        return self._ask(claim) if awaited or claim.beats else None
 
     def _rename_locked(self) -> None:
         self._retired = self._retired or self._worker
-        self._worker = f"{self._address()}/{next(self._numbers)}"
-        self._beat_at = -inf
+        self._take_new_name_locked()
         self._must_restate = True
         if self._retired:
             self._hurry()
+
+    def _take_new_name_locked(self) -> None:
+        self._worker = f"{self._address()}/{next(self._numbers)}"
+        self._beat_at = -inf
 
     def _restate(self) -> None:
         limits: dict[str, Limit] = {}
@@ -151,9 +188,7 @@ class Holdings:
     def _ask(self, claim: Claim) -> Answer | None:
         sent_at = self._clock()
         answer = run_blocking(self._ledger.apply(Step((), claim=claim), Patience())).answer
-        if answer is not None:
-            self.note_answer(claim, answer, sent_at)
-        return answer
+        return self.review(claim, answer, sent_at)
 
     def _post(self, claim: Claim) -> None:
         try:

@@ -59,7 +59,8 @@ class Room(Struct, array_like=True, gc=False):
     requests: int
     lacks_slot: bool
     retry_s: float  # until a start is due for it
-    due_in_s: float  # until the limit's next start is due, whoever waits and without its burst
+    due_in_s: float | None  # until the limit's next start is due, whoever waits and without its burst
+    rivals: int  # the workers that hold or want a slot, if there are too few; else 0
 
 
 class Answer(Struct, array_like=True):
@@ -132,10 +133,12 @@ class Line(Struct, array_like=True, gc=False):
         room = min(free, self.due_starts(limit, now))
         # The places behind this worker's keep one each.
         requests = max(1, room - len(self.places.keys() - {worker})) if room > before else 0
+        rivals = len({*self.held, *self.places}) if free < len(self.places) else 0
         if not limit.rps:
-            return Room(requests, free <= before, 0.0, 0.0)
+            return Room(requests, free <= before, 0.0, 0.0, rivals)
         due_in_s = self.next_start_at(limit, now) - now
-        return Room(requests, free <= before, max(0.0, due_in_s + (before + 1 - limit.burst) / limit.rps), due_in_s)
+        retry_s = max(0.0, due_in_s + (before + 1 - limit.burst) / limit.rps)
+        return Room(requests, free <= before, retry_s, due_in_s, rivals)
 
     @property
     def expires_at(self) -> float:

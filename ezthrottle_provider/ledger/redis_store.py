@@ -197,6 +197,7 @@ class RedisStore:
             pipeline.close()
             with suppress(StoreError), _as_store_error():
                 self._check_usage_at_end()
+            self._client.close()
 
     def _check_usage_at_end(self) -> None:
         """Only this process can notice that Redis has lost its last usage."""

@@ -26,8 +26,8 @@ def hashed(name: str) -> str:
 
 
 def limit_name_of(flow: Flow) -> str:
-    """Return the name of the limits of a customer or a shared queue."""
-    return hashed(flow.id)
+    """Return the name of the limits of a customer or a shared queue. An address has a flow of each kind."""
+    return hashed(flow.id if flow.verified else "unverified " + flow.id)
 
 
 def server_limit_name_of(flow: Flow) -> str:

@@ -223,7 +223,7 @@ def test_a_full_disk_fails_no_request_and_loses_no_count(tmp_path):
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
 
     assert "300 300 300\n" == done.stdout
-    assert 1 == done.stderr.count("so this worker counts quotas for itself")
+    assert 1 == done.stderr.count("so this worker applies quotas and limits by itself")
 
 
 def missing_folder(path):

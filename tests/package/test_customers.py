@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import uuid
 from base64 import urlsafe_b64encode
 from binascii import hexlify
@@ -67,6 +68,11 @@ def test_a_customer_is_immutable_and_has_keyword_only_options():
         ("a", {"weight": float("inf")}),
         ("a", {"priority": 10}),
         ("a", {"priority": -1}),
+        ("a", {"rps": 0}),
+        ("a", {"rps": float("nan")}),
+        ("a", {"burst": 0}),
+        ("a", {"max_concurrent": 0}),
+        ("a", {"max_concurrent": 10**7}),
     ],
 )
 def test_a_customer_with_a_value_out_of_range_is_rejected(id_, options):
@@ -86,11 +92,21 @@ def test_a_customer_with_a_value_out_of_range_is_rejected(id_, options):
         ("a", {"weight": True}),
         ("a", {"priority": 5.0}),
         ("a", {"priority": True}),
+        ("a", {"rps": "5"}),
+        ("a", {"max_concurrent": 2.0}),
     ],
 )
 def test_a_customer_with_a_value_of_another_type_is_rejected(id_, options):
     with pytest.raises(TypeError, match="a customer's"):
         Customer(id_, **options)
+
+
+def test_a_customer_that_0_9_0_has_pickled_opens():
+    pickled = (
+        b"\x80\x04\x95[\x00\x00\x00\x00\x00\x00\x00\x8c\x1dezthrottle_provider.customers\x94\x8c\x08Customer\x94\x93\x94)"
+        b"\x81\x94]\x94(\x8c\x04acme\x94\x8c\x03pro\x94NK\x05\x8c\x00\x94N\x8c\x055/day\x94\x85\x94\x8c\x04Acme\x94eb."
+    )
+    assert Customer("acme", tier="pro", quota="5/day", name="Acme") == pickle.loads(pickled)
 
 
 def test_the_error_for_an_invalid_id_does_not_quote_it():

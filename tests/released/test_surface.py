@@ -19,7 +19,7 @@ from tests.released.surface import FAILED, Surface, load_surface, surface_of
 
 MISSING: Final = object()
 # Warnings that have no cause any more.
-RETIRED: Final = ("W017", "W019", "W045", "W068")
+RETIRED: Final = ("W014", "W017", "W019", "W045", "W068")
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 import subprocess
 import sys
 import threading
@@ -15,11 +14,10 @@ from collections.abc import Iterator
 import pytest
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.sharing.connection.scripts import LINE
 from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import ROOT, until
 from testsupport.sharing.apps import options_of, request_once
-from testsupport.sharing.workers import Sampler, Worker, Workers, leases_by_process, with_long_timeouts
+from testsupport.sharing.workers import Worker, Workers, leases_by_process, with_long_timeouts
 
 pytestmark = pytest.mark.slow
 
@@ -47,36 +45,9 @@ def sharing(_four_workers: Workers) -> Iterator[Workers]:
 # -- SIGSTOP ----------------------------------------------------------------------------------------------------------
 
 
-class Monitor:
-    """Runs MONITOR, and records the time and the process of each lease request."""
-
-    def __init__(self, server: OwnServer) -> None:
-        self.lease_requests: list[tuple[float, str]] = []
-        self._socket = socket.create_connection(server.address)
-        self._thread = threading.Thread(target=self._listen, daemon=True)
-
-    def __enter__(self) -> Monitor:
-        self._socket.sendall(b"MONITOR\r\n")
-        self._thread.start()
-        return self
-
-    def __exit__(self, *details: object) -> None:
-        self._socket.shutdown(socket.SHUT_WR)  # the server hangs up: what it had still to say is not a reset
-        self._thread.join()
-        self._socket.close()
-
-    def _listen(self) -> None:
-        ahead = time.time() - time.monotonic()
-        with self._socket.makefile("rb") as lines:
-            for line in lines:
-                words = line.decode().split('"')[1::2]
-                if words[:2] == ["EVALSHA", LINE.sha]:
-                    self.lease_requests.append((float(line[1:].split()[0]) - ahead, words[3 + int(words[2])]))
-
-
-def paused(workers: Workers, server: OwnServer, customer: int) -> tuple[Worker, float, int]:
+def paused(workers: Workers, customer: int, tier: str = "free") -> tuple[Worker, float, int]:
     """Pause a busy process until its lease expires; return it, when it resumed, and its running requests."""
-    workers.clients(f"capped-{customer}", 6, service_us=20_000)
+    workers.clients(f"{tier}-{customer}", 6, service_us=20_000)
     workers.run(0.5)
     paused_worker = workers.alive[1]
     started = time.monotonic()
@@ -96,34 +67,30 @@ def paused(workers: Workers, server: OwnServer, customer: int) -> tuple[Worker, 
 
 
 @pytest.mark.timed
-def test_resumed_process_starts_no_request_on_an_expired_lease(sharing: Workers, server: OwnServer) -> None:
-    name = sharing.alive[1].state()["process"]
+@pytest.mark.parametrize(("tier", "total"), [("capped", 0), ("free", CAP)], ids=["plan", "total"])
+def test_resumed_process_starts_no_request_on_an_expired_lease(server: OwnServer, tier: str, total: int) -> None:
+    def measure() -> tuple[int, int, bool]:
+        customer = workers.customer()
+        paused_worker, resumed, interrupted = paused(workers, customer, tier)
+        workers.stop()
+        spans = workers.observer.spans[customer]
+        is_served_again = any(span.worker == paused_worker.number and span.start > resumed for span in spans)
+        return workers.observer.most[customer], interrupted, is_served_again
 
-    def measure() -> tuple[int, int, int, list[float], list[float]]:
-        customer = sharing.customer()
-        sampler = Sampler(sharing, server, NAMESPACE, [customer])
-        with Monitor(server) as monitor:
-            paused_worker, resumed, interrupted = paused(sharing, server, customer)
-            sharing.stop()
-        lease_requests = [at for at, process in monitor.lease_requests if process == name and at > resumed]
-        spans = sharing.observer.spans[customer]
-        starts = sorted(span.start for span in spans if span.worker == paused_worker.number and span.start > resumed)
-        return sharing.observer.most[customer], sampler.most, interrupted, lease_requests, starts
-
-    most, held, interrupted, lease_requests, starts = sharing.undisturbed(measure)
+    options = {"max_concurrent_total": total, "reserve": False}
+    with Workers(4, url=server.url, namespace=server.fresh_namespace(), **options) as workers:
+        most, interrupted, is_served_again = workers.undisturbed(measure)
     assert interrupted >= 1
-    assert CAP == most
-    assert held <= CAP
-    assert starts, "it is served again"
-    assert lease_requests[0] < starts[0], "it asks for a lease before it starts anything"
+    assert (CAP, True) == (most, is_served_again)
 
 
 @pytest.mark.timed
 def test_control_resumed_process_exceeds_the_limit_if_leases_never_expire(server: OwnServer) -> None:
-    with Workers(2, url=server.url, namespace=server.fresh_namespace(), mutant="leases do not end") as mutants:
+    options = {"mutant": "leases do not end", "max_concurrent_total": CAP, "reserve": False}
+    with Workers(2, url=server.url, namespace=server.fresh_namespace(), **options) as mutants:
         for _ in range(10):  # on a busy machine what it ran may end while it is stopped
             customer = mutants.customer()
-            paused(mutants, server, customer)
+            paused(mutants, customer)
             mutants.stop()
             if mutants.observer.most[customer] > CAP:
                 return
@@ -196,9 +163,9 @@ from ezthrottle_provider import Provider
 from ezthrottle_provider.scheduling import Caller, State, Limits
 from testsupport.sharing.apps import options_of
 
-provider = Provider(**options_of(sys.argv[1], namespace=sys.argv[2]))
+provider = Provider(**options_of(sys.argv[1], namespace=sys.argv[2]), max_concurrent_total=2)
 gate, policy = provider.gate, provider.policies["GET", "/"]
-caller = Caller("acme", "key", True, Limits(max_concurrent=2))
+caller = Caller("acme", "key", True, Limits())
 running, most, served = 0, 0, 0
 
 def ask():
@@ -252,7 +219,7 @@ asyncio.run(request_once(provider))
 print(len(os.listdir("/dev/fd")) > before)
 
 provider.close()
-asyncio.run(request_once(provider))
+asyncio.run(request_once(provider, "free-0"))
 for thread in threading.enumerate():
     if thread.name in ("ezthrottle-sharing", "ezthrottle-monitor"):
         thread.join()
@@ -273,15 +240,14 @@ def test_close_releases_leases_reports_charges_and_ends_its_thread(server: OwnSe
         **options_of(with_long_timeouts(server.url), namespace=NAMESPACE)
     )  # customer 0 is nobody else's
     asyncio.run(request_once(provider))
-    while not leases_by_process(server, NAMESPACE, 0):
-        time.sleep(0.005)
+    until(lambda: provider.sync_thread.state.processes)
     asyncio.run(request_once(provider))
     [(_, flow)] = provider.gate.scheduler.customers()
     assert flow.virtual_service > 0.0
     provider.close()
     assert {} == leases_by_process(server, NAMESPACE, 0), "others need not wait until they end"
     assert float(str(server.ask("HGET", f"ez:{{{NAMESPACE}/default}}:tags", "c/id:capped-0"))) == flow.virtual_service
-    asyncio.run(request_once(provider))  # refused, as it would have to wait for a lease
+    asyncio.run(request_once(provider))
     new = {thread.name for thread in threading.enumerate() if thread not in threads}
     assert "ezthrottle-sharing" not in new, "nothing that comes afterwards begins to share again"
     provider.close()

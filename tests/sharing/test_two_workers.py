@@ -30,11 +30,6 @@ def run_until(workers: Workers, condition: Callable[[], bool]) -> None:
     until(condition, lambda: workers.run(0.01))
 
 
-def held(workers: Workers, customer: int) -> int:
-    """How many slots of its cap a customer holds, by what each process knows."""
-    return sum(state["held"].get(f"c/id:capped-{customer}", 0) for state in workers.states())
-
-
 def test_concurrency_limit_holds_across_two_processes_and_is_fully_used(both: Workers) -> None:
     customer = both.customer()
     both.clients(f"capped-{customer}", CAP, service_us=SERVICE_US)
@@ -64,8 +59,7 @@ def test_no_request_fails_when_redis_is_killed_and_sharing_comes_back(both: Work
     run_until(both, lambda: len(both.observer.spans[free]) > served + 20)
     server.restart()
     run_until(both, lambda: not any(state["alone"] for state in both.states()))
-    # A Redis that has forgotten all leases may grant too many, until the processes have reported theirs.
-    run_until(both, lambda: CAP == held(both, customer) == both.observer.running(customer))
+    run_until(both, lambda: CAP == both.observer.running(customer))
     both.observer.recount(customer)
     served = len(both.observer.spans[customer])
     run_until(both, lambda: len(both.observer.spans[customer]) > served + 20)

@@ -97,12 +97,10 @@ class Api:
         }
         if sync_thread is not None:
             sharing = sync_thread.state
-            limits = {line.name: line.held for line in sharing.shares.lines()}
             state |= {
                 "process": sharing.process,
                 "alone": sharing.alone,
                 "processes": sharing.processes,
-                "held": limits,
             }
         return state
 

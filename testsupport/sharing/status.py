@@ -10,8 +10,11 @@ from click.testing import CliRunner, Result
 
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.cli import main
+from ezthrottle_provider.inbound.concurrency.plan_entry import PlanEntry
 from ezthrottle_provider.ledger.patience import Patience
+from ezthrottle_provider.ledger.steps import Step
 from ezthrottle_provider.loops.steps import run_blocking
+from ezthrottle_provider.scheduling import State
 from ezthrottle_provider.sharing.cluster_status import Overview, read_overview
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
@@ -21,6 +24,7 @@ SECRET = "0123456789abcdef-secret"
 TIERS: dict[str, dict[str, Any]] = {
     "capped": {"weight": 3, "max_concurrent": 3, "quota": "1000/day"},
     "paced": {"rps": 0.5},
+    "pooled": {"shared_queue": True, "max_concurrent_total": 3},
     "free": {},
 }
 
@@ -54,7 +58,10 @@ class Process:
         scope = {"type": "http", "headers": [(b"x-api-key", key.encode())], "client": ("10.1.1.1", 1)}
         caller = asyncio.run(provider.resolve(scope))
         policy = provider.policies["GET", "/"]
-        ticket = gate.acquire(gate.clock(), caller, policy)
+        ticket = provider.submit(gate.clock(), caller, policy, scope)
+        if ticket.state is State.GRANTED and provider.asks_ledger(ticket):
+            plan = PlanEntry(gate, ticket)
+            plan.note_outcome(run_blocking(provider.quotas.ledger.apply(Step((), claim=plan.claim()), Patience())))
         assert not run_blocking(provider.quotas.charge(provider.quotas.find(caller, None, policy), Patience())).wait_s
         if not stay:
             gate.release(ticket)

@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -20,6 +20,8 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
+from ezthrottle_provider.ledger.limits import address_of
+from ezthrottle_provider.scheduling.places import hashed
 from ezthrottle_provider.testing import RedisServer
 from testsupport.load_generator import Connection, Generator
 from testsupport.sharing.apps import RECORD, options_of
@@ -256,7 +258,11 @@ class Workers:
 
     def start(self, **spec) -> Worker:
         """Start one more process; ``await_start`` waits for it."""
-        worker = Worker(len(self.workers), self.observer.writer, {**self._spec, **spec})
+        spec = {**self._spec, **spec}
+        if not self.shares:
+            # As on separate machines, they share no file either.
+            spec["options"] = {**spec["options"], "namespace": f"alone-{len(self.workers)}"}
+        worker = Worker(len(self.workers), self.observer.writer, spec)
         self._stack.callback(worker.close)
         self.workers.append(worker)
         return worker
@@ -365,10 +371,15 @@ class Sampler:
 
 
 def leases_by_process(server: RedisServer, namespace: str, customer: int) -> dict[str, int]:
-    """Return the slots of a customer's limit that Redis has leased to each process, including expired leases."""
-    flat = server.ask("HGETALL", f"ez:{{{namespace}}}:lease:c/id:capped-{customer}")
-    rows = zip(flat[::2], flat[1::2], strict=True)
-    return {process: int(row.split()[0]) for process, row in rows if not process.startswith("=")}
+    """Return the slots of a customer's limit that Redis counts for each process, including those that have expired."""
+    script = (
+        "local line = redis.call('HGET', KEYS[1], ARGV[1]) return cjson.encode(line and cmsgpack.unpack(line)[1] or {})"
+    )
+    text = server.ask("EVAL", script, "1", f"ez:{{{namespace}}}:limits", hashed(f"id:capped-{customer}"))
+    held = Counter()
+    for worker, slots in dict(json.loads(text)).items():
+        held[address_of(worker)] += slots
+    return dict(+held)
 
 
 def max_excess_over_rate(starts: list[float], rps: float) -> float:

@@ -55,7 +55,7 @@ class PlanEntry:
         if plans is None or self._is_taken or not self.is_granted:
             return None
         is_forced = self._is_forced or (isinstance(self.ticket, StandIn) and self.ticket.is_forced)
-        claim = plans.claim_for(self.ticket, is_forced=is_forced)
+        claim = plans.claim_for(self.ticket, is_forced=is_forced or not self._gate.is_enforcing)
         self._sent_at = plans.clock()
         self._claim = claim if claim.limits else None
         self._is_taken = not claim.limits
@@ -67,12 +67,13 @@ class PlanEntry:
         answer = outcome.answer
         is_rejected_by_quota = answer is None and not outcome.is_applied
         if claim is not None and self._gate.plans is not None and not is_rejected_by_quota:
-            self._is_taken = outcome.is_applied
-            self._gate.plans.settle(self.ticket, claim, answer, self._sent_at)
+            self._is_taken = self._gate.plans.settle(self.ticket, claim, answer, self._sent_at)
 
     def wait(self) -> Steps[bool]:
         """Wait until the scheduler has decided, and return ``is_granted``."""
         ticket = self.ticket
+        if not self._gate.is_enforcing and ticket.state is State.WAITING:
+            self._gate.force_grant(ticket)
         if ticket.state is State.WAITING:
             self.has_waited = True
             if isinstance(ticket, StandIn) and ticket in self._gate.scheduler.asking_line and ticket.is_impatient:

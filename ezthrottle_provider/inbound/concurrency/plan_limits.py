@@ -86,25 +86,27 @@ class PlanLimits:
             self._gate.call_locked(self._note_who_stays_locked, limits)
         return self._holdings.sign("add" if is_forced else "take", limits)
 
-    def settle(self, ticket: Ticket, claim: Claim, answer: Answer | None, sent_at: float) -> None:
-        """Act on the answer to a claim; None lets it pass. A refused request returns to its queue."""
-        if answer is not None:
-            self._holdings.note_answer(claim, answer, sent_at)
+    def settle(self, ticket: Ticket, claim: Claim, stored: Answer | None, sent_at: float) -> bool:
+        """Act on the store's answer to a claim, if any. Return whether the request may run; else it is queued again."""
+        worker = None if stored is None else claim.worker
+        answer = self._holdings.review(claim, stored, sent_at)
         if answer is not None and not answer.is_granted:
+            if stored is not None and stored.is_granted:
+                self._holdings.release(self._holdings.add(claim.limits, worker))
             self._gate.call_locked(self._take_back_locked, ticket, claim, answer, sent_at)
             self._keeper.note_work()
             self._gate.poll_and_reschedule()
-            return
+            return False
 
-        running = ticket.running if isinstance(ticket, StandIn) else ticket
-        self._add_holds(running, claim.limits, None if answer is None else claim.worker)
+        self._add_holds(ticket.running if isinstance(ticket, StandIn) else ticket, claim.limits, worker)
         if self._places and self._gate.call_locked(self._note_granted_locked, ticket, claim, answer, sent_at):
             self._gate.poll_and_reschedule()
+        return True
 
     def drop(self, ticket: Ticket, *, may_be_granted: bool) -> None:
         """Record that a claim will get no answer."""
         if may_be_granted:
-            self._holdings.note_doubt()
+            self._holdings.note_lost_answer()
         if self._places:
             self._gate.call_locked(self._places.note_done, ticket)
             self._gate.poll_and_reschedule()
@@ -115,6 +117,8 @@ class PlanLimits:
         ticket.context.holds = [hold for hold in holds if kept(hold)]
         released = [hold for hold in holds if not kept(hold)]
         self._holdings.release(released)
+        if self._holdings.is_in_doubt:
+            self._gate.call_locked(self._open_locked, [hold.limit.name for hold in released])
         return [hold.limit for hold in released]
 
     def release_plan(self, ticket: Ticket) -> list[Limit]:
@@ -192,7 +196,8 @@ class PlanLimits:
         # This gives the request's start back, and lets this process reject a flood without asking.
         customer = ticket.flow.customer
         for flow in (customer, customer.contender):
-            if flow.limits.rps and (room := rooms.get(limit_name_of(flow))) is not None:
+            room = rooms.get(limit_name_of(flow))
+            if flow.limits.rps and room is not None and room.due_in_s is not None:
                 self._scheduler.parking.rate_limit_of(flow).adopt(now + room.due_in_s, flow.limits.rps)
 
         self._places.of_customer(customer)

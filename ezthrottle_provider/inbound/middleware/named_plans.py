@@ -39,7 +39,7 @@ _IN_LOOP: Final = (
 def find_unenforced(provider: Provider, ticket: Ticket, request: Any, reported: Any) -> Caller | None:
     """Return the caller of what the app has named, if that has limits which have not been applied to the request."""
     policy: Any = ticket.request_class  # a RoutePolicy
-    is_enforced = provider.enforce and not provider.is_off and policy.pool != UNENFORCED_POOL
+    is_enforced = provider.gate.is_enforcing and policy.pool != UNENFORCED_POOL
     has_responded = ticket.context.has_handler_run or ticket.headers_s < inf
     if not provider.learns_customers or not is_enforced or has_responded:
         return None

@@ -122,12 +122,20 @@ local function decide_claim(text, wake_prefix, first_key, now, is_forced)
     end
   end
 
+  local function count_workers(line)
+    local workers = 0
+    for _ in pairs(line.held) do workers = workers + 1 end
+    for _, place in ipairs(line.places) do workers = workers + (line.held[place[1]] and 0 or 1) end
+    return workers
+  end
+
   local function describe(line, free, room)
     local before, has_place = position(line)
     local requests = room > before and max(1, room - #line.places + (has_place and 1 or 0)) or 0
     local due_in_s = line.rps > 0 and next_start_at(line) - now or 0
     local retry_s = line.rps > 0 and max(0, due_in_s + (before + 1 - line.burst) / line.rps) or 0
-    return format('[%.0f,%s,%.7f,%.7f]', requests, tostring(free <= before), retry_s, due_in_s)
+    local rivals = free < #line.places and count_workers(line) or 0
+    return format('[%.0f,%s,%.7f,%.7f,%d]', requests, tostring(free <= before), retry_s, due_in_s, rivals)
   end
 
   -- What dead workers have left is deleted bit by bit, as Redis does with expired keys.

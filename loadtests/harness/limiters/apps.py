@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from ezthrottle_provider import set_customer
 
-_IS_OURS: Final = os.environ["APP_LIMITER"] == "ours"
+_HAS_PLAN: Final = os.environ["APP_LIMITER"] == "plan"
+_IS_OURS: Final = os.environ["APP_LIMITER"] == "ours" or _HAS_PLAN
 _IS_PEER: Final = os.environ["APP_LIMITER"] == "peer"
 _QUOTA: Final = os.environ["APP_QUOTA"]
 _STATEMENTS: Final = int(os.environ["APP_STATEMENTS"])
@@ -157,6 +158,8 @@ def _django_query() -> None:
 
 def _our_config() -> dict[str, Any]:
     config: dict[str, Any] = {"tiers": {"default": {"quota": _QUOTA}}}
+    if _HAS_PLAN:
+        config["tiers"]["default"] |= {"rps": 5_000, "burst": 100, "max_concurrent": 10}
     if _REDIS_URL:
         config.update(redis_url=_REDIS_URL, namespace="comparison", secret="the secret of a benchmark on loopback")
     return config

@@ -46,7 +46,7 @@ class Setup:
     """One row of the comparison."""
 
     framework: Framework
-    limiter: Literal["none", "peer", "ours"]
+    limiter: Literal["none", "peer", "ours", "plan"]  # the last is ours, with a rate and a concurrency limit too
     store: Store = "memory"
 
     def __str__(self) -> str:

@@ -290,7 +290,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         if limits.max_concurrent is not None and len(held) >= limits.max_concurrent:
             return False
         rate_limit = customer.rate_limit
-        if limits.rps is not None and rate_limit is not None and rate_limit.ready_at(self.now, limits.rps) > self.now:
+        if limits.rps is not None and rate_limit is not None and rate_limit.ready_at(limits.rps) > self.now:
             return False
         slow = customer if customer.verified else pool.unverified_flow
         return not (slow.penalty_until > self.now and slow.in_flight >= pool.penalty_limit)

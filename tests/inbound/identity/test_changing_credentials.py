@@ -7,7 +7,7 @@ import itertools
 
 import pytest
 
-from ezthrottle_provider import ASGIFairQueue, Customer, set_customer
+from ezthrottle_provider import ASGIFairQueue, Customer, set_customer_async
 from ezthrottle_provider.testing import FakeClock
 from testsupport.inbound.asgi_calls import Exchange, hello, turns
 
@@ -31,21 +31,21 @@ class Site:
 
     async def _app(self, scope, receive, send):
         if not self._names_outside:
-            self._authenticate(scope)
+            await self._authenticate(scope)
         self.running += 1
         await self.may_end.wait()
         self.running -= 1
         await hello(scope, receive, send)
 
-    def _authenticate(self, scope):
+    async def _authenticate(self, scope):
         if b"=valid" in dict(scope["headers"]).get(b"cookie", b""):
-            set_customer(scope, Customer("acme"))
+            await set_customer_async(scope, Customer("acme"))
 
     async def get(self, kind, address="203.0.113.9"):
         cookie = [(b"cookie", f"session={kind}-{next(self._numbers)}".encode())] if kind else []
         exchange = Exchange(headers=cookie, client=(address, 1))
         if self._names_outside:
-            self._authenticate(exchange.scope)
+            await self._authenticate(exchange.scope)
         await exchange.start(self.queue)
         return exchange.status
 
@@ -88,10 +88,9 @@ async def test_only_anonymous_requests_count_for_the_anonymous_concurrency(names
 
 async def test_changing_credentials_do_not_lift_the_customers_own_limits():
     site = await known_site({"rps": 2}, default={"rps": 5}, max_wait=0)
-    # Two have the anonymous rate, and two the customer's.
-    assert 4 == await site.served("valid", 20)
+    assert 2 == await site.served("valid", 20)
     site = await known_site({"max_concurrent": 1}, default={"max_concurrent": 2})
-    assert 3 == await site.run_at_once("valid", 6)
+    assert 2 == await site.run_at_once("valid", 6)
 
 
 async def test_made_up_credentials_gain_nothing_from_valid_ones_between_them():
@@ -117,12 +116,16 @@ async def test_a_waiting_request_keeps_its_pass_when_all_addresses_are_judged_an
     site = await known_site({"rps": 2}, default={"max_concurrent": 1})
     provider = site.queue.provider
     site.may_end.clear()
-    requests = [asyncio.ensure_future(site.get("valid")) for _ in range(3)]
+    requests = [asyncio.ensure_future(site.get("valid"))]
+    await turns(30)
+    provider.gate.pause(paused=True)
+    requests.append(asyncio.ensure_future(site.get("valid")))
     await turns(30)
     provider.gate.reassign_waiting(None, provider.directory.reclassify)
     assert "ip:203.0.113.9~id:acme" == provider.gate.scheduler.backlog.oldest.caller.customer
+    provider.gate.pause(paused=False)
     site.may_end.set()
-    assert [200] * 3 == await asyncio.gather(*requests)
+    assert [200] * 2 == await asyncio.gather(*requests)
 
 
 async def test_passes_are_forgotten_when_they_are_not_needed():

@@ -269,8 +269,8 @@ class Fleet:
         self.at(self.now + self.one_way_s, self._settle, worker, ticket, source, claim, answer, sent_at)
 
     def _settle(self, worker, ticket, source, claim, answer, sent_at):
-        worker.plans.settle(ticket, claim, answer, sent_at)
-        (self._start if answer is None or answer.is_granted else self._submitted)(worker, ticket, source)
+        may_run = worker.plans.settle(ticket, claim, answer, sent_at)
+        (self._start if may_run else self._submitted)(worker, ticket, source)
 
     def _start(self, worker, ticket, source):
         name = source.name

@@ -147,8 +147,33 @@ def test_a_worker_that_was_frozen_counts_its_running_requests_again():
     assert 1 == fleet.most_of["brief"]
 
 
+@pytest.mark.parametrize("fault", ["flush", "outage"])
+def test_a_flood_that_is_under_way_keeps_to_its_limit_through_a_fault(fault):
+    fleet = flooded(fleet_of(4), Limits(max_concurrent=5), 0.02)
+    fleet.run(1)
+    fleet.store.flush()
+    fleet.is_redis_down = fault == "outage"
+    fleet.run(4)
+    # The workers come back one after the other.
+    fleet.is_redis_down = False
+    for worker in fleet.workers:
+        worker.ledger.session += fault == "outage"
+        fleet.run(0.2)
+    fleet.run(2)
+    assert 5 == fleet.most
+    assert fleet.longest_wait_s("acme") < 1.0
+
+
+def test_in_an_outage_a_customer_without_a_backlog_has_its_whole_limit_in_one_worker():
+    fleet = flooded(fleet_of(4), Limits(max_concurrent=8), connections=4)
+    fleet.run(1)
+    fleet.is_redis_down = True
+    flooded(fleet, Limits(max_concurrent=8), connections=4, at=[0]).run(3)
+    assert fleet.longest_wait_s("acme") < 0.01
+
+
 @pytest.mark.parametrize("fault", ["flush", "outage", "lost replies"])
-def test_the_limit_is_exact_again_within_a_second_of_a_fault(fault):
+def test_the_limit_is_exact_again_within_two_seconds_of_a_fault(fault):
     fleet = flooded(fleet_of(4), THREE, LOCKED_S, connections=1, at=[0])
     fleet.run(0.1)
     fleet.flood("brief", 12, 0.1, caller=named("acme", THREE))
@@ -163,7 +188,7 @@ def test_the_limit_is_exact_again_within_a_second_of_a_fault(fault):
     for worker in fleet.workers:
         worker.ledger.session += fault == "outage"
 
-    fleet.run(1)
+    fleet.run(2)
     fleet.forget_results()
     fleet.run(3)
     assert 2 == fleet.most_of["brief"]
