@@ -106,6 +106,11 @@ class Holdings:
             self._parts.note_doubt(now)
             self._rename_locked()
 
+    def has_expired(self, claim: Claim, sent_at: float) -> bool:
+        """Return whether the slots of a claim may be another worker's by now, since this one has stood still."""
+        is_late = self._clock() >= max(self._beat_at, sent_at - BEAT_S) + ALIVE_FOR_S
+        return is_late and any(limit.max_concurrent for limit in claim.limits)
+
     def note_lost_answer(self) -> None:
         """Record that a claim may have been granted, although its request has not learnt of that."""
         with self._lock:

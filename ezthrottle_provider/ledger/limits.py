@@ -105,11 +105,13 @@ class Line(Struct, array_like=True, gc=False):
         # The rate may have been raised, or the clock set back.
         if limit.rps:
             self.due_at = min(self.due_at, now + limit.burst / limit.rps)
-        if claim.action in ("take", "look") and not self.admits(limit, claim.worker, now):
-            for worker in {*self.held, *self.places} - {claim.worker}:
-                if not is_alive(worker):
-                    self.held.pop(worker, None)
-                    self.places.pop(worker, None)
+        if claim.action not in ("take", "look"):
+            return
+        is_admitted = self.admits(limit, claim.worker, now)
+        if self.places or not is_admitted:
+            self.held = {one: slots for one, slots in self.held.items() if one == claim.worker or is_alive(one)}
+        if not is_admitted:
+            self.places = {one: at for one, at in self.places.items() if one == claim.worker or is_alive(one)}
 
     def take(self, limit: Limit, worker: str, now: float) -> None:
         if limit.max_concurrent and (slots := self.held.pop(worker, 0) + limit.slots):

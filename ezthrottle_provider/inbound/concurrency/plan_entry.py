@@ -25,7 +25,17 @@ class PlanEntry:
     ``before_wait`` is called if the request has to wait. It returns a function that tells whether the client has left.
     """
 
-    __slots__ = ("_before_wait", "_claim", "_gate", "_is_forced", "_is_taken", "_sent_at", "has_waited", "ticket")
+    __slots__ = (
+        "_before_wait",
+        "_claim",
+        "_gate",
+        "_is_forced",
+        "_is_taken",
+        "_may_repeat",
+        "_sent_at",
+        "has_waited",
+        "ticket",
+    )
 
     def __init__(
         self,
@@ -43,6 +53,7 @@ class PlanEntry:
         self._claim: Claim | None = None  # on its way
         self._sent_at = 0.0
         self._is_taken = False
+        self._may_repeat = True
 
     @property
     def is_granted(self) -> bool:
@@ -66,8 +77,14 @@ class PlanEntry:
         claim, self._claim = self._claim, None
         answer = outcome.answer
         is_rejected_by_quota = answer is None and not outcome.is_applied
-        if claim is not None and self._gate.plans is not None and not is_rejected_by_quota:
-            self._is_taken = self._gate.plans.settle(self.ticket, claim, answer, self._sent_at)
+        plans = self._gate.plans
+        if claim is None or plans is None or is_rejected_by_quota:
+            return
+        # Only once, or an event loop that always lags would start nothing.
+        if self._may_repeat and plans.discards(claim, answer, self._sent_at):
+            self._may_repeat = False
+        else:
+            self._is_taken = plans.settle(self.ticket, claim, answer, self._sent_at)
 
     def wait(self) -> Steps[bool]:
         """Wait until the scheduler has decided, and return ``is_granted``."""

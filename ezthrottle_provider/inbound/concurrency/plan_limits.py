@@ -103,6 +103,13 @@ class PlanLimits:
             self._gate.poll_and_reschedule()
         return True
 
+    def discards(self, claim: Claim, stored: Answer | None, sent_at: float) -> bool:
+        """Give up a grant that has been read too late, and return whether it has. Another claim must follow then."""
+        is_late = stored is not None and stored.is_granted and self._holdings.has_expired(claim, sent_at)
+        if is_late:
+            self._holdings.note_lost_answer()
+        return is_late
+
     def drop(self, ticket: Ticket, *, may_be_granted: bool) -> None:
         """Record that a claim will get no answer."""
         if may_be_granted:

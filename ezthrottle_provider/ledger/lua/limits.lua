@@ -71,12 +71,12 @@ local function decide_claim(text, wake_prefix, first_key, now, is_forced)
     end
 
     keep_places(line, function(_, since) return since == 0 or math.abs(now - since) < TURN_S end)
-    if (action == 'take' or action == 'look') and not admits(line) then
-      for id in pairs(line.held) do
-        if not is_alive(id) then line.held[id] = nil end
-      end
-      keep_places(line, is_alive)
+    if action ~= 'take' and action ~= 'look' then return line end
+    local is_admitted = admits(line)
+    for id in pairs((#line.places > 0 or not is_admitted) and line.held or {}) do
+      if not is_alive(id) then line.held[id] = nil end
     end
+    if not is_admitted then keep_places(line, is_alive) end
     return line
   end
 

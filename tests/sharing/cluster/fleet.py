@@ -269,7 +269,8 @@ class Fleet:
         self.at(self.now + self.one_way_s, self._settle, worker, ticket, source, claim, answer, sent_at)
 
     def _settle(self, worker, ticket, source, claim, answer, sent_at):
-        may_run = worker.plans.settle(ticket, claim, answer, sent_at)
+        plans = worker.plans
+        may_run = not plans.discards(claim, answer, sent_at) and plans.settle(ticket, claim, answer, sent_at)
         (self._start if may_run else self._submitted)(worker, ticket, source)
 
     def _start(self, worker, ticket, source):

@@ -135,6 +135,14 @@ def test_the_slots_of_a_silent_worker_are_back_within_two_seconds(fault):
     assert (0 if fault == "control" else 3) == fleet.running["next"]
 
 
+def test_a_worker_that_was_frozen_starts_nothing_on_a_grant_from_before():
+    fleet = flooded(fleet_of(2, one_way_s=0.01), THREE, LOCKED_S, connections=3, at=[0])
+    fleet.run(0.015)
+    fleet.freeze(fleet.workers[0], 3)
+    flooded(fleet, THREE, LOCKED_S, connections=3, at=[1]).run(5)
+    assert 3 == fleet.most
+
+
 def test_a_worker_that_was_frozen_counts_its_running_requests_again():
     fleet = flooded(fleet_of(2), THREE, LOCKED_S, connections=2, at=[0])
     fleet.run(0.5)
