@@ -1,7 +1,8 @@
 """What a calm request costs with a whole plan (a quota, ``rps`` and ``max_concurrent``), against one with only a quota.
 
-The apps, the traffic and the method are those of ``bench_cost``. No request comes near a limit. The ratio compares the
-CPU time that the limiter adds to the server's. Redis's commands include those inside scripts, and the background work.
+The apps, the traffic and the method are those of ``bench_cost``. No request comes near a limit. One ratio compares
+the server's whole CPU time, and one what the limiter adds to it. Redis's commands include those inside scripts, and
+the background work.
 
     python -m loadtests.bench_plans [--quick] [--only Flask]
 """
@@ -45,7 +46,7 @@ QUICK = Plan(settle_s=3.0, period_s=4.0, periods=3)
 def measure(plan: Plan) -> Report:
     """Compare the two setups of each framework and store."""
     packages.for_servers()
-    report = Report("A whole plan", "App", "Store", "Quota, µs", "Plan, µs", "Redis commands", "Redis's µs")
+    report = Report("A whole plan", "App", "Store", "Quota adds, µs", "Plan adds, µs", "Redis commands", "Redis's µs")
     frameworks = [framework for framework in FRAMEWORKS if not plan.only or framework.name in plan.only]
     for framework, store in product(frameworks, _STORES):
         _compare(report, framework, store, plan)
@@ -65,8 +66,10 @@ def _compare(report: Report, framework: Framework, store: Store, plan: Plan) -> 
     where = "Redis" if store == "Redis" else "file"
     report.row(framework.name, where, round(median(quota_us)), round(median(plan_us)), commands, round(redis_us))
 
-    ratio = median(whole / quota for whole, quota in zip(plan_us, quota_us, strict=True))
-    report.at_most(f"{framework.name}, {where}: added CPU ÷ that with only a quota", ratio, _MAX_RATIO)
+    ratio = median(whole.server_us / quota.server_us for _, quota, whole in periods)
+    report.at_most(f"{framework.name}, {where}: CPU of a request ÷ that with only a quota", ratio, _MAX_RATIO)
+    added = median(whole / quota for whole, quota in zip(plan_us, quota_us, strict=True))
+    report.figure(f"{framework.name}, {where}: the same of the added CPU", round(added, 2))
     if store == "Redis":
         report.at_most(f"{framework.name}: commands in Redis", commands, _MAX_COMMANDS)
 

@@ -14,6 +14,7 @@ from testsupport.sharing.workers import with_long_timeouts
 
 SITE = "tests.sharing.plan_site"
 UVICORN = f"uvicorn --factory {SITE}:{{app}} --port {{port}} --workers {{workers}} --timeout-keep-alive 600"
+UVICORN += " --timeout-worker-healthcheck 60"  # or it would end a worker that a test has frozen
 GUNICORN = f"gunicorn {SITE}:{{app}}() --bind 127.0.0.1:{{port}} --workers {{workers}} --keep-alive 600"
 THREADS = GUNICORN + " --threads 32"
 GEVENT = GUNICORN + " -k gevent"
