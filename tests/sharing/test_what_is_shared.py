@@ -200,3 +200,18 @@ def test_waiting_exports_leave_half_of_the_threads(tmp_path):
         assert 200 == status_of(other)
         servers.end_requests()
         assert [200] * 4 + [429] * 4 == sorted(map(status_of, exports))
+
+
+def test_requests_that_wait_in_set_customer_leave_half_of_the_threads(tmp_path):
+    options = {"max_wait": 120, "tiers": {"free": {"max_concurrent": 1}}}
+    with Servers(tmp_path, THREADS.replace("32", "6"), app="flask", **options) as servers:
+        links = [servers.connect_to_each()[0] for _ in range(8)]
+        for number, link in enumerate(links):
+            servers.send(link, "/work", f"free-acme-{number}")
+        until(lambda: 4 == sum(map(has_response, links)))
+
+        [other] = servers.connect_to_each()
+        servers.send(other, "/items", "free-globex", is_held=False)
+        assert 200 == status_of(other)
+        servers.end_requests()
+        assert [200] * 4 + [429] * 4 == sorted(map(status_of, links))

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from ezthrottle_provider import ASGIFairQueue, Customer, Provider, set_customer, set_customer_async
+from ezthrottle_provider import ASGIFairQueue, Customer, FairSemaphore, Provider, set_customer, set_customer_async
 from ezthrottle_provider.instrumentation import Granted
 from testsupport.helpers import soon
 from testsupport.inbound.asgi_calls import Exchange, Latch, hello, turns
@@ -181,6 +181,23 @@ async def test_set_customer_rejects_what_would_block_an_event_loop(caplog):
     latch.open()
     assert [200, 429] == [exchange.status for exchange in await asyncio.gather(*tasks)]
     assert "set_customer_async" in caplog.text
+
+
+async def test_requests_that_wait_in_set_customer_leave_half_of_a_pool():
+    latch = Latch()
+    pool = FairSemaphore(6, name="connections")
+
+    async def app(scope, receive, send):
+        async with pool:
+            await naming(latch, "acme")(scope, receive, send)
+
+    queue = ASGIFairQueue(app, tiers=ONE, reserve=False)
+    tasks = []
+    for number in range(6):
+        tasks.append(Exchange(key=b"token %d" % number).start(queue))
+        await turns(30)
+    latch.open()
+    assert [200] * 4 + [429] * 2 == [exchange.status for exchange in await asyncio.gather(*tasks)]
 
 
 async def test_a_request_that_is_cancelled_in_set_customer_leaves_nothing():

@@ -52,6 +52,18 @@ def test_a_backlog_gets_its_rate(seed):
     assert pytest.approx(6 * rps, rel=0.03) == len(fleet.starts["acme"])
 
 
+@pytest.mark.parametrize(
+    ("plan", "route", "rps", "per_s"), [(2, 4, 100, 20), (4, 2, 100, 20), (4, 4, 10, 10), (3, 3, 33, 30)]
+)
+def test_of_several_limits_the_tightest_is_used_in_full(plan, route, rps, per_s):
+    fleet = fleet_of(6)
+    fleet.balancer = "at random"
+    fleet.route_limits = (RouteLimit(route, "/export"),)
+    flooded(fleet, Limits(max_concurrent=plan, rps=rps)).run(10)
+    assert fleet.most <= min(plan, route)
+    assert 0.9 * per_s <= len(fleet.starts["acme"]) / 10 <= 1.03 * rps
+
+
 def test_control_workers_without_the_ledger_each_allow_the_limit():
     fleet = fleet_of(4)
     for worker in fleet.workers:
