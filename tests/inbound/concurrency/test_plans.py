@@ -172,6 +172,13 @@ async def test_a_customers_limits_override_the_config(entry):
     assert [200] * 5 == [exchange.status for exchange in await asyncio.gather(*tasks)]
 
 
+async def test_the_response_to_a_new_token_states_the_plan():
+    queue = ASGIFairQueue(naming(hello, Customer("acme", rps=0.5, max_concurrent=2)))
+    headers = (await Exchange(key=b"token").through(queue)).headers
+    assert (0.5, b"2") == (float(headers[b"x-ezthrottle-rps"]), headers[b"x-ezthrottle-max-concurrent"])
+    assert b'"pace";q=1;w=2' in headers[b"ratelimit-policy"]
+
+
 async def test_set_customer_rejects_what_would_block_an_event_loop(caplog):
     latch = Latch()
     queue = ASGIFairQueue(naming(latch, "acme", waits=False), tiers=ONE)
