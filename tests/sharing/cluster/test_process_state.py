@@ -730,8 +730,9 @@ def test_limit_holds_after_a_failover_if_the_first_caller_has_seen_a_lost_call(c
         assert [3, 0] == running(cluster)
 
 
-def test_limit_holds_for_a_backlog_through_an_outage_with_data_loss(client):
-    cluster, here = saturated_cluster(client, {"default": 3}, PLAIN)
+@each_limit
+def test_limit_holds_for_a_backlog_through_an_outage_with_data_loss(client, totals, limits):
+    cluster, here = saturated_cluster(client, totals, limits)
     stay_down(cluster, 2.0)
     assert [3, 0] == running(cluster)
     cluster.flush()
@@ -747,8 +748,9 @@ def test_limit_holds_for_a_backlog_through_an_outage_with_data_loss(client):
     assert [0, 3] == running(cluster)
 
 
-def test_limit_holds_if_the_first_sync_after_rejoining_fails_too(client):
-    cluster, _ = saturated_cluster(client, {"default": 3}, PLAIN)
+@each_limit
+def test_limit_holds_if_the_first_sync_after_rejoining_fails_too(client, totals, limits):
+    cluster, _ = saturated_cluster(client, totals, limits)
     fail(cluster, 1)
     cluster.now += 0.25
     cluster.sync()
@@ -812,8 +814,9 @@ def test_the_first_process_to_rejoin_leaves_room_for_what_the_others_run(client,
     assert [3, 0] == running(cluster)
 
 
-def test_backlog_gets_an_equal_part_after_half_of_max_wait(client):
-    cluster, _ = saturated_cluster(client, {"default": 3}, PLAIN)
+@each_limit
+def test_backlog_gets_an_equal_part_after_half_of_max_wait(client, totals, limits):
+    cluster, _ = saturated_cluster(client, totals, limits)
     stay_down(cluster, 4.9)
     assert [3, 0] == running(cluster)
     stay_down(cluster, 0.2)
