@@ -19,6 +19,7 @@ CAP = 5
 RPS = 50
 TIMEOUT_S = 0.05
 EXTENSION_S = 0.05  # of a timeout, if the thread woke late from it
+MAX_LEDGER_WAIT_S = 0.5  # as the manual says; the tests allow twice each bound
 BACK_WITHIN_S = 2.0
 FROZEN_S = 0.6  # an emptied Redis grants no slot for this long, since it cannot know who holds one
 
@@ -94,14 +95,14 @@ class Impact(NamedTuple):
     """The delays that a fault caused, in seconds, and the requests above the rate limit afterwards."""
 
     slower: float  # the p99 of requests for which there is a slot in their own process
-    waited: float  # the longest that a request waited for a lease that only Redis could grant, and the next one
+    waited: float  # the longest that a request waited for a slot that only Redis could grant, and the next one
     back: float
     above: float
 
     @property
     def times(self) -> float:
         """The largest of the four values, as a multiple of its bound."""
-        bounds = Impact(0.005, TIMEOUT_S + EXTENSION_S, 2.0, 3.0)
+        bounds = Impact(0.005, MAX_LEDGER_WAIT_S / 2, 2.0, 3.0)
         return max(value / most for value, most in zip(self, bounds, strict=True))
 
 
@@ -129,7 +130,8 @@ def measure_fault(
     workers.run(0.3)
     workers.observer.recount(capped)
     converged = time.monotonic()
-    workers.run(0.5)
+    # A backlog keeps to equal parts until all workers have stated their slots again.
+    workers.run(BACK_WITHIN_S)
     clients = workers.stop()
     assert {200} == {status for client in clients for status in client.statuses}
     assert all(client.statuses and not client.is_lost for client in clients)

@@ -161,9 +161,15 @@ def apply_mutant(mutant):
         # A turn that has ended during a pause would give the slot back too.
         replace(SharedLimits, "is_in_turn", lambda self, now, ends_at: not ends_at <= now < ends_at + 1.0)
     elif mutant == "no degraded mode":
-        from ezthrottle_provider.sharing.exchange.state import ProcessState
+        from ezthrottle_provider.ledger.equal_parts import EqualParts
+        from ezthrottle_provider.ledger.limits import Answer, Room
 
-        replace(ProcessState, "record_failure", lambda self, now, *, rejected=False: None)
+        full = Room(requests=0, lacks_slot=True, retry_s=0.0, due_in_s=None, rivals=0)
+        replace(
+            EqualParts,
+            "apply",
+            lambda self, now, claim, answer, held: answer or Answer(False, True, [full] * len(claim.limits)),
+        )
 
 
 def _client_of(spec):
