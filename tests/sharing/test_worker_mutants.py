@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from ezthrottle_provider.scheduling import Scheduler
-from ezthrottle_provider.scheduling.protection.rules import PoolProtection
-from ezthrottle_provider.sharing.exchange.state import ProcessState
+from ezthrottle_provider.ledger.equal_parts import EqualParts
+from ezthrottle_provider.ledger.limits import Claim, Limit
 from testsupport.sharing.apps import apply_mutant
 
 pytestmark = pytest.mark.unit
 
 
-def test_mutant_without_degraded_mode_ignores_a_failed_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_without_degraded_mode_refuses_a_claim_without_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     # This restores the real method after the test.
-    monkeypatch.setattr(ProcessState, "record_failure", ProcessState.record_failure)
+    monkeypatch.setattr(EqualParts, "apply", EqualParts.apply)
     apply_mutant("no degraded mode")
-    state = ProcessState(Scheduler(protect=PoolProtection, slots=1), process="p")
 
-    state.record_failure(0.0, rejected=False)
+    answer = EqualParts().apply(0.0, Claim("take", [Limit("acme", 1)]), None, {})
 
-    assert not state.alone
+    assert answer is not None
+    assert not answer.is_granted
