@@ -36,6 +36,7 @@ nav:
       - docs/customers.md
       - docs/limits.md
       - docs/quotas.md
+      - docs/invoices.md
       - docs/testing.md
   - Run it:
       - docs/deploy.md

@@ -15,6 +15,7 @@
     ├── HostRefusedError     `allow_hosts` or another setting forbids a request's host; it was not sent
     ├── TurnTimeoutError     a request cannot start within `max_wait`; it was not sent (also a TimeoutError)
     ├── QuotaExceededError   `set_customer` or `take_quota` rejects the request
+    ├── IncompleteReportError   usage is known to be missing from a report; `rows` has the rest
     ├── StoreError           the job store cannot read or write
     │   ├── StoreInUseError          another engine has the SQLite file open
     │   └── ServerUnreachableError   the job server (`ezthrottle serve`) does not respond
@@ -47,6 +48,7 @@ __all__ = [
     "EZThrottleError",
     "HostRefusedError",
     "IdempotencyError",
+    "IncompleteReportError",
     "JobError",
     "JobFailedError",
     "JobNotFoundError",
@@ -247,6 +249,18 @@ class QuotaExceededError(EZThrottleError):
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(f"too little is left of a quota; try again in {refusal.retry_after_s:.0f} s")
         self.refusal: Refusal = refusal
+
+
+class IncompleteReportError(EZThrottleError):
+    """Usage is known to be missing from a report. ``reasons`` says why, and ``rows`` has the rest."""
+
+    def __init__(self, reasons: list[str], rows: list[Any]) -> None:
+        super().__init__(reasons, rows)
+        self.reasons = reasons
+        self.rows = rows
+
+    def __str__(self) -> str:
+        return "the report is incomplete: " + "; ".join(self.reasons)
 
 
 class StoreError(EZThrottleError):

@@ -102,7 +102,7 @@ class Reporter:
     def report_resolver_failure(self, error: str) -> None:
         self.report(events.ResolverFailed(at=self._clock(), error=error))
 
-    def report_nearly_used(self, account: str, quota: QuotaLeft) -> None:
+    def report_nearly_used(self, account: str, quota: QuotaLeft, percent: int) -> None:
         event = events.QuotaNearlyUsed(
             at=self._clock(),
             customer=account,
@@ -112,6 +112,7 @@ class Reporter:
             amount=quota.amount,
             used=quota.used,
             reset_s=quota.reset_s,
+            percent=percent,
         )
         self.report(event)
 

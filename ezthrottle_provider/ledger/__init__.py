@@ -4,13 +4,14 @@ A request asks the store, and nothing is counted in the worker. Start with ``ste
 and then read ``ledger``, which is the interface and goes on when the store fails. ``limits`` has the rule of rates and
 concurrency limits, and ``holdings`` a process's part in it, with ``equal_parts`` for an outage.
 
-============  ===============================  ===========================
+============  ===============================  ===============================
               one machine                      with Redis
-============  ===============================  ===========================
+============  ===============================  ===============================
 the store     ``file_store``, ``sql/step``     ``redis_store``, ``lua/step``
 the limits    ``file_limits``, ``totals``      ``lua/limits``
-the report    ``file_report``                  ``redis_report``
-============  ===============================  ===========================
+the usage     ``file_report``, ``sql/usage``   ``redis_report``, ``lua/usage``
+============  ===============================  ===============================
 
-``importing`` adds a file to Redis, and ``file_format`` opens the files of earlier releases.
+``usage`` says what is kept for the report, and ``importing`` adds a file to Redis. ``file_format`` and
+``redis_migration`` open what earlier releases have stored.
 """

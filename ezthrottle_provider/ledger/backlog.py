@@ -10,21 +10,24 @@ from typing import Final
 from msgspec.structs import replace
 
 from .plans import Plan
-from .steps import DECIMALS, IGNORES, Entry, Row, Step
+from .steps import IGNORES, Entry, Step
+from .usage import DECIMALS, OVERFLOW_CUSTOMER, Row, Terms, encode_terms
 
 # Of each kind; about 30 MB. Further customers share one row of the report, and their counts and plans are dropped.
 _MAX_ITEMS: Final = 100_000
-_OVERFLOW_CUSTOMER: Final = "*"
 # A store needs about a millisecond for so many, and every SQLite takes their variables in one statement.
 _BATCH_SIZE: Final = 40
+_MANY_ROWS: Final = 2_000
+_DAY_S: Final = 86_400
 
 
 class Backlog:
-    """Adds up by counter and by row. Use it under the ledger's lock."""
+    """Adds up by counter, and the rows of one second, or of one day if it has many. Use it under the ledger's lock."""
 
     def __init__(self) -> None:
         self._entries: dict[tuple[str, str], Entry] = {}
-        self._rows: dict[tuple[str, str, str], list[int]] = {}
+        self._rows: deque[Row] = deque()
+        self._last_rows: dict[tuple[str, str], Row] = {}  # by customer and unit
         self._unanswered: deque[Step] = deque(maxlen=_MAX_ITEMS)  # they may have been applied, so they stay as they are
         self.plans: dict[str, Plan] = {}
 
@@ -47,13 +50,26 @@ class Backlog:
             self.add_row(row)
 
     def add_row(self, row: Row) -> None:
-        name = row[:3]
-        if name not in self._rows and len(self._rows) >= _MAX_ITEMS:
-            name = (row.month, _OVERFLOW_CUSTOMER, row.tier)
-        counts = self._rows.setdefault(name, [0, 0, 0])
-        counts[0] += row.requests
-        counts[1] += row.over_quota
-        counts[2] += row.tokens
+        if len(self._rows) >= _MAX_ITEMS and not self._continues(row):
+            terms_id, terms = encode_terms(Terms("default"))
+            day_starts = row.at - row.at % _DAY_S
+            row = Row(OVERFLOW_CUSTOMER, row.unit, row.at, day_starts, day_starts + _DAY_S, terms_id, terms, row.used)
+
+        name = (row.customer, row.unit)
+        if self._continues(row):
+            last = self._last_rows[name]
+            last.used = round(last.used + row.used, DECIMALS)
+            last.over = round(last.over + row.over, DECIMALS)
+        else:
+            self._last_rows[name] = replace(row, entry=-1)
+            self._rows.append(self._last_rows[name])
+
+    def _continues(self, row: Row) -> bool:
+        last = self._last_rows.get((row.customer, row.unit))
+        if last is None or last.terms_id != row.terms_id or last.day_starts != row.day_starts:
+            return False
+        # Another worker may have begun a segment between the two.
+        return row.at == last.at or len(self._rows) >= _MANY_ROWS
 
     def add_plan(self, account: str, plan: Plan) -> None:
         earlier = self.plans.get(account)
@@ -69,21 +85,25 @@ class Backlog:
             return None
 
         entries = [entry for entry in _pop_oldest(self._entries).values() if entry.cost or entry.opens]
-        rows = [Row(*name, *counts) for name, counts in _pop_oldest(self._rows).items() if any(counts)]
+        rows = [self._rows.popleft() for _ in range(min(_BATCH_SIZE, len(self._rows)))]
+        for row in rows:
+            if self._last_rows.get((row.customer, row.unit)) is row:
+                del self._last_rows[row.customer, row.unit]
         return Step(entries, rows, "add")
 
     def take_plans(self) -> Mapping[str, Plan]:
         return _pop_oldest(self.plans)
 
     def accounts(self) -> set[str]:
-        found = {*self.plans, *(account for account, _ in self._entries), *(name[1] for name in self._rows)}
+        found = {*self.plans, *(account for account, _ in self._entries), *(row.customer for row in self._rows)}
         for step in self._unanswered:
             found.update([entry.account for entry in step.entries], [row.customer for row in step.rows])
         return found
 
     def forget(self, accounts: Container[str]) -> None:
         self._entries = {name: entry for name, entry in self._entries.items() if entry.account not in accounts}
-        self._rows = {name: counts for name, counts in self._rows.items() if name[1] not in accounts}
+        self._rows = deque(row for row in self._rows if row.customer not in accounts)
+        self._last_rows = {name: row for name, row in self._last_rows.items() if row.customer not in accounts}
         self.plans = {account: plan for account, plan in self.plans.items() if account not in accounts}
         for step in self._unanswered:
             step.entries = [entry for entry in step.entries if entry.account not in accounts]

@@ -1,10 +1,14 @@
 """The ledger's SQLite file: its tables, and the migration from the files of releases up to 0.9.0.
 
-Those have the same tables of usage and plans. Their counts are in ``ezthrottle_quotas`` and ``ezthrottle_credits``, and
-those of keys in a folder beside the file.
+Those have the same table of plans. Their usage stays in ``ezthrottle_usage`` and ``ezthrottle_tokens``. Their counts
+are in ``ezthrottle_quotas`` and ``ezthrottle_credits``, and those of keys in a folder beside the file. They have
+counted a framework's user under ``id:``, like a customer that the app names, but without a plan.
+
+A row of ``ezthrottle_counts`` of the kind "period" has a ``Pin``'s text in ``used``.
 
 ``ezthrottle_about`` has the file's ``id``, and its ``marks``: words that only its copies share with it, even those that
-were made before the migration. A file that had no plans then has no marks.
+were made before the migration. A file that had no plans then has no marks. It has ``moved`` from the time that a worker
+with Redis has imported it until one without Redis opens it.
 """
 
 from __future__ import annotations
@@ -34,14 +38,20 @@ COUNT_TABLES: Final = (
     "TABLE ezthrottle_hits (account TEXT NOT NULL, label TEXT NOT NULL, at REAL NOT NULL)",
 )
 HITS_INDEX: Final = "CREATE INDEX ezthrottle_hits_in_order ON ezthrottle_hits (account, label, at)"
+_USAGE_TABLES: Final = (
+    """CREATE TABLE IF NOT EXISTS ezthrottle_segments (
+        customer TEXT NOT NULL, since INTEGER NOT NULL, unit TEXT NOT NULL, number INTEGER NOT NULL,
+        terms_id TEXT NOT NULL, used NUMERIC NOT NULL, "over" NUMERIC NOT NULL, "before" NUMERIC NOT NULL,
+        PRIMARY KEY (customer, since, unit, number)) WITHOUT ROWID""",
+    """CREATE TABLE IF NOT EXISTS ezthrottle_terms (
+        id TEXT PRIMARY KEY, terms TEXT NOT NULL, used_at INTEGER NOT NULL) WITHOUT ROWID""",
+)
 _SCHEMA: Final = (
     "CREATE TABLE ezthrottle_about (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID",
     """CREATE TABLE IF NOT EXISTS ezthrottle_usage (
         month TEXT NOT NULL, customer TEXT NOT NULL, tier TEXT NOT NULL,
         requests INTEGER NOT NULL, over_quota INTEGER NOT NULL,
         PRIMARY KEY (month, customer, tier)) WITHOUT ROWID""",
-    """CREATE TABLE IF NOT EXISTS ezthrottle_tokens (month TEXT NOT NULL, customer TEXT NOT NULL, tier TEXT NOT NULL,
-        tokens INTEGER NOT NULL, PRIMARY KEY (month, customer, tier)) WITHOUT ROWID""",
     """CREATE TABLE IF NOT EXISTS ezthrottle_plans (
         account TEXT PRIMARY KEY, stated_at REAL NOT NULL, ends REAL NOT NULL, fields TEXT NOT NULL) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS ezthrottle_plans_by_end ON ezthrottle_plans (ends)",
@@ -56,6 +66,14 @@ _ADD_EARLIER: Final = """INSERT INTO ezthrottle_counts (account, label, kind, en
 _EARLIER_TABLES: Final = {
     "ezthrottle_quotas": ("{}period", "+"),
     "ezthrottle_credits": ("substr({0}period, 1, length({0}period) - length(' credit'))", "-"),
+}
+# The account that gets an earlier count, and when it does.
+_EARLIER_OWNERS: Final = {
+    "account": ("{}account", "true"),
+    "user": (
+        "'user:' || substr({}account, 4)",
+        "{0}account GLOB 'id:*' AND NOT EXISTS (SELECT 1 FROM ezthrottle_plans WHERE account = {0}account)",
+    ),
 }
 _SQL_NOW: Final = "(julianday('now') - 2440587.5) * 86400"
 # A key's counter has no mean, so that column has what was taken last time.
@@ -83,13 +101,19 @@ def read_about(db: sqlite3.Connection, name: str) -> str:
     return "" if row is None else str(row[0])
 
 
+def has_used_redis(db: sqlite3.Connection) -> bool:
+    """Return whether a worker of 0.9.0 with Redis has written to the file."""
+    return "ezthrottle_unsent" in tables_of(db)
+
+
 def is_migrated(file_id: str) -> bool:
     return file_id.startswith(_MIGRATED)
 
 
 def prepare(db: sqlite3.Connection, path: Path | None, now: float) -> None:
     """Create the tables, or migrate them, unless that is done. Raises ``sqlite3.Error`` and ``OSError``."""
-    db.execute(file_limits.TABLE)
+    for statement in (file_limits.TABLE, *_USAGE_TABLES):
+        db.execute(statement)
     if "ezthrottle_about" in tables_of(db):
         return
 
@@ -123,14 +147,16 @@ def _marks_of_earlier(db: sqlite3.Connection) -> str:
 def _take_earlier_counts(db: sqlite3.Connection, table: str, now: float) -> None:
     """Copy the counts of a table, and whatever the old workers of a rolling deploy still add to it."""
     label, sign = _EARLIER_TABLES[table]
-    rows = f"""SELECT account, {label.format("")}, 'fixed-window', max(ends), {sign}sum(used) FROM {table}
-        WHERE ends > :now GROUP BY account, period"""  # noqa: S608 - our own names
-    db.execute(_ADD_EARLIER.format(rows=rows, now=":now"), {"now": now})
+    for owner, (account, condition) in _EARLIER_OWNERS.items():
+        rows = f"""SELECT {account.format("old.")}, {label.format("")}, 'fixed-window', max(ends), {sign}sum(used)
+            FROM {table} AS old WHERE ends > :now AND {condition.format("old.")} GROUP BY account, period"""  # noqa: S608
+        db.execute(_ADD_EARLIER.format(rows=rows, now=":now"), {"now": now})
 
-    for event, change in (("INSERT", "new.used"), ("UPDATE", "new.used - old.used")):
-        row = f"SELECT new.account, {label.format('new.')}, 'fixed-window', new.ends, {sign}({change})"
-        add = _ADD_EARLIER.format(rows=f"{row} WHERE new.ends > {_SQL_NOW}", now=_SQL_NOW)
-        db.execute(f"CREATE TRIGGER {table}_{event.lower()} AFTER {event} ON {table} BEGIN {add}; END")
+        for event, change in (("INSERT", "new.used"), ("UPDATE", "new.used - old.used")):
+            row = f"SELECT {account.format('new.')}, {label.format('new.')}, 'fixed-window', new.ends, {sign}({change})"
+            rows = f"{row} WHERE new.ends > {_SQL_NOW} AND {condition.format('new.')}"
+            add = _ADD_EARLIER.format(rows=rows, now=_SQL_NOW)
+            db.execute(f"CREATE TRIGGER {table}_{owner}_{event.lower()} AFTER {event} ON {table} BEGIN {add}; END")
 
 
 def earlier_keys_of(path: Path) -> Path:

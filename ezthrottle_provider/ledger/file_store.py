@@ -30,15 +30,22 @@ from .errors import NotReadyError, StoreError
 from .file_connection import connect
 from .file_format import COUNT_TABLES, HITS_INDEX, earlier_keys_of, prepare, read_about, take_earlier_bucket
 from .file_limits import Swap
+from .file_report import UNSAVED, FileHistory, open_history
 from .file_upkeep import Upkeep
 from .limits import address_of
 from .mailbox import deliver
 from .plans import Plan
-from .steps import REJECTS, Count, Entry, LastSeen, Outcome, Row, Step
+from .steps import REJECTS, Count, Entry, LastSeen, Outcome, Pin, Step
+from .usage import History, Row, month_of
 
-_STEP: Final = files(__package__).joinpath("sql", "step.sql").read_text(encoding="utf-8")
-_READ_ANSWERS: Final = """SELECT used, previous, ifnull(ends - ?1, 0), open, ?1 - opened_at, mean, is_alert,
-    length(label) <= 2, 0, is_over FROM answer WHERE position < ?2"""
+_STEP: Final = "".join(
+    files(__package__).joinpath("sql", name).read_text("utf-8") for name in ("usage.sql", "step.sql")
+)
+_READ_ANSWERS: Final = """SELECT used, previous, ifnull(ends - ?1, 0), open, ?1 - opened_at, mean,
+    ifnull(rose_from, -1), length(label) <= 2, 0 FROM answer WHERE position < ?2"""
+_READ_PERIOD: Final = "SELECT used FROM ezthrottle_counts WHERE account = ? AND label = ?"
+_SWAP_PERIOD: Final = """INSERT INTO ezthrottle_counts (account, label, kind, used, ends) VALUES (?, ?, 'period', ?, ?)
+    ON CONFLICT (account, label) DO UPDATE SET used = excluded.used, ends = excluded.ends WHERE used = ?"""
 _SAVE_PLAN: Final = """INSERT INTO ezthrottle_plans VALUES (?, ?, ?, ?) ON CONFLICT (account) DO UPDATE
     SET stated_at = excluded.stated_at, ends = excluded.ends, fields = excluded.fields
     WHERE excluded.stated_at >= stated_at"""
@@ -48,8 +55,8 @@ _SHORTEN: Final = (
         WHERE account = ?1 AND label = ?2 AND ends > ?3 + ?4 * (1 + (kind = 'sliding-window-counter'))""",
     "UPDATE ezthrottle_hits SET at = ?3 WHERE account = ?1 AND label = ?2 AND at > ?3 AND ?4",
 )
-_ENTRY_FIELDS: Final = len(Entry.__struct_fields__)
-_ROW_FIELDS: Final = len(Row._fields)
+_ENTRY_FIELDS: Final = Entry.__struct_fields__.index("alerts")
+_ROW_FIELDS: Final = len(Row.__struct_fields__)
 _SWAP_FIELDS: Final = len(Swap._fields)
 _LOCK_WAIT_S: Final = 0.05  # for another thread of this process
 _LOCKED: Final = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
@@ -75,6 +82,7 @@ class FileStore:
         self._db: sqlite3.Connection | None = None
         self._earlier_keys: Path | None = None
         self._answers = 0  # the rows of its table ``answer``
+        self._marks: set[Path] = set()
         self._process = os.getpid()
         self._lock = threading.Lock()
         register_at_fork(before=weak_callback(self.close))
@@ -88,6 +96,8 @@ class FileStore:
             if self._earlier_keys is not None:
                 for entry in filter(lambda entry: entry.spare, step.entries):
                     take_earlier_bucket(db, self._earlier_keys, entry.account, now)
+            if step.pins and (periods := self._pin(db, step.pins)):
+                return Outcome(is_applied=False, counts=[], periods=periods)
             decision = None if step.claim is None else file_limits.decide(db, step.claim, now)
             try:
                 outcome = self._apply(db, step, now) if decision is None else self._apply_with(db, step, now, decision)
@@ -100,6 +110,9 @@ class FileStore:
         finally:
             self._lock.release()
 
+        while self._marks:
+            with suppress(KeyError, OSError):
+                self._marks.pop().unlink()
         for worker, name in () if decision is None else decision.woken:
             self.wake(address_of(worker), name)
         return outcome
@@ -133,7 +146,24 @@ class FileStore:
             row = db.execute(_READ_PLAN, (account, now)).fetchone()
         return None if row is None else Plan(*row)
 
+    @contextmanager
+    def history(self) -> Iterator[History]:
+        if self.path is None:
+            yield FileHistory(lambda: self._using(time.time()))
+            return
+        try:
+            with open_history(self.path) as history:
+                yield history
+        except (OSError, sqlite3.Error) as error:
+            raise StoreError(str(error)) from None
+
     def set_aside(self, step: Step) -> bool:
+        """The step stays in this process, and may end with it. So a mark beside the file tells the report."""
+        for month in {month_of(row.at) for row in step.rows} if self.path is not None else ():
+            mark = Path(f"{self.path}{UNSAVED}{month}-{os.getpid()}")
+            with suppress(OSError):
+                mark.touch(0o600)
+                self._marks.add(mark)
         return False
 
     def take_set_aside(self) -> Iterator[Step]:
@@ -156,6 +186,8 @@ class FileStore:
             db.create_function("matches", 1, matches)
             for table in tables:
                 db.execute(f"DELETE FROM {table} WHERE matches(account)")  # noqa: S608 - our own names
+            if self.path is None:
+                db.execute("DELETE FROM ezthrottle_segments WHERE matches(customer)")
 
     def reset(self) -> None:
         """The file is not changed: the counts are this process's own from now on."""
@@ -172,6 +204,19 @@ class FileStore:
             self._disconnect_locked()
             self._lock.release()
 
+    def _pin(self, db: sqlite3.Connection, pins: Sequence[Pin]) -> dict[str, str]:
+        """Return the periods that refuse a pin."""
+        refusing = {}
+        for pin in pins:
+            (stored,) = db.execute(_READ_PERIOD, (pin.account, pin.label)).fetchone() or (pin.replaces,)
+            if not pin.follows(stored):
+                refusing[pin.label] = stored
+            elif stored != pin.period and pin.kept_until:
+                self._upkeep.writes += 1
+                if not db.execute(_SWAP_PERIOD, (pin.account, pin.label, pin.period, pin.kept_until, stored)).rowcount:
+                    raise NotReadyError("another worker has just begun a period")
+        return refusing
+
     def _swap(self, db: sqlite3.Connection, swaps: Sequence[Swap]) -> None:
         if swaps:
             db.execute(file_limits.swapping(len(swaps)), [*itertools.chain(*swaps)])
@@ -184,7 +229,7 @@ class FileStore:
             outcome.answer = answer
             return outcome
         self._swap(db, decision.swaps)
-        return Outcome(is_applied=answer.is_granted, is_over=False, counts=[], answer=answer)
+        return Outcome(is_applied=answer.is_granted, counts=[], answer=answer)
 
     def _apply(self, db: sqlite3.Connection, step: Step, now: float, swaps: Sequence[Swap] = ()) -> Outcome:
         entries = step.entries
@@ -195,11 +240,11 @@ class FileStore:
         values: list[Any] = [now, step.mode == "try"]
         view = "part"
         for entry in entries:
-            values += astuple(entry)
+            values += astuple(entry)[:_ENTRY_FIELDS]
             if entry.kind != "fixed-window":
                 view = "any_part"
         for row in step.rows:
-            values += row
+            values += astuple(row)
         for swap in swaps:
             values += swap
         if entries or step.rows:
@@ -208,12 +253,9 @@ class FileStore:
             self._upkeep.write(db)
         self._upkeep.writes += 1
 
-        is_over = False
-        counts = []
-        for entry, fields in zip(entries, db.execute(_READ_ANSWERS, (now, len(entries))).fetchall(), strict=True):
-            counts.append(Count.of(entry, fields[:-1], now))
-            is_over = is_over or fields[-1] == 1
-        return Outcome(is_applied=True, is_over=is_over, counts=counts)
+        answers = db.execute(_READ_ANSWERS, (now, len(entries))).fetchall()
+        counts = [Count.of(entry, fields, now) for entry, fields in zip(entries, answers, strict=True)]
+        return Outcome(is_applied=True, counts=counts)
 
     def _read_rejected(self, db: sqlite3.Connection, step: Step, now: float) -> Outcome:
         reads = [replace(entry, cost=0, opens=0) for entry in step.entries]
@@ -226,7 +268,7 @@ class FileStore:
             if entry.length_s and count.ends >= entry.ends:
                 for statement in _SHORTEN:
                     db.execute(statement, (entry.account, entry.label, now, entry.length_s))
-        return Outcome(is_applied=False, is_over=True, counts=counts)
+        return Outcome(is_applied=False, counts=counts)
 
     @contextmanager
     def _using(self, now: float) -> Iterator[sqlite3.Connection]:
@@ -266,6 +308,8 @@ class FileStore:
             db.executescript("PRAGMA page_size = 1024; PRAGMA temp_store = MEMORY")
             db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL")
             prepare(db, self.path, now)
+            if not self._tester and read_about(db, "moved"):
+                db.execute("DELETE FROM ezthrottle_about WHERE name = 'moved'")
             if self._tester and not self._has_own_counts:
                 db.execute("INSERT OR IGNORE INTO ezthrottle_about VALUES ('tester', ?)", (self._tester,))
                 self._has_own_counts = read_about(db, "tester") != self._tester
@@ -308,6 +352,7 @@ class FileStore:
             self._process = os.getpid()
             self._lock = threading.Lock()
             self._db = None
+            self._marks = set()
             self._upkeep = Upkeep(self.path)
 
 
@@ -324,7 +369,7 @@ def _insert(view: str, entries: int, rows: int, swaps: int) -> str:
     of_rows = [["NULL"] * _ROW_FIELDS] * (length - rows) + of_rows
     of_swaps += [["NULL"] * _SWAP_FIELDS] * (length - swaps)
     parts = (
-        ", ".join(["?1", "?2", str(entries), *entry, *row, *swap])
+        ", ".join(["?1", "?2", *entry, *row, *swap])
         for entry, row, swap in zip(of_entries, of_rows, of_swaps, strict=True)
     )
     return f"INSERT INTO {view} VALUES ({'), ('.join(parts)})"  # noqa: S608 - only our own words

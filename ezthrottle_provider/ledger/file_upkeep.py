@@ -19,6 +19,8 @@ from ezthrottle_provider.internal.private_files import try_lock
 
 from . import file_limits
 from .file_connection import connect
+from .file_format import read_about
+from .usage import first_kept_month, month_start
 
 _CHECKPOINT_EVERY_S: Final = 5.0  # what a power failure can lose
 _CHECKPOINT_EVERY_WRITES: Final = 1_000
@@ -27,6 +29,7 @@ _MAX_LOG_PAGES: Final = 20_000
 _BUSY_TIMEOUT_S: Final = 0.05
 _SWEEP_EVERY_S: Final = 60.0
 _SWEPT_ROWS: Final = 500  # at a time, so that the file is locked for about a millisecond
+_SWEPT_SEGMENTS: Final = 10_000  # a month's part of them is deleted
 _SWEPT_LIMITS: Final = 5_000  # each address may have one
 
 _NEXT_ACCOUNT: Final = "SELECT account FROM ezthrottle_counts WHERE account > ? ORDER BY account LIMIT 1 OFFSET ?"
@@ -37,6 +40,8 @@ _SWEEP: Final = (
     """DELETE FROM ezthrottle_plans
         WHERE account IN (SELECT account FROM ezthrottle_plans WHERE ends <= :now LIMIT :rows)""",
 )
+_NEXT_CUSTOMER: Final = "SELECT customer FROM ezthrottle_segments WHERE customer > ? ORDER BY customer LIMIT 1 OFFSET ?"
+_SWEEP_USAGE: Final = "DELETE FROM ezthrottle_segments WHERE customer > ? AND customer <= ? AND since < ?"
 _AFTER_ALL: Final = "\U0010ffff"
 
 
@@ -51,11 +56,16 @@ class Upkeep:
         self._checkpoint_at = time.monotonic()
         self._swept_at: float | None = None
         self._swept_until = ""  # an account; empty between two sweeps
+        self._usage_swept_until = ""  # likewise
         self._has_limits_left = False
 
     @property
     def has_work(self) -> bool:
-        return bool(self.writes or self._swept_until or self._has_limits_left)
+        return bool(self.writes) or self._is_sweeping
+
+    @property
+    def _is_sweeping(self) -> bool:
+        return bool(self._swept_until or self._usage_swept_until or self._has_limits_left)
 
     def write(self, db: sqlite3.Connection) -> None:
         db.execute("REPLACE INTO ezthrottle_about VALUES ('written', hex(randomblob(4)))")
@@ -63,7 +73,7 @@ class Upkeep:
     def is_sweep_due(self, now: float) -> bool:
         if self._swept_at is None:
             self._swept_at = now
-        return bool(self._swept_until or self._has_limits_left) or abs(now - self._swept_at) >= _SWEEP_EVERY_S
+        return self._is_sweeping or abs(now - self._swept_at) >= _SWEEP_EVERY_S
 
     def sweep(self, db: sqlite3.Connection, now: float) -> None:
         """Look at the next few accounts."""
@@ -77,6 +87,21 @@ class Upkeep:
             )
         self._swept_until = last[0] if last else ""
         self._swept_at = now
+        # A test's clock may be years ahead.
+        self._sweep_usage(db, first_kept_month(min(now, time.time())))
+
+    def _sweep_usage(self, db: sqlite3.Connection, first_month: str) -> None:
+        if read_about(db, "first month") >= first_month:
+            self._usage_swept_until = ""
+            return
+
+        after = self._usage_swept_until
+        last = db.execute(_NEXT_CUSTOMER, (after, _SWEPT_SEGMENTS)).fetchone()
+        db.execute(_SWEEP_USAGE, (after, last[0] if last else _AFTER_ALL, month_start(first_month)))
+        self._usage_swept_until = last[0] if last else ""
+        if last is None:
+            db.execute("DELETE FROM ezthrottle_terms WHERE used_at < ?", (month_start(first_month),))
+            db.execute("REPLACE INTO ezthrottle_about VALUES ('first month', ?)", (first_month,))
 
     def checkpoint_if_due(self) -> None:
         """A failure is left to the next step to report."""

@@ -1,4 +1,4 @@
-"""Adds a file of the ledger to Redis: its usage, its counts in fixed windows and by key, and its plans.
+"""Adds a file of the ledger to Redis: its usage, its counts in fixed windows and by key, its periods, and its plans.
 
 Redis keeps the totals of each file under a *source*, so a second import adds only what is new. The hash
 ``usage:sources`` leads a file and its copies to the same one::
@@ -17,11 +17,13 @@ All functions block, and raise ``sqlite3.Error``, ``OSError`` and the errors of 
 
 from __future__ import annotations
 
+import glob
 import json
 import sqlite3
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby, islice
+from contextlib import nullcontext
+from itertools import batched, groupby
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,19 +31,23 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
 
-from .file_format import is_migrated, open_existing, prepare, read_about, tables_of
-from .file_report import select_rows
+from .file_format import has_used_redis, is_migrated, open_existing, prepare, read_about, tables_of
+from .file_report import FileHistory
 from .plans import Plan
-from .redis_report import digest_of, forgotten_since, is_kept, month_key, month_start, sources_with
-from .redis_steps import call_step, field_of, save_plans
-from .steps import Entry, Mode, Row, Step
+from .redis_report import digest_of, forgotten_since, is_kept, month_key, sources_with, text_of
+from .redis_steps import call_step, save_plans
+from .steps import Entry, Mode, Pin, Step
+from .usage import MonthTotal, Segment, encode_terms, first_kept_month, month_of, month_start
 
 _IMPORT: Final = Script("import_usage", read_lua("import_usage", __package__))
+_IMPORT_SEGMENTS: Final = Script("import_segments", read_lua("import_segments", __package__))
 _BATCH_SIZE: Final = 250  # Redis needs a few milliseconds for so many
+_CUSTOMERS_IN_BATCH: Final = 50
 _OLD_WORKER_PAUSE_S: Final = 6.0  # a busy worker of 0.9.0 saves a batch every 5 seconds
 
-_READ_STAMP: Final = """SELECT count(*), total(requests), (SELECT total(tokens) FROM ezthrottle_tokens),
+_READ_STAMP: Final = """SELECT count(*), total(requests), (SELECT total(used) FROM ezthrottle_segments),
     (SELECT total(used) FROM ezthrottle_counts) FROM ezthrottle_usage"""
+_READ_PERIODS: Final = "SELECT account, label, used, ends FROM ezthrottle_counts WHERE kind = 'period' AND ends > ?"
 _READ_PLANS: Final = "SELECT account, stated_at, ends, fields FROM ezthrottle_plans WHERE ends > ?"
 _READ_COUNTS: Final = """SELECT account, label, kind, ends, used FROM ezthrottle_counts
     WHERE kind IN ('fixed-window', 'keyed') AND used AND ends > ?"""
@@ -69,14 +75,30 @@ def import_if_changed(client: RedisClient, names: KeyNames, path: Path) -> bool:
         has_changed = _Import(client, names, db).has_changed()
     if has_changed:
         import_file(client, names, path)
+        with open_existing(path) as db, db:
+            db.execute("REPLACE INTO ezthrottle_about VALUES ('moved', '1')")
     return has_changed
 
 
-def lacks_usage(client: RedisClient, names: KeyNames, path: Path) -> bool:
+def file_gaps(client: RedisClient, names: KeyNames, path: Path | None) -> Iterator[str]:
+    """Yield the reasons why Redis lacks usage that this machine has, in or beside its usage file."""
+    if path is None:
+        return
+    if any(path.parent.glob(glob.escape(path.name) + "-unsent-*/*.json")):
+        yield f"usage from an outage waits beside {path}. A worker on this machine sends it within seconds"
+    try:
+        if path.is_file() and _lacks_usage(client, names, path):
+            yield f"{path} has usage that Redis lacks. Start a worker here, or use `ezthrottle usage import`"
+    except sqlite3.Error as error:
+        yield f"{path} cannot be read, and may have usage that Redis lacks: {error}"
+
+
+def _lacks_usage(client: RedisClient, names: KeyNames, path: Path) -> bool:
     """Return whether a file has usage that Redis lacks. The file is not changed."""
     with open_existing(path) as db:
         if not has_used_redis(db):
-            return _Import(client, names, db).has_changed() and _has_rows(db, "ezthrottle_usage")
+            tables = tables_of(db) & {"ezthrottle_usage", "ezthrottle_segments"}
+            return any(_has_rows(db, table) for table in tables) and _Import(client, names, db).has_changed()
         if _has_rows(db, "ezthrottle_unsent"):
             return True
         batches = db.execute(_READ_BATCHES, (names.namespace,)).fetchall()
@@ -89,10 +111,6 @@ def lacks_usage(client: RedisClient, names: KeyNames, path: Path) -> bool:
     return False
 
 
-def has_used_redis(db: sqlite3.Connection) -> bool:
-    return "ezthrottle_unsent" in tables_of(db)
-
-
 class _Import:
     """One file, and one Redis."""
 
@@ -100,13 +118,15 @@ class _Import:
         self._client = client
         self._names = names
         self._db = db
+        self._history = FileHistory(lambda: nullcontext(db))
         self._has_outbox = has_used_redis(db)
         self._id = read_about(db, "id") if "ezthrottle_about" in tables_of(db) else ""
         self._sources = names.key("usage:sources")
 
     def has_changed(self) -> bool:
-        if not self._id:
-            return "ezthrottle_usage" in tables_of(self._db)
+        tables = tables_of(self._db)
+        if not self._id or "ezthrottle_segments" not in tables:
+            return "ezthrottle_usage" in tables
         return self._read("stamp:" + self._id) != [self._stamp()]
 
     def run(self, name: str) -> int:
@@ -121,13 +141,15 @@ class _Import:
         is_settled = not self._has_busy_old_worker()
         if is_settled:
             self._import_plans()
+            self._import_periods()
             self._import_counts(source, "raise" if is_sent else "import")
 
         if self._has_outbox:
             added = self._import_outbox(source)
         else:
             # If the file was sent, this is a copy from before that.
-            added = 0 if is_sent else self._import_totals(source, select_rows(self._db))
+            added = 0 if is_sent else self._import_totals(source, self._history.totals())
+        added += self._import_segments(source)
         if is_settled:
             self._write("stamp:" + self._id, stamp)
         return added
@@ -159,7 +181,7 @@ class _Import:
         if name:
             return name
 
-        rows = [row for row in select_rows(self._db) if is_kept(row.month, time.time())]
+        rows = [row for row in self._history.totals() if is_kept(row.month, time.time())]
         # A source with other marks is another machine, which has served just the same.
         same = sorted(sources_with(self._client, self._names, rows))
         return next((source for source in same if not self._read("marked:" + source)), "")
@@ -178,6 +200,12 @@ class _Import:
         for part in self._select_remembered(_READ_PLANS):
             save_plans(self._client, self._names, {account: Plan(*plan) for account, *plan in part}, time.time())
 
+    def _import_periods(self) -> None:
+        """Redis refuses those that it has otherwise, and stores the rest."""
+        for part in self._select_remembered(_READ_PERIODS):
+            pins = [Pin(account, label, period, kept_until=ends) for account, label, period, ends in part]
+            call_step(self._client, self._names, Step([], (), "add", pins=pins), time.time())
+
     def _import_counts(self, source: str, mode: Mode) -> None:
         for part in self._select_remembered(_READ_COUNTS):
             entries = [
@@ -189,12 +217,29 @@ class _Import:
     def _select_remembered(self, query: str) -> Iterator[list[Any]]:
         """Yield batches of the rows that have not ended, without those of forgotten accounts."""
         # A read that waited for Redis would keep old workers from writing.
-        for part in _in_batches(self._db.execute(query, (time.time(),)).fetchall()):
+        for part in batched(self._db.execute(query, (time.time(),)).fetchall(), _BATCH_SIZE, strict=False):
             forgotten = forgotten_since(self._client, self._names, [row[0] for row in part], 0.0)
             if rows := [row for row in part if row[0] not in forgotten]:
                 yield rows
 
     # -- usage ---------------------------------------------------------------------------------------------------
+
+    def _import_segments(self, source: str) -> int:
+        added = 0
+        months = [first_kept_month(time.time()), "9998-12"]
+        for customers in batched(self._history.customers(), _CUSTOMERS_IN_BATCH, strict=False):
+            by_month: dict[str, dict[str, list[Segment]]] = {}
+            for customer, segments in self._history.segments(customers, months).items():
+                for month, of_month in groupby(segments, key=lambda segment: month_of(segment.since)):
+                    by_month.setdefault(month, {})[customer] = list(of_month)
+
+            for month, by_customer in by_month.items():
+                terms = dict(encode_terms(one.terms) for segments in by_customer.values() for one in segments)
+                arguments = [month, source, json.dumps(terms)]
+                for customer, segments in by_customer.items():
+                    arguments += [customer, digest_of(customer), str(segments[0].since), text_of(segments)]
+                added += self._call(_IMPORT_SEGMENTS, arguments)
+        return added
 
     def _import_outbox(self, source: str) -> int:
         if _has_rows(self._db, "ezthrottle_unsent"):
@@ -205,35 +250,35 @@ class _Import:
         added = 0
         imported = self._db.execute("SELECT * FROM ezthrottle_imported ORDER BY name").fetchall()
         for imported_as, rows in groupby(imported, key=lambda row: row[0]):
-            added += self._import_totals(imported_as, [Row(*row[1:]) for row in rows])
+            added += self._import_totals(imported_as, [MonthTotal(*row[1:]) for row in rows])
         batches = self._db.execute(_READ_BATCHES, (self._names.namespace,)).fetchall()
         for month, counted_at, sender, number, counts in batches:
             head = [month, repr(counted_at or month_start(month)), sender, str(number)]
-            added += self._import_rows(head, [Row(*row) for row in json.loads(counts)])
+            added += self._import_rows(head, [MonthTotal(*row) for row in json.loads(counts)])
         return added
 
-    def _import_totals(self, source: str, rows: Iterable[Row]) -> int:
+    def _import_totals(self, source: str, rows: Iterable[MonthTotal]) -> int:
         added = 0
         for month, of_month in groupby(sorted(rows), key=lambda row: row.month):
-            for part in _in_batches(of_month) if is_kept(month, time.time()) else ():
+            for part in batched(of_month, _BATCH_SIZE, strict=False) if is_kept(month, time.time()) else ():
                 added += self._import_rows([month, repr(month_start(month)), "", "0"], part, source)
         return added
 
-    def _import_rows(self, head: list[str], rows: Sequence[Row], *source: str) -> int:
+    def _import_rows(self, head: list[str], rows: Sequence[MonthTotal], *source: str) -> int:
         arguments = list(head)
         for row in rows:
             counts = f"{row.requests} {row.over_quota} {row.tokens}"
-            arguments += [field_of(row.customer, row.tier, *source), digest_of(row.customer), counts]
-        keys = [month_key(self._names, head[0]), self._names.key("usage:months"), self._names.key("usage:forgotten")]
-        [added] = self._client.call([(_IMPORT, keys, arguments)])
+            field = json.dumps([row.customer, row.tier, *source], separators=(",", ":"))
+            arguments += [field, digest_of(row.customer), counts]
+        return self._call(_IMPORT, arguments)
+
+    def _call(self, script: Script, arguments: list[str]) -> int:
+        """The first argument is the month."""
+        names = self._names
+        keys = [month_key(names, arguments[0]), names.key("usage:months"), names.key("usage:forgotten")]
+        [added] = self._client.call([(script, keys, arguments)])
         return int(added)
 
 
 def _has_rows(db: sqlite3.Connection, table: str) -> bool:
     return bool(db.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchall())  # noqa: S608 - our own names
-
-
-def _in_batches[T](items: Iterable[T]) -> Iterator[list[T]]:
-    remaining = iter(items)
-    while batch := list(islice(remaining, _BATCH_SIZE)):
-        yield batch

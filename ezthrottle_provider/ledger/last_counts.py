@@ -9,7 +9,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from .steps import DECIMALS, IGNORES, REJECTS, Count, Entry, Outcome, Step
+from .steps import Count, Entry, Outcome, Step
+from .usage import DECIMALS
 
 # Anybody can invent addresses and keys, so these have a table of their own. A count takes about 500 bytes.
 _MAX_OF_CUSTOMERS: Final = 50_000
@@ -57,15 +58,14 @@ class LastCounts:
     def decide(self, step: Step, now: float) -> Outcome:
         """Apply a step to the last counts. A rolling window counts as a fixed one that ends when it had room next."""
         pairs = [(entry, self.count_of(entry, now) or Count()) for entry in step.entries]
-        lacking = {entry.check for entry, count in pairs if not count.has_room(entry)} - {IGNORES}
-        if REJECTS in lacking and step.mode == "try":
-            return Outcome(is_applied=False, is_over=True, counts=[count for _, count in pairs])
+        if step.mode == "try" and any(entry.check and not count.has_room(entry) for entry, count in pairs):
+            return Outcome(is_applied=False, counts=[count for _, count in pairs])
 
         counts = [_changed(count, entry, now) for entry, count in pairs]
         for entry, count in zip(step.entries, counts, strict=True):
             seen = self.find(entry)
             self.put(entry, Seen(count, 0.0 if seen is None else seen.at, rests=0))
-        return Outcome(is_applied=True, is_over=bool(lacking), counts=counts)
+        return Outcome(is_applied=True, counts=counts)
 
     def forget(self, matches: Callable[[str], bool]) -> None:
         for table in (self._customers, self._others):
@@ -83,5 +83,5 @@ def _changed(count: Count, entry: Entry, now: float) -> Count:
         ends=count.ends or entry.ends,
         open=max(0, count.open + entry.opens),
         opened_at=now if entry.opens > 0 else count.opened_at,
-        is_alert=False,
+        rose_from=-1,
     )

@@ -31,7 +31,8 @@ from .last_counts import LastCounts, Seen
 from .limits import Claim
 from .patience import Patience
 from .plans import Plan
-from .steps import IGNORES, REJECTS, Count, Entry, Outcome, Row, Sent, Step, Store
+from .steps import IGNORES, REJECTS, Count, Entry, Outcome, Sent, Step, Store
+from .usage import Row
 
 _FRESH_S: Final = 0.5  # rule 4
 _ASKED_REJECTIONS: Final = 4
@@ -62,7 +63,7 @@ class _Posted(NamedTuple):
 
 
 class Ledger:
-    """Thread-safe. ``clock`` returns Unix time, and ``on_alert`` gets each count that has ``is_alert``."""
+    """Thread-safe. ``clock`` returns Unix time, and ``on_alert`` gets each count that has ``rose_from``."""
 
     def __init__(
         self,
@@ -102,7 +103,7 @@ class Ledger:
         if self.store.is_remote and step.mode == "try" and self._seems_used_up(step.entries, now):
             counts = self._counts_at_rest(step.entries, now)
             if counts is not None:
-                return Outcome(is_applied=False, is_over=True, counts=counts)
+                return Outcome(is_applied=False, counts=counts)
 
         if self._failure is None:
             began_at = time.monotonic()
@@ -372,12 +373,19 @@ class Ledger:
 
         for entry, count in zip(step.entries, outcome.counts, strict=False):
             self._last.put(entry, Seen(count, at, 0 if has_changed else 1))
-            if count.is_alert:
+            if count.rose_from >= 0:
                 self._on_alert(entry, count)
+        if step.mode != "undo":
+            self._add_overage(step, outcome)
         if has_changed and self.store.is_private:
             self.store.maintain(at)
         elif (has_changed or step.claim is not None) and not self.store.is_remote:
             self._keeper.note_work()
+
+    def _add_overage(self, step: Step, outcome: Outcome) -> None:
+        for row in step.rows if outcome.is_applied else ():
+            if row.entry >= 0 and (overage := row.counted_overage(outcome.counts[row.entry].used)) is not None:
+                self.add_usage(overage)
 
     def _take_replies(self, *, may_wait: bool = False) -> None:
         """Record the outcomes of the steps that were posted."""
@@ -441,16 +449,18 @@ class Ledger:
             pairs = zip(step.entries, outcome.counts, strict=True)
             entries = [_counted_in(entry, count) for entry, count in pairs]
             step = replace(step, entries=entries)
-        if outcome.is_over and not step.number:
-            step = replace(step, rows=[row._replace(over_quota=row.requests) for row in step.rows])
         self._add_later(step, is_wanted=outcome.is_applied)
+        self._add_overage(step, outcome)
         return outcome
 
     def _add_later(self, step: Step, *, is_wanted: bool) -> None:
         """Rule 3."""
         if is_wanted or step.number:
+            # The counts that the store has by then say nothing about these rows.
+            rows = [replace(row, entry=-1) for row in step.rows]
+            later = replace(step, rows=rows, mode="add" if is_wanted else "undo", claim=None, pins=())
             with self._lock:
-                self._backlog.add(replace(step, mode="add" if is_wanted else "undo", claim=None), self.clock())
+                self._backlog.add(later, self.clock())
         self.note_work()
 
     def _set_backlog_aside(self) -> None:

@@ -1,84 +1,143 @@
-"""The fleet's usage in Redis. Each month is a hash without an expiry, so that no ``volatile-*`` policy evicts it::
+"""The fleet's usage in Redis. Each UTC month is a hash without an expiry, so no ``volatile-*`` policy evicts it::
+
+    day:<customer>       -> its last day's segments, the latest first: "<since>,<unit>,<terms>,<used>,<over>,<before> "
+    days:<customer>      -> those of the days before
+    imported:<customer>  -> JSON: the same by the source of each file that was imported
+    terms:<id>           -> JSON
+    from:<sender>        -> the number of that process's last step
+    lost                 -> "some", or "all" if the loss may reach back into earlier months
+
+The unit of requests is empty. Releases up to 0.9.0 have written these::
 
     ["customer","tier"]         -> "<requests> <over_quota> <tokens>", as the workers have added them
     ["customer","tier","name"]  -> the same, of the file that was imported under this name
-    from:<sender>               -> the number of that process's last step
-    lost                        -> "some", or "all" if the loss may reach back into earlier months
-    old_workers                 -> "1" if 0.9.0 has seen workers that sent no usage
-    files                       -> "1" if it has usage that was found in a file
+    old_workers                 -> "1" if there were workers that sent no usage
+    files                       -> "1" if it has such usage that was found in a file
 
-All functions block, and raise the errors of ``RedisClient.call``. No command handles more than about 1,000 rows.
+All functions block, and raise the errors of ``RedisClient.call``. No command handles more than about 1,000 fields.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from hashlib import blake2b
+from itertools import batched
+from operator import attrgetter
 from typing import Final
 
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.errors import BadReplyError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
+from ezthrottle_provider.sharing.process_status import parse_statuses
 
 from .redis_steps import pattern_of
-from .steps import Row
+from .usage import KEPT_DAYS, REQUESTS, MonthTotal, Segment, Terms, encode_terms, first_kept_month, parse_terms
 
-# A month is kept for this long after its end, so that a whole year can be billed a month after its end.
-KEPT_DAYS: Final = 400
-
-_KEPT_S: Final = KEPT_DAYS * 86_400
+_KINDS: Final = ("imported", "days", "day")  # of a customer's fields
 
 
-def read_rows(client: RedisClient, names: KeyNames, month: str | None) -> list[Row]:
-    """Return the usage of all months or one, sorted by month, customer and tier."""
-    sums: dict[tuple[str, str, str], list[int]] = {}
-    for name in [month] if month else _months(client, names):
-        for field, value in _scan(client, month_key(names, name), "[").items():
-            try:
-                customer, tier, *_ = json.loads(field)
-                before = sums.get((name, customer, tier), [0, 0, 0])
-                sums[name, customer, tier] = [old + int(new) for old, new in zip(before, value.split(), strict=True)]
-            except TypeError, ValueError:
-                raise BadReplyError(f"{month_key(names, name)} has a malformed row") from None
-    return [Row(*key, *counts) for key, counts in sorted(sums.items()) if counts[0] > 0]
+class RedisHistory:
+    """Implements ``History``. ``local_gaps`` are those that this machine's files show."""
+
+    def __init__(self, client: RedisClient, names: KeyNames, local_gaps: Iterable[str] = ()) -> None:
+        self._client = client
+        self._names = names
+        # What is on its way is found first, because it may arrive while the rest is read.
+        self._awaited = list(local_gaps)
+        if any(status.is_usage_behind for status in parse_statuses(client.read_statuses().rows)):
+            self._awaited.append("the usage of some workers is still on its way to Redis. Try again in a minute")
+        self._months = sorted(_months(client, names))
+        self._terms: dict[str, Terms] = {}
+
+    def months(self) -> Sequence[str]:
+        return self._months
+
+    def survey(self, months: Sequence[str]) -> tuple[set[str], list[MonthTotal]]:
+        customers = set()
+        totals = {}
+        for month in filter(self._months.__contains__, months):
+            for field, value in _scan(self._client, month_key(self._names, month)):
+                kind, _, customer = field.partition(":")
+                if kind in _KINDS:
+                    customers.add(customer)
+                elif field.startswith("["):
+                    totals[month, field] = self._parse_total(month, field, value)
+        return customers, list(totals.values())
+
+    def segments(self, customers: Sequence[str], months: Sequence[str]) -> Mapping[str, list[Segment]]:
+        found: dict[str, list[Segment]] = {customer: [] for customer in customers}
+        fields = [f"{kind}:{customer}" for customer in customers for kind in _KINDS]
+        for month in filter(self._months.__contains__, months):
+            key = month_key(self._names, month)
+            [values] = self._client.run(key, ("HMGET", key, *fields))
+            for customer, (imported, days, day) in zip(customers, batched(values, 3, strict=True), strict=True):
+                try:
+                    texts = [
+                        *(json.loads(imported).values() if imported else ()),
+                        ((day or b"") + (days or b"")).decode(),
+                    ]
+                    found[customer] += [one for text in texts for one in self._parse_segments(key, text)]
+                except AttributeError, TypeError, ValueError:
+                    raise BadReplyError(f"{key} has a malformed row") from None
+
+        for segments in found.values():
+            segments.sort(key=attrgetter("since"))
+        return found
+
+    def gaps(self, months: Sequence[str]) -> Iterator[str]:
+        yield from self._awaited
+        for month in self._months:
+            key = month_key(self._names, month)
+            (lost, old_workers, files), size = self._client.run(
+                key, ("HMGET", key, "lost", "old_workers", "files"), ("HLEN", key)
+            )
+            is_evicted = not size and month >= first_kept_month(time.time())
+            is_wanted = not months or month in months
+            if (is_wanted and (lost or is_evicted)) or (lost == b"all" and months and months[0] < month):
+                yield "Redis has lost usage, as in a restart or a failover"
+            if is_wanted and old_workers and not files:
+                yield f"workers of 0.8.0 or older ran in {month}. Add their usage files with `ezthrottle usage import`"
+
+    def _parse_segments(self, key: str, text: str) -> Iterator[Segment]:
+        for segment in reversed(text.split()):
+            since, unit, terms_id, used, over, before = segment.split(",")
+            terms = self._terms.get(terms_id) or self._read_terms(key, terms_id)
+            yield Segment(int(since), unit or REQUESTS, terms, float(used), float(over), float(before))
+
+    def _read_terms(self, key: str, terms_id: str) -> Terms:
+        [text] = self._client.run(key, ("HGET", key, "terms:" + terms_id))
+        terms = self._terms[terms_id] = parse_terms(text)
+        return terms
+
+    def _parse_total(self, month: str, field: str, value: bytes) -> MonthTotal:
+        try:
+            customer, tier, *_ = json.loads(field)
+            requests, over_quota, tokens = map(int, value.split())
+        except TypeError, ValueError:
+            raise BadReplyError(f"{month_key(self._names, month)} has a malformed row") from None
+        return MonthTotal(month, customer, tier, requests, over_quota, tokens)
 
 
-def sources_with(client: RedisClient, names: KeyNames, rows: Collection[Row]) -> set[str]:
-    """Return the names under which a file with just these counts has been imported."""
-    found: dict[str, set[Row]] = {}
-    for month in {row.month for row in rows}:
-        for field, value in _scan(client, month_key(names, month), "[").items():
+def text_of(segments: Sequence[Segment]) -> str:
+    """Return segments as Redis has them."""
+    return "".join(
+        f"{since},{'' if unit == REQUESTS else unit},{encode_terms(terms)[0]},{used},{over},{before} "
+        for since, unit, terms, used, over, before in reversed(segments)
+    )
+
+
+def sources_with(client: RedisClient, names: KeyNames, totals: Collection[MonthTotal]) -> set[str]:
+    """Return the names under which a file with just these totals has been imported."""
+    found: dict[str, set[MonthTotal]] = {}
+    for month in {total.month for total in totals}:
+        for field, value in _scan(client, month_key(names, month), "["):
             with suppress(TypeError, ValueError):
                 customer, tier, source = json.loads(field)
-                found.setdefault(source, set()).add(Row(month, customer, tier, *map(int, value.split())))
-    return {source for source, imported in found.items() if imported == set(rows)}
-
-
-def has_lost_usage(client: RedisClient, names: KeyNames, month: str | None) -> bool:
-    """Return whether a process has found that Redis has lost usage, of any month or possibly of this one."""
-    for name in _months(client, names):
-        key = month_key(names, name)
-        lost, fields = client.run(key, ("HGET", key, "lost"), ("HLEN", key))
-        is_affected = month is None or month == name or (lost == b"all" and month < name)
-        # A month that is listed and has no hash was evicted.
-        if (lost or (not fields and is_kept(name, time.time()))) and is_affected:
-            return True
-    return False
-
-
-def months_without_files(client: RedisClient, names: KeyNames, month: str | None) -> list[str]:
-    """Return the months in which workers of older releases were seen, but for which no file's usage has arrived."""
-    found = []
-    for name in [month] if month else _months(client, names):
-        key = month_key(names, name)
-        [(old_workers, files)] = client.run(key, ("HMGET", key, "old_workers", "files"))
-        if old_workers and not files:
-            found.append(name)
-    return sorted(found)
+                found.setdefault(source, set()).add(MonthTotal(month, customer, tier, *map(int, value.split())))
+    return {source for source, imported in found.items() if imported == set(totals)}
 
 
 def tidy_months(client: RedisClient, names: KeyNames, now: float) -> None:
@@ -92,24 +151,21 @@ def tidy_months(client: RedisClient, names: KeyNames, now: float) -> None:
 
 
 def is_kept(month: str, now: float) -> bool:
-    return month >= time.strftime("%Y-%m", time.gmtime(now - _KEPT_S))
-
-
-def month_start(month: str) -> float:
-    return datetime.strptime(month, "%Y-%m").replace(tzinfo=UTC).timestamp()
+    return month >= first_kept_month(now)
 
 
 def forget_rows(client: RedisClient, names: KeyNames, account: str, *, now: float) -> int:
     """Delete the usage of an account, and reject whatever of it arrives later from a file. Return how many rows."""
     forgotten = names.key("usage:forgotten")
-    client.run(forgotten, ("HSET", forgotten, digest_of(account), repr(now)), ("EXPIRE", forgotten, str(_KEPT_S)))
+    kept_s = str(KEPT_DAYS * 86_400)
+    client.run(forgotten, ("HSET", forgotten, digest_of(account), repr(now)), ("EXPIRE", forgotten, kept_s))
 
     removed = 0
     for month in _months(client, names):
         key = month_key(names, month)
-        if fields := _scan(client, key, f"[{json.dumps(account)},"):
-            client.run(key, *(("HDEL", key, field) for field in fields))
-            removed += len(fields)
+        totals = {field for field, _ in _scan(client, key, f"[{json.dumps(account)},")}
+        [count] = client.run(key, ("HDEL", key, *(f"{kind}:{account}" for kind in _KINDS), *totals))
+        removed += count
     return removed
 
 
@@ -135,15 +191,14 @@ def _months(client: RedisClient, names: KeyNames) -> list[str]:
     return [month.decode(errors="replace") for month in months]
 
 
-def _scan(client: RedisClient, key: str, prefix: str) -> dict[str, bytes]:
-    """Return the fields of a hash that start with ``prefix``. Redis may list one twice."""
-    found: dict[str, bytes] = {}
+def _scan(client: RedisClient, key: str, prefix: str = "") -> Iterable[tuple[str, bytes]]:
+    """Yield the fields of a hash that start with ``prefix``, with their values. Redis may list one twice."""
     cursor = 0
     while True:
         [(next_cursor, words)] = client.run(
-            key, ("HSCAN", key, str(cursor), "MATCH", pattern_of(prefix), "COUNT", "1000")
+            key, ("HSCAN", key, str(cursor), "MATCH", pattern_of(prefix), "COUNT", "500")
         )
-        found.update(zip((field.decode(errors="replace") for field in words[::2]), words[1::2], strict=True))
+        yield from zip((field.decode(errors="replace") for field in words[::2]), words[1::2], strict=True)
         cursor = int(next_cursor)
         if cursor == 0:
-            return found
+            return

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -21,6 +19,7 @@ from ezthrottle_provider.sharing.connection.scripts import Script, read_lua
 from .limits import Answer, Claim
 from .plans import Plan
 from .steps import Count, Entry, LastSeen, Outcome, Step
+from .usage import month_of
 
 # These scripts are internals of ``limits``, so ``pyproject.toml`` bounds its major version.
 _OF_LIMITS: Final = {
@@ -30,7 +29,7 @@ _OF_LIMITS: Final = {
     "read_sliding": "sliding_window",
 }
 _SAVE_PLANS: Final = Script("save_plans", read_lua("save_plans", __package__))
-_READ_PLANS: Final = Script("read_plans", "return redis.call('MGET', unpack(KEYS))")
+_READ_ALL: Final = Script("read_all", "return redis.call('MGET', unpack(KEYS))")
 # A window that seems to have less time left may have ended in Redis.
 _MIN_RESTORED_S: Final = 1.0
 _encode: Final = msgspec.json.Encoder().encode
@@ -46,7 +45,8 @@ def _functions_of_limits() -> str:
     return "".join(f"local function {name}(KEYS, ARGV)\n{source}\nend\n" for name, source in sources.items())
 
 
-STEP: Final = Script("step", _functions_of_limits() + read_lua("limits", __package__) + read_lua("step", __package__))
+_PARTS_OF_STEP: Final = ("limits", "usage", "step")
+STEP: Final = Script("step", _functions_of_limits() + "".join(read_lua(part, __package__) for part in _PARTS_OF_STEP))
 CLAIM: Final = Script("claim", read_lua("limits", __package__) + read_lua("claim", __package__))
 
 
@@ -57,7 +57,9 @@ def keys_of(step: Step, names: KeyNames) -> list[str]:
         key = f"{prefix}quota:{entry.account}" if entry.spare else f"{prefix}quota:{entry.account}/{entry.label}"
         keys += (key, key + (" credit" if entry.kind == "fixed-window" else " previous"), key + " state")
     for row in step.rows:
-        keys.append(f"{prefix}usage:{row.month}")
+        keys.append(f"{prefix}usage:{month_of(row.at)}")
+    for pin in step.pins:
+        keys.append(f"{prefix}quota:{pin.account}/{pin.label}")
     return keys
 
 
@@ -72,25 +74,22 @@ def argument_of(
     step: Step, now: float, last: LastSeen | None = None, answered: Sequence[int] = (), confirmed: int = -1
 ) -> bytes:
     floors = [_floor_of(entry, now, last) for entry in step.entries]
-    rows = [(row.month, row.customer and field_of(row.customer, row.tier), *row[3:]) for row in step.rows]
-    return _encode((step.mode, step.sender, step.number, answered, confirmed, now, step.entries, floors, rows))
+    months = [month_of(row.at) for row in step.rows]
+    head = (step.mode, step.sender, step.number, answered, confirmed, now)
+    return _encode((*head, step.entries, floors, step.rows, months, step.pins))
 
 
 def outcome_of(step: Step, line: bytes, now: float) -> Outcome:
     """Raises ``BadReplyError``."""
     try:
-        is_applied, is_over, *counts = _decode(line)
+        is_applied, periods, *counts = _decode(line)
+        if periods:
+            return Outcome(is_applied=False, counts=[], periods=msgspec.convert(periods, dict[str, str]))
         answer = None if step.claim is None else msgspec.convert(counts.pop(), Answer | None)
         pairs = zip(step.entries if answer is None or answer.is_granted else (), counts, strict=True)
-        return Outcome(is_applied == 1, is_over == 1, [Count.of(entry, fields, now) for entry, fields in pairs], answer)
+        return Outcome(is_applied == 1, [Count.of(entry, fields, now) for entry, fields in pairs], answer)
     except TypeError, ValueError, IndexError:
         raise BadReplyError("step: the reply is malformed") from None
-
-
-@lru_cache(maxsize=4096)
-def field_of(*names: str) -> str:
-    """Return the field in a month's hash for a customer, a tier and perhaps a file."""
-    return json.dumps(names, separators=(",", ":"))
 
 
 def call_step(client: RedisClient, names: KeyNames, step: Step, now: float, confirmed: int = -1) -> Outcome:
@@ -113,7 +112,7 @@ def save_plans(client: RedisClient, names: KeyNames, plans: Mapping[str, Plan], 
 
 def read_plans(client: RedisClient, names: KeyNames, accounts: Sequence[str]) -> dict[str, Plan]:
     """Return the plans of those accounts that have one."""
-    [values] = client.call([(_READ_PLANS, _plan_keys(names, accounts), [])])
+    [values] = client.call([(_READ_ALL, _plan_keys(names, accounts), [])])
     plans = {}
     for account, value in zip(accounts, values, strict=True):
         # The key is missing, or another program has written to it.
@@ -123,13 +122,20 @@ def read_plans(client: RedisClient, names: KeyNames, accounts: Sequence[str]) ->
     return plans
 
 
+def read_periods(client: RedisClient, names: KeyNames, pins: Sequence[tuple[str, str]]) -> dict[tuple[str, str], str]:
+    """Return the periods that there are for these accounts and labels."""
+    keys = [names.key(f"quota:{account}/{label}") for account, label in pins]
+    [values] = client.call([(_READ_ALL, keys, [])]) if keys else [()]
+    return {pin: value.decode() for pin, value in zip(pins, values, strict=True) if value}
+
+
 def forget_counts(client: RedisClient, names: KeyNames, account: str) -> int:
     """Delete the counters and the plan of an account; return their number."""
     prefix = names.key(f"quota:{account}/")
     # Keys with another slash belong to other accounts, whose names start with "<account>/".
     own = [key for key in _find_keys(client, prefix) if "/" not in key.removeprefix(prefix)]
     client.delete(own)
-    return sum(not key.endswith(" state") for key in own)
+    return sum(not key.endswith((" state", " period")) for key in own)
 
 
 def reset_counts(client: RedisClient, names: KeyNames) -> None:

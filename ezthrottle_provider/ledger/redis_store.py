@@ -12,7 +12,7 @@ import sqlite3
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 from math import inf
 from pathlib import Path
@@ -26,10 +26,12 @@ from ezthrottle_provider.sharing.connection.pipeline import Pipeline, Reply, pac
 
 from . import redis_report, redis_steps
 from .errors import NotReadyError, StoreError
-from .importing import import_if_changed
+from .importing import file_gaps, import_if_changed
 from .plans import Plan
+from .redis_migration import carry_over_users
 from .spool import Spool
-from .steps import LastSeen, Outcome, Row, Step
+from .steps import LastSeen, Outcome, Step
+from .usage import History, Row, month_of, month_start
 
 _STEP_SHA: Final = redis_steps.STEP.sha.encode()
 _CLAIM_SHA: Final = redis_steps.CLAIM.sha.encode()
@@ -131,7 +133,7 @@ class RedisStore:
             step.number = next(self._numbers)
         is_own = step.sender == self._sender
         answered = self._take_answered() if is_own else []
-        confirmed = self._confirmed_in(step.rows[0].month) if is_own and step.rows else -1
+        confirmed = self._confirmed_in(month_of(step.rows[0].at)) if is_own and step.rows else -1
 
         keys = redis_steps.keys_of(step, self._names)
         arguments = [redis_steps.argument_of(step, now, last, answered, confirmed)]
@@ -147,7 +149,7 @@ class RedisStore:
         if is_first_try:
             self._answered.append(step.number)
             if step.rows:
-                self._confirmed = max(self._confirmed, (step.rows[0].month, step.number))
+                self._confirmed = max(self._confirmed, (month_of(step.rows[0].at), step.number))
 
     def save_plans(self, plans: Mapping[str, Plan], now: float) -> None:
         with _as_store_error():
@@ -156,6 +158,11 @@ class RedisStore:
     def read_plan(self, account: str, now: float) -> Plan | None:
         with _as_store_error():
             return redis_steps.read_plans(self._client, self._names, [account]).get(account)
+
+    @contextmanager
+    def history(self) -> Iterator[History]:
+        with _as_store_error(), closing(self._new_client()) as client:
+            yield redis_report.RedisHistory(client, self._names, file_gaps(client, self._names, self._file()))
 
     def set_aside(self, step: Step) -> bool:
         self._spool_read_at = -inf
@@ -178,6 +185,8 @@ class RedisStore:
         with _as_store_error():
             if self._looked_at == -inf or (is_watching and time.monotonic() - self._looked_at > _LOOK_EVERY_S):
                 self._import_file()
+            if self._tidied_at == -inf:
+                self._carry_over_users()
             if time.monotonic() - self._tidied_at > _TIDY_EVERY_S:
                 redis_report.tidy_months(self._client, self._names, time.time())
                 self._tidied_at = time.monotonic()
@@ -207,9 +216,15 @@ class RedisStore:
     def _probe(self, client: RedisClient) -> None:
         """Load the script, and check that Redis takes writes and still has this process's usage."""
         month, confirmed = self._confirmed
-        step = Step([], [Row(month, "", "", 0)] if confirmed else [], "add", self._sender, next(self._numbers))
+        rows = [Row("", "", month_start(month), 0, 0, "", "", 0)] if confirmed else []
+        step = Step([], rows, "add", self._sender, next(self._numbers))
         redis_steps.call_step(client, self._names, step, time.time(), confirmed)
         self._answered.append(step.number)
+
+    def _carry_over_users(self) -> None:
+        # An ACL may forbid SCAN.
+        with suppress(BadReplyError), closing(self._new_client()) as client:
+            carry_over_users(client, self._names)
 
     def _existing_file(self) -> Path | None:
         path = self._file()

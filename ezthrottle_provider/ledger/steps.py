@@ -5,8 +5,9 @@ The rule, which ``sql/step.sql`` and ``lua/step.lua`` both follow::
     an entry has room  =  used + open * estimate < amount  and  used + cost <= amount
 
 If an entry that ``REJECTS`` has no room, nothing changes. Otherwise each ``cost`` is added to its ``used``, each
-``opens`` to its ``open``, and the rows to the usage. A refund is a negative cost. A step may also have a claim
-(``limits.py``), which is decided first. If that is refused, the step only joins lines.
+``opens`` to its ``open``, and the rows to the usage (``usage.py``). A refund is a negative cost. A step may also have a
+claim (``limits.py``), which is decided first. If that is refused, the step only joins lines. And it is rejected if one
+of its ``Pin``s is refused.
 
 ``open`` counts the running requests whose cost may still change: to what they have spent, or to 0. It lapses a minute
 after the last of them began, because a worker that is killed closes nothing.
@@ -15,7 +16,8 @@ after the last of them began, because a worker that is killed closes nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Final, Literal, NamedTuple, Protocol
+from contextlib import AbstractContextManager
+from typing import Final, Literal, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,17 +27,16 @@ from ezthrottle_provider.loops.steps import Steps
 
 from .limits import Answer, Claim
 from .plans import Plan
+from .usage import DECIMALS, History, Row
 
 type Kind = Strategy | Literal["keyed"]
 type Mode = Literal["try", "add", "undo", "import", "raise"]
 
-# What it means if an entry has no room: nothing, that the step's usage is over quota, or that the step is rejected.
+# What it means if an entry has no room: nothing, or that the step is rejected.
 IGNORES: Final = 0
-WATCHES: Final = 1
-REJECTS: Final = 2
+REJECTS: Final = 1
 
 OPEN_FOR_S: Final = 60
-DECIMALS: Final = 9  # of a count
 # A key's bucket has this many counters of their own. Further keys share the ``spare`` ones, so its size is fixed.
 MAX_OWN_COUNTERS: Final = 32
 # A hit still counts at the very end of its window, and Redis rounds to milliseconds.
@@ -60,27 +61,30 @@ class Entry(Struct, array_like=True, gc=False):
     cost: float = 0
     opens: int = 0
     estimate: float = 0  # the cost that is expected of each open request
-    alert_at: float = 0  # the step that first takes the count to this has ``is_alert``; 0: none does
+    alert_at: float = 0  # from here on, a step that takes the count higher than ever has ``rose_from``; 0: none has
     holds_open: bool = False  # each open request is in ``used`` already, and no alert is due for it yet
     is_sample: bool = False  # the cost is that of one request, and goes into the mean
     spare: str = ""  # for a key: the label that it shares with others if its bucket is full
+    alerts: str = ""  # the stores pass it on to ``on_alert``
 
     def reversed(self) -> Entry:
         return replace(self, check=IGNORES, cost=-self.cost, opens=-self.opens, is_sample=False)
 
 
-class Row(NamedTuple):
-    """Usage to add to the report. It is negative for a refund."""
+class Pin(Struct, array_like=True, gc=False):
+    """States which period an account is in, so that a change of its calendar begins no other before that one is due.
 
-    month: str  # such as "2025-03", in UTC
-    customer: str
-    tier: str
-    requests: int
-    over_quota: int = 0  # a step that is over quota adds its ``requests`` to this
-    tokens: int = 0
+    The store refuses it if it has another period, unless that is ``replaces``, or is due when this one starts.
+    """
 
-    def reversed(self) -> Row:
-        return Row(self.month, self.customer, self.tier, -self.requests, -self.over_quota, -self.tokens)
+    account: str
+    label: str  # like that of an entry
+    period: str  # begins with two ISO dates, each followed by a space: its start, and when it is due
+    replaces: str = ""
+    kept_until: float = 0  # Unix time; 0: it is only compared
+
+    def follows(self, stored: str) -> bool:
+        return stored in (self.period, self.replaces) or stored[11:21] <= self.period[:10]
 
 
 class Step(Struct, array_like=True):
@@ -93,6 +97,7 @@ class Step(Struct, array_like=True):
     sender: str = ""
     number: int = 0
     claim: Claim | None = None
+    pins: Sequence[Pin] = ()
 
 
 class Count(Struct, gc=False):
@@ -103,21 +108,21 @@ class Count(Struct, gc=False):
     open: int = 0
     opened_at: float = 0.0  # when the latest of the open requests began
     mean: float = 0.0  # a moving average of the samples; 0 before the first
-    is_alert: bool = False
+    rose_from: float = -1  # the highest count before the step; see ``Entry.alert_at``
     is_shared: bool = False  # a key has had to take its spare counter
     stored: tuple[float, float] = (0, 0)  # in Redis: all units so far, and all refunds; both only grow
 
     @classmethod
     def of(cls, entry: Entry, fields: Sequence[float], now: float) -> Count:
         """Return the count for the numbers with which both stores answer."""
-        current, previous, left_s, open_, open_age_s, mean, is_alert, is_shared, refunded = fields
+        current, previous, left_s, open_, open_age_s, mean, rose_from, is_shared, refunded = fields
         used = round(current - refunded, DECIMALS) if refunded else current
         if entry.kind == "sliding-window-counter":
             used, left_s = _slide(entry, current, previous, left_s)
         elif entry.kind == "moving-window":
             left_s = left_s + _MARGIN_S if used else 0.0
         ends = now + left_s if left_s > 0 else 0.0
-        return cls(used, ends, int(open_), now - open_age_s, mean, is_alert == 1, is_shared == 1, (current, refunded))
+        return cls(used, ends, int(open_), now - open_age_s, mean, rose_from, is_shared == 1, (current, refunded))
 
     def has_room(self, entry: Entry) -> bool:
         return self.used + self.open * entry.estimate < entry.amount and self.used + entry.cost <= entry.amount
@@ -130,9 +135,9 @@ class Count(Struct, gc=False):
 
 class Outcome(Struct, gc=False):
     is_applied: bool
-    is_over: bool  # an entry that is checked had no room
-    counts: list[Count]  # one for each entry, or none if the claim is refused
+    counts: list[Count]  # one for each entry, or none if the claim or a pin is refused
     answer: Answer | None = None  # None if an entry has rejected the step, or the store cannot be used
+    periods: Mapping[str, str] | None = None  # what the store has instead of the pins that it refuses, by their labels
 
 
 class Sent(Protocol):
@@ -163,6 +168,9 @@ class Store(Protocol):
     def save_plans(self, plans: Mapping[str, Plan], now: float) -> None: ...
 
     def read_plan(self, account: str, now: float) -> Plan | None: ...
+
+    def history(self) -> AbstractContextManager[History]:
+        """Read the usage. Requests do not wait for that."""
 
     def set_aside(self, step: Step) -> bool:
         """Keep a step for any process of the machine to send later. Return False if that is not possible."""

@@ -17,9 +17,9 @@ from ezthrottle_provider.cli.common.stores import open_keyrings
 from ezthrottle_provider.ledger.file_report import forget_in_file
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
-from ezthrottle_provider.ledger.steps import Row
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
+from testsupport.inbound.usage_rows import ledger_row
 from testsupport.servers import create_key, gateway
 
 from .harness import OLLAMA, GatewayHarness
@@ -93,11 +93,12 @@ def test_keys_are_created_and_revoked_for_the_server_while_redis_is_down(closed_
 
 def test_usage_has_a_column_for_tokens_once_there_are_some() -> None:
     ledger = Ledger(FileStore(Path("usage.db").absolute()), clock=lambda: 0)
-    ledger.add_usage(Row("1970-01", "id:ben", "default", 1))
+    ledger.add_usage(ledger_row("id:ben", 1, tier="default"))
     ledger.flush()
     assert "tokens" not in ezthrottle("usage --db usage.db").output
     for _ in range(2):
-        ledger.add_usage(Row("1970-01", "id:anna", "default", 1, tokens=21))
+        ledger.add_usage(ledger_row("id:anna", 1, tier="default"))
+        ledger.add_usage(ledger_row("id:anna", 21, unit="tokens", tier="default"))
         ledger.close()
     assert [42, 0] == [row["tokens"] for row in json.loads(ezthrottle("usage --db usage.db --json").output)]
     assert "1970-01,id:anna,default,2,0,0.0,42\n" in ezthrottle("usage --db usage.db --csv").output

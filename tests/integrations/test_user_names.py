@@ -1,4 +1,4 @@
-"""A user of Django is "user 4" in messages, and keeps its account."""
+"""A user of Django is "user 4" in messages, and is not the customer 4."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from ezthrottle_provider import set_customer
 from testsupport.frameworks.django_project import serving
 
 
-@pytest.mark.parametrize(("names_customer", "expected"), [(False, "user 4"), (True, "4")])
-def test_the_logged_in_user_is_called_a_user_and_a_named_customer_is_not(names_customer: bool, expected: str) -> None:
+@pytest.mark.parametrize(("names_customer", "account", "expected"), [(False, "user:4", "user 4"), (True, "id:4", "4")])
+def test_the_logged_in_user_is_called_a_user_and_a_named_customer_is_not(
+    names_customer: bool, account: str, expected: str
+) -> None:
     def view(request):
         request.user = SimpleNamespace(pk=4, is_authenticated=True)
         if names_customer:
@@ -22,5 +24,5 @@ def test_the_logged_in_user_is_called_a_user_and_a_named_customer_is_not(names_c
 
     with serving(view, trust_keys=False) as site:
         site.request()
-        assert ["4"] == list(provider().directory.accounts)
-        assert expected == provider().monitor.label("id:4")
+        assert ["4"] * names_customer == list(provider().directory.accounts)
+        assert expected == provider().monitor.label(account)

@@ -16,10 +16,12 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.redis_store import RedisStore
-from ezthrottle_provider.ledger.steps import Entry, Row, Step
+from ezthrottle_provider.ledger.steps import Entry, Step
+from ezthrottle_provider.ledger.usage import month_start
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.testing import OwnServer, find_server
+from testsupport.inbound.usage_rows import ledger_row
 
 MONTH = time.strftime("%Y-%m", time.gmtime())
 LAST_MONTH = time.strftime("%Y-%m", time.gmtime(time.time() - 32 * 86_400))
@@ -51,9 +53,9 @@ class Fleet:
         return ledger
 
     def billed(self, *options):
-        """Return the requests in the report, and its warnings."""
+        """Return the requests in the report, and its warnings and errors."""
         result = run("usage", "--json", *options)
-        assert 0 == result.exit_code, result.output
+        assert ("error: this report is incomplete" in result.stderr) == result.exit_code, result.output
         return sum(row["requests"] for row in json.loads(result.stdout)), result.stderr
 
     def used(self, account="id:acme"):
@@ -64,10 +66,13 @@ def run(*arguments):
     return CliRunner().invoke(main, arguments)
 
 
-def serve(ledger, requests, account="id:acme", month=MONTH, **counts):
-    """Charge requests, and return the count. A negative number without usage is a credit."""
+def serve(ledger, requests, account="id:acme", month=MONTH, tokens=0):
+    """Charge requests, and return the count. A negative number is a credit that the report does not have."""
     entry = Entry(account, LABEL, "fixed-window", 0, 0, time.time() + 86_400, cost=requests)
-    rows = [Row(month, account, "pro", requests, **counts)] if requests > 0 or counts else []
+    terms = {"is_monthly": True, "spans": ("1 month",), "span": "1 month", "included": 1, "price": "0.1"}
+    rows = [ledger_row(account, requests, at=month_start(month), **terms)] if requests > 0 else []
+    if tokens:
+        rows.append(ledger_row(account, tokens, unit="tokens", at=month_start(month), is_monthly=True))
     return ledger.apply_now(Step([entry], rows, "add")).counts[0].used
 
 

@@ -14,11 +14,10 @@ import trio
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue
 from ezthrottle_provider.ledger.errors import StoreError
-from ezthrottle_provider.ledger.file_report import read_file
 from ezthrottle_provider.testing import Proxy
 from testsupport.helpers import ROOT, until
 from testsupport.inbound.asgi_calls import Exchange, hello
-from testsupport.inbound.usage_rows import usage_of
+from testsupport.inbound.usage_rows import read_file, usage_of
 
 pytestmark = pytest.mark.slow
 

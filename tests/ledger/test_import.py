@@ -14,7 +14,6 @@ import pytest
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.plans import Plan
-from ezthrottle_provider.ledger.steps import Row
 from testsupport.releases import LATEST
 
 from .reporting import (
@@ -203,7 +202,7 @@ def test_a_file_that_0_9_0_has_sent_gets_no_warning_but_is_a_part_itself(fleet):
     assert (10, "") == fleet.billed()
 
     Path("ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"\n')
-    assert "its app has used Redis" in fleet.billed()[1]
+    assert "has used Redis" in fleet.billed()[1]
 
 
 def test_counts_that_a_worker_of_0_9_0_is_about_to_send_are_left_to_it(fleet):
@@ -226,7 +225,7 @@ def test_requests_do_not_wait_for_a_large_file(fleet, monkeypatch):
 def test_many_customers_are_imported(fleet):
     serve_as_release("usage.db", 1)
     with closing(sqlite3.connect("usage.db")) as db, db:
-        rows = [Row(MONTH, f"id:{number}", "pro", 1)[:5] for number in range(600)]
+        rows = [(MONTH, f"id:{number}", "pro", 1, 0) for number in range(600)]
         db.executemany("INSERT INTO ezthrottle_usage VALUES (?, ?, ?, ?, ?)", rows)
     assert "601 requests" in add("usage.db")
 

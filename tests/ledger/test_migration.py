@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from ezthrottle_provider.ledger.file_report import forget_in_file, read_file
+from ezthrottle_provider.ledger.file_report import forget_in_file
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
-from ezthrottle_provider.ledger.steps import Entry, Row, Step
+from ezthrottle_provider.ledger.steps import Entry, Step
+from testsupport.inbound.usage_rows import Row, ledger_row, read_file
 from testsupport.releases import LATEST
 
 from .reporting import FOLDERS, RELEASED, execute, unpack
@@ -68,7 +69,7 @@ def test_forget_leaves_no_byte_of_a_customer(file: Path, is_open: bool) -> None:
     with closing(Ledger(FileStore(file))) as ledger:
         if is_open:
             entry = Entry("id:acme", "1 hour", "moving-window", 5, 3_600, time.time() + 3_600, cost=1)
-            ledger.apply_now(Step([entry], [Row("2027-01", "id:acme", "pro", 1, 0, 5)], "add"))
+            ledger.apply_now(Step([entry], [ledger_row("id:acme", 1)], "add"))
         assert forget_in_file(file, "id:acme")
         # Reading the file in this process would drop its locks, which matters only to other processes.
         stored = b"".join(path.read_bytes() for path in file.parent.iterdir())

@@ -10,6 +10,7 @@ import pytest
 from ezthrottle_provider.ledger.ledger import Ledger
 
 from .reporting import LAST_MONTH, MONTH, durable, fleet, fleet_on, run, serve, serve_from_file
+from .test_import import serve_as_release
 
 __all__ = ["durable", "fleet", "fleet_on"]
 
@@ -18,14 +19,12 @@ LOST = "Redis has lost usage"
 
 def test_the_report_adds_up_all_columns_of_all_workers_and_files(fleet):
     for _ in range(2):
-        worker = fleet.worker()
-        serve(worker, 4, over_quota=2, tokens=7)
-        serve(worker, -1, over_quota=-1)
-    serve_from_file("usage.db", 3, over_quota=1, tokens=7)
+        serve(fleet.worker(), 3, tokens=7)
+    serve_from_file("usage.db", 3, tokens=7)
     fleet.worker("usage.db")
 
     result = run("usage", "--csv")
-    assert ([f"{MONTH},id:acme,pro,9,3,0.3,21"], "") == (result.stdout.splitlines()[1:], result.stderr)
+    assert ([f"{MONTH},id:acme,pro,9,8,0.8,21"], "") == (result.stdout.splitlines()[1:], result.stderr)
 
 
 def test_the_report_of_a_file_says_that_it_is_a_part(fleet):
@@ -33,11 +32,21 @@ def test_the_report_of_a_file_says_that_it_is_a_part(fleet):
 
     def is_told(*options):
         requests, warnings = fleet.billed(*options)
-        return requests == 3 and "only a part" in warnings
+        return requests == 3 and "is incomplete" in warnings
 
     assert is_told("--db", "usage.db")
     Path("ezthrottle.toml").write_text(fleet.config.replace(fleet.server.url, "env:NOT_SET"))
     assert is_told()
+
+
+def test_a_file_that_has_moved_to_redis_is_a_part_until_a_worker_counts_in_it_again(fleet):
+    serve_from_file("usage.db", 3)
+    serve(fleet.worker("usage.db"), 4)
+    Path("ezthrottle.toml").write_text('[inbound]\nusage_db = "usage.db"\n')
+    assert "has used Redis" in fleet.billed()[1]
+
+    serve_from_file("usage.db", 1)
+    assert (4, "") == fleet.billed()
 
 
 def test_the_report_warns_of_a_file_until_it_is_imported(fleet):
@@ -58,7 +67,7 @@ def test_the_report_warns_of_a_month_whose_old_workers_have_sent_no_file(fleet):
     fleet.server.ask("HSET", fleet.names.key("usage:" + MONTH), "old_workers", "1")
     assert "Add their usage files" in fleet.billed()[1]
 
-    serve_from_file("old.db", 2)
+    serve_as_release("old.db", 2)
     run("usage", "import", "old.db")
     assert (3, "") == fleet.billed()
 
@@ -76,8 +85,10 @@ def test_namespaces_keep_apps_apart(fleet):
     assert (3, "") == fleet.billed("--redis-url", fleet.server.url, "--namespace", fleet.names.namespace)
 
 
-def test_a_redis_without_persistence_gets_a_warning(fleet_on, store_server):
-    assert "appendonly yes" in fleet_on(store_server).billed()[1]
+def test_a_redis_without_persistence_gets_a_warning_and_no_error(fleet_on, store_server):
+    fleet_on(store_server)
+    result = run("usage")
+    assert (0, True) == (result.exit_code, "appendonly yes" in result.stderr)
 
 
 @pytest.mark.slow
@@ -115,7 +126,7 @@ def test_redis_keeps_one_row_for_a_customer(fleet):
         worker = fleet.worker()
         for customer in range(10):
             serve(worker, 1, f"id:{customer}")
-    assert 10 + 5 == fleet.server.ask("HLEN", fleet.names.key("usage:" + MONTH))
+    assert 10 + 5 + 1 == fleet.server.ask("HLEN", fleet.names.key("usage:" + MONTH))
 
 
 def test_a_worker_deletes_months_after_400_days_and_lets_no_other_expire(fleet):
@@ -127,7 +138,8 @@ def test_a_worker_deletes_months_after_400_days_and_lets_no_other_expire(fleet):
         fleet.server.ask("EXPIRE", key, "1000")
 
     fleet.worker().store.maintain(time.time())
-    assert [-1, -1] == [fleet.server.ask("TTL", key) for key in fleet.server.ask("KEYS", fleet.names.key("usage:*"))]
+    assert [-1] == [fleet.server.ask("TTL", key) for key in fleet.server.ask("KEYS", fleet.names.key("usage:20*"))]
+    assert -1 == fleet.server.ask("TTL", months)
     assert (1, "") == fleet.billed()
     assert "400 days" in fleet.billed("--month", "2020-01")[1]
 

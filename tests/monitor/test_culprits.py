@@ -199,5 +199,5 @@ def test_the_log_has_the_name_of_the_dashboard_and_the_account(caplog: pytest.Lo
     event = Refused(**request, reason="max_queue", retry_after_s=1.0, position=None, enforced=True)
     with caplog.at_level(logging.INFO):
         provider.reporter.report(event)
-    assert [True, True] == ["'user 4' (customer 'id:4')" in line for line in caplog.messages]
-    assert caplog.messages[-1].endswith("To stop it, run `ezthrottle pause 4`.")
+    assert [True, True] == ["'user 4' (customer 'user:4')" in line for line in caplog.messages]
+    assert caplog.messages[-1].endswith("To stop it, run `ezthrottle pause user:4`.")

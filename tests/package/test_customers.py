@@ -225,6 +225,10 @@ class User:
     is_authenticated: object = True
 
 
+class UserWithId(SimpleUser):
+    id = 7
+
+
 class UserWhoseIdentityIsNotImplemented(SimpleUser):
     @property
     def identity(self):
@@ -238,7 +242,8 @@ class UserWhoseIdentityIsNotImplemented(SimpleUser):
         (UserWhoseIdentityIsNotImplemented("ann"), "ann"),
         (User(identity=7), "7"),
         (User(identity=uuid.UUID(int=7)), "00000000-0000-0000-0000-000000000007"),
-        (User(display_name="ann"), "ann"),
+        (User(display_name="ann"), None),
+        (UserWithId("ann"), "7"),
         (UnauthenticatedUser(), None),
         (User(identity="ann", is_authenticated=False), None),
         (User(identity="ann", is_authenticated=lambda: False), None),

@@ -16,9 +16,9 @@ from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue
-from ezthrottle_provider.ledger.file_report import read_file
 from ezthrottle_provider.testing import OwnServer, redis_sentinel
 from testsupport.helpers import until
+from testsupport.inbound.usage_rows import read_file
 
 from .containers import Container, Site
 from .programs import TODAY

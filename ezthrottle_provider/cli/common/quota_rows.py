@@ -9,7 +9,8 @@ from typing import Final
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.quotas.configured import ConfiguredQuotas
 from ezthrottle_provider.inbound.quotas.units import ReportedUnits
-from ezthrottle_provider.ledger.redis_steps import call_step, read_plans
+from ezthrottle_provider.inbound.quotas.windows import Windows
+from ezthrottle_provider.ledger.redis_steps import call_step, read_periods, read_plans
 from ezthrottle_provider.ledger.steps import Step, storable
 from ezthrottle_provider.scheduling import Caller, Limits
 from ezthrottle_provider.sharing.cluster_status import Overview, QuotaRow
@@ -26,19 +27,25 @@ def read_quota_rows(
     configured = ConfiguredQuotas(lambda route: None, ReportedUnits())
     configured.replace(config)
     now = time.time()
-    found = []
-    for caller in _callers(client, names, {storable(row.customer): row.tier for row in overview.customers}):
-        calendar = configured.calendar_of(caller.account, caller.calendar)
-        quotas = [quota for quota in configured.for_request(caller, None) if not quota.is_zone_guard]
-        found += [(caller, quota, quota.entry(caller.account, quota.window(calendar, now), now)) for quota in quotas]
-    del found[_MAX_ROWS:]
-    if not found:
+    callers = _callers(client, names, {storable(row.customer): row.tier for row in overview.customers})
+    wanted = [(caller, quota) for caller in callers for quota in configured.for_request(caller, None)]
+    wanted = [(caller, quota) for caller, quota in wanted if not quota.is_zone_guard][:_MAX_ROWS]
+    if not wanted:
         return ()
 
-    counts = call_step(client, names, Step([entry for _, _, entry in found], (), "add"), now).counts
+    windows = Windows()
+    months = [(caller.account, quota.pin_label) for caller, quota in wanted if quota.pin_label]
+    for (account, label), period in read_periods(client, names, months).items():
+        windows.learn(account, {label: period})
+    charges = []
+    for caller, quota in wanted:
+        calendar = configured.calendar_of(caller.account, caller.calendar)
+        charges.append(windows.charge_of(quota, caller.account, calendar, now, is_customer=True))
+
+    counts = call_step(client, names, Step([charge.entry for charge in charges], (), "add"), now).counts
     rows = []
-    for (caller, quota, _), count in zip(found, counts, strict=True):
-        left_s = count.ends - now if count.ends else None
+    for (caller, quota), charge, count in zip(wanted, charges, counts, strict=True):
+        left_s = min(count.ends, charge.window.ends) - now if count.ends else None
         rows.append(QuotaRow(caller.account, caller.tier, quota.text, quota.amount, max(0, int(count.used)), left_s))
     return tuple(sorted(rows, key=lambda row: (-row.used / max(1, row.amount), row.customer)))
 

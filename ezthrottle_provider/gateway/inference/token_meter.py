@@ -133,12 +133,12 @@ class TokenMeter:
 
     def _charge(self, scope: Scope, tokens: int) -> None:
         quotas = self._provider.require_quotas()
-        if (ticket := ticket_of(scope)) is not None:
-            quotas.count_usage(ticket.caller, tokens=tokens)
         if quotas.has_unit("tokens") or self._provider.config.cost == "tokens":
             # Each part of a list of prompts adds to the cost of the request.
             earlier = scope.get(COST, {}).get("tokens", 0)
             scope[COST] = {"tokens": earlier + tokens}
+        elif tokens and (ticket := ticket_of(scope)) is not None:
+            quotas.count_usage(ticket.caller, "tokens", tokens)
 
 
 async def _discard() -> None:

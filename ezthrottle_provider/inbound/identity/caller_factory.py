@@ -106,6 +106,11 @@ class CallerFactory:
         account = "id:" + customer.id
         return self.for_account(account, hashed, tier=tier, weight=customer.weight, priority=customer.priority)
 
+    def for_other(self, account: str, hashed: str) -> Caller:
+        """Return a caller of an account that is no ``Customer``. The config may list it under its full name."""
+        entry = self.customers.get(account)
+        return self.for_account(account, hashed, tier="" if entry is None else entry.tier)
+
     def for_account(
         self,
         account: str,

@@ -15,11 +15,14 @@ from ezthrottle_provider.inbound.cost import account_of
 from ezthrottle_provider.ledger.errors import StoreError
 from ezthrottle_provider.ledger.plans import plan_fields
 from ezthrottle_provider.ledger.steps import Count, Step, storable
+from ezthrottle_provider.ledger.usage import Row
 from ezthrottle_provider.scheduling import Caller, Limits
 
 from .charges import Charge
 from .enforcement import QuotaLeft, Quotas, quota_left
+from .presumptions import is_customer
 from .quota import Quota
+from .windows import pins_of
 
 
 class Billing:
@@ -39,9 +42,11 @@ class Billing:
         quotas.storage.choose()
         self._ledger = quotas.ledger
         self._configured = quotas.configured
+        self._windows = quotas.windows
         self._config = config
         self._last_seen = last_seen
         self._is_active = is_active
+        self._periods: Mapping[str, str] | None = None  # those that have refused the last read
         self._is_alone = False  # the store has failed, so the last counts of this process stand in
 
     def usage(self, customer: CustomerId) -> list[QuotaLeft]:
@@ -84,11 +89,15 @@ class Billing:
                 raise
             refunds = found
 
-        step = Step([charge.entry for charge in refunds], (), "add")
+        caller = self._caller_of(account_of(customer), self._plan_of(customer))
+        rows = [] if route else self._refund_rows(caller, costs, refunds)
+        step = Step([charge.entry for charge in refunds], rows, "add")
         if refunds and self._is_alone:
             self._ledger.post(step)
         elif refunds:
             with self._as_connection_error():
+                # A refund may begin a period.
+                self._ledger.apply_now(Step([], (), "add", pins=pins_of(refunds, self._periods)))
                 self._ledger.apply_now(step)
         return [charge.window.label for charge in refunds if not charge.quota.is_zone_guard]
 
@@ -118,7 +127,7 @@ class Billing:
         if account.startswith("ip:") and not trusts_addresses:
             return Caller(account, "", False, Limits(), tier="unverified")
 
-        entry = config.customers.get(account[3:]) if account.startswith("id:") else None
+        entry = None if account.startswith("ip:") else config.customers.get(account.removeprefix("id:"))
         tier = (customer and customer.tier) or (entry and entry.tier) or "default"
         caller = Caller(account, "", True, Limits(), tier=tier if tier in config.tiers else "default")
         if customer is not None:
@@ -130,22 +139,44 @@ class Billing:
 
     def _read(self, caller: Caller, quotas: Iterable[Quota]) -> list[Charge]:
         """Return a charge of nothing for each counter, with its count."""
-        now = self._ledger.clock()
-        calendar = self._configured.calendar_of(caller.account, caller.calendar)
-        by_label = {}
-        for quota in quotas:
-            window = quota.window(calendar, now)
-            by_label[window.label] = Charge(quota, window, quota.entry(storable(caller.account), window, now))
-        charges = list(by_label.values())
-
-        entries = [charge.entry for charge in charges]
-        counts = [self._ledger.last_count(entry, now) for entry in entries]
-        if entries and not self._is_alone:
+        quotas = tuple(quotas)
+        charges = self._charges_of(caller, quotas)
+        counts = [self._ledger.last_count(charge.entry, self._ledger.clock()) for charge in charges]
+        if charges and not self._is_alone:
             with self._as_connection_error():
-                counts = list(self._ledger.apply_now(Step(entries, (), "add")).counts)
+                pins = pins_of(charges, None, is_read=True)
+                outcome = self._ledger.apply_now(Step([charge.entry for charge in charges], (), "add", pins=pins))
+                if outcome.periods:
+                    self._periods = outcome.periods
+                    self._windows.learn(storable(caller.account), outcome.periods)
+                    charges = self._charges_of(caller, quotas)
+                    outcome = self._ledger.apply_now(Step([charge.entry for charge in charges], (), "add"))
+            counts = list(outcome.counts)
         for charge, count in zip(charges, counts, strict=True):
             charge.count = count
         return charges
+
+    def _charges_of(self, caller: Caller, quotas: Iterable[Quota]) -> list[Charge]:
+        now = self._ledger.clock()
+        account = storable(caller.account)
+        calendar = self._configured.calendar_of(caller.account, caller.calendar)
+        charges = (
+            self._windows.charge_of(one, account, calendar, now, is_customer=is_customer(caller)) for one in quotas
+        )
+        return list({charge.window.label: charge for charge in charges}.values())
+
+    def _refund_rows(self, caller: Caller, costs: Mapping[str, int], refunds: list[Charge]) -> list[Row]:
+        tariff = self._configured.tariff_of(caller, self._configured.calendar_of(caller.account, caller.calendar))
+        rows: dict[str, Row] = {}
+        for position, charge in enumerate(refunds):
+            quota = charge.quota
+            amount = costs.get(quota.counted_unit) or costs[quota.written_unit]
+            row = tariff.row(storable(caller.account), quota.unit, amount, self._ledger.clock(), is_refund=True)
+            row = rows.setdefault(quota.unit, row)
+            longest = tariff.longest.get(quota.unit)
+            if longest is not None and longest.label == quota.label and not quota.is_zone_guard:
+                row.entry = position
+        return list(rows.values())
 
     def _find_refunds(self, customer: CustomerId, costs: Mapping[str, int], route: str) -> list[Charge]:
         """Raises ``ValueError`` if there is none, and the customer is not known."""

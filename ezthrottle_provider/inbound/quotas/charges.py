@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
-from ezthrottle_provider.ledger.steps import Count, Entry, Row
+from ezthrottle_provider.ledger.steps import Count, Entry
+from ezthrottle_provider.ledger.usage import Row
 from ezthrottle_provider.scheduling import Caller, RequestClass
 
 from .presumptions import Presumption, is_customer
 from .quota import Quota, Window
+from .tariffs import Tariff
 
 if TYPE_CHECKING:
     from .probation import Probation
 
 _IS_FINAL: Final = attrgetter("is_final")
+_NOTHING: Final[Mapping[str, int]] = {}
 
 
 class Charge(Struct, gc=False):
@@ -33,6 +37,7 @@ class Charge(Struct, gc=False):
     is_known: bool = False  # it has shown whether its route uses the unit, or has ended
     is_final: bool = False  # ``paid`` stays as it is
     is_short: bool = False  # the handler has asked for more than is left
+    is_pinned: bool = False  # see ``windows.py``
 
     @property
     def lacks_room(self) -> bool:
@@ -43,22 +48,26 @@ class Charges:
     """The charges of one request to one account. ``route`` is None for a request that does not run."""
 
     __slots__ = (
-        "account", "caller", "evidence", "has_customer", "is_counted", "is_over", "items", "presumption", "probations",
-        "route", "row", "scout_wait_s", "scouts",
+        "account", "caller", "evidence", "has_customer", "is_counted", "items", "presumption", "probations", "route",
+        "row", "scout_wait_s", "scouts", "taken", "tariff", "unit_rows",
     )  # fmt: skip
 
-    def __init__(self, caller: Caller, account: str, items: list[Charge], route: RequestClass | None) -> None:
+    def __init__(
+        self, caller: Caller, account: str, items: list[Charge], tariff: Tariff, route: RequestClass | None
+    ) -> None:
         self.caller = caller
         self.account = account  # as it is stored
         self.has_customer = is_customer(caller)
         self.items = items
+        self.tariff = tariff
         self.route = route
         self.presumption: Presumption | None = None  # set while the charges are holds
         self.probations: tuple[Probation, ...] = ()  # if it runs on probation, and so uncharged
 
         self.row: Row | None = None  # for the usage report; None unless the request runs
         self.is_counted = False  # the ledger has the row
-        self.is_over = False  # a quota had no room
+        self.unit_rows: tuple[Row, ...] = ()  # those of other units that it has
+        self.taken: Mapping[str, int] = _NOTHING  # by the handler, whether or not a quota has the unit
 
         # These are for ``estimates.py``, by label.
         self.evidence: dict[str, Count] | None = None
@@ -69,3 +78,11 @@ class Charges:
     def is_pending(self) -> bool:
         """Whether the response may change a cost."""
         return not all(map(_IS_FINAL, self.items))
+
+    def position_of_longest(self, unit: str, charges: Sequence[Charge]) -> int:
+        """Return the ``entry`` of a row in a step with these charges."""
+        longest = self.tariff.longest.get(unit)
+        for position, charge in enumerate(charges):
+            if charge.quota is longest:
+                return position
+        return -1

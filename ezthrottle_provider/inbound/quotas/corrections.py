@@ -13,12 +13,14 @@ from msgspec.structs import replace
 
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.patience import Patience
-from ezthrottle_provider.ledger.steps import DECIMALS, IGNORES, REJECTS, Entry, Row, Step
+from ezthrottle_provider.ledger.steps import IGNORES, REJECTS, Entry, Step
+from ezthrottle_provider.ledger.usage import DECIMALS, Row
 from ezthrottle_provider.loops.steps import Steps
 
 from .charges import Charge, Charges
 from .charging import Charging
 from .configured import ConfiguredQuotas
+from .quota import MAX_COST
 from .shortage import NO_SHORTAGE, Shortage
 
 
@@ -51,7 +53,7 @@ class Correcting(Charging):
                     self._change(correction, charge, 1, is_final=True)
             if charges.row is not None and not charges.is_counted:
                 charges.is_counted = True
-                correction.rows.append(charges.row._replace(over_quota=int(charges.is_over)))
+                _add_row(correction, charges.row)
         self.post(correction)
 
     def cancel(self, charges: Charges, status: int = 0, *, has_failed: bool = False) -> Correction:
@@ -79,6 +81,17 @@ class Correcting(Charging):
                 self._uncount(correction)
         return correction
 
+    def waive(self, charges: Charges) -> Correction:
+        """Take a request whose status is free out of its plan, with all of its units."""
+        correction = Correction(charges, [], [], [])
+        with self._lock:
+            for charge in charges.items:
+                if not charge.quota.route:
+                    self._change(correction, charge, 0, is_final=True)
+            self._end_scouts(correction)
+            self._uncount(correction)
+        return correction
+
     def record_costs(self, charges: Charges, costs: Mapping[str, float], status: int, *, has_ended: bool) -> Correction:
         """Charge what the status of a response and the ``costs`` so far say. A stream may report more until its end."""
         correction = Correction(charges, [], [], [])
@@ -97,6 +110,7 @@ class Correcting(Charging):
                     charge.is_known = True
                     news |= {one.label: one for one in self._estimates.record_cost(charges, charge, cost, status, now)}
                 self._change(correction, charge, cost, is_final=has_ended or not quota.is_in_unit)
+            self._count_units(correction, {**charges.taken, **costs}, now)
             correction.entries.extend(news.values())
             if charges.scouts and all(
                 one.is_known for one in charges.items if one.quota.is_in_unit and one.entry.opens
@@ -109,8 +123,13 @@ class Correcting(Charging):
     ) -> Steps[Shortage]:
         """Charge amounts by unit for a handler: all of them, or none."""
         now = self.ledger.clock()
-        found = [charge for charge in charges.items if charge.quota.unit in amounts and not charge.quota.statuses]
+        found = [
+            charge
+            for charge in charges.items
+            if charge.quota.unit in amounts and not charge.quota.statuses and not charge.is_final
+        ]
         if not found:
+            self.count_taken(charges, amounts)
             return NO_SHORTAGE
         entries = [self._entry_now(charges, charge, amounts[charge.quota.unit], now) for charge in found]
         for charge, entry in zip(found, entries, strict=True):
@@ -118,10 +137,15 @@ class Correcting(Charging):
             charge.is_known = True
             entry.check = REJECTS if enforces and charge.quota.rejects else IGNORES
 
-        outcome = yield from self.ledger.apply(Step(entries), patience)
+        rows = self._rows_of(charges, amounts, now)
+        for row in rows:
+            row.entry = charges.position_of_longest(row.unit, found)
+        outcome = yield from self.ledger.apply(Step(entries, rows), patience)
         shortage = NO_SHORTAGE
         correction = Correction(charges, [], [], [])
         with self._lock:
+            if outcome.is_applied:
+                _note_taken(charges, amounts, rows)
             for charge, entry, count in zip(found, entries, outcome.counts, strict=True):
                 charge.count = count
                 if outcome.is_applied:
@@ -135,6 +159,14 @@ class Correcting(Charging):
             self._end_scouts(correction)
         self.post(correction)
         return shortage
+
+    def count_taken(self, charges: Charges, amounts: Mapping[str, int]) -> None:
+        """Count what a handler has taken for the usage report alone."""
+        rows = self._rows_of(charges, amounts, self.ledger.clock())
+        with self._lock:
+            _note_taken(charges, amounts, rows)
+        for row in rows:
+            self.ledger.add_usage(row)
 
     def send(self, correction: Correction, patience: Patience) -> Steps[None]:
         """Apply a correction, and wait for that if it changes a cost. The request's counts are exact afterwards."""
@@ -188,11 +220,12 @@ class Correcting(Charging):
 
     def _entry_now(self, charges: Charges, charge: Charge, cost: float, now: float) -> Entry:
         """Return an entry that adds a cost in the present period."""
-        caller = charges.caller
-        charge.window = charge.quota.window(self.configured.calendar_of(caller.account, caller.calendar), now)
-        entry = charge.quota.entry(charges.account, charge.window, now)
+        present = self.charge_now(charges, charge.quota, now)
+        charge.window = present.window
+        entry = present.entry
         entry.cost = cost
         entry.alert_at = charge.entry.alert_at
+        entry.alerts = charge.entry.alerts
         entry.holds_open = charge.entry.holds_open
         return entry
 
@@ -200,8 +233,45 @@ class Correcting(Charging):
         scouts, correction.charges.scouts = correction.charges.scouts, None
         correction.entries.extend(scout.reversed() for scout in (scouts or {}).values())
 
+    def _rows_of(self, charges: Charges, amounts: Mapping[str, float], now: float) -> list[Row]:
+        units = filter(self.configured.is_reported, amounts) if charges.row is not None else ()
+        return [charges.tariff.row(charges.account, unit, min(MAX_COST, amounts[unit]), now) for unit in units]
+
+    def _count_units(self, correction: Correction, totals: Mapping[str, float], now: float) -> None:
+        """Have the usage report take these for the whole amounts of a request."""
+        charges = correction.charges
+        for row in self._rows_of(charges, totals, now):
+            earlier = [one for one in charges.unit_rows if one.unit == row.unit]
+            change = round(round(row.used, DECIMALS) - sum(one.used for one in earlier), DECIMALS)
+            if change:
+                changed = replace(row if change > 0 else earlier[-1], used=change)
+                charges.unit_rows += (changed,)
+                _add_row(correction, changed)
+
     def _uncount(self, correction: Correction) -> None:
         charges = correction.charges
         row, charges.row = charges.row, None
-        if row is not None and charges.is_counted:
-            correction.rows.append(row._replace(over_quota=int(charges.is_over)).reversed())
+        unit_rows, charges.unit_rows = charges.unit_rows, ()
+        for one in (row, *unit_rows) if row is not None and charges.is_counted else unit_rows:
+            _add_row(correction, one.reversed())
+
+
+def _add_row(correction: Correction, row: Row) -> None:
+    """Call it after the changes to the charges."""
+    charges = correction.charges
+    position = charges.position_of_longest(row.unit, correction.changed)
+    if position >= 0 and correction.entries[position].cost == row.used:
+        correction.rows.append(replace(row, entry=position))
+        return
+
+    correction.rows.append(replace(row, entry=-1))
+    # The counter keeps what is taken back, as after the end of its window. So its last count tells the overage.
+    position = charges.position_of_longest(row.unit, charges.items)
+    count = charges.items[position].count if position >= 0 and row.used < 0 else None
+    if count is not None and (overage := row.counted_overage(count.used + row.used)) is not None:
+        correction.rows.append(overage)
+
+
+def _note_taken(charges: Charges, amounts: Mapping[str, int], rows: list[Row]) -> None:
+    charges.taken = {**charges.taken, **{unit: charges.taken.get(unit, 0) + amounts[unit] for unit in amounts}}
+    charges.unit_rows += tuple(rows)

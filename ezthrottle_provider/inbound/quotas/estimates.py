@@ -115,7 +115,7 @@ class Estimates:
         if not (was_unknown and cost and route is not None):
             return []
         entries = [_mark(quota, route, now)]
-        if charge.count is not None and charge.count.used >= quota.amount:
+        if charge.count is not None and charge.count.used >= quota.limit:
             entries.append(_overruns(charge))
         for entry in entries:
             entry.cost = 1

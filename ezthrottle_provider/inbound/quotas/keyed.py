@@ -9,12 +9,9 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.internal.private_files import read_own
 from ezthrottle_provider.internal.quota_notation import UNIT, Quotas, parse_quota, split_quotas
 from ezthrottle_provider.internal.request_keys import hash_key
 from ezthrottle_provider.ledger.patience import Patience
@@ -23,7 +20,6 @@ from ezthrottle_provider.loops.steps import Steps
 
 from .configured import ConfiguredQuotas
 from .labels import quota_label
-from .ledger_file import lasting_secret
 from .periods import CALENDAR_UNITS, period_at
 from .quota import Quota
 from .shortage import NO_SHORTAGE, Shortage
@@ -81,7 +77,6 @@ class KeyedQuotas:
         self._storage = storage
         self._configured = configured
         self._labels: set[str] = set()
-        self._secrets: dict[Path, bytes] = {}  # by the ledger's file
 
     def take(
         self, cost: KeyedCost, secret: bytes, patience: Patience, *, is_random: bool, enforces: bool
@@ -92,9 +87,7 @@ class KeyedQuotas:
         app with too many units.
         """
         ledger = self._storage.ledger
-        file = self._storage.file
-        if is_random and file is not None:
-            secret = self._secrets.get(file) or self._secrets.setdefault(file, _secret_beside(file, secret))
+        secret = self._storage.secret(secret, is_random=is_random)
         # The prefix keeps the hash from equalling that of an API key, or of the same value in another unit.
         digest = hash_key(f"quota\0{cost.unit}\0{cost.key}".encode(), secret)
         now = ledger.clock()
@@ -126,14 +119,6 @@ class KeyedQuotas:
         spare = f"{int(digest[24:], 16) % _SPARE_COUNTERS:x}"
         check = REJECTS if enforces else IGNORES
         return Entry(bucket, own, "keyed", spec.amount, length_s, ends, check, cost.amount, spare=spare)
-
-
-def _secret_beside(file: Path, if_new: bytes) -> bytes:
-    """Releases up to 0.9.0 have kept it in a folder, with the counts that ``file_format.py`` migrates."""
-    with suppress(OSError):
-        if earlier := read_own(Path(f"{file}-keys") / "secret"):
-            return earlier
-    return lasting_secret(file, if_new)
 
 
 def _as_text(key: object) -> str:

@@ -13,17 +13,18 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from ezthrottle_provider.internal.quota_notation import Strategy, is_request_word, parse_quota
-from ezthrottle_provider.ledger.steps import DECIMALS, Count, Entry
+from ezthrottle_provider.ledger.steps import Count, Entry
+from ezthrottle_provider.ledger.usage import DECIMALS
 
 from .labels import period_label, policy_name, quota_label
-from .periods import CALENDAR_UNITS, Calendar, period_at
+from .periods import CALENDAR_UNITS, Calendar, Period, period_at
 
 _FIXED: Final = "fixed-window"
 # A date ends this much later in the last time zone than in the first.
 _ZONE_SPAN_S: Final = 26 * 3_600
 _EPSILON_S: Final = 1e-6  # tolerance for rounding errors in Unix times
 # This bound on the cost of one request keeps a counter below 2^53 after many requests.
-_MAX_COST: Final = 10**12
+MAX_COST: Final = 10**12
 
 
 class Window(NamedTuple):
@@ -33,6 +34,7 @@ class Window(NamedTuple):
     length_s: int
     starts: float = -math.inf  # in Unix time, like ``ends``
     ends: float = math.inf  # infinity if the window starts with the first request in it
+    period: str = ""  # as a ``Pin`` has it
 
     def reset_s(self, count: Count | None, now: float) -> float:
         """Return the seconds until a count falls; above 0."""
@@ -50,14 +52,14 @@ class Quota:
     quota is set. A word such as "calls" means requests, unless it is among ``own_units``.
 
     The name of a calendar period includes its time zone. So that a change of zone renews nothing, an account with a
-    zone is also held to the quota's ``zone_guard``, whose periods are named by their date alone.
+    zone is also held to the ``zone_guard`` of a quota in days, whose periods are named by their date alone. For months
+    and years, see ``windows.py``.
     """
 
     def __init__(
         self,
         text: str,
         *,
-        rejects: bool = True,
         name: str = "",
         title: str = "",
         owner: str = "the customer",
@@ -76,7 +78,10 @@ class Quota:
         self.written_unit = spec.unit
         self.unit = "requests" if is_request_word(spec.unit) and spec.unit not in own_units else spec.unit
         self.route = route
-        self.rejects = rejects  # False if requests above the quota run, as overage
+        self.has_overage = False  # requests above the amount run
+        self.max_overage: int | None = None
+        self.limit = spec.amount  # beyond this, requests are rejected
+        self.rejects = True  # False if it has no such limit
         self.statuses = frozenset(statuses)  # if not empty, only responses with these statuses count
         self.counted_unit = "requests" if self.statuses else self.unit  # as headers and credits name it
         self.name = name or policy_name(spec, title, self.statuses)
@@ -99,14 +104,24 @@ class Quota:
         if is_rolling:
             self.label += f" {strategy}"
 
+        self.span = f"{spec.multiple} {spec.period}" if spec.period in CALENDAR_UNITS else ""
+        self.pin_label = f"{self.span} period" if spec.period in ("month", "year") else ""
         self._spec = spec
         self._periods: dict[Calendar, Window] = {}
         self._only_window = None if spec.period in CALENDAR_UNITS else Window(self.label, spec.length_s)
 
+    def allow_overage(self, max_overage: int | None) -> None:
+        self.has_overage = True
+        self.max_overage = max_overage
+        self.limit = self.amount + (max_overage or 0)
+        self.rejects = max_overage is not None
+        if max_overage:
+            self.description += f", and its max_overage of {max_overage}"
+
     @cached_property
     def zone_guard(self) -> Quota | None:
-        """A copy of a calendar quota whose counters continue when the time zone changes; None for other quotas."""
-        if self._only_window is not None:
+        """A copy of a quota in days whose counters continue when the time zone changes; None for other quotas."""
+        if self._spec.period != "day":
             return None
         guard = copy(self)
         guard.is_zone_guard = True
@@ -117,20 +132,22 @@ class Quota:
         window = self._only_window or self._periods.get(calendar)
         now += _EPSILON_S
         if window is None or not window.starts <= now < window.ends:
-            period = period_at(now, self._spec.period, self._spec.multiple, calendar)
-            label = period_label(self.label, period.name, with_zone=not self.is_zone_guard)
-            window = Window(label, round(period.ends - period.starts), period.starts, period.ends)
+            window = self.window_of(period_at(now, self._spec.period, self._spec.multiple, calendar))
             self._periods[calendar] = window
         return window
+
+    def window_of(self, period: Period) -> Window:
+        label = period_label(self.label, period.name, with_zone=not self.is_zone_guard)
+        return Window(label, round(period.ends - period.starts), period.starts, period.ends, period.as_text())
 
     def entry(self, account: str, window: Window, now: float) -> Entry:
         """Return an entry that only reads an account's counter."""
         if window is self._only_window:
-            return Entry(account, window.label, self.strategy, self.amount, self.length_s, now + self.length_s)
-        return Entry(account, window.label, _FIXED, self.amount, 0, window.ends + self.is_zone_guard * _ZONE_SPAN_S)
+            return Entry(account, window.label, self.strategy, self.limit, self.length_s, now + self.length_s)
+        return Entry(account, window.label, _FIXED, self.limit, 0, window.ends + self.is_zone_guard * _ZONE_SPAN_S)
 
     def cost_of(self, costs: Mapping[str, float], status: int) -> float:
         """Return the units of this quota that a request has used."""
         if self.statuses and status not in self.statuses:
             return 0
-        return min(_MAX_COST, round(costs.get(self.unit, 0), DECIMALS)) if self.is_in_unit else 1
+        return min(MAX_COST, round(costs.get(self.unit, 0), DECIMALS)) if self.is_in_unit else 1

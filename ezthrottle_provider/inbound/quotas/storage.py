@@ -27,13 +27,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
 from ezthrottle_provider.inbound.servers.traffic import is_from_server, is_test_process
-from ezthrottle_provider.internal.private_files import configured_folder, make_folder, remove_abandoned
+from ezthrottle_provider.internal.private_files import configured_folder, make_folder, read_own, remove_abandoned
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.steps import Count, Entry
 from ezthrottle_provider.sharing.presence import read_processes
 
-from .ledger_file import TEST_SUFFIX, file_of, is_private
+from .ledger_file import TEST_SUFFIX, file_of, is_private, lasting_secret
 
 if TYPE_CHECKING:
     from ezthrottle_provider.sharing.connection.client import RedisClient
@@ -64,6 +64,7 @@ class Storage:
         self.file: Path | None = None  # the one in use
         self._user: _User | None = None
         self._is_reset = False
+        self._secrets: dict[Path, bytes] = {}  # by the ledger's file
         self._lock = threading.Lock()
         # A daemon may change its directory.
         self._usage_db = file_of(config) if config.usage_db else None
@@ -102,10 +103,25 @@ class Storage:
         elif self._user in (None, "script"):
             self._choose("script")
 
+    def has_usage(self) -> bool:
+        """Choose the store like ``choose``, but return False if a script finds none that the app has used."""
+        is_script = not (self.is_chosen or self._is_in_server() or is_test_process()) and self._user in (None, "script")
+        if is_script and not ((file := self._file_for("script")) and file.exists()):
+            return False
+        self.choose()
+        return True
+
     @property
     def is_of_server(self) -> bool:
         """Whether the requests of this process are a server's, and no test's."""
         return self._user == "server"
+
+    def secret(self, own: bytes, *, is_random: bool) -> bytes:
+        """Return what names in the ledger are hashed with. One that ``is_random`` would not outlast this process."""
+        file = self.file
+        if not is_random or file is None:
+            return own
+        return self._secrets.get(file) or self._secrets.setdefault(file, _secret_beside(file, own))
 
     def keeps_plans(self) -> bool:
         if not self.is_chosen and (self._usage_db or self._is_in_server()):
@@ -166,6 +182,14 @@ class Storage:
 def _file_beside_redis(config: InboundConfig, usage_db: Path | None) -> Path | None:
     """Return the file whose counts belong in Redis. Those of a developer's own server must not reach a test."""
     return usage_db or (None if is_test_process() else file_of(config))
+
+
+def _secret_beside(file: Path, if_new: bytes) -> bytes:
+    """Releases up to 0.9.0 have kept it in a folder, with the counts that ``file_format.py`` migrates."""
+    with suppress(OSError):
+        if earlier := read_own(Path(f"{file}-keys") / "secret"):
+            return earlier
+    return lasting_secret(file, if_new)
 
 
 @cache

@@ -41,6 +41,9 @@ class ReportedUnits:
         self._reported: set[str] = set()
         self._misses: dict[str, _Misses] = {}
 
+    def __contains__(self, unit: str) -> bool:
+        return unit in self._reported
+
     def expect(self, quota: Quota) -> None:
         """Register a configured quota."""
         if quota.is_in_unit and quota.unit not in self._reported:

@@ -1,4 +1,4 @@
---[[ import_usage: stores usage that was found in a file, once.
+--[[ import_usage: stores the monthly totals that an earlier release has left in a file, once.
 
 KEYS    with one hash tag
     1 usage      hash  one month (redis_report.py)

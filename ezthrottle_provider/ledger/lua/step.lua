@@ -1,10 +1,10 @@
 --[[ step: applies a step of the ledger (steps.py has the rule), once. The twin of sql/step.sql.
 
 redis_store.py prepends the scripts of `limits` as the functions acquire_moving, read_moving, acquire_sliding and
-read_sliding, each of which takes KEYS and ARGV. It also prepends limits.lua.
+read_sliding, each of which takes KEYS and ARGV. It also prepends limits.lua and usage.lua.
 
 KEYS    with one hash tag
-    1 receipts  hash  number of a step -> 1 if it is applied, 2 if also over quota, 0 if it must not be
+    1 receipts  hash  number of a step -> 1 if it is applied, 0 if it must not be
     2 months    set   the months that have usage
     then three for each entry:
       counter   a fixed window: string, all whole units so far. It only grows, and expires with its window
@@ -13,15 +13,16 @@ KEYS    with one hash tag
       second    a fixed window: the refunded whole units; a sliding one: the previous window
       state     JSON; see parse_state
     then one for each row: its month (redis_report.py)
+    then one for each pin: string, its period
     then those of its claim, if it has one (limits.lua)
-ARGV    1 JSON: [mode, sender, number, answered, confirmed, now, entries, floors, rows]
+ARGV    1 JSON: [mode, sender, number, answered, confirmed, now, entries, floors, rows, months, pins]
         answered: the numbers whose receipts are no longer needed
         confirmed: the sender's last number that Redis has confirmed for the first row's month; -1 if it is not kept
         floors: for each entry 0, or the [units, refunds, seconds left] that Redis has confirmed, in case it has lost them
-        rows: each [month, field, requests, over_quota, tokens]
+        months: that of each row. A row without a customer only checks `confirmed`
         2, 3: with a claim, those of claim.lua
-Returns a status, as JSON: [is_applied, is_over, the arguments of `Count.of` for each entry, the claim's Answer or null]
-        A claim that is refused leaves the entries out
+Returns a status, as JSON: [is_applied, the periods that refuse a pin, the arguments of `Count.of` for each entry, the claim's Answer or null]
+        A claim or a pin that is refused leaves the entries out
 
 Modes   try, add  see steps.py. A step that is applied already changes nothing, and is answered as it was
         undo      takes the step back if it is applied, and keeps it from being applied later
@@ -30,9 +31,8 @@ Modes   try, add  see steps.py. A step that is applied already changes nothing, 
                   is not `born`, or is a key's, is only raised
 --]]
 local OPEN_FOR_S, MAX_OWN_COUNTERS, RECEIPTS_KEPT_S = 60, 32, 30 * 86400
-local REJECTS = 2
 
-local mode, sender, number, answered, confirmed, sent_at, entries, floors, rows = unpack(cjson.decode(ARGV[1]))
+local mode, sender, number, answered, confirmed, sent_at, entries, floors, rows, months, pins = unpack(cjson.decode(ARGV[1]))
 local format, floor, max, min = string.format, math.floor, math.max, math.min
 
 local function whole(x) return format('%.0f', x) end
@@ -49,8 +49,8 @@ local function now()
   return server_time
 end
 
--- The state has: the fractions of the counter and of its refunds; open, opened_at and mean; `alerted`, the amount for
--- which the alert has come; `born`, if no release that also counted in files has seen the counter; `from`, by file.
+-- The state has: the fractions of the counter and of its refunds; open, opened_at and mean; `alerted`, the highest
+-- count since its first alert; `born`, if no release that also counted in files has seen the counter; `from`, by file.
 local function parse_state(text)
   if not text then return {} end
   local is_valid, state = pcall(cjson.decode, text)
@@ -217,8 +217,8 @@ local function write_entry(e)
   if e.is_sample then state.mean = state.mean and state.mean + (e.cost - state.mean) / 8 or e.cost end
 
   local held = e.holds_open and 1 or 0
-  local crosses = e.used - held * was_open < e.alert_at and e.used + e.cost - held * open >= e.alert_at
-  if e.alert_at > 0 and crosses and state.alerted ~= e.amount then state.alerted, e.is_alert = e.amount, true end
+  local before, after = max(state.alerted or 0, e.used - held * was_open), rounded(e.used + e.cost - held * open)
+  if e.alert_at > 0 and after >= e.alert_at and after > before then state.alerted, e.rose_from = after, before end
 
   local kept_ms = write[e.kind](e)
   if next(state) and kept_ms then
@@ -229,9 +229,9 @@ local function write_entry(e)
   end
 end
 
-local function add_row(i, sign, is_over)
-  local key, month, field, requests, over_quota, tokens = KEYS[2 + 3 * #entries + i], unpack(rows[i])
-  local found = redis.call('HMGET', key, field, 'from:' .. sender)
+local function add_row(i, sign, counters)
+  local key, f = KEYS[2 + 3 * #entries + i], rows[i]
+  local found = redis.call('HMGET', key, 'day:' .. f[1], 'from:' .. sender)
   local last = tonumber(found[2]) or 0
   local words = {}
 
@@ -240,20 +240,41 @@ local function add_row(i, sign, is_over)
     if last < confirmed then redis.call(last == 0 and 'HSET' or 'HSETNX', key, 'lost', last == 0 and 'all' or 'some') end
     words = {'from:' .. sender, whole(max(last, number))}
   end
-  if field ~= '' then
-    local a, b, c = string.match(found[1] or '', '^(%-?%d+) (%-?%d+) (%-?%d+)$')
-    if is_over then over_quota = over_quota + requests end
-    words[#words + 1] = field
-    words[#words + 1] = format('%.0f %.0f %.0f', (a or 0) + sign * requests, (b or 0) + sign * over_quota, (c or 0) + sign * tokens)
+  if f[1] ~= '' then
+    local row = {
+      customer = f[1], unit = f[2] == 'requests' and '' or f[2], at = f[3], day_starts = f[4], day_ends = f[5],
+      terms_id = f[6], terms = f[7], used = sign * f[8], over = sign * f[9],
+    }
+    local counter = counters[f[10] + 1]
+    local before = counter and rounded(counter.used - counter.weighted) or 0
+    for field, value in pairs(fields_with(row, key, found[1] or '', before)) do
+      words[#words + 1] = field
+      words[#words + 1] = value
+    end
   end
   if #words > 0 then redis.call('HSET', key, unpack(words)) end
 
   -- Releases up to 0.9.0 let the usage expire, and so let Redis evict it.
   if not found[1] or last == 0 or number % 64 == 0 then
-    redis.call('SADD', KEYS[2], month)
+    redis.call('SADD', KEYS[2], months[i])
     redis.call('PERSIST', key)
     redis.call('PERSIST', KEYS[2])
   end
+end
+
+-- Returns the periods that refuse a pin, by its label.
+local function apply_pins()
+  local refusing = {}
+  for i, pin in ipairs(pins) do
+    local key, _, label, period, replaces, kept_until = KEYS[2 + 3 * #entries + #rows + i], unpack(pin)
+    local stored = redis.call('GET', key) or replaces
+    if stored ~= period and stored ~= replaces and string.sub(stored, 12, 21) > string.sub(period, 1, 10) then
+      refusing[label] = stored
+    elseif stored ~= period and kept_until > 0 then
+      redis.call('SET', key, period, 'PX', as_ms(kept_until - sent_at))
+    end
+  end
+  return refusing
 end
 
 -- Decide
@@ -261,27 +282,32 @@ end
 local receipt = number > 0 and tonumber(redis.call('HGET', KEYS[1], number))
 local was_applied = receipt and receipt > 0
 
+local refusing = was_applied and {} or apply_pins()
+if next(refusing) then
+  if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
+  return {ok = '[0,' .. cjson.encode(refusing) .. ']'}
+end
+
 local is_granted, apply_claim = true, nil
-if ARGV[2] then is_granted, apply_claim = decide_claim(ARGV[2], ARGV[3], 3 + 3 * #entries + #rows, now(), was_applied) end
+if ARGV[2] then
+  is_granted, apply_claim = decide_claim(ARGV[2], ARGV[3], 3 + 3 * #entries + #rows + #pins, now(), was_applied)
+end
 if not is_granted then
   local answer = apply_claim()
   if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
-  return {ok = '[0,0,' .. answer .. ']'}
+  return {ok = '[0,null,' .. answer .. ']'}
 end
 
 local counters = {}
-local is_over, is_rejected = false, false
+local has_room = receipt ~= 0
 for i = 1, #entries do
   local e = read_entry(i)
   counters[i] = e
   if e.check > 0 and not (e.used + (e.state.open or 0) * e.estimate < e.amount and e.used + e.cost <= e.amount) then
-    is_over = true
-    is_rejected = is_rejected or (e.check == REJECTS and mode == 'try')
+    has_room = false
   end
 end
-
-if was_applied then is_over, is_rejected = receipt == 2, false end
-if receipt == 0 and mode == 'try' then is_over, is_rejected = true, true end
+local is_rejected = mode == 'try' and not has_room and not was_applied
 
 local sign = 0
 if mode == 'undo' then
@@ -293,12 +319,12 @@ end
 -- Apply. The receipt comes first: a full Redis refuses only the first write of a script.
 
 if number > 0 and (sign ~= 0 or mode == 'undo') then
-  redis.call('HSET', KEYS[1], number, mode == 'undo' and 0 or is_over and 2 or 1)
+  redis.call('HSET', KEYS[1], number, mode == 'undo' and 0 or 1)
   redis.call('EXPIRE', KEYS[1], RECEIPTS_KEPT_S)
 end
 if #answered > 0 then redis.call('HDEL', KEYS[1], unpack(answered)) end
 
-local reply = {is_rejected and 0 or 1, is_over and 1 or 0}
+local reply = {is_rejected and 0 or 1, 'null'}
 for i, e in ipairs(counters) do
   if mode == 'import' or mode == 'raise' then take_total(e) end
   e.cost, e.opens, e.is_sample = sign * e.cost, sign * e.opens, sign == 1 and e.is_sample
@@ -306,9 +332,9 @@ for i, e in ipairs(counters) do
 
   local state = e.state
   reply[i + 2] = format(
-    '[%.17g,%.0f,%.4f,%.0f,%.3f,%.14g,%d,%d,%.17g]', e.current, e.previous, e.left, state.open or 0,
-    state.open and now() - state.opened_at or 0, state.mean or 0, e.is_alert and 1 or 0, e.is_shared and 1 or 0, e.refunded)
+    '[%.17g,%.0f,%.4f,%.0f,%.3f,%.14g,%.17g,%d,%.17g]', e.current, e.previous, e.left, state.open or 0,
+    state.open and now() - state.opened_at or 0, state.mean or 0, e.rose_from or -1, e.is_shared and 1 or 0, e.refunded)
 end
-for i = 1, sign ~= 0 and #rows or 0 do add_row(i, sign, is_over) end
+for i = 1, sign ~= 0 and #rows or 0 do add_row(i, sign, counters) end
 if apply_claim then reply[#reply + 1] = is_rejected and 'null' or apply_claim() end
 return {ok = '[' .. table.concat(reply, ',') .. ']'}

@@ -9,11 +9,11 @@
 -- All of this belongs to one connection. Nothing here is stored in the file. The constants are those of steps.py.
 
 CREATE TEMP VIEW part (
-    now, may_reject, entries, position,
+    now, may_reject, position,
     account, label, kind, amount, length_s, ends, "check", cost, opens, estimate, alert_at, holds_open, is_sample, spare,
-    month, customer, tier, requests, over_quota, tokens,
+    customer, unit, at, day_starts, day_ends, terms_id, terms, used, "over", entry,
     swapped, state_before, state_after, state_ends
-) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0;
+) AS SELECT 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0;
 CREATE TEMP VIEW any_part AS SELECT * FROM part;
 
 -- It has a row for each position. A counter that is not found has the defaults, and no `ends`.
@@ -27,16 +27,16 @@ CREATE TEMP TABLE answer (
     open NOT NULL ON CONFLICT REPLACE DEFAULT 0,
     opened_at NOT NULL ON CONFLICT REPLACE DEFAULT 0,
     mean NOT NULL ON CONFLICT REPLACE DEFAULT 0,
-    alerted NOT NULL ON CONFLICT REPLACE DEFAULT 0,
-    is_over,
-    is_alert
+    alerted NOT NULL ON CONFLICT REPLACE DEFAULT 0,  -- the highest count since its first alert
+    cost,
+    rose_from
 );
 
 CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
     INSERT INTO swap SELECT new.swapped, new.state_before, new.state_after, new.state_ends WHERE new.swapped IS NOT NULL;
 
     -- Read the counter. The clock may have been set back.
-    UPDATE answer SET label = new.label, is_over = 0, is_alert = 0,
+    UPDATE answer SET label = new.label, cost = new.cost, rose_from = NULL,
         (ends, used, previous, weighted, open, opened_at, mean, alerted) = (
             SELECT
                 CASE WHEN new.length_s
@@ -52,8 +52,7 @@ CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
         )
     WHERE position = new.position;
 
-    UPDATE answer SET is_over = CASE WHEN new."check" = 2 AND new.may_reject THEN RAISE(ABORT, 'no room') ELSE 1 END
-    WHERE position = new.position AND new."check" AND NOT (
+    SELECT RAISE(ABORT, 'no room') FROM answer WHERE position = new.position AND new."check" AND new.may_reject AND NOT (
         used + weighted + open * new.estimate < new.amount AND used + weighted + new.cost <= new.amount
     );
 
@@ -71,24 +70,20 @@ CREATE TEMP TRIGGER apply_part INSTEAD OF INSERT ON part BEGIN
         open = max(0, open + new.opens),
         opened_at = CASE WHEN new.opens > 0 THEN new.now ELSE opened_at END,
         mean = CASE WHEN NOT new.is_sample THEN mean WHEN mean THEN mean + (new.cost - mean) / 8.0 ELSE new.cost END,
-        is_alert = new.alert_at AND alerted != new.amount
-            AND used + weighted - new.holds_open * open < new.alert_at
-            AND used + weighted + new.cost - new.holds_open * max(0, open + new.opens) >= new.alert_at
+        rose_from = CASE
+            WHEN new.alert_at
+                AND round(used + weighted + new.cost, 9) - new.holds_open * max(0, open + new.opens)
+                    > max(alerted, used + weighted - new.holds_open * open)
+                AND round(used + weighted + new.cost, 9) - new.holds_open * max(0, open + new.opens) >= new.alert_at
+            THEN max(alerted, used + weighted - new.holds_open * open) END
     WHERE position = new.position AND (new.cost OR new.opens)
         AND (ends IS NOT NULL OR new.cost > 0 OR new.opens > 0 OR NOT new.length_s);
 
-    INSERT INTO save VALUES (new.position, new.account, new.kind, new.amount, new.cost OR new.opens);
+    INSERT INTO save VALUES (new.position, new.account, new.kind, new.holds_open, new.cost OR new.opens);
 
-    INSERT INTO ezthrottle_usage
-    SELECT
-        new.month, new.customer, new.tier, new.requests,
-        new.over_quota + new.requests * EXISTS (SELECT 1 FROM answer WHERE position < new.entries AND is_over)
-    WHERE new.month IS NOT NULL
-    ON CONFLICT (month, customer, tier) DO UPDATE
-    SET requests = requests + excluded.requests, over_quota = over_quota + excluded.over_quota;
-
-    INSERT INTO ezthrottle_tokens SELECT new.month, new.customer, new.tier, new.tokens WHERE new.tokens
-    ON CONFLICT (month, customer, tier) DO UPDATE SET tokens = tokens + excluded.tokens;
+    INSERT INTO usage_row
+    SELECT new.customer, new.unit, new.at, new.day_starts, new.day_ends, new.terms_id, new.terms, new.used, new."over", new.entry
+    WHERE new.customer IS NOT NULL;
 END;
 
 -- See file_limits.py.
@@ -100,12 +95,12 @@ CREATE TEMP TRIGGER swap INSTEAD OF INSERT ON swap BEGIN
 END;
 
 -- Within the trigger that has read the table, SQLite would copy the row to a temporary table first.
-CREATE TEMP VIEW save (position, account, kind, amount, has_changed) AS SELECT 0, 0, 0, 0, 0;
+CREATE TEMP VIEW save (position, account, kind, holds_open, has_changed) AS SELECT 0, 0, 0, 0, 0;
 CREATE TEMP TRIGGER save INSTEAD OF INSERT ON save BEGIN
     REPLACE INTO ezthrottle_counts
     SELECT
         new.account, label, new.kind, ends, used, previous, open, opened_at, mean,
-        CASE WHEN is_alert THEN new.amount ELSE alerted END
+        CASE WHEN rose_from IS NULL THEN alerted ELSE used + weighted - new.holds_open * open END
     FROM answer WHERE position = new.position AND new.has_changed AND ends IS NOT NULL;
 END;
 
@@ -123,7 +118,7 @@ CREATE TEMP TRIGGER apply_any_part INSTEAD OF INSERT ON any_part BEGIN
     WHERE changes() AND account = new.account AND label = new.label;
 
     INSERT INTO part VALUES (
-        new.now, new.may_reject, new.entries, new.position, new.account,
+        new.now, new.may_reject, new.position, new.account,
         CASE
             WHEN new.spare = '' THEN new.label
             WHEN EXISTS (SELECT 1 FROM ezthrottle_counts WHERE account = new.account AND label = new.label) THEN new.label
@@ -134,7 +129,7 @@ CREATE TEMP TRIGGER apply_any_part INSTEAD OF INSERT ON any_part BEGIN
         END,
         new.kind, new.amount, new.length_s, new.ends, new."check", new.cost, new.opens, new.estimate, new.alert_at,
         new.holds_open, new.is_sample, new.spare,
-        new.month, new.customer, new.tier, new.requests, new.over_quota, new.tokens,
+        new.customer, new.unit, new.at, new.day_starts, new.day_ends, new.terms_id, new.terms, new.used, new."over", new.entry,
         new.swapped, new.state_before, new.state_after, new.state_ends
     );
 

@@ -34,6 +34,10 @@ pytestmark = pytest.mark.unit
 ACME = Customer("acme", tier="pro")
 
 
+def failure(now):
+    return LookupResult(None, now, has_failed=True)
+
+
 def not_run(lookup):
     raise AssertionError("the pure part runs nothing")
 
@@ -81,15 +85,14 @@ def test_failed_lookup_falls_back_to_the_last_result_for_ten_minutes():
         assert ACME == resolved(lookups, "k", now, None, failed=True).customer
         assert ACME == lookups.cached("k", min(now + RETRY_AFTER_S, STALE_TTL_S) - 0.1).customer
     assert lookups.cached("k", 600.0) is None
-    assert LookupResult(None, 600.0 + RETRY_AFTER_S) == resolved(lookups, "k", 600.0, None, failed=True)
+    assert failure(600.0) == resolved(lookups, "k", 600.0, None, failed=True)
 
 
-def test_fallback_is_cached_until_the_retry():
+def test_after_a_failure_without_a_last_result_the_next_request_asks_again():
     lookups = Lookups()
 
-    assert LookupResult(None, RETRY_AFTER_S) == resolved(lookups, "k", 0.0, None, failed=True)
-    assert lookups.cached("k", RETRY_AFTER_S - 0.1) is not None
-    assert lookups.cached("k", RETRY_AFTER_S) is None
+    assert failure(0.0) == resolved(lookups, "k", 0.0, None, failed=True)
+    assert lookups.cached("k", 0.0) is None
 
 
 def test_revoked_key_is_not_restored_by_a_failed_lookup():
@@ -135,7 +138,7 @@ def test_cache_of_valid_keys_is_bounded_and_evicts_the_oldest():
 
 def test_at_most_16_calls_run_at_once():
     lookups = Lookups()
-    waiting = [join(lookups, f"k{number}")[0] for number in range(20)]
+    waiting = [join(lookups, f"k{number}", f"a{number}")[0] for number in range(20)]
 
     assert waiting[:16] == lookups.start(0.0)
     assert [] == lookups.start(0.0)
@@ -176,7 +179,7 @@ def test_a_flood_of_lookups_from_one_address_does_not_delay_another_address():
 
 
 def test_control_lookup_from_the_flooding_address_waits_behind_the_flood():
-    assert 900 // 16 == rounds_until_honest_lookup("flood")
+    assert 900 // 12 == rounds_until_honest_lookup("flood")
 
 
 def test_addresses_are_served_round_robin_and_each_in_order():
@@ -209,7 +212,7 @@ def test_full_queue_rejects_the_address_that_filled_it():
     for number in range(10):
         join(lookups, f"forged {number}", "flood")
 
-    assert (LookupResult(None, RETRY_AFTER_S), None) == join(lookups, "one more", "flood")
+    assert (failure(0.0), None) == join(lookups, "one more", "flood")
     assert 10 == lookups.waiting
 
 
@@ -228,7 +231,7 @@ def test_queued_lookup_times_out():
 
     assert not lookups.time_out(waiting, 0.9)
     assert lookups.time_out(waiting, 1.0)
-    assert LookupResult(None, 1.0 + RETRY_AFTER_S) == waiting.result
+    assert failure(1.0) == waiting.result
     assert 0 == lookups.waiting
     assert not lookups.time_out(waiting, 1.0)
     lookups.finish(running, 1.0, customer=None, failed=False)
@@ -282,6 +285,36 @@ def test_lookup_without_waiters_does_not_start():
     assert 0 == lookups.waiting
 
 
+# Patience
+
+
+def gives_up_at(lookups, key, address="a", now=0.0, threads=100):
+    lookup, _ = lookups.join(key, address, now, not_run, 10.0, threads)
+    return max(lookup.deadline, lookup.patient_until) - now
+
+
+def test_only_a_key_without_a_last_result_is_waited_for_within_max_wait():
+    lookups = Lookups()
+    resolved(lookups, "known", 0.0)
+    assert [1.0, 10.0] == [gives_up_at(lookups, key, now=100.0) for key in ("known", "new")]
+
+
+def test_the_slow_lookups_of_one_address_leave_places_and_half_of_the_threads():
+    lookups = Lookups()
+    assert [10.0] * 4 + [1.0] * 16 == [gives_up_at(lookups, f"forged {n}", "flood", threads=8) for n in range(20)]
+    assert 12 == len(lookups.start(0.0))
+    assert 10.0 == gives_up_at(lookups, "honest", "honest", threads=8)
+    assert ["honest"] == [lookup.key for lookup in lookups.start(0.0)]
+
+
+@pytest.mark.parametrize(("took_s", "customer", "expected"), [(2.0, None, 1.0), (0.5, None, 10.0), (2.0, ACME, 10.0)])
+def test_an_address_gets_no_patience_after_a_slow_lookup_that_has_found_nobody(took_s, customer, expected):
+    lookups = Lookups()
+    gives_up_at(lookups, "first")
+    lookups.finish(*lookups.start(0.0), took_s, customer=customer, failed=False)
+    assert [expected, 10.0] == [gives_up_at(lookups, f"key {now}", now=now) for now in (3.0, 63.0)]
+
+
 class LookupsMachine(RuleBasedStateMachine):
     """In any order of events the bounds hold, and nothing is left at the end."""
 
@@ -296,7 +329,7 @@ class LookupsMachine(RuleBasedStateMachine):
     def look_up(self, key, address):
         if self.lookups.cached(key, self.now) is not None:
             return
-        joined, evicted = self.lookups.join(key, address, self.now, not_run)
+        joined, evicted = self.lookups.join(key, address, self.now, not_run, 10.0, threads=4)
         assert evicted is None or evicted.result is not None
         if isinstance(joined, Lookup):
             waker = functools.partial(print)
@@ -341,6 +374,8 @@ class LookupsMachine(RuleBasedStateMachine):
         while self.running:
             self.lookups.finish(self.running.pop(), self.now, customer=None, failed=True)
         assert [] == self.lookups.start(self.now)
+        assert not self.lookups._patient_by_address
+        assert not self.lookups._running_by_address
         assert (0, 0, 0, {}) == (
             self.lookups.running,
             self.lookups.waiting,
@@ -432,7 +467,7 @@ def test_unknown_key_is_not_a_failure(function_kind, look_up):
 
 
 @pytest.mark.parametrize(
-    ("result", "failure"),
+    ("result", "error"),
     [
         (KeyError("key"), "KeyError at test_resolver.py:"),
         ("acme", "TypeError: it returned str, not a Customer or None"),
@@ -441,7 +476,7 @@ def test_unknown_key_is_not_a_failure(function_kind, look_up):
     ],
 )
 def test_exception_or_invalid_result_is_reported_and_falls_back_to_the_last_result(
-    function_kind, look_up, result, failure
+    function_kind, look_up, result, error
 ):
     accounts, clock = FakeResolve(), FakeClock()
     resolver = resolver_of(accounts, function_kind, clock)
@@ -451,7 +486,7 @@ def test_exception_or_invalid_result_is_reported_and_falls_back_to_the_last_resu
 
     assert ACME == look_up(resolver, "key", "a").customer
     assert look_up(resolver, "another key", "a").customer is None
-    assert [failure, failure] == [reported.rstrip("0123456789") for reported in accounts.failures]
+    assert [error, error] == [reported.rstrip("0123456789") for reported in accounts.failures]
 
 
 def test_a_sync_function_that_returns_a_coroutine_is_a_failure(look_up):
@@ -483,13 +518,13 @@ def test_late_result_from_a_thread_is_cached():
     clock.advance(1.0)
     assert 0 == resolver._remaining_s(lookup)
     assert woken.is_set()
-    assert LookupResult(None, 1.0 + RETRY_AFTER_S) == resolver.resolve_blocking("key", "a")
+    assert failure(1.0) == resolver.resolve_blocking("key", "a")
 
     woken.clear()
     accounts.released.set()
     assert woken.wait(10)
     assert ACME == resolver.resolve_blocking("key", "a").customer
-    assert ["TimeoutError"] == accounts.failures
+    assert ["TimeoutError", BUSY] == accounts.failures
 
 
 def begin_blocking(resolver, key):
@@ -620,7 +655,7 @@ def test_lookups_that_cannot_start_fail_without_exhausting_the_stack():
     lookups = [resolver._lookups.join(str(n), "a", 0.0, run)[0] for n in range(5_000)]
     resolver._run(resolver._lookups.start(0.0))
 
-    assert {LookupResult(None, RETRY_AFTER_S)} == {lookup.result for lookup in lookups}
+    assert {failure(0.0)} == {lookup.result for lookup in lookups}
     assert ["RuntimeError"] * 5_000 == accounts.failures
 
 

@@ -235,7 +235,7 @@ def test_hanging_resolver_times_out_and_the_request_is_served(run: Any) -> None:
         async def customer(key: str) -> None:
             await anyio.sleep_forever()
 
-        queue = ASGIFairQueue(hello, resolve=customer)
+        queue = ASGIFairQueue(hello, resolve=customer, max_wait=0.05)
         queue.provider.directory.resolver._lookups.timeout_s = 0.02  # type: ignore[union-attr]
         call = Call()
         with anyio.fail_after(5):

@@ -163,7 +163,8 @@ def test_counts_of_an_older_release_have_no_plan_and_are_refunded_for_a_given_on
     shop.use(5)
     script = shop.script()
     with redis.Redis.from_url(store_server.url) as client:
-        assert 1 == client.delete(f"ez:{{{script.config.namespace}}}:quota:id:7/plan")
+        prefix = f"ez:{{{script.config.namespace}}}:quota:id:7/"
+        assert 2 == client.delete(prefix + "plan", *client.keys(prefix + "* period"))
 
     with pytest.raises(ValueError, match="nothing was refunded"):
         script.credit(7, 1)

@@ -28,11 +28,11 @@ from ezthrottle_provider import (
 )
 from ezthrottle_provider.inbound.quotas import keyed
 from ezthrottle_provider.instrumentation import Refused
-from ezthrottle_provider.ledger.file_report import read_file
 from ezthrottle_provider.ledger.steps import MAX_OWN_COUNTERS
 from ezthrottle_provider.testing import FakeClock, RecordingHook
 from flask_ezthrottle import FairQueue
 from testsupport.helpers import ROOT
+from testsupport.inbound.usage_rows import read_file
 
 ADA = "ada@example.com"
 SECRET = "5f2b8c1d9e7a4b6c8d0e2f4a6b8c0d1e3f5a7b9c"

@@ -34,7 +34,9 @@ def at(*date):
     ],
 )
 def test_period_boundaries_follow_the_calendar(moment, unit, multiples, name, begins, ends):
-    assert Period(name, at(*begins), at(*ends)) == period_at(at(*moment), unit, multiples)
+    period = period_at(at(*moment), unit, multiples)
+    assert (name, at(*begins), at(*ends)) == (period.name, period.starts, period.ends)
+    assert period == Period.parse(period.as_text())
 
 
 @pytest.mark.parametrize(("month", "days"), [((2024, 2), 29), ((2025, 2), 28), ((2100, 2), 28), ((2025, 4), 30)])

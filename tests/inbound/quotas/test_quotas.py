@@ -18,14 +18,12 @@ from ezthrottle_provider.config import InboundConfig, Tier
 from ezthrottle_provider.headers import Policy
 from ezthrottle_provider.inbound.quotas.billing import Billing
 from ezthrottle_provider.inbound.quotas.enforcement import Quotas
-from ezthrottle_provider.ledger.file_report import read_file
 from ezthrottle_provider.ledger.patience import Patience
-from ezthrottle_provider.ledger.steps import Row
 from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.scheduling.callers import Caller, Limits
 from ezthrottle_provider.testing import FakeClock
 from testsupport.helpers import ROOT
-from testsupport.inbound.usage_rows import usage_of
+from testsupport.inbound.usage_rows import Row, read_file, usage_of
 
 pytestmark = pytest.mark.unit
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from ezthrottle_provider.ledger.file_report import read_file
 from tests.inbound.servers.server_harness import CONFIG_ERROR, LARGE, Connection, Server
+from testsupport.inbound.usage_rows import read_file
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 

@@ -12,12 +12,11 @@ from typing import NamedTuple
 import pytest
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue
-from ezthrottle_provider.ledger.file_report import read_file
-from ezthrottle_provider.ledger.redis_report import read_rows
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from tests.inbound.servers.server_harness import Server
 from testsupport.helpers import ROOT, unused_port
+from testsupport.inbound.usage_rows import read_file, read_redis
 
 SECRET = "only for this test, and long enough"
 REQUESTS = 10
@@ -110,7 +109,7 @@ def test_the_usage_equals_the_responses(tmp_path, store_server, monkeypatch, com
         counted = sum(row.requests for row in read_file(tmp_path / "usage.db"))
     elif store == "both":
         with closing(RedisClient(store_server.url, None, names=names, timeout_s=20)) as client:
-            counted = sum(row.requests for row in read_rows(client, names, None))
+            counted = sum(row.requests for row in read_redis(client, names))
     else:
         with closing(Provider(config)) as script:
             counted = script.usage("acme")[0].used
