@@ -37,7 +37,7 @@ from ezthrottle_provider.testing import redis_server
 from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.runner import run
 
-__all__ = ["FULL", "QUICK", "Plan", "measure"]
+__all__ = ["FULL", "QUICK", "Options", "Plan", "charge_calmly", "in_processes", "measure"]
 
 _CUSTOMERS: Final = 10_000
 _MAX_P99_MS: Final = 5.0
@@ -74,13 +74,13 @@ def measure(plan: Plan) -> Report:
     report = Report("The ledger", *columns, max_noise=ANY_NOISE)
     for store in ("file", "Redis"):
         with _store(store) as (options, cpu_s):
-            _in_processes((_fill, options, range(100)))
+            in_processes((_fill, options, range(100)))
             start_ms, megabytes = _medians(plan, options)
-            _in_processes((_fill, options, range(plan.stored)))
+            in_processes((_fill, options, range(plan.stored)))
             large_start_ms, large_megabytes = _medians(plan, options)
 
             before_s = cpu_s()
-            counts = [sum(_in_processes(*[(_flood, options, plan.seconds)] * 2)) for _ in range(plan.runs)]
+            counts = [sum(in_processes(*[(_flood, options, plan.seconds)] * 2)) for _ in range(plan.runs)]
             per_core = round(sum(counts) / (cpu_s() - before_s)) if store == "Redis" else ""
             p99_ms = median(_p99_ms(options, plan.seconds) for _ in range(plan.runs))
 
@@ -103,18 +103,18 @@ def _store(name: str) -> Iterator[tuple[Options, Callable[[], float]]]:
         yield options, lambda: sum(float(server.info("cpu")[f"used_cpu_{kind}"]) for kind in ("sys", "user"))
 
 
-def _in_processes(*calls: tuple[Any, ...]) -> list[Any]:
+def in_processes(*calls: tuple[Any, ...]) -> list[Any]:
     with multiprocessing.get_context("spawn").Pool(len(calls)) as pool:
         return [result.get() for result in [pool.apply_async(function, arguments) for function, *arguments in calls]]
 
 
 def _medians(plan: Plan, options: Options) -> Sequence[float]:
-    runs = [_in_processes((_start, options))[0] for _ in range(plan.runs)]
+    runs = [in_processes((_start, options))[0] for _ in range(plan.runs)]
     return [median(figures) for figures in zip(*runs, strict=True)]
 
 
 def _p99_ms(options: Options, seconds: float) -> float:
-    _, *others = _in_processes(*[(_charge_calmly, options, seconds, number == 0) for number in range(4)])
+    _, *others = in_processes(*[(charge_calmly, options, seconds, number == 0) for number in range(4)])
     return 1000 * quantiles([took_s for times in others for took_s in times], n=100)[-1]
 
 
@@ -166,7 +166,7 @@ def _flood(options: Options, seconds: float) -> int:
         return asyncio.run(flood())
 
 
-def _charge_calmly(options: Options, seconds: float, has_busy_thread: bool) -> list[float]:
+def charge_calmly(options: Options, seconds: float, has_busy_thread: bool) -> list[float]:
     def spin() -> None:
         while time.monotonic() < ends:
             pass
