@@ -22,7 +22,9 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.testing import OwnServer, find_server
 from testsupport.inbound.usage_rows import ledger_row
+from testsupport.releases import LATEST
 
+ENDS = time.time() + 86_400
 MONTH = time.strftime("%Y-%m", time.gmtime())
 LAST_MONTH = time.strftime("%Y-%m", time.gmtime(time.time() - 32 * 86_400))
 LABEL = f"1 month from {MONTH}"
@@ -108,3 +110,19 @@ def fleet_on(tmp_path, monkeypatch, patient_sync):
 @pytest.fixture
 def fleet(fleet_on, durable):
     return fleet_on(durable)
+
+
+def serve_as_release(path, requests, account="id:acme", *, has_plan=True):
+    if not Path(path).exists():
+        unpack(RELEASED / LATEST / "sqlite", Path(path))
+        for table in ("usage", "quotas", "plans"):
+            execute(path, f"DELETE FROM ezthrottle_{table}")
+
+    add_usage = (
+        "INSERT INTO ezthrottle_usage VALUES (?, ?, 'pro', ?3, 0) ON CONFLICT DO UPDATE SET requests = requests + ?3"
+    )
+    execute(path, add_usage, MONTH, account, requests)
+    add_count = "INSERT INTO ezthrottle_quotas VALUES (?, ?, ?, ?4) ON CONFLICT DO UPDATE SET used = used + ?4"
+    execute(path, add_count, ENDS, account, LABEL, requests)
+    if has_plan:
+        execute(path, "REPLACE INTO ezthrottle_plans VALUES (?, ?2, ?2 + 86400, '{}')", account, time.time())

@@ -14,46 +14,29 @@ import pytest
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.plans import Plan
-from testsupport.releases import LATEST
 
 from .reporting import (
+    ENDS,
     FOLDERS,
     LABEL,
     MONTH,
-    RELEASED,
     durable,
     execute,
     fleet,
     fleet_on,
     run,
     serve,
+    serve_as_release,
     serve_from_file,
     unpack,
 )
 
 __all__ = ["durable", "fleet", "fleet_on"]
 
-ENDS = time.time() + 86_400
 COUNTS = "month, customer, tier, requests, over_quota, tokens"
 OUTBOX = f"""CREATE TABLE ezthrottle_unsent ({COUNTS}, PRIMARY KEY (month, customer, tier));
     CREATE TABLE ezthrottle_imported (name, {COUNTS}, PRIMARY KEY (name, month, customer, tier));
     CREATE TABLE ezthrottle_batches (namespace, sender, month, number, saved_at, counted_at, counts)"""
-
-
-def serve_as_release(path, requests, account="id:acme", *, has_plan=True):
-    if not Path(path).exists():
-        unpack(RELEASED / LATEST / "sqlite", Path(path))
-        for table in ("usage", "quotas", "plans"):
-            execute(path, f"DELETE FROM ezthrottle_{table}")
-
-    add_usage = (
-        "INSERT INTO ezthrottle_usage VALUES (?, ?, 'pro', ?3, 0) ON CONFLICT DO UPDATE SET requests = requests + ?3"
-    )
-    execute(path, add_usage, MONTH, account, requests)
-    add_count = "INSERT INTO ezthrottle_quotas VALUES (?, ?, ?, ?4) ON CONFLICT DO UPDATE SET used = used + ?4"
-    execute(path, add_count, ENDS, account, LABEL, requests)
-    if has_plan:
-        execute(path, "REPLACE INTO ezthrottle_plans VALUES (?, ?2, ?2 + 86400, '{}')", account, time.time())
 
 
 def send_as_release(fleet, path, *, sent, left=0, saved_at=0.0):

@@ -12,8 +12,8 @@ import redis
 
 from ezthrottle_provider.inbound.quotas import invoicing, periods
 
+from .histories import FIRST, LAST, _one_calendar, options
 from .invoice_judge import Months
-from .test_judge import FIRST, LAST, _one_calendar, options
 
 __all__ = ["_one_calendar", "options"]
 

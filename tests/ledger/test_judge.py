@@ -5,33 +5,20 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from itertools import count
 
 import pytest
 
 from ezthrottle_provider.ledger.redis_store import RedisStore
+from tests.ledger.histories import FIRST, LAST, _one_calendar, options
 from tests.ledger.judge import History
+
+__all__ = ["_one_calendar", "options"]
 
 pytestmark = pytest.mark.usefixtures("patient_sync")
 
-FIRST, LAST = map(int, os.environ.get("LEDGER_SEEDS", "0-12").split("-"))
 STEPS = 200
-
-
-@pytest.fixture(autouse=True)
-def _one_calendar(monkeypatch):
-    monkeypatch.setattr("ezthrottle_provider.inbound.quotas.periods.calendar_clock", lambda clock: clock)
-
-
-@pytest.fixture(params=["file", "Redis"])
-def options(request, tmp_path):
-    options = {"usage_db": str(tmp_path / "usage.db"), "secret": "s" * 32}
-    if request.param == "file":
-        return options
-    server = request.getfixturevalue("store_server")
-    return options | {"redis_url": server.url, "namespace": server.fresh_namespace()}
 
 
 def test_a_short_history_ends_as_with_one_counter(options):

@@ -9,8 +9,7 @@ import pytest
 
 from ezthrottle_provider.ledger.ledger import Ledger
 
-from .reporting import LAST_MONTH, MONTH, durable, fleet, fleet_on, run, serve, serve_from_file
-from .test_import import serve_as_release
+from .reporting import LAST_MONTH, MONTH, durable, fleet, fleet_on, run, serve, serve_as_release, serve_from_file
 
 __all__ = ["durable", "fleet", "fleet_on"]
 

@@ -1,0 +1,21 @@
+"""What the judges of the ledger share: their seeds and their fixtures."""
+
+import os
+
+import pytest
+
+FIRST, LAST = map(int, os.environ.get("LEDGER_SEEDS", "0-12").split("-"))
+
+
+@pytest.fixture(autouse=True)
+def _one_calendar(monkeypatch):
+    monkeypatch.setattr("ezthrottle_provider.inbound.quotas.periods.calendar_clock", lambda clock: clock)
+
+
+@pytest.fixture(params=["file", "Redis"])
+def options(request, tmp_path):
+    options = {"usage_db": str(tmp_path / "usage.db"), "secret": "s" * 32}
+    if request.param == "file":
+        return options
+    server = request.getfixturevalue("store_server")
+    return options | {"redis_url": server.url, "namespace": server.fresh_namespace()}
