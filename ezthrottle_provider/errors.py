@@ -111,6 +111,11 @@ class ConfigError(EZThrottleError, ValueError):
         return "\n".join(map(str, self.problems))
 
 
+def limit_without_effect(place: str, message: str) -> ConfigError:
+    """Return the error for a limit in the app's code that cannot hold. ``place`` names the call or the view."""
+    return ConfigError([Problem("E027", (), place, message)])
+
+
 class JobError(EZThrottleError, ValueError):
     """A job is invalid; ``place`` names the field (``retry_policy.max_retries``)."""
 

@@ -33,6 +33,7 @@ from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.helpers import unused_port
 from testsupport.outbound.fake_api import api
+from testsupport.outbound.job_server import AS_OPERATOR, OPERATOR_KEY
 
 __all__ = ["FULL", "Plan", "measure"]
 
@@ -53,7 +54,9 @@ class _Fleet:
     def __init__(self, folder: Path, stack: ExitStack, options: tuple[str, ...]) -> None:
         self.ports = [unused_port() for _ in range(3)]
         self._commands = [
-            (*one, *options) for port in self.ports for one in (("serve", "--port", str(port)), ("worker",))
+            (*one, *options)
+            for port in self.ports
+            for one in (("serve", "--port", str(port), "--api-key", OPERATOR_KEY), ("worker",))
         ]
         self._running: dict[tuple[str, ...], subprocess.Popen[bytes]] = {}
         self._logs = (folder / f"{number}.log" for number in count())
@@ -115,7 +118,7 @@ async def _run(fleet: _Fleet, redis: OwnServer, url: str, *, deploys: int, resta
 
     await asyncio.to_thread(fleet.deploy)
     faults = asyncio.gather(deploy(), *([restart_redis()] if restart else []))
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
+    async with aiohttp.ClientSession(headers=AS_OPERATOR, connector=aiohttp.TCPConnector(limit=0)) as session:
         submitted = []
         began = time.monotonic()
         while not faults.done():

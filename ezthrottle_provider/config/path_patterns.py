@@ -9,17 +9,21 @@ from typing import Final
 from urllib.parse import unquote
 
 _HEALTH_PATHS: Final = ("health", "healthz", "healthcheck", "health-check", "health_check")
-DEFAULT_EXEMPT: Final = (
+PROBE_PATHS: Final = (
     *(f"/{name}{suffix}" for name in _HEALTH_PATHS for suffix in ("", "/*")),
     *("/livez", "/readyz", "/ready", "/metrics", "/-/*"),
 )
 """Whole segments only: ``/healthcare`` and ``/health-records`` are ordinary endpoints."""
+
+DASHBOARD_PATHS: Final = ("/-/queue", "/-/queue/*")
 
 SEGMENT: Final = "\x01"
 """Marks a placeholder in a glob. No real pattern contains it."""
 
 _PLACEHOLDER: Final = re.compile(r"\{\w+(?::\w+)?\}|<(?:\w+(?:\([^()]*\))?:)?\w+>|(?<=/):\w+(?=/|$)")
 _WILDCARD: Final = re.compile(r"[*?]|\[.*\]")
+# A placeholder, with the plain text that separates it from the next one in its segment.
+_SEGMENT_IN_REGEX: Final = re.compile(rf"{SEGMENT}(?:((?:\\.|[^{SEGMENT}/\\().*\[])*)(?={SEGMENT}))?")
 # This stands for the text of a wildcard. Only a ``*`` matches it.
 _ANY_TEXT: Final = "\x02"
 _MARKS: Final = ("*", SEGMENT)
@@ -37,6 +41,16 @@ def _replace_placeholder(placeholder: re.Match[str]) -> str:
     return "*" if spans_segments else SEGMENT
 
 
+def regex_of(glob: str, segment_character: str = "[^/]") -> str:
+    """Return an expression for a result of ``glob_of``, without its anchor. It matches a segment in linear time."""
+
+    def replace(run: re.Match[str]) -> str:
+        # The text after a placeholder is taken where it first occurs: the next placeholder can take any rest.
+        return f"(?>{segment_character}+?{run[1]})" if run[1] is not None else f"{segment_character}+"
+
+    return _SEGMENT_IN_REGEX.sub(replace, translate(glob)[:-2])
+
+
 class PathSet:
     """The paths of a pattern. A trailing slash is ignored, unless ``configured`` has the pattern in both forms."""
 
@@ -50,14 +64,13 @@ class PathSet:
         other_form = glob[:-1] if glob.endswith("/") else glob + "/"
         if other_form not in configured:
             forms.append(other_form)
-        regex = "|".join(translate(form) for form in forms)
-        self._regex = re.compile(regex.replace(SEGMENT, f"[^/{_ANY_TEXT}]+"))
+        self._regex = re.compile("|".join(regex_of(form, f"[^/{_ANY_TEXT}]") for form in forms))
 
     def covers(self, other: PathSet) -> bool:
         """Return whether this pattern matches every path of another. If that is uncertain, return False."""
         if self._glob in ("/*", other._glob):
             return True
-        if self._regex.match(other._example) is None:
+        if self._regex.fullmatch(other._example) is None:
             return False
 
         # A ``?`` or ``[...]`` may have matched a mark, which stands for more than one character.

@@ -15,9 +15,9 @@ from urllib.parse import quote
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.inbound.middleware.asgi import App, ASGIFairQueue
+from ezthrottle_provider.inbound.probes import is_preflight
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import RENDER_REFUSAL
-from ezthrottle_provider.inbound.routes import is_preflight
 from ezthrottle_provider.inbound.scope import CUSTOMER, POLICY, VERIFIED, Receive, Scope, Send
 from ezthrottle_provider.keys.keyring import KEY_PATTERN, Keyring
 from ezthrottle_provider.keys.storage import KeyStorageError
@@ -177,7 +177,7 @@ class Gateway:
             return self._operator_app(scope)
         if scope["path"] in (_LIVENESS_PATH, _READINESS_PATH) and scope.get("method") in ("GET", "HEAD"):
             return self._report_health
-        if self._keys and scope.get("method") == "OPTIONS" and is_preflight(scope):
+        if self._keys and scope.get("method") == "OPTIONS" and is_preflight(scope["headers"]):
             return _allow_preflight
 
         is_trusted = self._is_trusted_proxy(scope["client"][0])

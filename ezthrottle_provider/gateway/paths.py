@@ -85,6 +85,8 @@ def _strictest(readings: Sequence[str], method: str, table: PolicyTable) -> str:
 def _includes(policy: RoutePolicy, other: RoutePolicy) -> bool:
     if policy.exempt or other.exempt:
         return other.exempt
+    if policy.spares_anonymous and not other.spares_anonymous:
+        return False
 
     takes_same_slot = policy.pool == other.pool and policy.hold in ("body", other.hold)
     costs_as_much = policy.cost_multiplier >= other.cost_multiplier

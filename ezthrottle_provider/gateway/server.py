@@ -1,7 +1,7 @@
 """Runs the gateway on uvicorn, with the limits and the parts of HTTP that uvicorn leaves to a proxy in front of it.
 
-uvicorn documents neither its protocol class nor its choice of event loop. Only this module depends on them, and
-``tests/gateway/test_uvicorn_internals.py`` checks each name.
+uvicorn documents neither its protocol class nor its choice of event loop. Only this module and
+``internal/head_limit.py`` depend on them, and ``tests/gateway/test_uvicorn_internals.py`` checks each name.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from uvicorn.loops.auto import auto_loop_factory
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from ezthrottle_provider.inbound.scope import Message
+from ezthrottle_provider.internal.head_limit import HeadLimit
 
 from .app import Gateway
 from .forwarding import HAS_QUERY, MAX_HEAD_BYTES
@@ -166,10 +167,9 @@ def _escape_url(request: bytes) -> bytes:
     return re.sub(rb"[\x80-\xff]+", lambda found: quote(found[0]).encode(), line) + separator + rest
 
 
-class BoundedProtocol(ProxyProtocol):
+class BoundedProtocol(HeadLimit, ProxyProtocol):
     """Closes a connection whose headers do not end, or whose client stalls for longer than it may be idle."""
 
-    _head_bytes = 0  # received since the last complete headers or part of a body
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: Any) -> None:
@@ -177,12 +177,8 @@ class BoundedProtocol(ProxyProtocol):
         self.data_received(b"")
 
     def data_received(self, data: bytes | memoryview) -> None:
-        if not self.discards_input:
-            self._head_bytes += len(data)
         super().data_received(data)
-        if self._head_bytes > 2 * MAX_HEAD_BYTES:
-            self.transport.abort()
-        elif not self._deadline and self in self.connections:
+        if not self._deadline and self in self.connections:
             awaits_headers = not self.cycle or self.cycle.response_complete
             if awaits_headers:
                 self._deadline = self.loop.call_later(self.timeout_keep_alive, self.transport.abort)
@@ -190,16 +186,11 @@ class BoundedProtocol(ProxyProtocol):
     def on_headers_complete(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
-        self._head_bytes = 0
         self._deadline = None
 
         # uvicorn appends the trailers to its own list, so the request gets a copy.
         self.scope["headers"] = list(self.headers)
         super().on_headers_complete()
-
-    def on_body(self, body: bytes) -> None:
-        self._head_bytes = 0
-        super().on_body(body)
 
     def pause_writing(self) -> None:
         super().pause_writing()

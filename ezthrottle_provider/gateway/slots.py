@@ -94,7 +94,7 @@ class UpstreamSlots:
     def policy_of(self, provider: Provider, scope: Scope, call: ModelCall) -> RoutePolicy:
         """Return the policy of a request's path, with its pool and its slots. Sets ``call.prompts_per_part``."""
         policy = provider.policies.for_scope(scope)
-        if policy.pool != COMMON_POOL or policy.exempt:
+        if policy.pool != COMMON_POOL or policy.exempt or policy.spares_anonymous:
             return policy
         # Ollama ignores ``n``, and refuses a list of prompts.
         if self._is_ollama:

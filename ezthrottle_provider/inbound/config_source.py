@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import Struct
 
 from ezthrottle_provider.config import InboundConfig, load_and_warn
-from ezthrottle_provider.config.unread_file import unread_file_warnings
+from ezthrottle_provider.config.sources import find_file
 from ezthrottle_provider.errors import Problem
 
 
@@ -23,12 +23,10 @@ class ConfigSource(Struct, frozen=True):
 
     @property
     def is_file(self) -> bool:
-        return isinstance(self.config or os.environ.get("EZTHROTTLE_CONFIG"), str | os.PathLike)
+        return isinstance(self.config or find_file(), str | os.PathLike)
 
     def load(self) -> tuple[InboundConfig, list[Problem]]:
         """Load the config, and return it with its warnings. Raises ``ConfigError``."""
         warnings: list[Problem] = []
         config = load_and_warn(self.config, warnings.append, framework=self.framework, **self.options)
-        given = (self.framework or {}).get("config") if self.config is None else self.config
-        warnings.extend(unread_file_warnings(given, config))
         return config, [warning for warning in warnings if warning.id not in self.void_warnings]

@@ -1,4 +1,4 @@
-"""Recognises health probes on paths that are not exempt by default, such as ``/api/v1/health``."""
+"""Recognises CORS preflights, and health probes on other paths than the default ones, such as ``/api/v1/health``."""
 
 from __future__ import annotations
 
@@ -39,3 +39,10 @@ def is_probe(path: str, headers: Iterable[tuple[bytes, bytes]], *, has_credentia
     if any(name.lower() == b"user-agent" and value.startswith(_PROBERS) for name, value in headers):
         return True
     return not has_credential and _LIKELY_PROBE.fullmatch(path) is not None
+
+
+def is_preflight(headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    """Return whether an OPTIONS request has the header of a preflight, and no body."""
+    fields = {name.lower(): value for name, value in headers}
+    has_body = b"transfer-encoding" in fields or fields.get(b"content-length", b"0") != b"0"
+    return b"access-control-request-method" in fields and not has_body

@@ -27,7 +27,7 @@ _DAYS_IN_WEEK: Final = 7
 _MAX_AMOUNT: Final = 10**15
 # The end of a window must be a valid date.
 _MAX_WINDOW_S: Final = 1000 * _PERIODS_S["year"]
-_MAX_QUOTAS: Final = 10
+MAX_QUOTAS: Final = 10
 _MAX_LENGTH: Final = 60  # characters of one quota
 _SEPARATOR: Final = re.compile("[,;|]")
 _QUOTA: Final = re.compile(
@@ -111,8 +111,8 @@ def split_quotas(value: object, got: Callable[[object], str] = lambda invalid: "
             candidate = (quota.amount, text)
             lowest[window] = min(candidate, lowest.get(window, candidate))
 
-    if not 1 <= len(lowest) <= _MAX_QUOTAS:
-        raise ValueError(f"must be a list of 1 to {_MAX_QUOTAS} quotas, got {len(lowest)}")
+    if not 1 <= len(lowest) <= MAX_QUOTAS:
+        raise ValueError(f"must be a list of 1 to {MAX_QUOTAS} quotas, got {len(lowest)}")
     return tuple([text for _, text in lowest.values()])
 
 

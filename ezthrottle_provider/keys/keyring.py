@@ -15,13 +15,11 @@ from contextlib import AbstractContextManager
 from functools import lru_cache
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.internal.request_keys import public_hash, strip_padding
 from ezthrottle_provider.outbound.jobs.backends.tenant_jobs import Tenant
-from ezthrottle_provider.outbound.jobs.stores.interface import Store
 
 from .entries import KeyEntry, decode_entries, encode_entries, merge_entries
 from .storage import KeyStorage, KeyStorageError
@@ -36,7 +34,6 @@ _REFRESH_INTERVAL_S: Final = 0.5
 _OPERATOR: Final = "operator"
 _FORGOTTEN: Final = "(forgotten)"  # replaces the name of a tenant whose data was deleted
 _TENANT_SUFFIX: Final = " (tenant)"
-_REQUIRES_KEYS: Final = "asks-for-keys"  # the name of a flag in the store
 _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
 
 
@@ -55,24 +52,11 @@ class Keyring:
         self._operator_hash = public_hash(key) if own else ""
 
         self._entries: list[KeyEntry] = []
-        # This is never reset: if the stored keys are lost, requests still need a key.
-        self._has_issued_keys = False
         self._tenants: Mapping[str, Tenant] = {}
         self._refresh_at = 0.0
         self._document: bytes | None = None
         self._failure = ""  # why the keys cannot be read now
-        self._is_store_marked = False
         self._read()
-
-    @property
-    def is_open(self) -> bool:
-        """Whether requests are currently accepted without a key."""
-        self.refresh()
-        return not (self._operator_hash or self._has_issued_keys or self._failure)
-
-    @property
-    def has_operator_key(self) -> bool:
-        return bool(self._operator_hash)
 
     def is_operator_key(self, key: str) -> bool:
         return public_hash(strip_padding(key).encode("utf-8", "replace")) == self._operator_hash
@@ -92,26 +76,6 @@ class Keyring:
         tenant = self.find(key.encode("utf-8", "surrogatepass"))
         return None if tenant is None else _customer(tenant.name, tenant.tier)
 
-    def mark_store(self, store: Store) -> None:
-        """If keys exist, set a flag in the job store; if that flag is set, require keys even though none were found.
-
-        So a server on a copy of the store that lacks the key file still rejects requests without a key.
-        """
-        if self._is_store_marked:
-            return
-
-        was_marked = store.get_value(_REQUIRES_KEYS) is not None
-        if self._has_issued_keys and not was_marked:
-            store.update_value(_REQUIRES_KEYS, lambda _: b"1")
-        self._is_store_marked = self._has_issued_keys or was_marked
-
-        if was_marked and not self._has_issued_keys:
-            self._has_issued_keys = True
-            _log.error(
-                "the API keys of this store are missing, so only the operator's key is valid: restore them from the "
-                "backup, or create new ones with `ezthrottle keys create`"
-            )
-
     def entries(self) -> list[KeyEntry]:
         """Return all keys, revoked ones included, the oldest first."""
         return list(self._entries)
@@ -123,7 +87,7 @@ class Keyring:
         # The constructor validates both names.
         Customer(tenant, tier=tier)
 
-        key = _PREFIX + "".join(secrets.choice(_ALPHABET) for _ in range(_KEY_LENGTH))
+        key = new_key()
         entry = KeyEntry(
             id=secrets.token_hex(4),
             tenant=tenant,
@@ -146,7 +110,7 @@ class Keyring:
     def forget(self, tenant: str) -> int:
         """Revoke the keys of a tenant and remove its name; return how many there were.
 
-        The keys' entries stay, because a server without entries accepts local requests without a key.
+        The keys' entries stay, or another copy of the keys would bring them back.
         """
         blank = {"tenant": _FORGOTTEN, "hash": "", "tier": "", "created_at": int(time.time())}
         return self._revoke(lambda entry: entry.tenant == tenant, **blank)
@@ -187,7 +151,6 @@ class Keyring:
         document = self._storage.read()
         if document != self._document:
             self._entries = decode_entries(document)
-            self._has_issued_keys = self._has_issued_keys or bool(self._entries)
             valid = [entry for entry in self._entries if entry.revoked_at is None]
             self._tenants = {entry.hash: Tenant(entry.tenant, entry.tier) for entry in valid}
         self._document = document
@@ -198,10 +161,8 @@ class Keyring:
         self._read()
 
 
-def no_valid_key() -> bytes:
-    """Return a document with one revoked key, for restored stores: a server without any entry would require no key."""
-    now = int(time.time())
-    return msgspec.json.encode([KeyEntry(id="restored", tenant="restored", hash="", created_at=now, revoked_at=now)])
+def new_key() -> str:
+    return _PREFIX + "".join(secrets.choice(_ALPHABET) for _ in range(_KEY_LENGTH))
 
 
 @lru_cache(maxsize=4096)

@@ -3,8 +3,9 @@
 1. The ledger has no room for a request (``places.py``). The app has not seen it yet, so it returns to its queue.
 2. The app has named another customer for a running request, which must now keep to that customer's limits.
 3. A running request has given up its slot while it waited for an upload, and needs one again.
+4. The view of a running request has turned out to have a ``max_concurrent``.
 
-In the cases 2 and 3 a ``StandIn`` waits in the queue. What is granted to it goes to the running request, which stays
+In the cases 2 to 4 a ``StandIn`` waits in the queue. What is granted to it goes to the running request, which stays
 charged to its first caller. That request holds no slot of its pool while it waits.
 """
 
@@ -14,7 +15,7 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
-from .callers import Caller
+from .callers import Caller, RouteLimit
 from .flow_table import Protect, Unit
 from .flows import Flow, StandIn, State, Ticket
 from .line import MIN_WAIT_S
@@ -83,7 +84,7 @@ class Requeuing(QueueLimits):
             flow.sublevel.active_count if flow.is_group and flow.sublevel else flow.waiting for flow in place.flows
         )
 
-    # -- cases 2 and 3 -------------------------------------------------------------------------------------------
+    # -- cases 2 to 4 --------------------------------------------------------------------------------------------
 
     def requeue_named(self, now: float, running: Ticket, caller: Caller, *, may_wait: bool) -> StandIn:
         """Submit a running request to the limits of a customer and its route. FINISHED means that it may go on."""
@@ -119,6 +120,21 @@ class Requeuing(QueueLimits):
             self.parking.unpark(stand_in.flow.customer, pool)
         return stand_in
 
+    def requeue_for_view(self, now: float, running: Ticket, caller: Caller, limits: tuple[RouteLimit, ...]) -> StandIn:
+        """Submit a running request to further limits of its route. FINISHED means that it may go on."""
+        pool = self.pools[running.request_class.pool]
+        stand_in = self._stand_in_for(now, running, caller, pool)
+        stand_in.request_class = replace(running.request_class, limits=limits, credential="", spares_address=False)
+        stand_in.has_plan = True
+        self._uncount_named(now, running)
+
+        if self.route_limits.take(now, stand_in):
+            self._grant(now, stand_in, pool)
+        else:
+            self._detach_running(now, stand_in)
+            self._set_aside_or_reject(now, stand_in, pool)
+        return stand_in
+
     def _stand_in_for(self, now: float, running: Ticket, caller: Caller, pool: Pool) -> StandIn:
         # On the fast path, the request would end without a notice.
         pool.charge_pending()
@@ -129,6 +145,7 @@ class Requeuing(QueueLimits):
         stand_in.flow = self._leaf_of(pool, caller)
         stand_in.headers_s = stand_in.first_byte_s = inf
         stand_in.has_failed = stand_in.takes_start = stand_in.is_impatient = stand_in.is_forced = False
+        stand_in.has_plan = False
         stand_in.statement_time = stand_in.wait = stand_in.waker = None
         stand_in.route_slots = []
         return stand_in

@@ -1,8 +1,7 @@
 """Tells apps apart that have no ``namespace`` of their own.
 
 On one machine, an app is known by its directory (``home_of``), and each of its programs by where its code is
-(``local_app_id``). That says nothing across machines: many apps are ``/app/main.py``. There an app is known by the
-names that its code defines (``code_sketch``), most of which outlast a deploy.
+(``local_app_id``).
 """
 
 from __future__ import annotations
@@ -13,13 +12,11 @@ import re
 import sys
 import sysconfig
 import traceback
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2b
 from pathlib import Path
-from types import FunctionType, ModuleType
-from typing import Any, Final
+from typing import Final
 
 _OWN_PACKAGES: Final = (
     "ezthrottle_provider",
@@ -34,7 +31,6 @@ _LIBRARY_FOLDERS: Final = ("site-packages", "dist-packages")
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib") + os.sep
 # Servers name an app as "module:attribute".
 _TARGET: Final = re.compile(r"([\w.]+):[^\W\d].*")
-_SKETCH_SIZE: Final = 24
 # The part of a path that changes with each deploy: releases/NAME, release-7, or a time such as 20270102093000.
 _RELEASE: Final = re.compile(r"(?:(?<=/releases/)[^/]+|(?<=/release)[-_.]?\d[^/]*|(?<=/)20\d{10,12})(?=/|$)")
 _PROJECT_FILES: Final = ("ezthrottle.toml", "manage.py", "pyproject.toml", "requirements*.txt", "*/__init__.py")
@@ -127,50 +123,6 @@ def absolute(path: str) -> str:
 def _is_users_file(file: str) -> bool:
     is_installed = file.startswith(_STANDARD_LIBRARY) or any(folder in file for folder in _LIBRARY_FOLDERS)
     return file.endswith((".py", ".wsgi")) and not is_installed
-
-
-def code_sketch() -> str:
-    """Return a sample of the names that the app's loaded modules define; empty if it has no code of its own."""
-    return sketch_of({name for module, members in _app_modules() for name in _defined_names(module, members)})
-
-
-def sketch_of(names: set[str]) -> str:
-    """Return the lowest hashes of some names (Broder, "On the resemblance and containment of documents", 1997)."""
-    hashes = sorted({digest(name, size=3) for name in names})
-    return " ".join(hashes[:_SKETCH_SIZE])
-
-
-def are_different_apps(one: str, other: str) -> bool:
-    """Return whether two sketches show that most names of the smaller app are missing in the larger one."""
-    sketches = (one.split(), other.split())
-    # A full sketch says nothing about the hashes above its last.
-    highest = min((hashes[-1] for hashes in sketches if len(hashes) >= _SKETCH_SIZE), default="ffffff")
-    first, second = ({value for value in hashes if value <= highest} for hashes in sketches)
-    return len(first & second) < min(len(first), len(second)) / 2
-
-
-def _app_modules() -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the name and the members of each module that is the user's, or in the package that the server loaded."""
-    entry_packages = {name.partition(".")[0] for name in _ENTRY_POINTS}
-    for name, module in sys.modules.copy().items():
-        # A subclass may be a lazy module, which any access would import.
-        if type(module) is not ModuleType:
-            continue
-
-        file = str(vars(module).get("__file__"))
-        package = str(vars(module).get("__package__") or "")
-        is_app = _is_users_file(file) or name.partition(".")[0] in entry_packages
-        if is_app and not package.startswith(_OWN_PACKAGES):
-            # The module's own name depends on how it was started: uWSGI and mod_wsgi derive it from the folder.
-            yield f"{package}.{Path(file).stem}", vars(module).copy()
-
-
-def _defined_names(module: str, members: dict[str, Any]) -> list[str]:
-    """Return the functions and classes of a module, or its own name if it has none."""
-    # ``isinstance`` would evaluate lazy objects, such as Flask's ``request``.
-    definitions = {name: value for name, value in members.items() if issubclass(type(value), FunctionType | type)}
-    own = [name for name, value in definitions.items() if getattr(value, "__module__", "") == members.get("__name__")]
-    return [f"{module}.{name}" for name in own] or [module]
 
 
 def digest(text: str, *, size: int = 6) -> str:

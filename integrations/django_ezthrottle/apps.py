@@ -1,14 +1,16 @@
-"""The Django app for ``INSTALLED_APPS``. It provides the system checks and ``manage.py ezthrottle``."""
+"""The Django app for ``INSTALLED_APPS``: the system checks, two permissions and ``manage.py ezthrottle``."""
 
 from __future__ import annotations
 
 from django.apps import AppConfig
 from django.conf import settings
 from django.core.checks import register
+from django.db.models.signals import post_migrate
 
 from ezthrottle_provider.inbound.wiring.missing_middleware import THIS_PROCESS
 
 from .checks import TAG, check_config, check_config_warnings, check_middleware, check_views
+from .permissions import create_permissions
 
 __all__ = ["FairQueueConfig"]
 
@@ -24,6 +26,7 @@ class FairQueueConfig(AppConfig):
         register(check_middleware, TAG)
         register(check_views, TAG)
         register(check_config_warnings, TAG, deploy=True)
+        post_migrate.connect(create_permissions, dispatch_uid=self.name)
         # Servers run no system checks.
         if "ezthrottle.W001" not in settings.SILENCED_SYSTEM_CHECKS:
             THIS_PROCESS.note_setup("django", "django_ezthrottle")

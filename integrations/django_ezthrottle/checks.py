@@ -4,11 +4,11 @@
 E001      an error in ``EZTHROTTLE`` or its config file; one message for each
 E002      ``identify`` is ``"user"``, but ``AuthenticationMiddleware`` is missing
 E003      ``identify`` is ``"user"``, but ``FairQueueMiddleware`` comes before ``AuthenticationMiddleware``
+E004      ``@policy`` or ``@exempt`` is on a method of a view where it has no effect
 W001      the app is installed, but its middleware is not, so no request queues
 W002      ``FairQueueMiddleware`` comes before ``CorsMiddleware``
 W003      ``FairQueueMiddleware`` comes after ``UpdateCacheMiddleware``, which caches a customer's rate-limit headers
 W004      a warning about the config, with ``check --deploy``
-W005      ``@policy`` or ``@exempt`` is on a method of a view where it has no effect
 ========  ==============================================================================================================
 """
 
@@ -23,12 +23,11 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.urls import URLResolver, get_resolver
 from django.utils.module_loading import import_string
-from django.views import View
 
 from ezthrottle_provider.config import examine
 from ezthrottle_provider.config.checks import depends_on_app
 from ezthrottle_provider.errors import ConfigError, Problem
-from ezthrottle_provider.inbound.middleware.view_methods import ignored_methods
+from ezthrottle_provider.inbound.middleware.view_methods import check_methods
 
 from .conf import SETTING, make_provider, provider_arguments
 
@@ -37,6 +36,7 @@ __all__ = [
     "check_config",
     "check_config_warnings",
     "check_middleware",
+    "check_view",
     "check_views",
     "is_middleware_installed",
     "views_in",
@@ -113,21 +113,22 @@ def check_views(**options: Any) -> list[CheckMessage]:
     if not getattr(settings, "ROOT_URLCONF", None):
         return []
 
-    handlers: dict[type, set[str]] = {}
+    problems: dict[Problem, None] = {}
     for view in views_in(get_resolver().url_patterns):
-        view_class = getattr(view, "view_class", None) or getattr(view, "cls", None)
-        if isinstance(view_class, type):
-            actions = getattr(view, "actions", None) or {}
-            names = handlers.setdefault(view_class, {"dispatch", *View.http_method_names})
-            names.update(getattr(view_class, "http_method_names", ()), actions.values())
+        try:
+            check_view(view)
+        except ConfigError as error:
+            problems |= dict.fromkeys(error.problems)
+    return [Error(f"{problem.place}: {problem.message}", id="ezthrottle.E004") for problem in problems]
 
-    messages: list[CheckMessage] = []
-    hint = "Move it to the method that handles the whole request, such as post, or to the class."
-    for view_class, names in handlers.items():
-        for name in ignored_methods(view_class, names):
-            text = f"@policy or @exempt has no effect on {view_class.__module__}.{view_class.__qualname__}.{name}."
-            messages.append(Warning(text, hint, id="ezthrottle.W005"))
-    return messages
+
+def check_view(view: Any) -> None:
+    """Raise ``ConfigError`` for a decorated method of a view's class that does not handle whole requests."""
+    view_class = getattr(view, "view_class", None) or getattr(view, "cls", None)
+    if isinstance(view_class, type):
+        actions = getattr(view, "actions", None) or {}
+        handlers = {"dispatch", *getattr(view_class, "http_method_names", ()), *actions.values()}
+        check_methods(view_class, handlers, has_actions=bool(actions))
 
 
 def views_in(patterns: Iterable[Any]) -> Iterator[Any]:

@@ -3,6 +3,7 @@
 ==============================  ===================================================================================
 Method                          Wrapped
 ==============================  ===================================================================================
+``response_for_exception``      in its module, when a handler loads the middleware
 ``WSGIHandler.__call__``        in the class, when a WSGI handler loads the middleware
 ``handler.get_response_async``  when an ASGI handler loads the middleware
 ``handler.get_response``        at the first rejection, or when a request first reaches its view with a connection
@@ -18,15 +19,19 @@ from collections.abc import Awaitable, Callable
 from functools import cache, wraps
 from typing import Any
 
+from django.core.handlers import exception
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.base import BaseHandler
 from django.core.handlers.wsgi import WSGIHandler
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
+from ezthrottle_provider.errors import QuotaExceededError
+
 from .connections import holds_connection, watch_connections
 from .early_rejection import repeat_or_get_response
 from .ownership import release_unsent, release_with_task
+from .refusals import rendered_refusal_response
 from .stand_in import has_pool, standing_in
 from .waiting import Lobby
 
@@ -48,6 +53,7 @@ class HandlerHooks:
         self._lock = threading.Lock()
         self._is_wrapped = False  # ``get_response``: until a request needs that, none pays for it
 
+        _wrap_response_for_exception()
         # The handlers of Django's test clients have no server.
         self._may_need_lobby = isinstance(handler, ASGIHandler | WSGIHandler)
         if self._may_need_lobby:
@@ -125,6 +131,20 @@ class HandlerHooks:
             return await self._get_response_async(request)
         with standing_in(request):
             return await self._get_response_async(request)
+
+
+@cache
+def _wrap_response_for_exception() -> None:
+    """Turn a rejection in a middleware into its 429. Django passes only a view's errors to ``process_exception``."""
+    respond = exception.response_for_exception
+
+    @wraps(respond)
+    def respond_or_reject(request: HttpRequest, exc: Exception) -> Any:
+        if isinstance(exc, QuotaExceededError):
+            return rendered_refusal_response(request, exc.refusal)
+        return respond(request, exc)
+
+    exception.response_for_exception = respond_or_reject
 
 
 @cache

@@ -39,7 +39,7 @@ ERRORS: list[tuple[dict[str, Any], str, str]] = [
     *each("E003", "max_queue", 0, 1.0, False, 10**400, -(10**400), "5"),
     *each("E003", "unverified_share", 0, 1.01, 5e-324),
     *each("E003", "tiers.p.weight", 0, -1, NAN, "x", 1e-9, 1e9, None),
-    ({"routes": [{"path": "/"}, {"path": "/", "cost": 0}]}, "E003", "inbound.routes[1].cost"),
+    ({"routes": [{"path": "/"}, {"path": "/a", "cost": 0}]}, "E003", "inbound.routes[1].cost"),
     *each("E004", "namespace", "", "a b", "{tag}", "x" * 65, 5, None),
     *each("E004", "exempt", [""], ["health"], ["/a\n"], [5], [None], ["/" + "x" * 1024]),
     *each("E004", "client_header", "", "a, b", "a b", ["a", "b"], None),
@@ -99,25 +99,23 @@ ERRORS: list[tuple[dict[str, Any], str, str]] = [
     ({"tiers": {" a": {}}}, "E021", 'inbound.tiers." a"'),
     ({"tiers": {5: {}}}, "E021", "inbound.tiers"),
     ({"pools": {"default": {"max_concurrent": 5}}}, "E022", "inbound.pools.default"),
+    *each("E027", "exempt", ["/a", "*"], ["/*"], ["/**"]),
+    ({"identify": "ip", "customers": {"a": {"key_hashes": [HASH]}}}, "E027", "inbound.identify"),
+    ({"routes": [{"path": "/a"}, {"path": "*"}, {"path": "/b"}]}, "E027", "inbound.routes[2]"),
+    ({"routes": [{"path": "/a", "quota_statuses": [401]}]}, "E027", "inbound.routes[0].quota_statuses"),
+    ({"routes": [{"path": "/a", "quota": "5/day", "exempt": True}]}, "E027", "inbound.routes[0].quota"),
+    ({"routes": [{"path": "/a", "quota": "5/day", "strategy": "moving-window"}]}, "E027", "inbound.routes[0].strategy"),
 ]
 TRUSTED = {"trust_keys": True, "trusted_proxies": ["10.0.0.0/8"]}
-SHARED = {"redis_url": "redis://h", "secret": SECRET, "max_concurrent_total": 2}
 WARNINGS: list[tuple[dict[str, Any], str, str]] = [
-    *each("W001", "max_wait", 0),
-    *each("W002", "unverified_share", 1),
     *each("W003", "trust_keys", True),
-    *each("W004", "exempt", ["/a", "*"], ["/*"], ["/**"]),
-    *each("W005", "client_header", "x-real-ip"),
-    *each("W006", "trusted_proxies", ["0.0.0.0/0"], ["::/0"]),
+    *each("W010", "client_header", "x-real-ip"),
+    *each("W003", "trusted_proxies", ["0.0.0.0/0"], ["::/0"]),
     *each("W007", "secret", "short"),
     *each("W008", "enforce", False),
     *each("W008", "enabled", False),
     *each("W009", "max_wait", 61),
     *each("W009", "max_hold", 301),
-    *each("W011", "max_queue", 10_000),
-    ({**SHARED, "max_concurrent": 3}, "W012", "inbound.max_concurrent"),
-    ({**SHARED, "tiers": {"unverified": {"max_concurrent": 3}}}, "W012", "inbound.tiers.unverified.max_concurrent"),
-    ({"identify": "ip", "customers": {"a": {"key_hashes": [HASH]}}}, "W015", "inbound.identify"),
     *each("W016", "customers.a", {}),
     *each("W016", "tiers.gold", {}),
     ({"identify": "ip", "tiers": {"default": {"rps": 5}}}, "W016", "inbound.tiers.default"),
@@ -130,31 +128,23 @@ WARNINGS: list[tuple[dict[str, Any], str, str]] = [
         "inbound.tiers.default",
     ),
     ({"pools": {"exports": {"max_concurrent": 2}}}, "W016", "inbound.pools.exports"),
-    ({"routes": [{"path": "/a"}, {"path": "*"}, {"path": "/b"}]}, "W016", "inbound.routes[2]"),
-    ({"routes": [{"path": "/a", "quota_statuses": [401]}]}, "W018", "inbound.routes[0].quota_statuses"),
-    ({"routes": [{"path": "/a", "quota": "5/day", "exempt": True}]}, "W018", "inbound.routes[0].quota"),
-    *each("W018", "tiers.unverified.overage", "allow"),
-    *each("W018", "tiers.unverified.overage_price", 1),
+    *each("W016", "tiers.unverified.overage", "allow"),
+    *each("W016", "tiers.unverified.overage_price", 1),
     *each("W027", "identify", "header:x-api-key", "header:x-token", "bearer", "shop:key_in_query"),
 ]
 # E001, E002, W007 in a file, W013: from sources, below. E020: resolve_reference. The others: found at run time.
 ELSEWHERE = {
     "W035",
     "W036",
-    "W037",
+    "W007",
     "W038",
     "W039",
     "W040",
     "W041",
     "W042",
-    "W043",
-    "W044",
     "W046",
-    "W047",
-    "W048",
-    "W050",
-    "W051",
-    "W053",
+    "W027",
+    "W052",
     "W056",
     "W057",
     "W058",
@@ -165,13 +155,11 @@ ELSEWHERE = {
     "W063",
     "W064",
     "W065",
-    "W066",
     "W067",
     "W069",
-    "W070",
     "W071",
     "W049",
-    "W052",
+    "E028",
     "E025",
     "E026",
     "E001",
@@ -187,14 +175,11 @@ ELSEWHERE = {
     "W023",
     "W024",
     "W025",
-    "W026",
-    "W028",
     "W029",
     "W030",
     "W031",
     "W032",
     "W033",
-    "W034",
     "W054",
     "W055",
 }
@@ -335,22 +320,15 @@ def test_a_missing_module_is_reported_as_e020() -> None:
     assert ["E020"] == [problem.id for problem in caught.value.problems]
 
 
-def test_an_unread_default_config_file_is_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_file_is_read_unless_another_config_is_given(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     file = Path("ezthrottle.toml")
-    reported = [("W028", "ezthrottle.toml")]
+    file.write_text("[inbound]\nmax_queue = 5\n[outbound]\nrps = 5\n")
+    assert (5, 5) == (load(environ={}, max_wait=1).max_queue, load_outbound(environ={}).rps)
+    assert (1000, 2) == (load({}, environ={}).max_queue, load_outbound({}, environ={}).rps)
 
-    def warnings(**options: Any) -> list[tuple[str, str]]:
-        return [(warning.id, warning.place) for warning in examine(environ={}, **options).warnings]
-
-    file.write_text("[outbound]\nrps = 5\n")
-    assert [] == warnings(max_wait=5)
-    assert reported == [(warning.id, warning.place) for warning in examine_outbound(environ={}).warnings]
-    file.write_text("[inbound]\nmax_queue = 5\n")
-    assert reported == warnings(max_wait=5)
-    assert [] == warnings(config="ezthrottle.toml")
-    assert [] == warnings(config={"max_wait": 5})
-    assert () == examine(environ={"EZTHROTTLE_CONFIG": "ezthrottle.toml"}).warnings
+    file.write_text("max_queue = 5\n")
+    assert (5, 2) == (load(environ={}).max_queue, load_outbound(environ={}).rps)
 
 
 def test_the_job_store_may_come_from_an_environment_variable() -> None:
@@ -361,9 +339,9 @@ def test_the_job_store_may_come_from_an_environment_variable() -> None:
 
 
 @pytest.mark.parametrize("name", ["https://api.example.com/v1", "api.example.com/v1"])
-def test_a_destination_with_a_path_is_a_warning_that_suggests_the_host(name: str) -> None:
-    (warning,) = examine_outbound({"destinations": {name: {"rps": 5}}}, environ={}).warnings
-    assert "W016" == warning.id
-    assert 'name the host alone, "api.example.com"' in warning.message
+def test_a_destination_with_a_path_is_an_error_that_suggests_the_host(name: str) -> None:
+    (error,) = examine_outbound({"destinations": {name: {"rps": 5}}}, environ={}).problems
+    assert "E027" == error.id
+    assert 'name the host alone, "api.example.com"' in error.message
     for right in ("api.example.com", "*.example.com", "10.0.0.1", "::1", "https://API.example.com:443/"):
         assert () == examine_outbound({"destinations": {right: {"rps": 5}}}, environ={}).warnings

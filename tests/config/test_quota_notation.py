@@ -134,15 +134,15 @@ def test_an_invalid_quota_of_a_customer_is_not_quoted(quota):
 @pytest.mark.parametrize(
     ("quota", "expected"),
     [
-        ("9/day;5 tokens/hour", ["customers", "routes", "tiers"]),
+        ("9/day;5 tokens/hour", ["customers", "tiers"]),
         ("9/day;5/24 hours", []),
-        (None, ["routes"]),  # the others may be meant for Customer(quota=...)
+        (None, []),  # they may be meant for Customer(quota=...)
     ],
 )
 def test_a_strategy_without_effect_is_a_warning(quota, expected):
     table = {"quota": quota, "strategy": "moving-window"}
-    found = examine(tiers={"pro": table}, customers={"a": table}, routes=[{"path": "/a", **table}], environ={})
-    assert expected == sorted(warning.path[1] for warning in found.warnings if warning.id == "W018")
+    found = examine(tiers={"pro": table}, customers={"a": table}, environ={})
+    assert expected == sorted(warning.path[1] for warning in found.warnings if warning.path[-1] == "strategy")
 
 
 def test_the_name_of_a_cookie_keeps_its_case():

@@ -1,8 +1,11 @@
-"""Hidden routes, unread files, risky settings in code and unknown names are reported, and their controls are not."""
+"""Hidden routes, risky settings in code and unknown names are reported, and their controls are not."""
 
 from __future__ import annotations
 
+import pickle
 import re
+import subprocess
+import sys
 from contextlib import closing
 from itertools import product
 from pathlib import Path
@@ -13,7 +16,8 @@ from flask import Flask
 
 from ezthrottle_provider import Customer, Provider
 from ezthrottle_provider.cli.check import command as check
-from ezthrottle_provider.config import Route, examine, load
+from ezthrottle_provider.config import Route, Tier, examine, load
+from ezthrottle_provider.config.tiers import tier_named, with_unknown
 from ezthrottle_provider.inbound.routes import PolicyTable, RouteQuota
 from flask_ezthrottle import FairQueue
 
@@ -28,8 +32,8 @@ def logged(caplog):
 
 
 def is_hidden(*routes, **options):
-    entries = [{"path": route.split()[-1], "methods": route.split()[:-1]} for route in routes]
-    return "W016" in [warning.id for warning in examine(routes=entries, **options).warnings]
+    entries = [{"path": route.split()[-1], "methods": route.split()[:-1], "quota": "1/day"} for route in routes]
+    return "E027" in [error.id for error in examine(routes=entries, **options).problems]
 
 
 @pytest.mark.slow
@@ -47,33 +51,14 @@ def test_methods_and_exempt_patterns_decide_whether_a_route_is_hidden():
     assert not is_hidden("GET /api/*", "/api/login")
     assert not is_hidden("GET /api/*", "HEAD /api/login")
     assert is_hidden("/api/login", exempt=["/api/*"])
-    assert is_hidden("/health/report")
-    assert not is_hidden("/health/report", exempt_defaults=False)
+    assert not is_hidden("/health/report")
 
 
 def test_config_in_code_gets_each_warning_once(caplog):
     with closing(Provider(trusted_proxies=["0.0.0.0/0"])) as provider:
-        provider.update(max_wait=0)
+        provider.update(max_wait=61)
         provider.update(max_queue=5)
-    assert ["W006", "W001"] == logged(caplog)
-
-
-@pytest.mark.parametrize(
-    ("config", "expected"),
-    [
-        (lambda: None, ["W028"]),
-        (lambda: {"max_streams": 3}, ["W028"]),
-        (lambda: "other.toml", ["W028"]),
-        (lambda: "./ezthrottle.toml", []),
-        (lambda: load("ezthrottle.toml"), []),
-        (lambda: load("ezthrottle.toml", max_wait=4), []),
-    ],
-)
-def test_file_that_only_the_commands_read_is_reported(config, expected, caplog):
-    Path("ezthrottle.toml").write_text("[inbound]\nmax_wait = 3\nmax_queue = 7\n")
-    Path("other.toml").write_text("[inbound]\n")
-    Provider(config()).close()
-    assert expected == logged(caplog)
+    assert ["W003", "W009"] == logged(caplog)
 
 
 @pytest.mark.parametrize(("setting", "code"), [("enforce = false", 0), ('enforce = "5%"', 0), ("enabled = false", 1)])
@@ -109,7 +94,50 @@ def test_script_asks_redis_whether_a_customer_exists(tier, store_server, caplog)
     assert 2 == logged(caplog).count("W036")
 
 
-def test_statuses_in_a_decorator_are_reported_only_without_a_quota(caplog):
+def test_statuses_in_a_decorator_need_a_quota():
     RouteQuota.from_decorator("5/minute", [403])
-    RouteQuota.from_decorator(None, [401])
-    assert ["W018: policy(quota_statuses=[401]) has no effect without a quota"] == caplog.messages
+    with pytest.raises(ValueError, match="quota_statuses has no effect without a quota"):
+        RouteQuota.from_decorator(None, [401])
+
+
+def test_an_unknown_tier_has_the_lowest_of_each_limit_unless_default_is_declared():
+    tiers = {
+        "free": {"quota": "100/day;9 tokens/day", "rps": 5, "burst": 9},
+        "pro": {"quota": "50/day;1000/month", "rps": 50, "burst": 3, "max_concurrent": 4, "weight": 4},
+        "unverified": {"quota": "1/day"},
+    }
+    lowest = Tier(quota=["9 tokens/day", "1000/month", "50/day"], rps=5, burst=3, max_concurrent=4)
+    for declared, expected in (({}, lowest), ({"default": {}}, Tier())):
+        # A dispatcher gets the tiers pickled.
+        table = with_unknown(pickle.loads(pickle.dumps(dict(load(tiers=tiers | declared).updated().tiers))))
+        assert expected == table[tier_named("fre", table)]
+        assert ["pro", "default"] == [tier_named(name, table) for name in ("PRO", "")]
+    assert "pro" == load(tiers=tiers, customers={"acme": {"tier": "Pro"}}).customers["acme"].tier
+
+
+GUARD = '[[inbound.routes]]\npath = "/login"\nquota = "5/minute"\n'
+APPS = {
+    "fastapi": "from fastapi import FastAPI\nfrom starlette_ezthrottle import FairQueueMiddleware\n"
+    "app = FastAPI()\napp.add_middleware(FairQueueMiddleware, **OPTIONS)\napp.post(PATH)(lambda: '')",
+    "flask": "from flask import Flask\nfrom flask_ezthrottle import FairQueue\n"
+    "app = Flask('shop')\nFairQueue(app, **OPTIONS)\napp.post(PATH)(lambda: '')",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", APPS)
+@pytest.mark.parametrize(
+    ("path", "options", "code", "text"),
+    [
+        ("/login", {}, 0, "app: app:app"),
+        ("/api/login", {}, 1, 'Set path = "/api/login"'),
+        ("/sessions", {}, 1, '"/login" matches no view'),
+        ("/login", {"exempt": ["/log*"]}, 1, "E027  inbound.routes[0]"),
+    ],
+)
+def test_check_compares_the_config_with_the_app(framework, path, options, code, text):
+    Path("ezthrottle.toml").write_text(GUARD)
+    Path("app.py").write_text(f"PATH, OPTIONS = {path!r}, {options!r}\n{APPS[framework]}")
+    command = [sys.executable, "-c", "from ezthrottle_provider.cli import main; main()", "check", "--strict"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (code, True) == (done.returncode, text in done.stdout), done.stdout + done.stderr

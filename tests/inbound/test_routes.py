@@ -87,8 +87,8 @@ PAGES = ["/healthcare", "/healthcare/patients", "/health-records/1", "/healthy",
 
 def test_health_checks_are_exempt_by_default_and_similar_paths_are_not() -> None:
     policies = PolicyTable((), ())
-    assert HEALTH == [path for path in HEALTH + PAGES if policies["GET", path].exempt]
-    assert HEALTH == [path for path in HEALTH + PAGES if policies["GET", "/api" + path, "/api"].exempt]
+    assert HEALTH == [path for path in HEALTH + PAGES if policies["GET", path].may_bypass]
+    assert HEALTH == [path for path in HEALTH + PAGES if policies["GET", "/api" + path, "/api"].may_bypass]
 
 
 def test_without_the_defaults_only_the_patterns_of_the_config_are_exempt() -> None:

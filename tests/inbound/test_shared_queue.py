@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 import pytest
 
 from ezthrottle_provider import ConfigError, Customer, Provider
-from ezthrottle_provider.config import examine
 from ezthrottle_provider.inbound.rate_limit_headers import fair_rate
 from ezthrottle_provider.instrumentation import Queued, RequestEvent
 from tests.inbound.attack.services import Service
@@ -97,17 +96,6 @@ async def test_limit_of_the_whole_tier_holds_and_is_shown_until_it_is_lifted():
         service.provider.update(tiers={"free": {"max_concurrent_total": 0}})
         await turns()
         assert {"id:anna": (3, 0), "id:ben": (3, 0)} == running_and_waiting(service)
-
-
-@pytest.mark.parametrize("key", ["rps", "max_concurrent"])
-@pytest.mark.parametrize("total", [None, 0, 2])
-def test_a_limit_that_once_was_the_whole_tiers_is_warned_of_until_the_total_is_set(key, total, tmp_path, caplog):
-    file = tmp_path / "app.toml"
-    explicit = "" if total is None else f"{key}_total = {total}"
-    file.write_text(f"[inbound.tiers.free]\nshared_queue = true\n{key} = 2\n{explicit}")
-    Provider(file)
-    assert (total is None) == (f"add {key}_total = 2 " in caplog.text)
-    assert (total is None) == ("W053" in [warning.id for warning in examine(file).warnings])
 
 
 def test_a_limit_of_the_whole_tier_needs_a_shared_queue():

@@ -106,12 +106,13 @@ def test_invalid_credentials_get_only_the_anonymous_quota(deploy, kind, url, sta
         assert site.runs <= (statuses.count(200) + site.size if status == 200 else 0)  # one probation for each worker
 
 
-def test_repeated_requests_queue_as_their_account_or_warn_once(deploy, kind):
+def test_repeated_requests_queue_as_their_account_or_warn_once(deploy, case, kind):
     with deploy(tiers={"default": {"quota": "100/hour"}}) as site:
         assert {200} == {site.send("/work", site.credential(kind, 1)).status_code for _ in range(20 * site.size)}
         for state in site.control():
             causes = [text for id_, text in state["warnings"] if id_ == "W038"]
             if kind in STABLE:
-                assert (["id:1"] * 19, []) == (state["queued_as"][1:], causes)
+                account = "user:1" if case[0].startswith("django/found") else "id:1"
+                assert ([account] * 19, []) == (state["queued_as"][1:], causes)
             else:
                 assert [True] == [("no key" if kind == "own header" else "changes") in cause for cause in causes]

@@ -249,7 +249,7 @@ def test_user_is_not_loaded_unless_needed(monkeypatch):
 
     monkeypatch.setattr("testsupport.frameworks.django_project.authenticating", authenticating, raising=False)
     middleware = ["testsupport.frameworks.django_project.authenticating", FAIR_QUEUE]
-    for options in ({}, {"identify": "user", "enabled": False}, {"identify": "user", "exempt": ["/*"]}):
+    for options in ({}, {"identify": "user", "enabled": False}, {"identify": "user", "exempt": ["/"]}):
         with serving(middleware=middleware, **options) as site:
             assert b"hello" == site.request().content
 

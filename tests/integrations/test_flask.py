@@ -373,7 +373,7 @@ def test_request_admitted_by_an_outer_queue_is_not_queued_again():
     outer = WSGIFairQueue(harness.app.wsgi_app, max_concurrent=1)
     harness.app.wsgi_app = outer
     harness.request().close()
-    assert ["W026"] == [getattr(event, "id", event) for event in harness.seen.events]
+    assert [] == harness.seen.events
 
 
 def test_app_mounted_inside_another_enters_the_outer_ones_queue_once():
@@ -381,7 +381,7 @@ def test_app_mounted_inside_another_enters_the_outer_ones_queue_once():
     inner = AppHarness()
     outer.wsgi_app = DispatcherMiddleware(outer.wsgi_app, {"/inner": inner.app})
     seen = RecordingHook()
-    FairQueue(outer).provider_of(outer).hooks.add(seen)
+    FairQueue(outer, max_concurrent=1).provider_of(outer).hooks.add(seen)
     assert b"hello" == outer.test_client().get("/inner/").data
     assert (["Granted", "Finished"], []) == ([type(event).__name__ for event in seen.events], inner.seen.events)
 

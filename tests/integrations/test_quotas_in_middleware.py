@@ -1,4 +1,4 @@
-"""``take_quota`` counts in middleware inside the queue. ``test_wiring.py`` has the places where it warns instead."""
+"""``take_quota`` counts in middleware inside the queue. ``test_wiring.py`` has the places where it is an error."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def fastapi_login(provider, arguments):
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("make_login", [flask_login, fastapi_login])
-def test_take_quota_limits_in_middleware_inside_the_queue(make_login, call, caplog):
+def test_take_quota_limits_in_middleware_inside_the_queue(make_login, call):
     options, arguments = CALLS[call]
     provider = Provider(**options)
     log_in = make_login(provider, arguments)
@@ -47,4 +47,3 @@ def test_take_quota_limits_in_middleware_inside_the_queue(make_login, call, capl
         assert [200, 200, 429] == [log_in().status_code for _ in range(3)]
     finally:
         provider.close()
-    assert "W070" not in caplog.text

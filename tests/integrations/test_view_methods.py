@@ -121,16 +121,17 @@ def test_quota_of_a_base_method_holds_only_if_it_is_called():
 @pytest.mark.parametrize(("base", "name"), [(FormView, "form_valid"), (generics.CreateAPIView, "perform_create")])
 def test_check_reports_a_decorator_that_cannot_apply(base, name):
     with serving(type("Page", (base,), {name: once(respond)}).as_view()):
-        [warning] = check_views()
-    assert "ezthrottle.W005" == warning.id
-    assert f"Page.{name}" in warning.msg
+        [error] = check_views()
+        assert 500 == Client(raise_request_exception=False).post("/").status_code
+    assert "ezthrottle.E004" == error.id
+    assert f"Page.{name}" in error.msg
 
 
-@pytest.mark.parametrize(("name", "status", "warnings"), [("dispatch_request", 429, 0), ("save", 200, 1)])
-def test_flask_applies_or_reports_a_decorated_method(name, status, warnings, caplog):
+@pytest.mark.parametrize(("name", "statuses"), [("dispatch_request", [200, 429]), ("save", [500, 500])])
+def test_flask_applies_or_refuses_a_decorated_method(name, statuses, caplog):
     methods = {"get": lambda self: "", name: policies.policy(quota="1/hour")(lambda self: "")}
     app = Flask("example")
     FairQueue(app)
     app.add_url_rule("/", view_func=type("Page", (MethodView,), methods).as_view("page"))
-    assert [200, status] == [app.test_client().get("/", buffered=True).status_code for _ in range(2)]
-    assert warnings == caplog.text.count("W044")
+    assert statuses == [app.test_client().get("/", buffered=True).status_code for _ in range(2)]
+    assert (500 in statuses) == ("E027" in caplog.text)

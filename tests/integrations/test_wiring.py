@@ -45,8 +45,8 @@ def trusting(*proxies, **keys):
     return {"config": {"trusted_proxies": proxies, **keys}}
 
 
-def without_middleware(**fields):
-    return Mistake(Setup(has_middleware=False, **fields), "W063", ADD_MIDDLEWARE, {"has_middleware": True})
+def without_middleware(id="W063", **fields):
+    return Mistake(Setup(has_middleware=False, **fields), id, ADD_MIDDLEWARE, {"has_middleware": True})
 
 
 def wrong_path(path, fix, right="/api/login", **fields):
@@ -56,15 +56,12 @@ def wrong_path(path, fix, right="/api/login", **fields):
 def taken_in(place, call, frameworks=FRAMEWORKS):
     config = {"tiers": {"unverified": {"quota": "100 logins/hour"}}} if call == "take_unit" else {}
     setup = Setup(config=config, call=call, call_in=place, requests=LOGIN)
-    return Mistake(setup, "W070", "take_quota has no effect", {"call_in": "view"}, frameworks)
+    return Mistake(setup, "E027", "call it in the view", {"call_in": "view"}, frameworks)
 
 
 MISTAKES = {
-    "take_quota with a key before the queue": taken_in("outer", "take_quota"),
     "take_quota without a key before the queue": taken_in("outer", "take_unit"),
-    "take_quota with a key in middleware after the queue's": taken_in("inner", "take_quota", FRAMEWORKS[2:]),
     "take_quota without a key in middleware after the queue's": taken_in("inner", "take_unit", FRAMEWORKS[2:]),
-    "take_quota with a key after the response": taken_in("after", "take_quota"),
     # Flask tears a request down while it is still in the queue, so the caller is charged.
     "take_quota without a key after the response": taken_in("after", "take_unit", ("fastapi", *FRAMEWORKS[2:])),
     "a proxy that is not trusted": Mistake(
@@ -121,26 +118,19 @@ MISTAKES = {
         Setup(config={"enforce": ["/search"]}), "W064", 'Write "/api/search"', {"config": {"enforce": ["/api/search"]}}
     ),
     "a Provider without the middleware": without_middleware(provider="passed"),
-    "a policy without the middleware": without_middleware(quota_on="/api/search"),
+    "a policy without the middleware": without_middleware("E027", quota_on="/api/search"),
     "set_customer without the middleware": without_middleware(call="set_customer"),
-    "take_quota without the middleware": without_middleware(call="take_quota"),
+    "take_quota without the middleware": without_middleware("E027", call="take_quota"),
     "set_cost without the middleware": without_middleware(call="set_cost"),
     "a Provider that the middleware was not given": Mistake(
         Setup(provider="forgotten"), "W063", "provider=provider", {"provider": "passed"}
     ),
     "a decorator behind the plain middleware": Mistake(
         Setup(has_middleware=False, outer_queue="own", quota_on="/api/search"),
-        "W063",
-        "Move its settings to routes",
+        "E027",
+        ADD_MIDDLEWARE,
         {"quota_on": "", "config": guard("/api/search")},
         FRAMEWORKS[1:],
-    ),
-    "two queues": Mistake(Setup(outer_queue="own", provider="passed"), "W026", "Remove one", {"outer_queue": "same"}),
-    "a view's quota on an exempt path": Mistake(
-        Setup(quota_on="/ready", requests=(("GET", "/ready", {}),)),
-        "W018",
-        "exempt_defaults = false",
-        {"config": {"exempt_defaults": False}},
     ),
     "a probe that queues": Mistake(
         Setup(requests=HEALTH), "W065", 'exempt = ["/api/v1/health"]', {"config": {"exempt": ["/api/v1/health"]}}
@@ -152,10 +142,10 @@ MISTAKES = {
         {"requests": (("GET", "/news/health", {}),)},
     ),
     "set_customer where addresses are the customers": Mistake(
-        Setup(config={"identify": "ip"}, call="set_customer"), "W041", "set_customer", {"config": {}}
+        Setup(config={"identify": "ip"}, call="set_customer"), "E027", "remove trust_keys or identify", {"config": {}}
     ),
     "set_customer with its arguments swapped": Mistake(
-        Setup(call="swapped"), "W066", "set_customer(request, ...)", {"call": "set_customer"}
+        Setup(call="swapped"), "Type", "set_customer(request, ...)", {"call": "set_customer"}
     ),
 }
 
@@ -186,6 +176,11 @@ def log_of(framework):
 )
 def test_take_quota_is_silent_where_no_limit_is_meant_to_apply(log_of, setup):
     assert log_of(setup) == log_of(replace(setup, call="take_quota"))
+
+
+@pytest.mark.parametrize("place", ["outer", "inner", "after"])
+def test_take_quota_with_a_key_is_no_mistake_in_middleware(log_of, place):
+    assert [] == log_of(Setup(call="take_quota", call_in=place, requests=LOGIN))
 
 
 @pytest.mark.parametrize(

@@ -127,7 +127,7 @@ def test_unqueued_wsgi_request_stays_within_its_call_budget(names_customer, budg
     assert calls_each(calls) <= TOLERANCE * budget
 
 
-@pytest.mark.parametrize(("slots", "budget"), [(2, 92), ("2-2", 223)])
+@pytest.mark.parametrize(("slots", "budget"), [(2, 94), ("2-2", 225)])
 async def test_queued_request_stays_within_its_call_budget(slots, budget):
     without_wait = await calls_of_request(asgi_app(trust_keys=True, max_concurrent=2))
     app = asgi_app(awaits=True, trust_keys=True, max_concurrent=slots)

@@ -73,7 +73,7 @@ def test_strip_padding_returns_a_substring_of_its_input(key: bytes) -> None:
 def test_padding_is_reported_where_it_changes_a_secret(file: bytes) -> None:
     inbound = examine({}, environ={}, secret=file)
     outbound = examine_outbound({}, environ={}, encryption_key=file, webhook_secret=file)
-    padded = [warning.key for warning in (*inbound.warnings, *outbound.warnings) if warning.id == "W037"]
+    padded = [warning.key for warning in (*inbound.warnings, *outbound.warnings) if warning.id == "W007"]
     assert ["inbound.secret", "outbound.encryption_key"] == padded
 
 

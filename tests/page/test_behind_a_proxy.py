@@ -96,12 +96,15 @@ def test_a_gateway_names_customers_only_with_the_token(servers: Servers) -> None
         assert NAME not in client.get(path, headers={"authorization": f"Bearer {key}"}).text
 
 
-def test_the_dashboard_of_a_job_server_names_users_only_with_the_token(servers: Servers, closed_url: str) -> None:
+def test_a_job_server_answers_only_with_the_key_that_it_has_made(servers: Servers, closed_url: str) -> None:
     client = servers.start(*EZTHROTTLE, "serve", "--port", "PORT")
     job = {"user_id": NAME, "url": closed_url, "method": "GET", "idempotent_key": "1"}
+    assert [401] * 3 == [client.get(path).status_code for path in ("/client/jobs", "/-/queue/", "/metrics")]
+
+    [key_file] = re.findall(r"is in (\S+)", servers.last_log.read_text())
+    client.headers["authorization"] = "Bearer " + (servers.folder / key_file).read_text().strip()
     client.post("/jobs", json=job).raise_for_status()
-    servers.check(client, "/-/queue/")
-    servers.check(client, "/metrics", name="customer=")
+    until(lambda: NAME in client.get("/-/queue/").text)
 
 
 def test_an_app_and_the_page_command_name_customers_only_with_the_token(

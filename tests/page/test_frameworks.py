@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +16,7 @@ from starlette.testclient import TestClient
 
 from ezthrottle_provider import ASGIFairQueue, Provider
 from testsupport.dashboard.serving import LOGGED_IN, TOKEN
+from testsupport.helpers import ROOT
 
 
 def test_the_dashboard_mounts_under_asgi_and_bypasses_the_queue() -> None:
@@ -59,20 +62,39 @@ def test_the_dashboard_mounts_under_wsgi(tmp_path: Path) -> None:
     assert 200 == client.get("/-/queue/").status_code
 
 
-def test_only_staff_may_open_the_dashboard_in_django() -> None:
-    from django.test import RequestFactory
+@pytest.mark.parametrize(
+    ("is_staff", "codename", "statuses"),
+    [
+        (True, "", [403, 403]),
+        (False, "change_customer", [403, 403]),
+        (True, "view_customer", [200, 403]),
+        (True, "change_customer", [200, 303]),
+    ],
+)
+def test_staff_need_a_permission_in_django(is_staff: bool, codename: str, statuses: list[int]) -> None:
+    from django.test import RequestFactory, override_settings
 
     from django_ezthrottle.urls import queue_page
     from testsupport.frameworks.django_project import serving
 
-    def status_for(user: Any) -> int:
-        request = RequestFactory().get("/-/queue/")
-        request.user = user
-        return queue_page(request, "").status_code
+    view = RequestFactory().get("/-/queue/")
+    pause = RequestFactory().post("/-/queue/actions/pause", {"customer": "a"}, HTTP_SEC_FETCH_SITE="same-origin")
+    has_perm = f"django_ezthrottle.{codename}".__eq__
+    view.user = pause.user = SimpleNamespace(is_active=True, is_staff=is_staff, has_perm=has_perm)
+    with override_settings(EZTHROTTLE_PAGE_ACTIONS=True), serving(queue_page):
+        assert statuses == [queue_page(view, "").status_code, queue_page(pause, "actions/pause").status_code]
 
-    with serving(queue_page):
-        assert 403 == status_for(SimpleNamespace(is_active=True, is_staff=False))
-        assert 200 == status_for(SimpleNamespace(is_active=True, is_staff=True))
+
+@pytest.mark.slow
+def test_migrate_creates_the_permissions_after_all_others() -> None:
+    program = (
+        "import testsupport.frameworks.django_project; from django.core.management import call_command\n"
+        "from django.contrib.auth.models import Permission\n"
+        "for _ in range(2): call_command('migrate', verbosity=0)\n"
+        "print(*Permission.objects.order_by('-id').values_list('codename', flat=True)[:3])"
+    )
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert ["change_customer", "view_customer", "view_contenttype"] == done.stdout.split()
 
 
 @pytest.mark.parametrize("is_set", [True, False], ids=["the operator's", "the generated one"])

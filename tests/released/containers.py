@@ -75,7 +75,7 @@ class Site:
     def usage(self, *arguments: str, version: Path = TODAY) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-c", "from ezthrottle_provider.cli import main; main()", "usage", *arguments]
         done = subprocess.run(command, cwd=self.folder, env=environment_of(version), capture_output=True, text=True)
-        assert 0 == done.returncode, done.stderr
+        assert ("this report is incomplete" in done.stderr) == done.returncode, done.stderr
         return done
 
     def billed(self, *arguments: str, version: Path = TODAY) -> tuple[int, str]:

@@ -16,6 +16,7 @@ from aiohttp import web
 from tests.released.engine import field_names, wait_for
 from testsupport.launcher import Launched
 from testsupport.outbound.fake_api import API, api, closed_port
+from testsupport.outbound.job_server import AS_OPERATOR, OPERATOR_KEY
 
 __all__ = ["describe_server", "serving", "wait_until_ready"]
 
@@ -41,9 +42,10 @@ def serving(folder: Path) -> Iterator[httpx.Client]:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     options = ["--port", str(port), "--store", f"sqlite:///{folder}/server.db", "--allow-private"]
+    options += ["--api-key", OPERATOR_KEY]
     with (
         Launched([sys.executable, "-c", _SERVE, "serve", *options], cwd=folder, log=folder / "server.log"),
-        httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=100) as client,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}", headers=AS_OPERATOR, timeout=100) as client,
     ):
         yield client
 

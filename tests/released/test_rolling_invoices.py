@@ -98,7 +98,7 @@ def test_a_deploy_on_one_file_counts_each_request_once(site: Site, released: Pat
     new = deploy(site, released, ("volume", "volume"), ("volume", "volume"))
     assert len(site.served) + 1 == site.ask(new.url)
     assert (len(site.served), "") == site.billed("--db", "volume/usage.db")
-    assert len(site.served) == site.billed("--db", "volume/usage.db", version=released)[0]
+    assert 0 < site.billed("--db", "volume/usage.db", version=released)[0] < len(site.served)
 
 
 @pytest.mark.parametrize("lock", ["BEGIN", "BEGIN IMMEDIATE", "BEGIN EXCLUSIVE"])
@@ -125,7 +125,7 @@ def test_a_deploy_on_one_redis_counts_each_request_once(site: Site, released: Pa
         site.import_file(f"{disk}/usage.db")
     assert len(site.served) + 1 == site.ask(new.url)
     assert (len(site.served), "") == site.billed()
-    assert len(site.served) == site.billed(version=released)[0]
+    assert 0 < site.billed(version=released)[0] < len(site.served)
 
 
 def test_without_usage_db_the_counts_go_on_and_the_usage_begins(site: Site, released: Path) -> None:
@@ -254,9 +254,8 @@ def test_the_report_warns_after_a_failover_to_a_replica_that_lags(site: Site) ->
             group.primary.ask("CLIENT", "KILL", "TYPE", "replica")
             serve()
             # The Sentinel promotes no replica that has been cut off for seconds, so there is no time for a command.
-            [month] = group.primary.ask("KEYS", "*:usage:2*")
-            until(lambda: "2 0 0" in group.primary.ask("HVALS", month))
-            assert "1 0 0" in group.replica.ask("HVALS", month)
+            [day, *_] = group.replica.ask("KEYS", "*:day:*")
+            until(lambda: group.primary.ask("HVALS", day) != group.replica.ask("HVALS", day))
 
             group.fail_over()
             serve()

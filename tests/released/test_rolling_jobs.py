@@ -12,6 +12,7 @@ import pytest
 from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api, respond_when
+from testsupport.outbound.job_server import OPERATOR_KEY
 
 from .programs import LISTENS, TODAY, Program, Programs
 from .traffic import CONFIG, Traffic, traffic
@@ -45,7 +46,7 @@ def deploy(
 ) -> list[Program]:
     """Start a worker and a server of a version, and stop those before one after the other; jobs come all the time."""
     worker = programs.command(version, "worker")
-    server = programs.command(version, "serve", "--port", "0")
+    server = programs.command(version, "serve", "--port", "0", "--api-key", OPERATOR_KEY)
     jobs.until(lambda: worker.finds(r"doing the jobs|running \(") and server.finds(LISTENS))
     jobs.servers.append(str(server.finds(LISTENS)))
     jobs.submit_burst()

@@ -86,7 +86,9 @@ def test_an_idempotency_key_still_names_its_job(stored: Stored) -> None:
 
 def test_usage_counts_are_the_same(stored: Stored) -> None:
     assert stored.recorded["usage"] == json.loads(ezthrottle("jobs", "usage", "--json"))
-    assert stored.recorded["inbound_usage"] == json.loads(ezthrottle("usage", "--json"))
+    recorded = stored.recorded["inbound_usage"]
+    rows = json.loads(ezthrottle("usage", "--json"))
+    assert recorded == [{key: row[key] for key in old} for old, row in zip(recorded, rows, strict=True)]
 
 
 def released(call: list[Any]) -> list[Any]:

@@ -18,8 +18,9 @@ from tests.released.names import identifiers_in
 from tests.released.surface import FAILED, Surface, load_surface, surface_of
 
 MISSING: Final = object()
-# Warnings that have no cause any more.
-RETIRED: Final = ("W014", "W017", "W019", "W045", "W068")
+# The changelog says what has become of each of these warnings.
+RETIRED: Final = [f"W{number:03}" for number in (1, 2, 4, 5, 6, 11, 12, 14, 15, 17, 18, 19, 26, 28, 34, 37, 43, 44, 45)]
+RETIRED.extend(f"W{number:03}" for number in (47, 48, 50, 51, 53, 66, 68, 70))
 
 
 @pytest.fixture(scope="module")

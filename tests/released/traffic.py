@@ -16,6 +16,7 @@ from aiohttp import web
 from ezthrottle_provider import verify_webhook_signature
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, Gcra, api
+from testsupport.outbound.job_server import AS_OPERATOR
 
 from .programs import TIMEOUT_S, Client
 
@@ -73,7 +74,9 @@ class Traffic:
         self.calls: Counter[str] = Counter()
         self.webhooks: Counter[str] = Counter()
         # httpx and uvicorn both keep an idle connection for 5 s, so the server may close one just as it is reused.
-        self._http = httpx.Client(timeout=TIMEOUT_S, verify=False, limits=httpx.Limits(max_keepalive_connections=0))
+        self._http = httpx.Client(
+            headers=AS_OPERATOR, timeout=TIMEOUT_S, verify=False, limits=httpx.Limits(max_keepalive_connections=0)
+        )
         called.always = self._serve
         strict.always = self.strict = _Strict()
 

@@ -15,7 +15,7 @@ from ezthrottle_provider.keys.storage import FileKeyStorage
 from ezthrottle_provider.server.app import make_app
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import pytest_generate_tests, short_backoff, store_config
-from testsupport.outbound.job_server import Servers, serving
+from testsupport.outbound.job_server import OPERATOR_KEY, Servers, serving
 
 __all__ = ["pytest_generate_tests", "short_backoff", "store_config"]
 
@@ -38,7 +38,7 @@ def receiver() -> Iterator[API]:
 def keyring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Keyring:
     """The keys of the server, which sees each change at once."""
     monkeypatch.setattr("ezthrottle_provider.keys.keyring._REFRESH_INTERVAL_S", 0.0)
-    return Keyring(FileKeyStorage(tmp_path / "jobs.db.keys"))
+    return Keyring(FileKeyStorage(tmp_path / "jobs.db.keys"), own=OPERATOR_KEY)
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def servers(
     with ExitStack() as stack:
 
         def start(
-            key: str = "", *, inbound: Any = None, headers: Sequence[tuple[str, str]] = (), **options: Any
+            key: str = OPERATOR_KEY, *, inbound: Any = None, headers: Sequence[tuple[str, str]] = (), **options: Any
         ) -> httpx.Client:
             defaults = {**store_config, "allow_private": True, "rps": 10_000, "grace": 2}
             url = stack.enter_context(serving(make_app(keyring, inbound=inbound, **{**defaults, **options})))

@@ -8,7 +8,7 @@ from uuid import UUID
 from ezthrottle_provider import EZThrottle, Step, StepType
 from ezthrottle_provider.keys.keyring import Keyring
 from testsupport.outbound.fake_api import API
-from testsupport.outbound.job_server import Servers
+from testsupport.outbound.job_server import OPERATOR_KEY, Servers
 
 NEVER = 4_000_000_000_000
 
@@ -17,7 +17,7 @@ def test_a_number_or_uuid_is_the_same_id_as_its_text(servers: Servers, destinati
     server = servers()
     job = {"url": destination.url, "method": "GET", "user_id": 0, "idempotent_key": 0, "retry_at": NEVER}
     job_id = server.post("/jobs", json=job).json()["job_id"]
-    with EZThrottle(url=str(server.base_url)) as client:
+    with EZThrottle(OPERATOR_KEY, url=str(server.base_url)) as client:
         assert job_id == Step(client).url(destination.url).user_id("0").idempotent_key("0").execute()["job_id"]
         client.cancel(job_id)
 

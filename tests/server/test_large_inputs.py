@@ -13,7 +13,7 @@ from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.errors import AdmissionError, IdempotencyError, JobError
 from ezthrottle_provider.keys.keyring import Keyring
 from testsupport.outbound.fixtures import stores
-from testsupport.outbound.job_server import Servers
+from testsupport.outbound.job_server import OPERATOR_KEY, Servers
 
 JOB: dict[str, Any] = {"url": "https://api.example.com/", "retry_at": 4_000_000_000_000}
 
@@ -73,6 +73,6 @@ def test_a_batch_too_large_for_redis_raises_job_error(tenants: list[EZThrottle])
 
 
 def test_the_operator_cancels_many_jobs_at_once(servers: Servers) -> None:
-    with EZThrottle(url=str(servers().base_url)) as operator:
+    with EZThrottle(OPERATOR_KEY, url=str(servers().base_url)) as operator:
         ids = [receipt["job_id"] for receipt in operator.submit_many([JOB] * 3)]
         assert (2, 1) == (operator.cancel_many(ids[:2]), operator.waiting)

@@ -22,7 +22,7 @@ from ezthrottle_provider.errors import (
 from ezthrottle_provider.keys.keyring import Keyring
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
-from testsupport.outbound.job_server import Servers
+from testsupport.outbound.job_server import AS_OPERATOR, OPERATOR_KEY, Servers
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def url(servers: Servers) -> str:
 
 def test_a_remote_client_submits_a_job_and_gets_its_result(url: str, destination: API) -> None:
     destination.responses.append(web.Response(status=201, headers={"X-Own": "yes"}, body=b"\xff\x00"))
-    with EZThrottle(url=url) as client:
+    with EZThrottle(OPERATOR_KEY, url=url) as client:
         job = client.submit_job(url=f"{destination.url}/a?b=c", method="POST", body=b"\x00\xff", user_id="anna")
         result = client.wait(job["job_id"], timeout=10)
         assert (201, "yes", b"\xff\x00") == (result.status_code, result.headers["x-own"], result.content)
@@ -55,7 +55,7 @@ def test_request_and_response_bodies_of_the_maximum_size_pass(url: str, destinat
         return web.Response(body=await request.read())
 
     destination.always = echo
-    with EZThrottle(url=url) as client:
+    with EZThrottle(OPERATOR_KEY, url=url) as client:
         assert large == client.queue_and_wait(destination.url, method="POST", body=large, timeout=20).content
 
 
@@ -65,7 +65,7 @@ def test_a_remote_client_submits_a_batch_and_streams_events(url: str, destinatio
         return web.Response(status=503 if len(destination.calls) == 1 else 200)
 
     destination.always = slow
-    with EZThrottle(url=url) as client:
+    with EZThrottle(OPERATOR_KEY, url=url) as client:
         jobs = client.submit_many(
             [{"url": destination.url}, {"url": destination.url, "on_success": {"url": destination.url}}]
         )
@@ -75,7 +75,7 @@ def test_a_remote_client_submits_a_batch_and_streams_events(url: str, destinatio
 
 
 async def test_the_async_client_runs_a_job_on_a_server(url: str, destination: API) -> None:
-    async with AsyncEZThrottle(url=url) as client:
+    async with AsyncEZThrottle(OPERATOR_KEY, url=url) as client:
         result = await client.queue_and_wait(destination.url, timeout=10)
         assert result.ok
         assert "completed" == (await client.status(result.job_id)).status
@@ -105,7 +105,7 @@ async def test_no_method_of_the_async_client_blocks_the_event_loop() -> None:
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()  # in the loop of the client: if a method blocked it, the server could not answer
     host, port = runner.addresses[0]
-    async with AsyncEZThrottle(url=f"http://{host}:{port}") as client:
+    async with AsyncEZThrottle(OPERATOR_KEY, url=f"http://{host}:{port}") as client:
         for name in sorted(names):
             options = {"url": "https://api.example.com"} if name == "submit_job" else {}
             with pytest.raises(AccessDeniedError):
@@ -117,7 +117,7 @@ async def test_no_method_of_the_async_client_blocks_the_event_loop() -> None:
 
 
 async def test_destinations_can_be_awaited_or_used_as_a_list(url: str, destination: API) -> None:
-    async with AsyncEZThrottle(url=url) as client:
+    async with AsyncEZThrottle(OPERATOR_KEY, url=url) as client:
         await client.queue_and_wait(destination.url, timeout=10)
         found = client.destinations()
         assert [destination.url] == [one.destination for one in found] == [one.destination for one in await found]
@@ -162,7 +162,7 @@ def test_a_remote_client_raises_the_same_errors_as_an_embedded_one(
 
 
 def test_an_unreachable_server_raises_or_triggers_the_fallback(closed_url: str) -> None:
-    with EZThrottle(url=closed_url) as client:
+    with EZThrottle(OPERATOR_KEY, url=closed_url) as client:
         with pytest.raises(ServerUnreachableError):
             client.submit_job(url=closed_url)
         assert 5 == client.forward_or_fallback(lambda: 5, url=closed_url)
@@ -183,4 +183,4 @@ def test_malformed_jobs_and_internal_fields_get_400(url: str, destination: API) 
         [5],
         {},
     ):
-        assert 400 == httpx.post(f"{url}/client/jobs", json=given).status_code, given
+        assert 400 == httpx.post(f"{url}/client/jobs", json=given, headers=AS_OPERATOR).status_code, given

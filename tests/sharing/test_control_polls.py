@@ -12,8 +12,8 @@ from ezthrottle_provider.sharing.control_store import ControlStore
 
 
 class Worker:
-    def __init__(self, server):
-        names = KeyNames(server.fresh_namespace())
+    def __init__(self, server, names=None):
+        names = self.names = names or KeyNames(server.fresh_namespace())
         self.key = names.key("changes")
         self.client = RedisClient(server.url, None, names=names, timeout_s=30.0, connect_timeout_s=30.0)
         self._seen = []
@@ -55,6 +55,26 @@ def test_a_replacement_is_noticed_although_it_keeps_the_length(server, worker):
     assert {"b"} == worker.poll()
 
 
-def test_a_loss_of_data_is_noticed(server, worker):
+@pytest.mark.parametrize("is_first_to_write", [True, False])
+def test_pauses_and_limits_outlast_a_loss_of_data(server, worker, is_first_to_write):
+    worker.store.limit("c", {"rps": 5})
+    worker.poll()
     server.ask("DEL", worker.key)
-    assert set() == worker.poll()
+    newcomer = Worker(server, worker.names)
+    with closing(newcomer.client):
+        if not is_first_to_write:
+            newcomer.store.pause("b", True)
+            newcomer.poll()
+        assert "a" in worker.poll()
+        assert worker.poll() == newcomer.poll()
+    assert {"c": {"rps": 5}} == newcomer.store.limits.current == worker.store.limits.current
+
+
+def test_a_worker_that_notices_a_loss_late_does_not_undo_a_resume(server, worker):
+    late = Worker(server, worker.names)
+    with closing(late.client):
+        late.poll()
+        server.ask("DEL", worker.key)
+        worker.poll()
+        worker.store.pause("a", False)
+        assert set() == worker.poll() == late.poll() == worker.poll()

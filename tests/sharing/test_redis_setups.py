@@ -7,7 +7,7 @@ import logging
 import re
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -18,12 +18,14 @@ from ezthrottle_provider.cli.doctor import _check_sharing
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.sharing.connection import server_connection
 from ezthrottle_provider.sharing.connection.client import RedisClient
+from ezthrottle_provider.sharing.connection.cluster import find_cluster
 from ezthrottle_provider.sharing.connection.errors import RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
 from ezthrottle_provider.sharing.connection.server_connection import AdaptiveTimeout
 from ezthrottle_provider.sharing.process_status import parse_statuses
-from ezthrottle_provider.testing import Proxy, redis_cluster
+from ezthrottle_provider.testing import OwnServer, Proxy, find_server, redis_cluster
+from ezthrottle_provider.testing.certificates import Certificate
 from testsupport.helpers import until
 from testsupport.sharing.status import SECRET, Process, overview_of, run
 
@@ -222,3 +224,65 @@ def test_the_advice_for_a_full_server_names_its_limit_on_connections(own_server)
         with closing(client), pytest.raises(RedisUnavailableError) as raised:
             client.read_statuses()
     assert "maxclients" in raised.value.advice
+
+
+def answers(client):
+    with suppress(RedisUnavailableError):
+        return [1] == client.call([(ONE, ["ez:{shop}:a"], [])])
+
+
+def node_without_the_keys(cluster):
+    return cluster.nodes[(cluster.nodes[0].ask("CLUSTER", "KEYSLOT", "shop") * 2 // 16_384 + 1) % 2]
+
+
+@pytest.mark.slow
+def test_client_follows_the_failover_of_the_node_in_its_url():
+    options = [("cluster-enabled", "yes"), ("cluster-announce-ip", "127.0.0.1"), ("repl-diskless-sync-delay", "0")]
+    with redis_cluster(1) as cluster, OwnServer(find_server(), options=options) as replica:
+        [primary] = cluster.nodes
+        replica.ask("CLUSTER", "MEET", *map(str, primary.address))
+        until(lambda: "cluster_state:ok" in replica.ask("CLUSTER", "INFO"))
+        replica.ask("CLUSTER", "REPLICATE", primary.ask("CLUSTER", "MYID"))
+        until(lambda: primary.ask("INCR", "a") and len(primary.ask("CLUSTER", "SLOTS")[0]) == 4)
+
+        with closing(RedisClient(primary.url, None, names=KeyNames("shop"), timeout_s=1.0)) as client:
+            assert answers(client)
+            primary.kill()
+            replica.ask("CLUSTER", "FAILOVER", "TAKEOVER")
+            until(lambda: answers(client))
+
+
+@pytest.mark.slow
+def test_client_returns_to_its_url_when_all_nodes_have_moved(monkeypatch):
+    with redis_cluster(2) as old, redis_cluster(2) as new, Proxy(*node_without_the_keys(old).address) as service:
+        url = "redis://{}:{}".format(*service.address)
+        with closing(RedisClient(url, None, names=KeyNames("shop"), timeout_s=1.0)) as client:
+            assert answers(client)
+            monkeypatch.setattr(service, "_server_address", node_without_the_keys(new).address)
+            for node in old.nodes:
+                node.kill()
+            until(lambda: answers(client))
+
+
+@pytest.mark.slow
+def test_the_manuals_acl_works_on_a_cluster_and_a_missing_rule_is_named():
+    rules = MANUAL.read_text().partition(">PASSWORD")[2].splitlines()[0]
+    with redis_cluster(2) as cluster:
+        for given in (rules.replace("+cluster|slots", ""), rules):
+            urls = {node: user(node, given) for node in cluster.nodes}
+            url = urls[node_without_the_keys(cluster)]
+            with closing(RedisClient(url, None, names=KeyNames("shop"), timeout_s=1.0)) as client:
+                if given == rules:
+                    assert answers(client)
+                    continue
+                with pytest.raises(RedisUnavailableError) as caught:
+                    client.call([(ONE, ["ez:{shop}:a"], [])])
+                assert "+cluster|slots" == caught.value.missing_acl
+
+
+@pytest.mark.slow
+def test_an_untrusted_certificate_of_a_cluster_is_named(own_server, tmp_path):
+    proxy = Proxy(*own_server.address, certificate=Certificate.make(tmp_path))
+    with proxy, pytest.raises(RedisUnavailableError) as caught:
+        find_cluster(f"rediss://localhost:{proxy.address[1]}", timeout_s=5.0)
+    assert "certificate is not trusted" in caught.value.advice

@@ -24,7 +24,16 @@ from wsgiref.simple_server import WSGIRequestHandler, make_server
 
 import uvicorn
 
-from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue, set_cost, set_customer, take_quota
+from ezthrottle_provider import (
+    ASGIFairQueue,
+    ConfigError,
+    Customer,
+    Provider,
+    WSGIFairQueue,
+    set_cost,
+    set_customer,
+    take_quota,
+)
 from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS
 from ezthrottle_provider.inbound.wiring import checks, missing_middleware
 from ezthrottle_provider.testing import FakeClock
@@ -198,15 +207,26 @@ def send(port, method, path, headers):
     response = connection.getresponse()
     response.read()
     connection.close()
-    assert response.status == 200, (method, path, response.status)
+    return response.status
+
+
+def note_error(errors, code, offset, error):
+    """Each framework and server reports an exception in its own way."""
+    is_ours = isinstance(error, ConfigError) or (isinstance(error, TypeError) and "first argument of" in str(error))
+    if is_ours:
+        errors[str(error) if isinstance(error, ConfigError) else f"Type {error}"] = None
 
 
 def log_of(framework, setup):
-    """Send an app its requests three times, and return its warnings."""
+    """Send an app its requests three times, and return its warnings and errors."""
     lines = []
     handler = logging.Handler(logging.WARNING)
     handler.emit = lambda record: lines.append(record.getMessage())
     logging.getLogger("ezthrottle_provider").addHandler(handler)
+    errors = {}
+    sys.monitoring.use_tool_id(3, "errors")
+    sys.monitoring.register_callback(3, sys.monitoring.events.RAISE, partial(note_error, errors))
+    sys.monitoring.set_events(3, sys.monitoring.events.RAISE)
     os.environ["WEB_CONCURRENCY"] = str(setup.workers)
     # The tests in tests/inbound/wiring cover these delays.
     missing_middleware._PATIENCE_S = checks._SURVEY_DELAY_S = 0.0
@@ -225,16 +245,18 @@ def log_of(framework, setup):
         app = (ASGIFairQueue if is_asgi else WSGIFairQueue)(app, **outer_options)
 
     port = serve(app, setup.prefix, is_asgi=is_asgi)
+    statuses = set()
     for _ in range(3):
         for request in setup.requests:
-            send(port, *request)
+            statuses.add(send(port, *request))
         for one in tuple(LIVE_PROVIDERS):
             # A response is sent before its request has ended.
             while one.snapshot().pools[0].in_flight:
                 time.sleep(0.001)
             if one.started:
                 one.gate.tick()
-    return lines
+    assert statuses <= {200} or errors, statuses
+    return [*lines, *errors]
 
 
 def log_in_child(framework, setup):

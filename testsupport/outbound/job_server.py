@@ -10,6 +10,9 @@ from typing import Any
 import httpx
 import uvicorn
 
+OPERATOR_KEY = "the-operators-key-in-tests"
+AS_OPERATOR = {"authorization": f"Bearer {OPERATOR_KEY}"}
+
 Servers = Callable[..., httpx.Client]
 """The type of the ``servers`` fixture."""
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import click
 
-from ezthrottle_provider.config.sources import DEFAULT_FILE
+from ezthrottle_provider.config.sources import find_file
 from ezthrottle_provider.internal.escaping import escape_controls
 
 from .output import CommandError
@@ -58,10 +58,7 @@ class AppSource:
 
 def find_config_file(config_path: str | None) -> str | None:
     """Return the path of the config file without regard to Django, or None if there is none."""
-    named = config_path or os.environ.get("EZTHROTTLE_CONFIG")
-    if named:
-        return named
-    return DEFAULT_FILE if Path(DEFAULT_FILE).exists() else None
+    return config_path or find_file()
 
 
 def source_of(config_path: str | None, django: Mapping[str, Any]) -> AppSource:

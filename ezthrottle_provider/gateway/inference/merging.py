@@ -20,6 +20,8 @@ _Object = dict[str, Raw]
 
 # Only a request that has slots holds this much.
 _MAX_BYTES: Final = 128 * 2**20
+# This fits the echo of a long prompt. A larger event is passed on in pieces.
+_MAX_EVENT_BYTES: Final = 8 * 2**20
 _encode: Final = msgspec.json.encode
 _decode_object: Final = msgspec.json.Decoder(_Object).decode
 _decode_objects: Final = msgspec.json.Decoder(list[_Object]).decode
@@ -92,7 +94,7 @@ class StreamMerger:
 
     def __init__(self) -> None:
         self.has_failed = False  # the upstream has sent an error as an event
-        self._splitter = EventSplitter(_MAX_BYTES)
+        self._splitter = EventSplitter(_MAX_EVENT_BYTES)
         self._numbering = _Numbering()
         self._id: Raw | None = None
         # These two events end each part, and the client gets them once.

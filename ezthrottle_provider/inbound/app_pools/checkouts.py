@@ -102,6 +102,9 @@ def _caller_of(request: Admission, borrower: RequestBorrower) -> Caller | None:
             borrower.caller = provider.directory.presumed_caller(request.scope)
         return borrower.caller
 
+    if request.policy.spares_anonymous and request.is_exempt:
+        return None
+
     queued_as = ticket.caller
     reported = None if ticket.context.app_values is None else ticket.context.app_values.get(CUSTOMER)
     if reported is None and queued_as.key == NO_KEY:

@@ -156,6 +156,8 @@ class PlanLimits:
             ticket.route_slots if isinstance(ticket, StandIn) else self._scheduler.route_limits.held.get(ticket, ())
         )
         limits = [Limit(slots.name, slots.amount) for slots in of_route]
+        if isinstance(ticket, StandIn) and ticket.has_plan:
+            return limits
 
         customer = ticket.flow.customer
         cap = customer.limits.max_concurrent or 0

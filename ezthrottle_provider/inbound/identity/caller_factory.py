@@ -12,7 +12,9 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from ezthrottle_provider.config import CustomerEntry, Tier
+from ezthrottle_provider.config.inbound import spelling_of
 from ezthrottle_provider.config.overrides import OverriddenEntry
+from ezthrottle_provider.config.tiers import tier_named, with_unknown
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.internal.request_keys import Key, key_bytes, public_hash
 from ezthrottle_provider.scheduling.callers import Caller, Limits
@@ -66,7 +68,7 @@ class CallerFactory:
 
     def update(self, tiers: Mapping[str, Tier], customers: Mapping[str, CustomerEntry]) -> None:
         """Replace the config, and update the limits that existing callers refer to."""
-        self.tiers = dict(tiers)
+        self.tiers = tiers = with_unknown(tiers)
         self.customers = dict(customers)
         self.ids_by_key_hash = {key_hash: id_ for id_, entry in customers.items() for key_hash in entry.key_hashes}
 
@@ -74,7 +76,7 @@ class CallerFactory:
             limits = self.tier_limits.setdefault(name, Limits())
             tier = tiers.get(name)
             if tier is None and name != "unverified":
-                tier = tiers.get("default")
+                tier = tiers.get(tier_named(name, tiers))
             _copy_limits(limits, tier or _DEFAULT_LIMITS)
 
             queue_limits = self._queue_limits.setdefault(name, Limits())
@@ -123,7 +125,7 @@ class CallerFactory:
     ) -> Caller:
         """Return a caller of an account. ``key`` is the hash of its key."""
         if tier not in self.tier_limits:
-            tier = "default"
+            tier = tier_named(tier, self.tiers)
         settings = self.tiers.get(tier)
         is_anonymous = verified and tier == "unverified" and account.startswith("ip:")
 
@@ -140,10 +142,14 @@ class CallerFactory:
         caller.quota = known.quota if known else ()
         return caller
 
-    def report_unknown_tier(self, name: str) -> None:
+    def check_tier(self, name: str) -> None:
+        """Report a customer's tier if the config lacks it."""
+        if not name or name in self.tier_limits or spelling_of(name, self.tiers) is not None:
+            return
         if name not in self._unknown_tiers and len(self._unknown_tiers) < _MAX_REPORTED_TIERS:
             self._unknown_tiers.add(name)
-            logger.warning("a customer has the unknown tier %r: add it to tiers; until then it counts as default", name)
+            limits = "counts as default" if tier_named(name, self.tiers) == "default" else "has the lowest limits"
+            logger.warning("a customer has the unknown tier %r: add it to tiers; until then it %s", name, limits)
         self._on_failure("UnknownTier")
 
     def _own_limits(self, account: str, tier: str, stated: dict[str, float]) -> CustomerLimits | None:
@@ -165,7 +171,7 @@ class CallerFactory:
         return own
 
     def _refresh_limits(self, account: str, own: CustomerLimits) -> None:
-        tier = self.tier_limits.get(own.tier, self.tier_limits["default"])
+        tier = self.tier_limits.get(own.tier) or self.tier_limits[tier_named(own.tier, self.tiers)]
         entry = self._config_entry(account) or _NO_OVERRIDES
         overridden = entry.overridden if isinstance(entry, OverriddenEntry) else ()
 

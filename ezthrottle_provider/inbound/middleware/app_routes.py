@@ -24,7 +24,7 @@ from .fastapi_routes import QUOTA_ATTRIBUTE
 from .openapi import document_quotas
 from .routers import MatchedRoute, Router
 from .starlette_router import router_of
-from .startup_checks import has_only_known_middleware, warn_of_ignored_policies
+from .startup_checks import has_only_known_middleware
 
 _MAX_CACHED_POLICIES: Final = 4096
 _UNMATCHED: Final = MatchedRoute(UNMATCHED)
@@ -40,13 +40,15 @@ class AppRoutes:
 
     def __init__(self, app: Any, provider: Provider) -> None:
         self._app = app
-        self._provider = provider
+        self.provider = provider
         self._router: Router | None = None
         self._is_read = False
         self._serves_unmatched = False
         self._endpoints: dict[tuple[str, str, str], MatchedRoute] = {}  # a cache of those with quotas
         self._outer_router: Any = None  # of the Starlette app in which this one is mounted
+        provider.check_namespace()
         THIS_PROCESS.note_middleware(provider)
+        THIS_PROCESS.note_newest(self)
         APPS.add(self._list_views)
 
     def _list_views(self) -> list[AppViews]:
@@ -55,7 +57,7 @@ class AppRoutes:
         from .view_listing import views_of
 
         views = None if self._serves_unmatched else views_of(self._app)
-        own = AppViews(self._provider.config, views, has_only_known_middleware(self._app))
+        own = AppViews(self.provider.config, views, has_only_known_middleware(self._app))
         others = pending_queues(mounted_apps(self._outer_router))
         return [own, *(AppViews(None, views_of(app)) for app, _ in others)]
 
@@ -67,7 +69,7 @@ class AppRoutes:
 
     def policy_of(self, scope: Scope) -> RoutePolicy:
         """Return the policy of a request's path, with the name and the quotas of its route."""
-        policies = self._provider.policies
+        policies = self.provider.policies
         method = scope.get("method", "GET")
         path = scope["path"]
         prefix = scope.get("root_path", "")
@@ -93,7 +95,7 @@ class AppRoutes:
         """
         if status < HTTPStatus.MULTIPLE_CHOICES and not self._serves_unmatched:
             self._serves_unmatched = True
-            self._provider.policies.clear()
+            self.provider.policies.clear()
 
     def _find(self, scope: Scope) -> MatchedRoute:
         try:
@@ -104,7 +106,7 @@ class AppRoutes:
                 return _WITHOUT_TEMPLATE
             endpoint = self._router.match(scope)
         except Exception as error:  # a bug in the limiter must never take the API down
-            self._provider.reporter.report_failure("enter", error)
+            self.provider.reporter.report_failure("enter", error)
             return _WITHOUT_TEMPLATE
 
         if endpoint is not None:
@@ -116,8 +118,7 @@ class AppRoutes:
         try:
             router = router_of(self._app)
             # The app may have mounted others, or replaced its ``openapi``, since the middleware was created.
-            document_quotas(self._app, self._provider)
-            warn_of_ignored_policies(self._provider, self._app)
+            document_quotas(self._app, self.provider)
         finally:
             # Routes that could not be listed once would fail again for each request.
             self._router = router
@@ -145,4 +146,5 @@ def _with_quotas(policy: RoutePolicy, endpoint: MatchedRoute) -> RoutePolicy:
 def _with_quota(policy: RoutePolicy, named: RouteQuota, as_declared: RouteQuota) -> RoutePolicy:
     policy = Override(quota=named).apply_to(policy)
     # A route that takes OPTIONS runs its handler for a preflight too, so that must not bypass the quota.
-    return replace(policy, may_bypass=policy.exempt, dependency_quotas=(*policy.dependency_quotas, as_declared))
+    may_bypass = policy.exempt or policy.spares_anonymous
+    return replace(policy, may_bypass=may_bypass, dependency_quotas=(*policy.dependency_quotas, as_declared))

@@ -8,6 +8,7 @@ from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.inbound.concurrency.slow_clients import SMALL_BODY, Transfer
+from ezthrottle_provider.inbound.header_merging import merge_headers
 from ezthrottle_provider.inbound.provider import Provider
 from ezthrottle_provider.inbound.refusals import Refusal
 from ezthrottle_provider.inbound.route_names import UNMATCHED
@@ -151,9 +152,10 @@ class AsgiRequest(Admission):
             if provider.has_custom_costs:
                 provider.record_response(ticket, scope, message)
 
-            headers = [*message.get("headers", ()), *provider.header_builder.headers(ticket)]
+            ours = provider.header_builder.headers(ticket)
             if self.waits is not None:
-                headers += server_timing(self)
+                ours += tuple(server_timing(self))
+            headers = merge_headers(message.get("headers", ()), ours)
             # The app may send the same message again, so it is copied.
             message = {**message}
             message["headers"] = self._headers = headers

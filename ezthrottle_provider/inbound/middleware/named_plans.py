@@ -118,10 +118,11 @@ def enforce_plan(
         return None
     if not may_wait:
         provider.reporter.warn_once("W041", _IN_LOOP)
-    return _reject(provider, stand_in)
+    return reject_running(provider, stand_in)
 
 
-def _reject(provider: Provider, stand_in: StandIn) -> Refusal:
+def reject_running(provider: Provider, stand_in: StandIn) -> Refusal:
+    """Report that a running request is rejected, because its stand-in is, and return the refusal."""
     record = stand_in.context.waits
     waits = () if record is None else record.waits
     refusal, event = reject_ticket(stand_in, at=provider.gate.clock(), headers=(), waits=waits)

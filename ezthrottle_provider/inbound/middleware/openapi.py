@@ -133,7 +133,8 @@ def _add_responses(document: Document, app: Any, config: InboundConfig, mount_pa
         paths = [template, *(path for path, limited in limited_paths.items() if routed.covers(limited))]
 
         for method in getattr(route, "methods", None) or ():
-            if method.lower() not in operations or policies[method, template].exempt:
+            policy = policies[method, template]
+            if method.lower() not in operations or ((policy.exempt or policy.spares_anonymous) and not quotas):
                 continue
             is_configured = any(policies[method, path].quota for path in paths)
             if any(one.quota.quotas for one in quotas) or is_configured or is_any_plan_limited:

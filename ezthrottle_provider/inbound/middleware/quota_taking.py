@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from math import inf
 from typing import Any, Final
 
+from ezthrottle_provider.errors import limit_without_effect
 from ezthrottle_provider.inbound.cost import parse_credit
-from ezthrottle_provider.inbound.provider import provider_of
+from ezthrottle_provider.inbound.provider import Provider, provider_of
 from ezthrottle_provider.inbound.quotas.keyed import KeyedCost
 from ezthrottle_provider.inbound.scope import (
     loaded_user,
@@ -15,20 +16,23 @@ from ezthrottle_provider.inbound.scope import (
     scope_or_environ,
     ticket_of,
 )
+from ezthrottle_provider.inbound.servers.traffic import is_from_server
+from ezthrottle_provider.inbound.wiring.missing_middleware import THIS_PROCESS
 from ezthrottle_provider.internal.quota_notation import Quotas
 from ezthrottle_provider.loops import is_in_loop
 from ezthrottle_provider.loops.steps import Steps, run_async, run_blocking
 from ezthrottle_provider.scheduling import Ticket
 
 from .admission import RUNNING_REQUEST
+from .keys_outside_queue import take_by_key_outside_queue
 from .late_metering import start_metering
-from .metering import Meter
-from .outside_queue import note_call_outside_queue, warn_if_not_queued
+from .metering import TOO_LATE, Meter
+from .outside_queue import has_missed_queue, note_call_outside_queue
 
 _NO_KEY: Final = object()  # None is a key: it is what a form returns for a missing field
-_TOO_LATE: Final = (
-    "take_quota has no effect on a request that has been answered, as in middleware after the view: it cannot reject "
-    "that. Call it in the view, before the work"
+_TOO_EARLY: Final = (
+    "has no effect outside the queue, where the caller is not known: call it in the view, or pass key and quota. In "
+    "Django, a request reaches the queue only after the __call__ of all middleware"
 )
 
 
@@ -41,7 +45,8 @@ def take_quota(request: Any, cost: Mapping[str, int], *, key: object = _NO_KEY, 
     ``take_quota(request, {"logins": 1}, key=email, quota="10/hour")`` charges a value of the request, whoever sends it.
     The caller's own quotas still hold. The key is compared as text, and only its hash is stored.
 
-    It has no effect on an exempt request, nor outside the queue, as in a Django middleware's ``__call__`` (W070).
+    It has no effect on an exempt request. Raises ``ConfigError`` where it cannot reject: without a key outside the
+    queue, and with one that is used up after the response.
     """
     run_blocking(_take_quota(request, cost, key, quota, may_wait=not is_in_loop()))
 
@@ -65,18 +70,25 @@ def _take_quota(
     amounts = {unit: amount for unit, amount in cost.items() if amount}
     ticket = ticket_of(request)
     if ticket is None:
+        THIS_PROCESS.require_middleware("take_quota", request)
         note_call_outside_queue("take_quota", request)
-        warn_if_not_queued(request)
-    if ticket is None or not amounts:
+    if not amounts:
+        return
+    # Parsing raises an error if an amount is invalid.
+    parse_credit(amounts)
+
+    if ticket is None and (running := RUNNING_REQUEST.get()) is not None and running.is_running:
+        # One view has called another with a request that it has made up.
+        ticket = running.ticket
+    if ticket is None:
+        yield from _take_without_ticket(request, keyed, may_wait=may_wait)
         return
     provider = provider_of(ticket)
     if provider is None:
         return
 
-    # Parsing raises an error if an amount is invalid.
-    parse_credit(amounts)
-    if _has_left_queue(ticket):
-        provider.reporter.warn_once("W070", _TOO_LATE)
+    if keyed is None and _has_left_queue(ticket):
+        raise limit_without_effect("take_quota", TOO_LATE)
     meter: Meter | None = ticket.context.meter
     if keyed is None:
         provider.check_units(amounts)
@@ -92,9 +104,16 @@ def _take_quota(
         return
 
     yield from meter.take_by_key(keyed, may_wait=may_wait)
-    # A key's count appears in no report, so its only use is to reject.
-    if meter.has_had_effect:
-        provider.reporter.warn_once("W070", _TOO_LATE)
+
+
+def _take_without_ticket(request: Any, keyed: KeyedCost | None, *, may_wait: bool) -> Steps[None]:
+    provider: Provider | None = THIS_PROCESS.newest_provider() if has_missed_queue(request) else None
+    if provider is None or not provider.enabled:
+        return
+    if keyed is not None:
+        yield from take_by_key_outside_queue(provider, request, keyed, may_wait=may_wait)
+    elif is_from_server(scope_or_environ(request)):
+        raise limit_without_effect("take_quota", _TOO_EARLY)
 
 
 def _has_left_queue(ticket: Ticket) -> bool:

@@ -1,16 +1,18 @@
 """Finds the decorated method of a class-based view that handles a request, for the Django and Flask adapters.
 
 A request is queued before its view runs. So a decorator can apply only to the method that the framework calls, or to
-one that this method hands the whole request to. The adapters report decorators on other methods.
+one that this method hands the whole request to. The adapters refuse decorators on other methods.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Iterator
+from itertools import chain
 from types import FunctionType
 from typing import Any, Final
 
+from ezthrottle_provider.errors import limit_without_effect
 from ezthrottle_provider.inbound.routes import Override
 
 # The methods that a handler hands its request to, in the generic views of REST framework and Django.
@@ -23,6 +25,11 @@ _DELEGATES: Final = {
     "partial_update": ("update",),
     "delete": ("destroy",),
 }
+_HANDLERS: Final = frozenset({*_DELEGATES, *chain(*_DELEGATES.values()), "options", "trace"})
+_NO_HANDLER: Final = (
+    "policy or exempt has no effect on a method that does not handle the whole request: move it to the handler, such "
+    "as post, or to the class"
+)
 _MARK_PREFIX: Final = "ezthrottle_"  # of the attributes that the decorators set
 
 
@@ -54,15 +61,19 @@ def placed_in_class(override: Override, view_class: type, *, has_many_routes: bo
     return override.at_level("shared class") if is_inherited or has_many_routes else override
 
 
-def ignored_methods(view_class: type, handlers: Collection[str]) -> list[str]:
-    """Return the names of the decorated methods that none of the ``handlers`` leads to."""
-    applied = [decorated_handler(view_class, name) for name in handlers]
-    ignored = []
-    for name in dir(view_class):
+def check_methods(view_class: type, handlers: Collection[str], *, has_actions: bool = False) -> None:
+    """Raise ``ConfigError`` for a decorated method that none of the ``handlers`` leads to, and that is none itself.
+
+    Another URL may be routed to any of the actions of a ``ViewSet``: the methods that no other method calls.
+    """
+    names = dir(view_class)
+    called = {one for name in names for function in _definitions(view_class, name) for one in _names_in(function)}
+    actions = set(names) - called if has_actions else ()
+    applied = [decorated_handler(view_class, name) for name in {*handlers, *_HANDLERS, *actions}]
+    for name in names:
         decorated = next(filter(_is_decorated, _definitions(view_class, name)), None)
         if decorated is not None and decorated not in applied:
-            ignored.append(name)
-    return ignored
+            raise limit_without_effect(f"{view_class.__module__}.{view_class.__qualname__}.{name}", _NO_HANDLER)
 
 
 def _definitions(view_class: type, name: str) -> Iterator[Any]:

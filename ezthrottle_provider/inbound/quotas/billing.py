@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.config.tiers import tier_named, with_unknown
 from ezthrottle_provider.customers import Customer, CustomerId
 from ezthrottle_provider.inbound.cost import account_of
 from ezthrottle_provider.ledger.errors import StoreError
@@ -129,7 +130,7 @@ class Billing:
 
         entry = None if account.startswith("ip:") else config.customers.get(account.removeprefix("id:"))
         tier = (customer and customer.tier) or (entry and entry.tier) or "default"
-        caller = Caller(account, "", True, Limits(), tier=tier if tier in config.tiers else "default")
+        caller = Caller(account, "", True, Limits(), tier=tier_named(tier, with_unknown(config.tiers)))
         if customer is not None:
             caller.quota = customer.quota
             caller.calendar = (customer.timezone, customer.billing_day)

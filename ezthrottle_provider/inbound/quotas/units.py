@@ -74,4 +74,4 @@ class ReportedUnits:
             is_overdue = misses.total >= _MAX_MISSES and now - misses.first_at >= _MIN_WAIT_S
             if is_overdue or misses.on_routes >= _MAX_ROUTE_MISSES:
                 self.awaited.discard(unit)
-                warn("W043", _NEVER_REPORTED.format(unit=unit))
+                warn("W039", _NEVER_REPORTED.format(unit=unit))

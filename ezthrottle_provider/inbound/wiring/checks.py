@@ -13,7 +13,7 @@ from ezthrottle_provider.inbound.app_layers import global_apps
 from ezthrottle_provider.inbound.optional_parts import names_paths
 from ezthrottle_provider.inbound.probes import is_probe
 from ezthrottle_provider.inbound.provider_core import ProviderCore
-from ezthrottle_provider.inbound.routes import RoutePolicy, RouteQuota, strip_prefix
+from ezthrottle_provider.inbound.routes import RoutePolicy, strip_prefix
 from ezthrottle_provider.inbound.scope import Scope
 from ezthrottle_provider.inbound.servers.traffic import is_test_run
 
@@ -34,7 +34,6 @@ _QUEUED_PROBE: Final = (
     "{path} looks like a health probe, but it queues and counts in quotas like any request. So it can fail in a flood, "
     "and get a healthy server restarted. Set exempt = {exempt}."
 )
-_EXEMPT_QUOTA: Final = "the quota of {view} has no effect, because its path is exempt. {remedy}"
 _OTHER_PROVIDER: Final = (
     "a Provider has no effect, because the middleware has created another one: its limits do not apply, and its "
     "dashboard stays empty. Pass provider=provider to the middleware. In Django, put the config into EZTHROTTLE, and "
@@ -54,16 +53,6 @@ class WiringChecks:
         self._survey_at = inf
         self._survey_delay_s = _SURVEY_DELAY_S
         self._running_survey: SlicedWork | None = None
-
-    def note_exempt_quota(self, quota: RouteQuota, scope: Scope) -> None:
-        """Warn if a view has a quota of its own, but the config exempts its path."""
-        core = self._core
-        if quota.level not in ("view", "handler") or "*" in core.config.exempt or not core.enabled:
-            return
-        # A decorator that exempts the view itself is no accident.
-        if core.policies.for_scope(scope).exempt:
-            remedy = "Remove the path from exempt; if it is exempt by default, set exempt_defaults = false."
-            core.reporter.warn_once("W018", _EXEMPT_QUOTA.format(view=quota.path, remedy=remedy))
 
     def note_possible_probe(self, policy: RoutePolicy, scope: Scope, status: int) -> None:
         """Warn if a request that has had a slot is a health probe."""
@@ -106,7 +95,7 @@ class WiringChecks:
         if not core.enabled or not core.policies:
             return
         # Exempt probes may be all that a new server gets, and may bypass the proxy that adds a prefix.
-        if self._survey_at == inf and all(policy.exempt for policy in core.policies.copy().values()):
+        if self._survey_at == inf and all(policy.may_bypass for policy in core.policies.copy().values()):
             return
         self._survey_at = min(self._survey_at, now + self._survey_delay_s)
         if now >= self._survey_at:

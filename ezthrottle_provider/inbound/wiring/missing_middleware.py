@@ -1,6 +1,6 @@
-"""Warns if a process serves requests and uses this package, but has no middleware (W063).
+"""Warns if a process serves requests and uses this package, but has no middleware (W063). A limit fails instead.
 
-Without a middleware, a request may reach none of our code. So a ``Provider`` or a decorator subscribes to the signal
+Without a middleware, a request may reach none of our code. So a ``Provider`` subscribes to the signal
 ``request_started`` of Django and Flask until a middleware exists. Starlette has no signal, so its method
 ``build_middleware_stack``, which runs once for each app, is wrapped.
 
@@ -16,24 +16,22 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import wraps
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from ezthrottle_provider.config import examine
+from ezthrottle_provider.errors import limit_without_effect
 from ezthrottle_provider.inbound.app_layers import global_apps, mounted_apps, pending_queues
 from ezthrottle_provider.inbound.provider_core import ProviderCore
 from ezthrottle_provider.inbound.scope import WSGI_TICKET, scope_or_environ
 from ezthrottle_provider.inbound.servers.traffic import is_from_server, is_test_run
-
-Finder = Callable[[Any], str]
-"""Gets an app of Flask or Django, and returns a description of a decorated view in it, or ""."""
 
 # Without a known server, it takes this many requests over this long. A script that calls a view sends fewer.
 _MIN_REQUESTS: Final = 20
 _PATIENCE_S: Final = 5.0
 _IS_WRAPPED: Final = "ezthrottle_is_wrapped"
 
-_MISSING: Final = "{subject} has no effect, because the app has no fair queue middleware: nothing is limited. {remedy}"
-_REMEDIES: Final = {
+_MISSING: Final = "has no effect, because the app has no fair queue middleware: nothing is limited. {remedy}"
+REMEDIES: Final = {
     "starlette": "Add app.add_middleware(FairQueueMiddleware{provider}), from starlette_ezthrottle.",
     "flask": "Add FairQueue(app{provider}), from flask_ezthrottle, or call init_app(app) on your FairQueue.",
     "django": 'Add "django_ezthrottle.middleware.FairQueueMiddleware" to MIDDLEWARE.',
@@ -50,7 +48,8 @@ class MiddlewareWatch:
     def __init__(self) -> None:
         self.unused_providers: WeakSet[ProviderCore] = WeakSet()  # those that no middleware has been given
         self._is_settled = False  # there is a middleware, or the warning has been given
-        self._finders: dict[str, Finder] = {}  # by framework
+        self._has_middleware = False
+        self._newest: Callable[[], Any] = lambda: None  # a middleware with a ``provider``
         self._setups: dict[str, str] = {}  # by framework
         self._signals: dict[str, tuple[Any, Callable[..., None]]] = {}  # by framework, with our receiver
         self._requests = 0
@@ -60,7 +59,16 @@ class MiddlewareWatch:
         """Record that a middleware exists, and its provider if it has one already."""
         if provider is not None:
             self.unused_providers.discard(provider)
+        self._has_middleware = True
         self._settle()
+
+    def note_newest(self, middleware: object) -> None:
+        self._newest = ref(middleware)
+
+    def newest_provider(self) -> Any:
+        """Return the ``Provider`` of the middleware that was created last, or None. A process seldom has two."""
+        middleware = self._newest()
+        return None if middleware is None else middleware.provider
 
     def note_pending(self, apps: Iterable[Any]) -> None:
         """Count the middleware that Starlette apps have added, and will create when they are first called."""
@@ -72,11 +80,6 @@ class MiddlewareWatch:
         self._subscribe()
         for module, name in (("starlette.applications", "Starlette"), ("fastapi.applications", "FastAPI")):
             self._wrap_build(getattr(sys.modules.get(module), name, None))
-
-    def note_decorator(self, framework: str, finder: Finder) -> None:
-        """Record that a view of "django" or "flask" has a decorator, which only their own middleware applies."""
-        self._finders[framework] = finder
-        self._subscribe()
 
     def note_setup(self, framework: str, subject: str) -> None:
         """Record that the first half of the setup for "django" or "flask" is done. ``subject`` names it."""
@@ -96,10 +99,14 @@ class MiddlewareWatch:
                 self.note_pending(mounted_apps(scope.get("router")))
                 self._warn(subject, framework)
 
-    def decorated_view(self, framework: str, app: Any) -> str:
-        """Return a description of a decorated view in an app of Django or Flask; "" if there is none."""
-        find = self._finders.get(framework)
-        return "" if find is None else find(app)
+    def require_middleware(self, subject: str, request: Any) -> None:
+        """Raise ``ConfigError`` if a server's request has a limit, ``subject``, and no middleware to apply it."""
+        scope = scope_or_environ(request)
+        if self._has_middleware or is_test_run() or not isinstance(scope, Mapping) or not is_from_server(scope):
+            return
+        self.note_pending([*mounted_apps(scope.get("router")), *global_apps()])
+        if not self._has_middleware and (text := self._explain(_framework_of(request, scope))):
+            raise limit_without_effect(subject, text)
 
     def providers_without_purpose(self) -> Iterator[ProviderCore]:
         """Yield the unused providers, except those through which an admin app may reach other processes."""
@@ -122,17 +129,17 @@ class MiddlewareWatch:
             signal.disconnect(receiver)
 
     def _on_django(self, sender: Any, **details: Any) -> None:
-        self._on_request("django", None, details.get("environ") or details.get("scope") or {})
+        self._on_request("django", details.get("environ") or details.get("scope") or {})
 
     def _on_flask(self, app: Any, **details: Any) -> None:
-        self._on_request("flask", app, sys.modules["flask"].request.environ)
+        self._on_request("flask", sys.modules["flask"].request.environ)
 
-    def _on_request(self, framework: str, app: Any, request: Mapping[str, Any]) -> None:
+    def _on_request(self, framework: str, request: Mapping[str, Any]) -> None:
         if not self._has_evidence(request):
             return
-        # A check must not fail a request, whatever the app's routes are.
+        # A check must not fail a request.
         with suppress(Exception):
-            if subject := self.decorated_view(framework, app) or self._setups.get(framework) or self._unused_provider():
+            if subject := self._setups.get(framework) or self._unused_provider():
                 self._warn(subject, framework)
         # Later requests would find the same. The calls of handlers still count.
         signal, receiver = self._signals.pop(framework, (None, None))
@@ -186,15 +193,30 @@ class MiddlewareWatch:
         self._settle()
 
         provider = next(iter(self.unused_providers), None)
-        config = examine().config if provider is None else provider.config
-        if config is not None and not config.enabled:
+        if not (text := self._explain(framework)):
             return
-        remedy = _REMEDIES[framework].format(provider="" if provider is None else ", provider=provider")
-        text = _MISSING.format(subject=subject, remedy=remedy)
         if provider is None:
-            _log.warning("W063: %s", text)
+            _log.warning("W063: %s %s", subject, text)
         else:
-            provider.reporter.hint("W063", text)
+            provider.reporter.hint("W063", f"{subject} {text}")
+
+    def _explain(self, framework: str) -> str:
+        """Return the cause and the remedy; "" if the config wants no limits."""
+        provider = next(iter(self.unused_providers), None)
+        if not (is_enabled() if provider is None else provider.enabled):
+            return ""
+        remedy = REMEDIES[framework].format(provider="" if provider is None else ", provider=provider")
+        return _MISSING.format(remedy=remedy)
+
+
+def is_enabled() -> bool:
+    """Return whether the config of a process without a provider wants limits."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    framework = getattr(settings, "EZTHROTTLE", None) if settings is not None and settings.configured else None
+    if isinstance(framework, Mapping) and framework.get("enabled") is False:
+        return False
+    config = examine().config
+    return config is None or config.enabled
 
 
 def _framework_of(request: Any, scope: Mapping[str, Any]) -> str:

@@ -53,7 +53,7 @@ class SeenRequests(NamedTuple):
         traffic = cls(set(), set(), {})
         for key, policy in policies.copy().items():
             # Only a key that ends with a template or an app's routes was looked up there.
-            if len(key) > 3 and not policy.exempt:
+            if len(key) > 3 and not policy.may_bypass:
                 prefix = (key[2] or "").rstrip("/")
                 traffic.prefixes.add(prefix)
                 traffic.patterns.add(policy.pattern)

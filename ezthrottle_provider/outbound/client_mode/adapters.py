@@ -126,7 +126,7 @@ def read_settings(config: Any, options: Mapping[str, Any]) -> Settings:
     """Return the settings of one adapter. Raises ``ConfigError``."""
     loaded = load_outbound(config, **options)
     *_, layers = read_section("outbound", OutboundConfig, config, None, os.environ, options)
-    # Only what was passed to this adapter counts as set: not the environment, nor the file in EZTHROTTLE_CONFIG.
+    # Only what was passed to this adapter counts as set: not the environment, nor a file that it has found.
     own_sources = ("keyword", "mapping") if config is None else ("keyword", "mapping", "file")
 
     def is_set(*path: str) -> bool:

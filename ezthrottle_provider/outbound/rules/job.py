@@ -26,6 +26,12 @@ KEYED_METHODS: Final = frozenset({"POST", "PATCH"})
 
 # These headers identify the API key in ``digest``. Rate limits do not use this list.
 _API_KEY_HEADERS: Final = frozenset({"authorization", "x-api-key", "api-key"})
+# These headers describe the format, the client library or one attempt. Any other may be a credential or an account.
+_NAMES_NOBODY: Final = re.compile(
+    r"accept(?:-.+)?|content-.+|user-agent|connection|cache-control|baggage|b3|newrelic|x-(?:b3|datadog|stainless)-.+"
+    r"|(?:.+-)?(?:trace(?:parent|state|-id|-context)?|(?:request|correlation|span)-?id|idempotency-key|date|timestamp"
+    r"|nonce|attempt|retry(?:-count)?)"
+)
 _IDEMPOTENT_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "PUT", "DELETE"})
 # These methods may be sent twice at once. A second DELETE would get a 404.
 _HEDGEABLE_METHODS: Final = _IDEMPOTENT_METHODS - {"DELETE"}
@@ -188,12 +194,20 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def digest(self) -> bytes:
         """Return a hash of the request, to tell a repeated submission from a different one with the same key."""
         api_key = next((value for name, value in self.headers if name.lower() in _API_KEY_HEADERS), "")
-        # Other headers are left out, because they may change between submissions.
-        parts = (self.url, self.method, self.body, self.account, api_key)
+        # A key names its request, so other headers may change between submissions.
+        parts: tuple[object, ...] = (self.url, self.method, self.body, self.account, api_key)
         if self.event:
             # So may the timestamp at the end of an event's body.
             parts = (self.url, self.method, self.body.rpartition(b',"timestamp":')[0], self.account, "")
+        elif not self.idempotent_key:
+            parts += self._deciding_headers(api_key)
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
+
+    def _deciding_headers(self, api_key: str) -> Pairs:
+        """Return the headers, beside that of ``api_key``, which may say whose data the API returns."""
+        headers = [(name.lower(), value) for name, value in self.headers]
+        others = [(name, value) for name, value in headers if name not in _API_KEY_HEADERS or value != api_key]
+        return tuple(sorted((name, value) for name, value in others if not _NAMES_NOBODY.fullmatch(name)))
 
 
 # These placeholders stand for a stored job that cannot be decoded, and for one whose encryption key this process lacks.

@@ -1,6 +1,7 @@
 --[[ changes: stores the pauses, limits and control messages that operators set at runtime (sharing/control_store.py).
 
-KEYS    changes  hash  name of a change -> "revision value"; 'revision' -> the latest revision
+KEYS    changes  hash  name of a change -> "revision value"; 'revision' -> the latest revision;
+                       'born' -> the first revision, by which processes see that Redis has lost an earlier hash
 ARGV    ttl_ms known, then for each change its name and its value; an empty value deletes the change
         "add/CUSTOMER" adds limits (JSON) to the customer's sum, and "set/CUSTOMER" replaces it (sharing/control_limits.py)
         known is "revision fields" of the hash as the process last read it, or empty
@@ -31,6 +32,7 @@ local function store(name, value)
   local time = redis.call('TIME')
   local now = time[1] * 1000 + math.floor(time[2] / 1000)
   local revision = string.format('%.0f', math.max(now, (redis.call('HGET', key, 'revision') or 0) + 1))
+  if redis.call('HEXISTS', key, 'revision') == 0 then redis.call('HSET', key, 'born', revision) end
   redis.call('HSET', key, name, revision .. ' ' .. value, 'revision', revision)
   return true
 end

@@ -65,7 +65,7 @@ def knows_users() -> None:
     client = Client()
     stranger = Client()
     client.force_login(User.objects.create_user("anna"))
-    assert ["anna id:1", "AnonymousUser ip:127.0.0.1"] == [one.get("/").text for one in (client, stranger)]
+    assert ["anna user:1", "AnonymousUser ip:127.0.0.1"] == [one.get("/").text for one in (client, stranger)]
 
 
 def site_of(**views: Any) -> dict[str, bool]:

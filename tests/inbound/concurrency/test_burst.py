@@ -82,4 +82,4 @@ async def test_a_customer_may_have_a_burst_of_its_own():
 
 def test_a_burst_without_a_rate_is_warned_of():
     found = examine({"tiers": {"default": {"burst": 5}}}, environ={})
-    assert ["inbound.tiers.default.burst"] == [one.key for one in found.warnings if one.id == "W018"]
+    assert ("W016", "inbound.tiers.default.burst") in [(one.id, one.key) for one in found.warnings]

@@ -84,7 +84,7 @@ def test_process_too_busy_to_accept_requests_is_reported(expected: list[str], bu
 
 
 @pytest.mark.parametrize(
-    ("threads", "cpu", "expected"), [(FEW, 0.1, ["W034"]), (FEW, 0.9, []), (MANY, 0.1, []), (0, 0.1, [])]
+    ("threads", "cpu", "expected"), [(FEW, 0.1, ["W024"]), (FEW, 0.9, []), (MANY, 0.1, []), (0, 0.1, [])]
 )
 def test_server_with_too_few_threads_is_reported(threads: int, cpu: float, expected: list[str]) -> None:
     found: list[Hinted] = []

@@ -57,7 +57,7 @@ def test_the_log_names_the_header_in_which_requests_have_their_keys(options, pla
     provider = Provider(identify=place, **options)
     identify(provider, [], 5)
     identify(provider, [header], 300)
-    [warning] = [line for line in caplog.messages if "W048" in line]
+    [warning] = [line for line in caplog.messages if "W027" in line]
     assert advice in warning
     assert "s3cret" not in caplog.text
 
@@ -66,4 +66,4 @@ def test_other_credentials_beside_keys_in_the_right_place_are_no_warning(caplog)
     provider = Provider(resolve=Customer)
     identify(provider, [(b"x-api-key", b"key")], 1)
     identify(provider, [(b"authorization", b"Basic s3cret")], 300)
-    assert "W048" not in caplog.text
+    assert "W027" not in caplog.text

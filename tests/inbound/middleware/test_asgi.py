@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from ezthrottle_provider import ASGIFairQueue
+from ezthrottle_provider import ASGIFairQueue, ConfigError
 from ezthrottle_provider.instrumentation import Granted, Hinted, LimiterFailed, Refused, SlowReader
 from tests.inbound.attack.services import AT_REST, Service
 from testsupport.inbound.asgi_calls import Exchange, Handshake, Latch, hello, turns
@@ -158,12 +158,12 @@ async def test_two_wrappers_with_one_provider_count_a_request_once():
     assert [] == service.seen.of(Hinted)
 
 
-async def test_inner_queue_with_its_own_config_warns_once_and_does_not_count():
+async def test_inner_queue_does_not_count_and_refuses_limits_of_its_own():
     inner = Service()
-    outer = Service(inner.app)
-    for _ in range(2):
-        assert 200 == (await outer.get()).status
-    assert ["W026"] == [event.id for event in inner.seen.events]
+    assert 200 == (await Service(inner.app).get()).status
+    assert [] == inner.seen.events
+    with pytest.raises(ConfigError, match=r"E027.*routes has no effect"):
+        await Service(Service(routes=[{"path": "/", "quota": "1/day"}]).app).get()
 
 
 # Outer middleware that reuses the scope

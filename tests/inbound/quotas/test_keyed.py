@@ -20,6 +20,7 @@ from werkzeug.test import Client
 
 from ezthrottle_provider import (
     ASGIFairQueue,
+    ConfigError,
     Provider,
     WSGIFairQueue,
     set_customer,
@@ -332,18 +333,20 @@ def test_reset_quotas_resets_keys(start, store):
         site.provider.reset_quotas()
 
 
-def test_a_call_after_the_response_of_a_post_is_counted_and_rejects_nothing():
+def test_a_call_after_the_response_of_a_post_is_counted_and_fails_once_it_would_have_to_reject():
     app = FastAPI()
 
     @app.post("/{when}")
     def send_mail(request: Request, when: str, tasks: BackgroundTasks):
         if when == "later":
-            tasks.add_task(take_quota, request, {"mails": 1}, key=ADA, quota="1/hour")
+            tasks.add_task(take_quota, request, {"mails": 1}, key=ADA, quota="2/hour")
         else:
             take_quota(request, {"mails": 1}, key=ADA, quota="2/hour")
 
     client = TestClient(ASGIFairQueue(app))
     assert [200, 200, 429] == [client.post(path).status_code for path in ("/later", "/later", "/now")]
+    with pytest.raises(ConfigError, match="call it in the view"):
+        client.post("/later")
 
 
 def test_other_requests_stay_on_the_fast_path(start):

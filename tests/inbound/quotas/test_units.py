@@ -103,4 +103,4 @@ def test_other_process_reads_the_right_count(store_server, listed, expected):
 def test_unit_that_nothing_reports_is_warned_of_once(first, declared, expected, caplog):
     with serving("2 rows/year", unit="rows", reported_units=declared) as (_, get):
         get(first, *"a" * 110)
-    assert expected == caplog.text.count("W043")
+    assert expected == caplog.text.count("W039")

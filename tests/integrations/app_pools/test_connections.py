@@ -102,7 +102,7 @@ async def test_code_outside_requests_and_exempt_paths_may_use_the_reserve(serve)
     service = await serve()
     await service.flood()
     async with service.connection():
-        assert 200 == await service.get("/health", b"heavy")
+        assert 200 == await service.get("/health", b"a prober's token")
     assert [] == service.errors
 
 

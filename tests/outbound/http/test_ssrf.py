@@ -141,4 +141,4 @@ def test_a_destination_may_be_named_as_in_a_url() -> None:
     assert [1, 2, 3, 4] == [settings_for(url).rate.rps for url in urls]
     assert not examine_outbound(config, environ={}).warnings
     twice = {"destinations": {"a.test": {}, "A.test": {}, "b.test/v1": {}}}
-    assert ["W016", "W016"] == [problem.id for problem in examine_outbound(twice, environ={}).warnings]
+    assert ["E027", "E027"] == [problem.id for problem in examine_outbound(twice, environ={}).problems]

@@ -96,7 +96,7 @@ class Ledger:
 
     def apply(self, step, patience):
         yield from ()
-        return Outcome(True, False, [], answer=None if self.is_down else self._fleet.store.apply(step.claim))
+        return Outcome(True, [], answer=None if self.is_down else self._fleet.store.apply(step.claim))
 
     def post_claim(self, claim):
         if not self.is_down:

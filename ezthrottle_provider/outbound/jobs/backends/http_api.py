@@ -30,7 +30,7 @@ from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
 
 from .embedded import Embedded
-from .remote import JobReply
+from .remote import MAX_IDS, JobReply
 from .tenant_jobs import Tenant, TenantJobs
 from .waiting import follow_async
 
@@ -44,7 +44,9 @@ _CUSTOMER_NAME: Final = Annotated[str, msgspec.Meta(min_length=1)] | int
 # Parsing this many jobs takes about 7 ms, in which the event loop does nothing else.
 _PARSED_AT_ONCE: Final = 200
 _NOT_JOBS: Final = "the body must be a list of jobs"
-_NOT_IDS: Final = "the body must be a list of job ids"
+_IDS: Final = Annotated[list[str], msgspec.Meta(max_length=MAX_IDS)]
+_NOT_IDS: Final = f"the body must be a list of at most {MAX_IDS:,} job ids"
+_MAX_IDS_BYTES: Final = 100 * MAX_IDS
 DRAINING: Final = (503, {"status": "draining", "error": "the server is stopping", "retry_after_s": 5})
 Handler = Callable[[TenantJobs, Tenant, "Request"], Awaitable[Response]]
 
@@ -86,7 +88,7 @@ async def _find(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
 
 async def _statuses(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
     """``POST /client/statuses``: the status of each job whose id is in the body. Unknown ids are left out."""
-    job_ids = await _decode_body(request, list[str], _NOT_IDS)
+    job_ids = await _read_ids(request)
     return _ok(await jobs.statuses(tenant, job_ids))
 
 
@@ -127,7 +129,7 @@ async def _cancel(jobs: TenantJobs, tenant: Tenant, request: Request) -> Respons
 
 async def _cancel_many(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
     """``POST /client/cancel``: cancel jobs by id, and return their number. Other tenants' jobs count as unknown."""
-    job_ids = await _decode_body(request, list[str], _NOT_IDS)
+    job_ids = await _read_ids(request)
     if tenant.name:
         job_ids = list(await jobs.statuses(tenant, job_ids))
     return _ok(await jobs.in_thread(jobs.backend.cancel_many, job_ids))
@@ -169,7 +171,7 @@ async def _release(jobs: TenantJobs, tenant: Tenant, request: Request) -> Respon
 
     A tenant may name only its own finished jobs. Releasing a failed job lets later jobs with its ``order_key`` run.
     """
-    job_ids = await _decode_body(request, list[str], _NOT_IDS)
+    job_ids = await _read_ids(request)
     if not job_ids:
         _require_operator(tenant)
     if tenant.name:
@@ -256,6 +258,11 @@ async def _parse_job(jobs: TenantJobs, tenant: Tenant, encoded: msgspec.Raw) -> 
     # The parser rejects internal fields, so the client's token for resending (``once``) is removed and put back.
     fields = fields_of(msgspec.structs.replace(job, once=""))
     return msgspec.structs.replace(await jobs.parse_job(tenant, fields), once=job.once)
+
+
+async def _read_ids(request: Request) -> list[str]:
+    job_ids: list[str] = await _decode_body(request, _IDS, _NOT_IDS, _MAX_IDS_BYTES)
+    return job_ids
 
 
 async def _decode_body(request: Request, type_: Any, error_text: str, limit: int = MAX_BODY_BYTES) -> Any:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import AsyncExitStack, suppress
 from io import BytesIO
+from itertools import batched
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -55,6 +56,7 @@ _MAX_EVENT_BYTES: Final = 2**25
 # An event stream occupies a connection until its job ends, so streams may take only a part of the connections.
 _MAX_STREAMS: Final = 100
 _MAX_CONNECTIONS: Final = 200
+MAX_IDS: Final = 10_000  # in one request
 
 
 class JobReply(msgspec.Struct, frozen=True):
@@ -125,14 +127,9 @@ class Remote(BackendBase):
         self._schedule(self._submit, self._tracing.with_context(jobs)).add_done_callback(on_done)
 
     def statuses(self, job_ids: Sequence[str]) -> dict[str, Status]:
-        # An old server does not have this endpoint.
-        with suppress(errors.JobNotFoundError):
-            return self.request("POST", "/client/statuses", dict[str, Status], list(job_ids))
-
-        found = {}
-        for job_id in job_ids:
-            with suppress(errors.JobNotFoundError):
-                found[job_id] = self.status(job_id).status
+        found: dict[str, Status] = {}
+        for ids in batched(job_ids, MAX_IDS, strict=False):
+            found |= self.request("POST", "/client/statuses", dict[str, Status], ids)
         return found
 
     def status(self, job_id: str) -> JobStatus:
@@ -152,15 +149,9 @@ class Remote(BackendBase):
         return self._change_job(job_id, "/cancel")
 
     def cancel_many(self, job_ids: Sequence[str]) -> int:
-        # An old server does not have this endpoint.
-        with suppress(errors.JobNotFoundError):
-            return self.request("POST", "/client/cancel", int, list(job_ids))
-
-        cancelled = 0
-        for job_id in reversed(job_ids):
-            if self.cancel(job_id):
-                cancelled += 1
-        return cancelled
+        # Later jobs go first, or they could start when the one before them in their order is gone.
+        batches = reversed(list(batched(job_ids, MAX_IDS, strict=False)))
+        return sum(self.request("POST", "/client/cancel", int, ids) for ids in batches)
 
     def retry(self, job_id: str) -> bool:
         return self._change_job(job_id, "/retry")
@@ -172,7 +163,9 @@ class Remote(BackendBase):
             return False
 
     def release(self, job_ids: Sequence[str]) -> int:
-        return self.request("POST", "/client/release", int, list(job_ids))
+        # An empty list stands for all jobs.
+        batches = list(batched(job_ids, MAX_IDS, strict=False)) or [()]
+        return sum(self.request("POST", "/client/release", int, ids) for ids in batches)
 
     def forget(self, name: str) -> int:
         return self.request("POST", "/client/forget", int, name)

@@ -18,7 +18,7 @@ from ezthrottle_provider import AsyncEZThrottle, EZThrottle
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.keys.storage import FileKeyStorage
 from ezthrottle_provider.server.app import make_app
-from testsupport.outbound.job_server import serving
+from testsupport.outbound.job_server import OPERATOR_KEY, serving
 
 OWNER = """
 import json, sys
@@ -67,8 +67,8 @@ def deployed(store_config: dict[str, Any], role: str, folder: Path, *, is_async:
             assert owner.stdout is not None
             assert b"ready\n" == owner.stdout.readline()
         elif role != "embedded":
-            keyring = Keyring(FileKeyStorage(folder / "jobs.db.keys"))
-            key = keyring.create("acme")[1] if role == "tenant" else None
+            keyring = Keyring(FileKeyStorage(folder / "jobs.db.keys"), own=OPERATOR_KEY)
+            key = keyring.create("acme")[1] if role == "tenant" else OPERATOR_KEY
             options = {"api_key": key, "url": stack.enter_context(serving(make_app(keyring, **options)))}
 
         client = Awaiting(AsyncEZThrottle(**options)) if is_async else EZThrottle(**options)

@@ -91,14 +91,6 @@ def test_restored_server_requires_the_same_api_keys(folder: Path, how: str) -> N
         assert httpx.get(f"{url}/client/jobs", headers={"X-API-Key": key}).status_code == 200
 
 
-def test_restored_server_without_api_keys_denies_access(folder: Path) -> None:
-    EZThrottle(store="sqlite:///jobs.db", idle=True).close()
-    ezthrottle("backup", "--store", "sqlite:///jobs.db", "copy.db")
-    ezthrottle("restore", "--store", "sqlite:///new.db", "copy.db")
-    assert Keyring(FileKeyStorage(folder / "jobs.db.keys")).is_open
-    assert not Keyring(FileKeyStorage(folder / "new.db.keys")).is_open
-
-
 def test_no_engine_can_open_a_store_while_it_is_restored(folder: Path) -> None:
     EZThrottle(store="sqlite:///jobs.db", idle=True).close()
     back_up(folder / "jobs.db", folder / "copy.db", b"")

@@ -44,7 +44,8 @@ REVOKED: Final = Failure("credentials_revoked", maybe_sent=False, final=True)
 class UserCall:
     """The request that is about to be sent, as the application's ``headers`` function receives it."""
 
-    user: str  # on whose behalf the job is sent
+    user: str  # on whose behalf the job is sent: its ``user_id``, after the tenant if there is one
+    user_id: str  # as submitted; two tenants may have the same
     tenant: str  # who submitted the job to an ``ezthrottle serve`` server; else empty
     method: str
     url: str = field(repr=False)
@@ -68,7 +69,8 @@ class Credentials:
         job = pending.job
         assert function is not None
         call = UserCall(
-            user=job.user_id,
+            user=job.account,
+            user_id=job.user_id,
             tenant=job.tenant,
             method=job.method,
             url=job.url,

@@ -14,7 +14,8 @@ from typing import Any, Final
 
 from ezthrottle_provider.errors import ServerUnreachableError, StoreError
 from ezthrottle_provider.outbound.jobs.stores.interface import RESTART_TIMEOUT_S
-from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall, find_cluster
+from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
+from ezthrottle_provider.sharing.connection.cluster import find_cluster
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.spare_connections import SpareConnections
@@ -141,13 +142,12 @@ class Connections:
             client.close()
 
         if clustered:
-            self._server.cluster = self._server.cluster or find_cluster(url, timeout_s=_TIMEOUT_S)
+            try:
+                self._server.cluster = self._server.cluster or find_cluster(url, timeout_s=_TIMEOUT_S)
+            except RedisUnavailableError as error:
+                raise store_unavailable(error) from None
             self._cluster = self._server.cluster
             self._url = None
-            if self._cluster is None:
-                raise StoreError(
-                    "the server at `store` belongs to a Redis Cluster whose nodes cannot be reached from here"
-                )
 
         shards = SHARDS if clustered else 1
         self.encodings = tuple(Encoding(self._names, shard, shards) for shard in range(shards))

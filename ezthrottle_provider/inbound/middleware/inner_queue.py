@@ -1,0 +1,83 @@
+"""Applies the limits of an inner middleware to a request that an outer queue has admitted already.
+
+The outer queue does not know the views of Django and Flask. Their settings are added to the running request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.errors import limit_without_effect
+from ezthrottle_provider.inbound.concurrency.plan_entry import PlanEntry
+from ezthrottle_provider.inbound.provider import Provider, provider_of
+from ezthrottle_provider.inbound.routes import RoutePolicy
+from ezthrottle_provider.ledger.patience import Patience
+from ezthrottle_provider.loops.steps import Steps
+from ezthrottle_provider.scheduling import UNENFORCED_POOL, RouteLimit, Ticket
+
+from .admission import RUNNING_REQUEST, Admission
+from .late_metering import queued_scope, start_metering
+from .named_plans import reject_running
+
+_LIMIT_KEYS: Final = ("tiers", "customers", "routes", "pools", "max_concurrent", "max_concurrent_total")
+_NO_LIMITS: Final = InboundConfig()
+_SECOND_QUEUE: Final = (
+    "has no effect, because another fair queue around this one has admitted the request. Move it to the outer queue, "
+    "pass both the same provider, or remove one"
+)
+
+
+def outer_admission(ticket: Ticket | None) -> Admission | None:
+    running = RUNNING_REQUEST.get()
+    return running if ticket is not None and running is not None and running.ticket is ticket else None
+
+
+def check_same_limits(inner: Provider, ticket: Ticket | None, outer: Provider | None = None) -> None:
+    """Raise ``ConfigError`` if an inner queue has limits that the outer one, by default that of a ticket, lacks."""
+    if ticket is not None:
+        outer = provider_of(ticket)
+    if outer is None or outer is inner or not inner.enabled:
+        return
+    for key in _LIMIT_KEYS:
+        value = getattr(inner.config, key)
+        if value != getattr(_NO_LIMITS, key) and value != getattr(outer.config, key):
+            raise limit_without_effect("the inner fair queue", f"{key} {_SECOND_QUEUE}")
+
+
+def apply_view(ticket: Ticket, request: Any, with_view: Callable[[RoutePolicy], RoutePolicy]) -> Steps[None]:
+    """Hold a running request to the settings of its view. Raises ``QuotaExceededError``."""
+    provider = provider_of(ticket)
+    before: Any = ticket.request_class  # a RoutePolicy
+    policy = with_view(before)
+    if provider is None or policy is before or policy.exempt:
+        return
+
+    ticket.request_class = policy
+    if (admission := outer_admission(ticket)) is not None:
+        admission.policy = policy
+    is_enforced = provider.gate.is_enforcing and policy.pool != UNENFORCED_POOL
+    added = tuple(limit for limit in policy.limits if limit not in before.limits)
+    if added and is_enforced and not provider.is_nested_call(queued_scope(request, ticket)):
+        yield from _wait_for_limits(provider, ticket, request, added)
+    if policy.quota != before.quota:
+        meter = ticket.context.meter or start_metering(provider, ticket, request)
+        yield from meter.charge_again(policy)
+
+
+def _wait_for_limits(provider: Provider, ticket: Ticket, request: Any, limits: tuple[RouteLimit, ...]) -> Steps[None]:
+    gate = provider.gate
+    caller = ticket.context.planned or ticket.caller
+    provider.share_plan(caller, queued_scope(request, ticket))
+    stand_in = gate.requeue_for_view(ticket, caller, limits)
+    plan = PlanEntry(gate, stand_in)
+    try:
+        is_taken = yield from plan.take(Patience())
+    finally:
+        plan.close()
+        gate.end_requeue(stand_in)
+
+    if not is_taken:
+        meter = ticket.context.meter or start_metering(provider, ticket, request)
+        meter.raise_refusal(reject_running(provider, stand_in))
