@@ -37,7 +37,7 @@ _BODY_WAIT_S: Final = 0.15
 class EZThrottleMiddleware:
     """Keeps each API key within its rate limit. One middleware can serve many sessions.
 
-    ``redis_url`` shares the limits between processes; other options are the keys of the config's ``[outbound]`` table.
+    ``redis_url`` shares the limits between machines; other options are the keys of the config's ``[outbound]`` table.
     A request that cannot start within ``max_wait`` seconds raises ``TurnTimeoutError``, which is a ``TimeoutError``.
     The wait also counts towards the session's total timeout.
 

@@ -105,9 +105,9 @@ def _work(client: EZThrottle, apis: Apis, worker: int, stopping: threading.Event
     while not stopping.is_set():
         name = names[(worker + number) % len(names)]
         path = f"/{worker}-{number}"
-        key = {"idempotent_key": f"{name}{path}"} if APIS[name].keyed else {}
-        headers = {"Authorization": f"Bearer {name}"}
-        job = client.submit_job(url=apis.urls[name] + path, method="POST", headers=headers, **key)
+        key = {"Idempotency-Key": f"{name}{path}"} if APIS[name].keyed else {}
+        headers = {"Authorization": f"Bearer {name}", **key}
+        job = client.submit_job(url=apis.urls[name] + path, method="POST", headers=headers)
         number += 1
         try:
             ends[name + path] = client.wait(job["job_id"], timeout=_WAIT_S).reason

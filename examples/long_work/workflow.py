@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 import time
 from typing import Any
+from urllib.parse import urlsplit
 
 from ezthrottle_provider import EZThrottle
 
@@ -21,14 +22,15 @@ def workflow(url: str) -> dict[str, Any]:
     """The first step, which contains all others."""
     job: dict[str, Any] = {}
     for number in range(STEPS, 0, -1):
-        # Without a key, nobody could tell whether a step was done when the program was killed, and the rest would wait.
         key = f"workflow, step {number}"
         job = {"url": f"{url}/steps/{number}", "method": "POST", "idempotent_key": key, "on_success": job or None}
     return job
 
 
 def main(url: str) -> None:
-    with EZThrottle(store="sqlite:///workflow.db", allow_private=True, rps=20) as client:
+    # The API honours Idempotency-Key. Otherwise a step that is under way at a kill would fail.
+    destinations = {urlsplit(url).netloc: {"idempotent": True}}
+    with EZThrottle(store="sqlite:///workflow.db", allow_private=True, rps=20, destinations=destinations) as client:
         for step in client.list("failed"):  # when it was run before; the steps after it have not begun
             client.retry(step.job_id)
         client.submit_job(**workflow(url))  # only once, as its key is known afterwards

@@ -13,7 +13,7 @@ import litellm
 
 from ezthrottle_provider import Throttle
 
-throttle = Throttle(rps=10, redis_url=os.environ.get("REDIS_URL"))  # without Redis: for this process
+throttle = Throttle(rps=10, repeatable=True, redis_url=os.environ.get("REDIS_URL"))  # without Redis: for this machine
 
 
 def complete(model, messages, *, api_key, api_base="https://api.openai.com/v1"):

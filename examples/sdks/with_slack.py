@@ -2,8 +2,8 @@
 
 Use it:   copy this file, and create `Slack(token)` instead of `WebClient(token)`
 
-All requests of a WebClient go through one method. It is private to slack_sdk, and tested with version 3. A file is
-sent again in full.
+All requests of a WebClient go through one method. It is private to slack_sdk, and tested with version 3. It gets the
+whole request as bytes, so it is repeatable, also with a file.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from slack_sdk import WebClient
 
 from ezthrottle_provider import Throttle
 
-throttle = Throttle(rps=10, redis_url=os.environ.get("REDIS_URL"))  # without Redis: for this process
+throttle = Throttle(rps=10, repeatable=True, redis_url=os.environ.get("REDIS_URL"))  # without Redis: for this machine
 
 
 class Slack(WebClient):
-    def _perform_urllib_http_request(self, *, url, args):
-        return throttle.call(url, partial(super()._perform_urllib_http_request, url=url, args=args), key=self.token)
+    def _perform_urllib_http_request_internal(self, url, req):
+        return throttle.call(url, partial(super()._perform_urllib_http_request_internal, url, req), key=self.token)

@@ -24,6 +24,8 @@ _PLACEHOLDER: Final = re.compile(r"\{\w+(?::\w+)?\}|<(?:\w+(?:\([^()]*\))?:)?\w+
 _WILDCARD: Final = re.compile(r"[*?]|\[.*\]")
 # A placeholder, with the plain text that separates it from the next one in its segment.
 _SEGMENT_IN_REGEX: Final = re.compile(rf"{SEGMENT}(?:((?:\\.|[^{SEGMENT}/\\().*\[])*)(?={SEGMENT}))?")
+# A star, with the plain text that separates it from a placeholder in its last segment.
+_STAR_IN_REGEX: Final = re.compile(rf"(?<!\\)\.\*\??((?:\\.|[^{SEGMENT}/\\().*\[])*)(?={SEGMENT})")
 # This stands for the text of a wildcard. Only a ``*`` matches it.
 _ANY_TEXT: Final = "\x02"
 _MARKS: Final = ("*", SEGMENT)
@@ -48,7 +50,8 @@ def regex_of(glob: str, segment_character: str = "[^/]") -> str:
         # The text after a placeholder is taken where it first occurs: the next placeholder can take any rest.
         return f"(?>{segment_character}+?{run[1]})" if run[1] is not None else f"{segment_character}+"
 
-    return _SEGMENT_IN_REGEX.sub(replace, translate(glob)[:-2])
+    regex = _STAR_IN_REGEX.sub(lambda run: f"(?:.*?/)??(?>[^/]*?{run[1]})", translate(glob)[:-2])
+    return _SEGMENT_IN_REGEX.sub(replace, regex)
 
 
 class PathSet:

@@ -6,11 +6,11 @@ from contextlib import suppress
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.internal.private_files import read_own, write_own
+from ezthrottle_provider.internal.running_tests import is_test_process
 from ezthrottle_provider.sharing.local_app import LocalApp
 
 from .quotas.ledger_file import file_of, lasting_secret
 from .servers.dispatcher import THIS_SERVER
-from .servers.traffic import is_test_process
 from .servers.worker_count import detect_process_count
 
 

@@ -6,6 +6,7 @@ import atexit
 import logging
 import os
 import sys
+import threading
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -47,12 +48,25 @@ def call_at_exit(callback: Callable[[], object]) -> None:
     handler = ExitHandler(callback)
     atexit.unregister(handler)
     atexit.register(handler)
+    call_at_celery_exit(handler)
 
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is not None and multiprocessing.parent_process() is not None:
         from multiprocessing.util import Finalize
 
         Finalize(None, handler, exitpriority=0)
+
+
+def call_at_celery_exit(callback: Callable[[], object]) -> None:
+    """Call a function when a child of a Celery worker ends, which runs no exit handlers. Idempotent."""
+    signals = sys.modules.get("celery.signals")
+    if signals is not None:
+        signals.worker_process_shutdown.connect(lambda **_: callback(), weak=False, dispatch_uid=callback)
+
+
+def is_last_thread() -> bool:
+    """Return whether the process ends now. ``multiprocessing`` calls exit handlers before it waits for threads."""
+    return all(thread.daemon for thread in threading.enumerate() if thread is not threading.current_thread())
 
 
 def weak_callback[**P](method: Callable[P, object]) -> Callable[P, None]:

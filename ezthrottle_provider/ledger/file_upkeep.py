@@ -1,13 +1,7 @@
-"""The housekeeping of the ledger's file: it deletes what has expired, and moves the write-ahead log into the file.
-
-SQLite before 3.51.3 can corrupt a file if a writer starts the log anew just while a checkpoint begins
-(https://sqlite.org/wal.html#walresetbug). A writer does that only if all of the log is in the file. So checkpoints take
-turns, and each first writes something itself.
-"""
+"""The housekeeping of the ledger's file: it deletes what has expired, and moves the write-ahead log into the file."""
 
 from __future__ import annotations
 
-import os
 import sqlite3
 import threading
 import time
@@ -15,17 +9,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from ezthrottle_provider.internal.private_files import try_lock
-
 from . import file_limits
-from .file_connection import connect
+from .file_connection import checkpoint, connect
 from .file_format import read_about
 from .usage import first_kept_month, month_start
 
 _CHECKPOINT_EVERY_S: Final = 5.0  # what a power failure can lose
 _CHECKPOINT_EVERY_WRITES: Final = 1_000
-# A log that is written without a pause never starts anew. Beyond this size, writers wait for that.
-_MAX_LOG_PAGES: Final = 20_000
 _BUSY_TIMEOUT_S: Final = 0.05
 _SWEEP_EVERY_S: Final = 60.0
 _SWEPT_ROWS: Final = 500  # at a time, so that the file is locked for about a millisecond
@@ -111,28 +101,14 @@ class Upkeep:
         self.writes = 0
         self._checkpoint_at = time.monotonic()
 
-        # SQLite has no locks on this file, so closing it drops none.
-        with (
-            self._lock,
-            suppress(OSError, sqlite3.Error),
-            Path(f"{os.path.realpath(self._path)}-wal").open("rb") as log,
-        ):
-            if try_lock(log.fileno()):
-                self._checkpoint_locked(self._path)
+        with self._lock, suppress(OSError, sqlite3.Error):
+            if self._db is None:
+                self._db = connect(self._path, _BUSY_TIMEOUT_S)
+            self._db.execute("PRAGMA synchronous = NORMAL")
+            checkpoint(self._db, self._path, self.write)
 
     def close(self) -> None:
         with self._lock:
             db, self._db = self._db, None
             if db is not None:
                 db.close()
-
-    def _checkpoint_locked(self, path: Path) -> None:
-        if self._db is None:
-            self._db = connect(path, _BUSY_TIMEOUT_S)
-        self._db.execute("PRAGMA synchronous = NORMAL")
-
-        self.write(self._db)
-        _, pages, _ = self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        if pages > _MAX_LOG_PAGES:
-            self.write(self._db)
-            self._db.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()

@@ -152,7 +152,8 @@ async def test_nothing_without_a_key_reaches_the_upstream(harness: GatewayHarnes
 async def test_headers_and_bodies_have_limits(harness: GatewayHarness) -> None:
     gateway = await harness.gateway((upstream := await harness.upstream()).url)
     assert 431 == await gateway.status("/", "X-Long: " + "a" * 70_000)
-    assert b"" == await gateway.raw(b"GET / HTTP/1.1\r\nX-Endless: " + b"a" * 200_000)
+    # The reset of the connection may overtake the response.
+    assert (await gateway.raw(b"GET / HTTP/1.1\r\nX-Endless: " + b"a" * 200_000))[:12] in (b"", b"HTTP/1.1 431")
     assert 413 == await gateway.status("/", f"Content-Length: {2**20 + 1}", method="POST")
     assert not upstream.requests
     body = b"%x\r\n" % 2**21 + bytes(2**20 + 1)

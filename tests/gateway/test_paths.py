@@ -27,7 +27,7 @@ async def test_a_path_is_exempt_only_if_each_reading_is(harness: GatewayHarness)
     gateway = await harness.gateway(
         (await harness.upstream()).url, config={"routes": [{"path": "/*", "quota": "1/hour"}]}
     )
-    expected = {"/": 200, "/health%2Fa": 429, "/health;a": 429, "//health/a": 429, "/health/a%2Fb": 200}
+    expected = {"/": 200, "/health%2Fa": 429, "/health;a": 429, "//health/a": 429, "/health": 200}
     assert expected == {path: await gateway.status(path) for path in expected}
 
 

@@ -12,7 +12,7 @@ from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
 from starlette.routing import Match
 
-from ezthrottle_provider import Customer, set_customer, take_quota
+from ezthrottle_provider import ConfigError, Customer, set_customer, take_quota
 from starlette_ezthrottle import FairQueueMiddleware, policy
 
 pytestmark = [pytest.mark.unit, pytest.mark.slow]
@@ -223,15 +223,15 @@ def test_dry_run_reports_the_quota_and_rejects_nothing(caplog):
     assert "would have rejected" in caplog.text
 
 
-def test_quota_that_the_middleware_cannot_find_is_reported(caplog):
+def test_quota_that_the_middleware_cannot_find_is_an_error():
     app = make_app()
 
     @app.get("/a")
     async def by_hand(request: Request):
         await policy(quota="1/hour")(request)
 
-    get(app, "/a", "/a")
-    assert 1 == caplog.text.count("by_hand, because the middleware did not find it")
+    with pytest.raises(ConfigError, match=r"by_hand.*because the middleware did not find it"):
+        get(app, "/a")
 
 
 @pytest.mark.parametrize("options", [{"quota": "often"}, {"strategy": "moving-window"}, {"quota_statuses": [401]}])

@@ -64,7 +64,7 @@ WAYS = {
     "a tier's concurrency": Way(tier(max_concurrent=2), at_once=True),
     "a tier in other letters": Way({"tiers": {"free": {"quota": "2/year"}, "pro": {}}}, plan={"tier": "FREE"}),
     "a misspelt tier's quota": Way({"tiers": {"free": {"quota": "2/year"}, "pro": {}}}, plan={"tier": "fre"}),
-    "a misspelt tier's rate": Way({"tiers": {"free": RATE, "pro": {"rps": 99}}}, plan={"tier": "fre"}),
+    "a misspelt tier's rate": Way({"tiers": {"free": RATE, "pro": {"rps": 99, "burst": 9}}}, plan={"tier": "fre"}),
     "a listed customer's quota": Way({"customers": {"acme": {"quota": "2/year"}}}),
     "the file beside the app": Way(file='[inbound.tiers.default]\nquota = "2/year"'),
     "a route's quota": Way(routes(NARROW | {"quota": "2/year"})),

@@ -80,7 +80,7 @@ def test_exempt_paths_nested_calls_and_the_off_switch_are_respected(tmp_path):
     nested = site.send("flood", {}).json
     send_flood(site.send)
 
-    assert 200 == site.send("flood", waited(), "/health").status_code
+    assert 200 == site.app.test_client().get("/health", headers=waited(), buffered=True).status_code
     assert 200 == site.send("flood", {**waited(), **nested}).status_code
     assert 429 == site.send("flood", waited()).status_code
     site.provider.off()

@@ -254,7 +254,7 @@ def test_the_report_warns_after_a_failover_to_a_replica_that_lags(site: Site) ->
             group.primary.ask("CLIENT", "KILL", "TYPE", "replica")
             serve()
             # The Sentinel promotes no replica that has been cut off for seconds, so there is no time for a command.
-            [day, *_] = group.replica.ask("KEYS", "*:day:*")
+            [day, *_] = group.replica.ask("KEYS", "*:usage:20??-??")
             until(lambda: group.primary.ask("HVALS", day) != group.replica.ask("HVALS", day))
 
             group.fail_over()

@@ -21,6 +21,7 @@ MISSING: Final = object()
 # The changelog says what has become of each of these warnings.
 RETIRED: Final = [f"W{number:03}" for number in (1, 2, 4, 5, 6, 11, 12, 14, 15, 17, 18, 19, 26, 28, 34, 37, 43, 44, 45)]
 RETIRED.extend(f"W{number:03}" for number in (47, 48, 50, 51, 53, 66, 68, 70))
+RETIRED.append("ezthrottle.W005")
 
 
 @pytest.fixture(scope="module")

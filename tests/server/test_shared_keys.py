@@ -116,7 +116,7 @@ def test_a_server_that_restarts_together_with_redis_keeps_its_keys(deployment: D
 
     lose_data()
     without_a_copy = deployment.keyring("new server")
-    assert accepts(without_a_copy, leaked_key), "the control"
+    assert not accepts(without_a_copy, new_key), "the control"
 
     for server in (deployment.keyring("server"), without_a_copy):
         assert [False, True] == [accepts(server, leaked_key), accepts(server, new_key)]

@@ -48,7 +48,7 @@ def test_the_later_app_starts_only_with_a_namespace(configure, own_server, monke
             assert "" == error_at_start(configure("blog"))
 
     monkeypatch.delenv("EZTHROTTLE_NAMESPACE")
-    assert "" == error_at_start(configure("blog"))
+    until(lambda: not error_at_start(configure("blog")))
 
 
 @pytest.mark.parametrize("command", [WAITRESS, f"{GUNICORN} -k gunicorn_ezthrottle.FairWorker"])

@@ -13,7 +13,7 @@ from ipaddress import ip_network
 from typing import Any, Final
 
 from ezthrottle_provider.config import InboundConfig
-from ezthrottle_provider.inbound.servers.traffic import is_test_run
+from ezthrottle_provider.internal.running_tests import is_test_run
 
 from .client_address import CLIENT_HEADERS, Address, ClientAddress
 

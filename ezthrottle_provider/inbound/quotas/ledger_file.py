@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import stat
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Final
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.internal.private_files import current_user, read_own, state_folder, write_own
+from ezthrottle_provider.internal.running_tests import starting_test
 from ezthrottle_provider.sharing.app_identity import absolute, digest, home_of
 
 TEST_SUFFIX: Final = ".test-ledger"
@@ -25,8 +25,8 @@ def file_of(config: InboundConfig) -> Path | None:
     app = f"{config.namespace}.{'all' if is_named else digest(home_of(absolute('.')))}"
     # Other users may be able to create files in the folder above.
     temporary = state_folder(config.state_dir) / f"ezthrottle-usage-{current_user()}"
-    if test := _test_that_started_this():
-        paths = [temporary / f"ezthrottle-{app}.{test}{TEST_SUFFIX}"]
+    if test := starting_test():
+        paths = [temporary / f"ezthrottle-{app}.{digest(test)}{TEST_SUFFIX}"]
     else:
         folders = [temporary] if config.state_dir else [*_lasting_folder(), temporary]
         paths = [folder / f"{app}.db" for folder in folders]
@@ -60,21 +60,3 @@ def _lasting_folder() -> list[Path]:
     """A temporary folder may be emptied at a reboot, and with systemd's ``PrivateTmp`` at each restart."""
     base = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))  # noqa: PTH111 - no error
     return [base / "ezthrottle"] if base.is_absolute() else []
-
-
-def _test_that_started_this() -> str:
-    """Return a name for the test and its run if pytest has started this process, such as a server, or else ""."""
-    test = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]
-    return test and digest(f"{_pytest_process()} {test}")
-
-
-def _pytest_process() -> str:
-    """Return the id and the starting time of the nearest pytest above this process. Only Linux tells that."""
-    process = os.getppid()
-    with suppress(OSError):
-        while True:
-            fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
-            if re.search(rb"py\.?test[^/\0]*(/__main__\.py)?\0", Path(f"/proc/{process}/cmdline").read_bytes()):
-                return f"{process} {int(fields[19])}"
-            process = int(fields[1])
-    return str(os.getppid())

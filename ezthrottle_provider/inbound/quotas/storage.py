@@ -26,8 +26,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.inbound.servers.dispatcher import THIS_SERVER
-from ezthrottle_provider.inbound.servers.traffic import is_from_server, is_test_process
+from ezthrottle_provider.inbound.servers.traffic import is_from_server
 from ezthrottle_provider.internal.private_files import configured_folder, make_folder, read_own, remove_abandoned
+from ezthrottle_provider.internal.running_tests import is_test_process
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
 from ezthrottle_provider.ledger.steps import Count, Entry

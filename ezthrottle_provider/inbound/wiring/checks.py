@@ -15,7 +15,7 @@ from ezthrottle_provider.inbound.probes import is_probe
 from ezthrottle_provider.inbound.provider_core import ProviderCore
 from ezthrottle_provider.inbound.routes import RoutePolicy, strip_prefix
 from ezthrottle_provider.inbound.scope import Scope
-from ezthrottle_provider.inbound.servers.traffic import is_test_run
+from ezthrottle_provider.internal.running_tests import is_test_run
 
 from .app_views import APPS
 from .missing_middleware import THIS_PROCESS

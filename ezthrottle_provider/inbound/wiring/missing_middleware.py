@@ -23,7 +23,8 @@ from ezthrottle_provider.errors import limit_without_effect
 from ezthrottle_provider.inbound.app_layers import global_apps, mounted_apps, pending_queues
 from ezthrottle_provider.inbound.provider_core import ProviderCore
 from ezthrottle_provider.inbound.scope import WSGI_TICKET, scope_or_environ
-from ezthrottle_provider.inbound.servers.traffic import is_from_server, is_test_run
+from ezthrottle_provider.inbound.servers.traffic import is_from_server
+from ezthrottle_provider.internal.running_tests import is_test_run
 
 # Without a known server, it takes this many requests over this long. A script that calls a view sends fewer.
 _MIN_REQUESTS: Final = 20

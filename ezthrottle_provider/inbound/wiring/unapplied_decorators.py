@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ezthrottle_provider.errors import limit_without_effect
-from ezthrottle_provider.inbound.servers.traffic import is_from_server, is_test_run
+from ezthrottle_provider.inbound.servers.traffic import is_from_server
+from ezthrottle_provider.internal.running_tests import is_test_run
 
 from .missing_middleware import REMEDIES, is_enabled
 

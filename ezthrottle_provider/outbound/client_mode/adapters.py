@@ -44,7 +44,7 @@ def _pacer_for(settings: Settings, redis_url: str | None) -> Pacer:
     # Destinations without limits are in the cache key too, unless none has any: they exempt a host from a wildcard.
     has_limits = any(any(rate[1:]) for rate in rates)
     totals = tuple((to.rps_total, tuple(to.budget_total)) for to in config.destinations.values())
-    cache_key: Hashable = (redis_url, config.rps, config.burst, rates if has_limits else ())
+    cache_key: Hashable = (redis_url, config.namespace, config.rps, config.burst, rates if has_limits else ())
     if any(map(any, totals)) or any(to.max_concurrent_total for to in config.destinations.values()):
         cache_key = (redis_url, config.rps, config.burst, rates, totals, config.namespace)
 
@@ -61,7 +61,7 @@ def _pacer_for(settings: Settings, redis_url: str | None) -> Pacer:
 class AdapterCore:
     """The state of one adapter: its settings, pacer, retry budgets and host guard.
 
-    Rate limits are shared by all clients in the process, and with ``redis_url`` across processes. ``options`` are the
+    Rate limits are shared by the app's processes on this machine, or with ``redis_url`` on all. ``options`` are the
     keys of ``[outbound]`` that concern destinations; ``config`` is a file or mapping with that section.
     """
 

@@ -91,14 +91,13 @@ class KeptSlot:
 class ClientTurn(Turn):
     """A turn that also retries after network errors, and can leave its slot to a response.
 
-    If the destination is configured as ``idempotent``, every attempt carries the same generated Idempotency-Key, unless
+    If the destination is ``idempotent``, every attempt carries the same generated Idempotency-Key, unless
     the application set one. The application's own retry would get another key, so such a request is also repeated after
     a timeout. The ``limits`` of its waiting come from ``AdapterCore.wait_limits``.
     """
 
     def __init__(self, core: AdapterCore, job: Job, binding: ClientBinding, limits: WaitLimits) -> None:
-        # Any non-empty ``idempotent_key`` tells ``decide_retry`` that the request is safe to repeat.
-        job = structs.replace(job, user_id=binding.user, idempotent_key="given" if job.has_idempotency_header else "")
+        job = structs.replace(job, user_id=binding.user, has_own_key=job.has_idempotency_header)
         rewind = _rewinder_of(binding)
         super().__init__(core, job, cost=binding.cost, limits=limits, rewind=rewind)
         self._binding = binding
@@ -111,6 +110,9 @@ class ClientTurn(Turn):
         if self._has_added_key:
             binding.headers["Idempotency-Key"] = key
             self._is_keyed = True
+
+    def _may_repeat(self) -> bool:
+        return self._destination.may_repeat(self._job)
 
     @contextmanager
     def retrying(self) -> Iterator[None]:
@@ -158,7 +160,7 @@ class ClientTurn(Turn):
 
     def record_tokens(self, usage: TokenUsage | None) -> Cost:
         """Correct the budgets by the usage that the response has reported, and return it by unit."""
-        used = cost_of_usage(usage)
+        used = cost_of_usage(usage) if self.shows_own_usage else {}
         self._correct_budgets(used)
         return used
 

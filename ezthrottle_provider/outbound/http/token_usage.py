@@ -20,6 +20,8 @@ _FORMATS: Final = (
     (("prompt_n", "cache_n"), ("predicted_n",)),  # llama.cpp
 )
 COUNT_FIELDS: Final = frozenset(name for inputs, outputs in _FORMATS for name in inputs + outputs)
+# The usage of such an ``object`` is that of work which the API does apart from any request.
+EARLIER_WORK: Final = ("batch",)
 # An event that has none of these is not decoded.
 _MARKERS: Final = (b'okens"', b'TokenCount"', b'eval_count"', b'prompt_n"')
 # An event ends at a blank line, or at the start of the next JSON line.
@@ -97,6 +99,7 @@ class UsageReader:
 def _counts_in(text: str) -> Iterator[tuple[str, int]]:
     """Yield an event's counts. A "usage" elsewhere than where APIs put it is content, such as a tool's argument."""
     events = _objects(_decode(_SSE_FRAMING.sub("", text)))
+    events = [event for event in events if event.get("object") not in EARLIER_WORK]
     # SGLang answers a list of prompts with a list of results, each with its own counts.
     if results := _objects([event.get("meta_info") for event in events]):
         for name in ("prompt_tokens", "completion_tokens"):

@@ -118,6 +118,9 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
     brief: bool = False  # submitted through a server's ``POST /jobs``: its webhooks use that API's short payload
     relayed: bool = False  # submitted to a server's ``/proxy``: any first response but an overload is its outcome
     once: _Name = ""  # a token that deduplicates a submission which the client may have to resend
+    has_own_key: bool = False  # its submitter has set the Idempotency-Key header, and so knows that the API honours it
+    has_deadline_timer: bool = False  # it fails at ``execute_before`` even if its turn has not come
+    is_in_doubt: bool = False  # an earlier attempt may have had its effect; before any attempt: its submitter's own
 
     def __repr__(self) -> str:
         # The other fields may hold secrets.
@@ -138,7 +141,8 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Whether its outcome can finish another job, or another job's outcome can finish it (``workflows.py``)."""
         if self.execution_mode == "race" and len(self.regions) > 1:
             return True
-        return self.stands_in or self.fallback_job is not None or self.on_failure_timeout_ms is not None
+        has_timer = self.on_failure_timeout_ms is not None or self.has_deadline_timer
+        return self.stands_in or self.fallback_job is not None or has_timer
 
     @property
     def needs_v2_api(self) -> bool:
@@ -149,9 +153,14 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return any(job.needs_v2_api for job in follow_ups if job)
 
     @property
+    def is_idempotent(self) -> bool:
+        """Whether two such requests have the effect of one, at any API (RFC 9110, 9.2.2). So have two webhooks."""
+        return self.method in _IDEMPOTENT_METHODS or bool(self.delivers)
+
+    @property
     def repeatable(self) -> bool:
-        """Whether the request is safe to repeat when its outcome is unknown (RFC 9110, 9.2.2)."""
-        return self.method in _IDEMPOTENT_METHODS or bool(self.idempotent_key or self.delivers)
+        """Whether the request is safe to repeat when its outcome is unknown, whatever its destination's settings."""
+        return self.is_idempotent or self.has_own_key
 
     @property
     def has_idempotency_header(self) -> bool:
@@ -159,8 +168,8 @@ class Job(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return any(name.lower() == "idempotency-key" for name, _ in self.headers)
 
     def can_hedge(self, idempotent: bool) -> bool:
-        """Return whether two attempts may be in flight at once. ``idempotent``: the API honours Idempotency-Key."""
-        deduplicates = idempotent or bool(self.idempotent_key)
+        """Return whether two attempts may be in flight at once. ``idempotent``: its destination allows a repeat."""
+        deduplicates = idempotent or self.has_own_key
         return self.method in _HEDGEABLE_METHODS or (deduplicates and self.method in KEYED_METHODS)
 
     def with_idempotency_header(self, random_bits: Callable[[], int] = lambda: secrets.randbits(63)) -> Job:

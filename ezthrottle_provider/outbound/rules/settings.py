@@ -33,8 +33,11 @@ from .ratelimit.scopes import DEFAULT_RULE, FORMER_RULE, KeyRule, find_api_key, 
 from .retry.classify import Judge
 
 _DEFAULT_ENTRY = DestinationEntry()
+_OWN_KEYS = ("store", "grace")  # of a client, whoever sends its jobs
 # Unless these keys are set, the digests leave them out, and so equal those of 0.9.0 during a deploy.
-_UNSET_NEWER_API_KEYS = re.compile(rb',"(?:body|part_rps|query_cost|per_address)":(?:""|null|false)')
+_UNSET_NEWER_API_KEYS = re.compile(
+    rb',"(?:body|part_rps|query_cost|per_address|stream|idempotent|harmless)":(?:""|null|false)'
+)
 _UNSET_NEWER_OPTIONS = re.compile(rb',"(?:key_header|burst|rps_total|budget_total)":(?:""|null|\[\])')
 
 
@@ -45,7 +48,7 @@ class DestinationSettings:
     rate: RateSettings
     max_concurrent_total: int | None  # requests in flight across all API keys; None: no limit
     per_user: bool  # each user has a separate rate limit
-    idempotent: bool  # the API honours Idempotency-Key
+    idempotent: bool  # the API honours Idempotency-Key, by the config or by its profile
     timeout_s: float
     limits_per: tuple[str, ...] = ()  # what the API limits separately: "model", "path", ...
     budgets: tuple[BudgetAmount, ...] = ()
@@ -60,6 +63,16 @@ class DestinationSettings:
     key_rule: KeyRule = DEFAULT_RULE  # whose limit a request counts against
     is_split: bool = False  # a key or user may have several limits, by ``limits_per`` or as a known API has them
     is_per_address: bool = False  # the API counts all keys together, by the caller's IP address
+    is_declared_idempotent: bool = False  # by the config
+    harmless: str = ""  # as in ``ApiEntry``
+
+    def has_effect(self, job: Job) -> bool:
+        """Return whether a request does something that must not be done twice, as by two providers."""
+        return _has_effect(job, self.harmless)
+
+    def may_repeat(self, job: Job) -> bool:
+        """Return whether a request may be sent here again if its outcome is unknown."""
+        return self.idempotent or job.has_own_key or not self.has_effect(job)
 
     def limit_name(self, key: str, account: str) -> str:
         """Return the name of the limit that the jobs of a queue count against."""
@@ -111,6 +124,16 @@ class Settings:
         encoded["destinations"] = _UNSET_NEWER_OPTIONS.sub(b"", encoded["destinations"])
         return {name: hashlib.sha256(value).hexdigest() for name, value in encoded.items()}
 
+    def chosen_digests(self) -> dict[str, str]:
+        """Like ``digests``, for each value that is not the default, by a path such as ``chosen tiers pro weight``."""
+        encode = msgspec.json.Encoder(enc_hook=_distinctive, order="deterministic").encode
+        chosen = _chosen_values(self.config, "")
+        return {
+            "chosen " + path: hashlib.sha256(encode(value)).hexdigest()
+            for path, value in chosen
+            if path not in _OWN_KEYS
+        }
+
     def on_receiver_paused(self) -> Callable[..., Any] | None:
         """Return the application's callback for paused webhook receivers, if one is configured."""
         return _resolve_callable(self.config.on_receiver_paused, "on_receiver_paused")
@@ -118,6 +141,10 @@ class Settings:
     def entry(self, origin: str) -> DestinationEntry:
         """Return the config entry of an origin, without importing the functions that it names."""
         return next(self._matching_entries(origin), _DEFAULT_ENTRY)
+
+    def has_effect(self, job: Job) -> bool:
+        """Return ``DestinationSettings.has_effect``, without importing the functions that the config names."""
+        return _has_effect(job, self.apis.for_origin(job.origin).harmless)
 
     def key_rule(self, origin: str) -> KeyRule:
         """Return whose limit a request to an origin counts against."""
@@ -242,7 +269,7 @@ class Settings:
             max_concurrent_total=entry.max_concurrent_total,
             # For webhooks, each receiver counts as a user.
             per_user=deliveries or entry.key_scope == "user",
-            idempotent=entry.idempotent,
+            idempotent=entry.idempotent or api.idempotent,
             timeout_s=entry.timeout or config.timeout,
             limits_per=entry.limits_per,
             budgets=budgets,
@@ -258,6 +285,8 @@ class Settings:
             key_rule=FORMER_RULE if deliveries else self.key_rule(origin),
             is_split=bool(entry.limits_per) or is_split_by_api,
             is_per_address=api.per_address and not entry.limits_per,
+            is_declared_idempotent=entry.idempotent,
+            harmless=api.harmless,
         )
 
 
@@ -266,6 +295,10 @@ class _Weights(dict[str, Weight]):
 
     def __missing__(self, tier: str) -> Weight:
         return self["default"]
+
+
+def _has_effect(job: Job, harmless: str) -> bool:
+    return not (job.is_idempotent or (harmless and re.fullmatch(harmless, urlsplit(job.url).path)))
 
 
 def _rate_of(
@@ -292,6 +325,23 @@ def _comparable(value: Any) -> object:
     if isinstance(value, Mapping):
         return dict(value)
     return getattr(value, "__qualname__", type(value).__qualname__)
+
+
+def _distinctive(value: Any) -> object:
+    """Like ``_comparable``, but two functions of one name, such as lambdas, differ if their texts do."""
+    constants = getattr(getattr(value, "__code__", None), "co_consts", ())
+    return _comparable(value), [text for text in constants if isinstance(text, str)]
+
+
+def _chosen_values(table: Any, prefix: str) -> Iterator[tuple[str, object]]:
+    defaults = type(table)()
+    for key in fields(table):
+        value = getattr(table, key.name)
+        if isinstance(value, Mapping):
+            for name, entry in value.items():
+                yield from _chosen_values(entry, f"{prefix}{key.name} {name} ")
+        elif value != getattr(defaults, key.name):
+            yield prefix + key.name, value
 
 
 def _resolve_callable(function: str | Callable[..., Any] | None, key: str) -> Callable[..., Any] | None:

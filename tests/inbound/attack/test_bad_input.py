@@ -108,7 +108,7 @@ configs = st.fixed_dictionaries(
             ]
         ),
         "routes": st.sampled_from(
-            [[], [{"path": "/*", "hold": "first-byte", "cost": 1e6}, {"path": "*", "hold": "none"}]]
+            [[], [{"path": "/x*", "hold": "first-byte", "cost": 1e6}, {"path": "*", "hold": "none"}]]
         ),
     }
 )

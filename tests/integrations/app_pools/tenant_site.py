@@ -165,7 +165,7 @@ def configure():
     if os.environ.get("SITE_CACHE"):
         update, fetch = (f"django.middleware.cache.{name}CacheMiddleware" for name in ("Update", "FetchFrom"))
         middleware += [update, fetch]
-    options = {"state_dir": str(Path.cwd()), "clock": CLOCK, "max_concurrent": 1, "max_wait": 120}
+    options = {"state_dir": str(Path.cwd()), "clock": CLOCK, "max_concurrent": 1, "max_wait": 120, "exempt": ["/-/*"]}
     settings.configure(
         SECRET_KEY="s" * 50,
         ALLOWED_HOSTS=["*"],

@@ -94,8 +94,8 @@ class App:
                 config["customers"] = {name: {"tier": tier_name, **setup.quota} for name in CUSTOMERS}
             case "route":
                 config["routes"] = [{"path": LIMITED, **setup.quota}, {"path": "/api/*", "cost": 2}]
-            case "hidden route":
-                config["routes"] = [{"path": "/api/*", "cost": 2}, {"path": LIMITED, **setup.quota}]
+            case "another route":
+                config["routes"] = [{"path": "/api/unused", **setup.quota}, {"path": "/api/*", "cost": 2}]
         return config
 
     def has_policy(self, route):

@@ -14,7 +14,7 @@ OTHER = "/api/other"
 FAILURE = 404
 
 _NAMING = ("set_customer", "resolve")
-_ON_A_ROUTE = ("route", "hidden route", "view")
+_ON_A_ROUTE = ("route", "view")
 
 
 @dataclass(frozen=True, kw_only=True)

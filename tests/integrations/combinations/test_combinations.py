@@ -51,10 +51,6 @@ def test_runs_statuses_headers_metrics_log_and_usage_agree_with_the_model(framew
 
     with App(setup).serve(**store_options(setup, store_server)) as app:
         app.provider.hooks.add(PrometheusHook(registry=registry))
-        if setup.place == "hidden route":
-            app.send(draw_request(random))
-            assert LIMITED in caplog.text, setup
-            return
 
         for number in range(REQUESTS):
             request = draw_request(random)
@@ -73,8 +69,7 @@ def test_runs_statuses_headers_metrics_log_and_usage_agree_with_the_model(framew
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_a_request_that_outlasts_its_period_neither_blocks_nor_enlarges_the_next(framework, seed):
     setup = draw_setup(framework, Random(f"{framework} {seed}"))
-    place = "route" if setup.place == "hidden route" else setup.place
-    setup = replace(setup, place=place, amount=3, unit="requests", redis=False)
+    setup = replace(setup, amount=3, unit="requests", redis=False)
     clock = FakeClock(100.0)
     request = Request("anna", LIMITED, FAILURE)
 
@@ -97,7 +92,7 @@ def test_a_request_that_outlasts_its_period_neither_blocks_nor_enlarges_the_next
 def test_a_pause_stops_only_its_customer_and_uses_no_quota(framework, seed, store_server):
     random = Random(f"pause {framework} {seed}")
     setup = draw_setup(framework, random)
-    while not setup.has_names or setup.place == "hidden route":
+    while not setup.has_names:
         setup = draw_setup(framework, random)
     model = Model(setup)
 
@@ -143,7 +138,7 @@ def test_another_process_reads_and_refunds_usage_and_a_restart_keeps_it(framewor
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_control_a_quota_without_effect_disagrees_with_the_model(framework):
-    setup = replace(draw_setup(framework, Random(0)), place="hidden route", failures_only=False)
+    setup = replace(draw_setup(framework, Random(0)), place="another route", failures_only=False)
     model = Model(setup)
     requests = [Request("anna", LIMITED, 200)] * (setup.amount + 1)
 

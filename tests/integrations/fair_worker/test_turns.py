@@ -89,9 +89,9 @@ def test_a_shared_queue_has_one_place_in_line(gunicorn):
     assert 17 <= order_of(server, requests)[5:45].count("pro") <= 23
 
 
-@pytest.mark.parametrize(("app", "path"), [("wsgi", "/health"), ("flask", "/free"), ("django", "/free")])
+@pytest.mark.parametrize(("app", "path"), [("wsgi", "/free"), ("flask", "/free"), ("django", "/free")])
 def test_an_exempt_request_does_not_wait_behind_its_own_customer(gunicorn, app, path):
-    server = gunicorn(app=app, trust_keys=True, max_queue=100)
+    server = gunicorn(app=app, trust_keys=True, max_queue=100, exempt=[path] if app == "wsgi" else [])
     for _ in range(2):
         server.get(path, "flood")
     server.hold()

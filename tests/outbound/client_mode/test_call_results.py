@@ -34,7 +34,7 @@ class BusyError(Exception):
 @pytest.fixture
 def throttle() -> Throttle:
     adapters._pacers.clear()
-    return Throttle(max_wait=10, destinations=DESTINATIONS)
+    return Throttle(max_wait=10, repeatable=True, destinations=DESTINATIONS)
 
 
 class Api:

@@ -45,7 +45,7 @@ ANSWER = {
 @pytest.fixture
 def throttle() -> Throttle:
     adapters._pacers.clear()
-    return Throttle(rps=1_000, max_wait=10)
+    return Throttle(rps=1_000, max_wait=10, repeatable=True)
 
 
 def with_urllib(url):

@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -199,10 +200,11 @@ def test_post_is_retried_after_connection_refused(monkeypatch: pytest.MonkeyPatc
 
 
 @contextmanager
-def two_processes(*arguments: str) -> Iterator[Callable[[], list[int]]]:
+def two_processes(*arguments: str, machines=None) -> Iterator[Callable[[], list[int]]]:
     """Start two client processes. Yield a function that waits for them and returns all their status codes."""
     command = [sys.executable, "-m", "tests.outbound.sdk_apis", *arguments]
-    processes = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(2)]
+    environments = [machines and os.environ | {"TMPDIR": tempfile.mkdtemp(dir=machines)} for _ in range(2)]
+    processes = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=one) for one in environments]
     try:
         yield lambda: [int(status) for process in processes for status in process.communicate(timeout=60)[0].split()]
     finally:
@@ -245,8 +247,8 @@ def test_no_request_fails_when_redis_is_killed(destination: API, own_server: Own
 
 
 @pytest.mark.timed
-def test_control_two_processes_without_redis_exceed_the_rate(destination: API) -> None:
-    with two_processes(destination.url, "120", str(RPS)) as statuses:
+def test_control_two_processes_on_two_machines_exceed_the_rate(destination: API, tmp_path) -> None:
+    with two_processes(destination.url, "120", str(RPS), machines=tmp_path) as statuses:
         assert [200] * 240 == statuses()
     assert excess([call.at for call in destination.calls], RPS) > 5 * SLACK
 

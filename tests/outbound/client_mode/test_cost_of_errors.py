@@ -88,7 +88,7 @@ def test_no_pause_is_cut_without_a_limit():
 @pytest.mark.slow
 def test_a_call_that_only_gets_bare_429s_uses_up_max_wait():
     started_at = time.monotonic()
-    response = Throttle(rps=100, max_wait=2).call(HOST, lambda: httpx.Response(429))
+    response = Throttle(rps=100, max_wait=2, repeatable=True).call(HOST, lambda: httpx.Response(429))
     assert (429, True) == (response.status_code, time.monotonic() - started_at > 1.9)
 
 
@@ -111,7 +111,7 @@ async def test_a_fallback_is_not_judged_by_the_error_that_is_being_handled():
         return busy_once()
 
     spare = [errors.pop()]
-    throttle = Throttle(rps=1_000)
+    throttle = Throttle(rps=1_000, repeatable=True)
     try:
         raise ApiError(json={"error": {"code": "insufficient_quota"}})
     except ApiError:

@@ -190,7 +190,7 @@ def client(sdk, destination, monkeypatch):
 @pytest.fixture
 def call(destination):
     adapters._pacers.clear()
-    return partial(Throttle(rps=1_000, max_wait=10).call, destination.url, key="key")
+    return partial(Throttle(rps=1_000, max_wait=10, repeatable=True).call, destination.url, key="key")
 
 
 @pytest.fixture
@@ -257,19 +257,11 @@ def test_a_429_is_waited_out(sdk, client, call, destination):
 
 
 @sdks_with("has_upload")
-def test_an_upload_is_repeated_whole(sdk, client, call, destination):
+def test_an_upload_is_sent_once_unless_it_is_repeatable(sdk, client, call, destination):
     serve(destination, sdk, 429)
-    call(partial(client.upload, io.BytesIO(b"~" * 5000)))
-    assert [5000, 5000] == [request.body.count(b"~") for request in destination.calls]
-
-
-@sdks_with("has_upload")
-def test_an_upload_that_the_function_does_not_name_is_repeated_whole_or_not_at_all(sdk, client, call, destination):
-    serve(destination, sdk, 429)
-    job = SimpleNamespace(file=io.BytesIO(b"~" * 5000))
-    with suppress(Exception):
-        call(lambda: client.upload(job.file))
-    assert {5000} == {request.body.count(b"~") for request in destination.calls}
+    with pytest.raises(Exception, match="repeatable=True"):
+        call(partial(client.upload, io.BytesIO(b"~" * 5000)), repeatable=False)
+    assert [5000] == [request.body.count(b"~") for request in destination.calls]
 
 
 @sdks_with("has_upload")
@@ -300,7 +292,7 @@ async def test_the_429_of_an_async_stream_helper_is_waited_out(sdk, way, destina
     from openai import AsyncOpenAI
 
     serve(destination, sdk, 429, is_stream=True)
-    throttle = Throttle(rps=1_000, max_wait=10)
+    throttle = Throttle(rps=1_000, max_wait=10, repeatable=True)
     kind = AsyncOpenAI if sdk.connect is openai else AsyncAnthropic
     async with kind(api_key="key", base_url=destination.url, max_retries=0) as client:
         resource = client.chat.completions if sdk.connect is openai else client.messages

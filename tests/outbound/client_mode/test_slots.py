@@ -10,6 +10,8 @@ from contextlib import closing
 
 import pytest
 
+from ezthrottle_provider.outbound.client_mode.pacer.machine.file import MachineFile
+from ezthrottle_provider.outbound.client_mode.pacer.machine.state import SharedState
 from ezthrottle_provider.outbound.client_mode.pacer.messages import parse_slots, slots_call
 from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.client_mode.pacer.round_trip import NAMES
@@ -35,7 +37,8 @@ def sync(store_server: RedisServer, patient_redis: None) -> Iterator[Callable]:
 
 def processes(count: int, limit: int | None, demand: int = 10) -> list[Slots]:
     name = secrets.token_hex(8)
-    made = [Slots(name, RateLimiter(RateSettings(max_concurrent=limit))) for _ in range(count)]
+    alone = SharedState(MachineFile(None), name)
+    made = [Slots(name, RateLimiter(RateSettings(max_concurrent=limit)), alone) for _ in range(count)]
     for slots in made:
         slots.set_demand(0.0, "key", demand)
     return made

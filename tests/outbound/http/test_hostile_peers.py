@@ -27,6 +27,7 @@ from ezthrottle_provider.outbound.jobs.results import Result
 from ezthrottle_provider.outbound.jobs.states import CANCELLED, SUPERSEDED, TIMED_OUT, PendingJob
 from ezthrottle_provider.outbound.rules.ratelimit.headers import parse_rate_limit_headers
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
+from ezthrottle_provider.outbound.rules.retry.policy import EXPIRED, UNKNOWN
 from ezthrottle_provider.outbound.webhooks import signatures
 from testsupport.helpers import ROOT
 from testsupport.outbound.fake_api import API
@@ -111,10 +112,10 @@ def test_the_documented_failure_reasons_match_the_code() -> None:
     for path in set(Path(transport.__file__).parents[1].rglob("*.py")) - {Path(signatures.__file__)}:
         given.update(re.findall(r'(?:Failure\(|_unsent\(|reason ?= ?)"([a-z_]+)"', path.read_text()))
     given |= set(re.findall(r'"([a-z_]+)"', inspect.getsource(PendingJob.skip_reason)))  # those that end without a call
-    given -= {"too_late", "redirect_postponed"}  # such a call gets another turn
+    given -= {"too_late", "redirect_postponed", "awaits_fallback"}  # such a call gets another turn
     given -= waits._TEXTS.keys()  # the reasons for waiting
     given |= {"receiver_gone", "receiver_paused"}
-    assert given | {"judged_failed", "over_budget", CANCELLED, SUPERSEDED, TIMED_OUT} == documented()
+    assert given | {"judged_failed", "over_budget", CANCELLED, EXPIRED, SUPERSEDED, TIMED_OUT, UNKNOWN} == documented()
 
 
 _EITHER_REASON = "invalid_response, connection_lost"  # it depends on how much arrives with the head

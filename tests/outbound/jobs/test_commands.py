@@ -72,7 +72,7 @@ def test_job_commands_explain_errors_and_work_beside_an_engine(run: Run, destina
     for command in (("list",), ("cancel", "0" * 32), ("retry", "0" * 32), ("release",)):
         assert "no job was submitted yet" in run("jobs", *command).stderr, "and none of them makes a store"
     assert run("jobs", "show", "nonsense").returncode == 2
-    with EZThrottle(store=f"sqlite:///{tmp_path / 'jobs.db'}", allow_private=True) as client:
+    with EZThrottle(store=f"sqlite:///{tmp_path / 'jobs.db'}", allow_private=True, rps=5) as client:
         later = client.submit_job(url=destination.url, retry_at=2_000_000_000_000)["job_id"]
         assert run("jobs", "list").stdout.count("queued") == 1  # also while an engine has it open
         assert "1 job cancelled" in run("jobs", "cancel", later).stdout

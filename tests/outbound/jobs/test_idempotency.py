@@ -69,7 +69,8 @@ def test_direct_call_of_a_step_is_sent_once(client: EZThrottle, destination: API
     assert ["/charge", "/after"] == destination.paths
 
 
-def test_rejected_direct_call_is_retried_as_the_same_job(client: EZThrottle, destination: API) -> None:
+def test_rejected_direct_call_is_retried_as_the_same_job(clients: Clients, destination: API) -> None:
+    client = clients(destinations={"127.0.0.1": {"idempotent": True}})
     destination.responses.append(web.Response(status=503))
     step = frugal(destination)
     receipt = step.execute(client)
@@ -80,8 +81,9 @@ def test_rejected_direct_call_is_retried_as_the_same_job(client: EZThrottle, des
 
 
 def test_unreported_direct_call_is_sent_by_an_engine(
-    client: EZThrottle, destination: API, monkeypatch: pytest.MonkeyPatch
+    clients: Clients, destination: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    client = clients(destinations={"127.0.0.1": {"idempotent": True}})
     monkeypatch.setattr(workflows, "_REPORT_WITHIN_S", 0.0)
     monkeypatch.setattr(client, "call", lambda job, timeout: 1 / 0)  # as if the process had died in it
     started_at = time.time()

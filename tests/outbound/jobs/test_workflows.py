@@ -254,7 +254,7 @@ def test_all_step_types_run_the_same_follow_up_steps(
     def step(path: str) -> Step:
         return Step(client).url(f"{destination.url}/{path}")
 
-    destination.always = respond_by_path(bad=500 if key is None else 404, same=304)
+    destination.always = respond_by_path(bad=404, same=304)
     bad = step("bad").method("POST").type(kind).idempotent_key(key)
     receipt = bad.fallback(step("backup")).on_success(step("saved")).on_failure(step("failure")).execute()
     step("same").type(kind).on_success(step("success")).on_failure(step("failure")).execute()

@@ -1,6 +1,6 @@
-"""Finds a destination's total (``ratelimit/totals.py``), and keeps the ledgers of a process that has no Redis.
+"""Finds a destination's total (``ratelimit/totals.py``), and keeps the ledgers of a machine that has no Redis.
 
-The jobs and the transports of a process use the same ledgers. An engine's store saves the spending of both.
+The jobs and the transports of all its processes use the same ledgers. An engine's store saves the spending of both.
 """
 
 from __future__ import annotations
@@ -11,14 +11,17 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
-from typing import Final, NamedTuple, Protocol
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from ezthrottle_provider.internal.process_hooks import register_at_fork
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetWindow, Cost
 from ezthrottle_provider.outbound.rules.ratelimit.totals import Answer, Ask, Ledger, Total
 from ezthrottle_provider.outbound.rules.settings import Settings
+
+from .machine.file import MachineFile
+from .machine.state import SharedState
 
 MAX_TOTALS: Final = 10_000  # in memory; the least recently used one goes
 
@@ -59,10 +62,40 @@ class SpendingStore(NamedTuple):
     save: Callable[[str, Sequence[BudgetWindow]], None]
 
 
-@dataclass(eq=False)
-class _SharedLedger:
-    ledger: Ledger = field(default_factory=Ledger)
-    restored: set[str] = field(default_factory=set)  # the names of the windows that include the saved spending
+class _SharedLedger(SharedState):
+    """The keys of a process take turns in its ``ledger``, and the processes in the line of this state."""
+
+    def __init__(self, file: MachineFile, name: str) -> None:
+        super().__init__(file, name)
+        self.ledger = Ledger()
+        self._restored: list[str] = []  # the names of the windows that include the saved spending
+
+    def ask(self, total: Total, ask: Ask) -> Answer:
+        now = time.monotonic()
+        answer = self.ledger.ask(now, total, ask, ahead=self.ahead)
+        if answer.stamp and not ask.missed:
+            self.leave_line()
+        return answer
+
+    def restore(self, total: Total, store: SpendingStore) -> None:
+        for window in self.ledger.windows(total):
+            if window.name in self._restored:
+                continue
+            self._restored.append(window.name)
+            saved = BudgetWindow(window.quota)
+            store.restore(total.name, [saved])
+            for until, units in saved.taken.items():
+                window.taken[until] = window.taken.get(until, 0.0) + units
+
+    def _dump(self) -> Any:
+        return self.ledger.dump(), self._restored
+
+    def _load(self, now: float, kept: Any) -> None:
+        used, self._restored = kept
+        self.ledger.load(used)
+
+    def _needed_until(self) -> float:
+        return self.ledger.needed_until
 
 
 class _Process:
@@ -70,6 +103,7 @@ class _Process:
 
     def __init__(self) -> None:
         self.entries: WeakValueDictionary[str, _SharedLedger] = WeakValueDictionary()
+        self.file_of = cache(MachineFile)
         self.reset()
 
     def reset(self) -> None:
@@ -83,9 +117,10 @@ register_at_fork(after_in_child=_process.reset)
 
 
 class LocalLedgers:
-    """Implements ``Ledgers`` in memory. Without a ``store``, it uses that of the process's first running engine."""
+    """Implements ``Ledgers`` on one machine. Without a ``store``, it uses that of the first running engine."""
 
-    def __init__(self, store: SpendingStore | None = None) -> None:
+    def __init__(self, namespace: str, store: SpendingStore | None = None) -> None:
+        self._namespace = namespace
         self._store = store
         self._held: OrderedDict[str, _SharedLedger] = OrderedDict()
         if store is not None:
@@ -94,24 +129,30 @@ class LocalLedgers:
 
     def ask(self, total: Total, ask: Ask) -> Future[Answer]:
         with _process.lock:
-            answer = self._ledger_locked(total).ask(time.monotonic(), total, ask)
+            entry = self._entry_locked(total)
+            answer = entry.change(partial(entry.ask, total, ask))
+            entry.report_wait(time.monotonic(), answer.at if entry.ledger.has_line else None)
             if answer.stamp:
-                self._save_locked(total)
+                self._save_locked(total, entry)
         answered: Future[Answer] = Future()
         answered.set_result(answer)
         return answered
 
     def charge(self, total: Total, stamp: float, cost: Cost) -> None:
         with _process.lock:
-            self._ledger_locked(total).charge(total, stamp, cost)
-            self._save_locked(total)
+            entry = self._entry_locked(total)
+            entry.change(partial(entry.ledger.charge, total, stamp, cost))
+            self._save_locked(total, entry)
 
     def leave(self, total: Total, key: str) -> None:
         with _process.lock:
-            self._ledger_locked(total).leave(key)
+            entry = self._entry_locked(total)
+            entry.ledger.leave(key)
+            if not entry.ledger.has_line:
+                entry.report_wait(time.monotonic(), None)
 
     def close(self) -> None:
-        # Only an engine's ledgers are dropped. A transport has no other record of what it has spent.
+        # Only an engine's ledgers are dropped. A transport may have no other record of what it has spent.
         with _process.lock:
             if self._store in _process.stores:
                 _process.stores.remove(self._store)
@@ -120,25 +161,22 @@ class LocalLedgers:
     def _store_locked(self) -> SpendingStore | None:
         return self._store or next(iter(_process.stores), None)
 
-    def _ledger_locked(self, total: Total) -> Ledger:
-        entry = _process.entries.get(total.name) or _process.entries.setdefault(total.name, _SharedLedger())
+    def _entry_locked(self, total: Total) -> _SharedLedger:
+        entry = _process.entries.get(total.name)
+        if entry is None:
+            entry = _process.entries[total.name] = _SharedLedger(_process.file_of(self._namespace), total.name)
         self._held[total.name] = entry
         self._held.move_to_end(total.name)
         if len(self._held) > MAX_TOTALS:
             self._held.popitem(last=False)
 
-        store = self._store_locked()
-        for window in entry.ledger.windows(total):
-            if store is None or window.name in entry.restored:
-                continue
-            entry.restored.add(window.name)
-            saved = BudgetWindow(window.quota)
-            store.restore(total.name, [saved])
-            for until, units in saved.taken.items():
-                window.taken[until] = window.taken.get(until, 0.0) + units
-        return entry.ledger
-
-    def _save_locked(self, total: Total) -> None:
+        entry.refresh(time.monotonic())
         store = self._store_locked()
         if store is not None and total.budgets:
-            store.save(total.name, self._held[total.name].ledger.windows(total))
+            entry.change(partial(entry.restore, total, store))
+        return entry
+
+    def _save_locked(self, total: Total, entry: _SharedLedger) -> None:
+        store = self._store_locked()
+        if store is not None and total.budgets:
+            store.save(total.name, entry.ledger.windows(total))

@@ -18,6 +18,7 @@ from math import inf
 from typing import Any, Final
 
 from ezthrottle_provider.outbound.client_mode.pacer.announced_rate import interval_us_of
+from ezthrottle_provider.outbound.client_mode.pacer.machine.state import SharedState
 from ezthrottle_provider.outbound.client_mode.pacer.messages import SlotClaim, SlotReply
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateLimitInfo
 
@@ -29,6 +30,9 @@ _REUSE_S: Final = 0.05
 _POLL_FRACTION: Final = 0.125
 _MIN_POLL_S: Final = 0.01
 _MAX_POLL_S: Final = 0.2
+# A look at the machine's file costs far less.
+_MACHINE_POLL_FRACTION: Final = 0.05
+_MIN_MACHINE_POLL_S: Final = 0.001
 _UNKNOWN_LATENCY_S: Final = 0.5
 _ANNOUNCE_EVERY_S: Final = 60.0
 
@@ -39,6 +43,7 @@ class Slots:
 
     name: str
     limiter: RateLimiter  # has the limit, and the latency
+    machine: SharedState  # has the slots of the other processes, if there is no Redis
     in_flight: int = 0
     held: int = 0  # leased, whether in use or not
     processes: int = 1  # that Redis has last seen using the limit
@@ -69,7 +74,25 @@ class Slots:
     @property
     def is_within_share(self) -> bool:
         """Whether a request may start without Redis. Each process may send one, even if the limit is lower."""
-        return not self.limit or self.in_flight < max(1, self.limit // self.processes)
+        return not self.limit or self.in_flight + self.elsewhere < max(1, self.limit // self.processes)
+
+    @property
+    def elsewhere(self) -> int:
+        """The slots that other processes of this machine hold, or get first."""
+        return self.machine.held_elsewhere + self.machine.ahead
+
+    @property
+    def machine_poll_s(self) -> float:
+        """How soon to look again whether one of those has become free."""
+        return min(
+            _MAX_POLL_S, max(_MIN_MACHINE_POLL_S, _MACHINE_POLL_FRACTION * self._until_turn_s(self.machine.ahead))
+        )
+
+    def _until_turn_s(self, ahead: int) -> float:
+        return (self.limiter.latency or _UNKNOWN_LATENCY_S) * (ahead + 1) / self.limit
+
+    def report_to_machine(self) -> None:
+        self.machine.report_held(self.in_flight if self.limit else 0)
 
     @property
     def is_used(self) -> bool:
@@ -153,8 +176,7 @@ class Slots:
 
         self.held += reply.granted
         if self._is_refused:
-            until_turn_s = (self.limiter.latency or _UNKNOWN_LATENCY_S) * (reply.ahead + 1) / self.limit
-            return now + min(_MAX_POLL_S, max(_MIN_POLL_S, _POLL_FRACTION * until_turn_s))
+            return now + min(_MAX_POLL_S, max(_MIN_POLL_S, _POLL_FRACTION * self._until_turn_s(reply.ahead)))
         if self.limit and self.free:
             return now + _REUSE_S
         return now + _RENEW_S if claim.held or self.is_used else inf

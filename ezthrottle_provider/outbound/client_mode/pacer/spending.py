@@ -7,6 +7,7 @@ are ``shared`` with other processes, reservations come only from Redis, and corr
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from math import inf
 from urllib.parse import urlsplit
 
@@ -29,6 +30,7 @@ from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import (
 from ezthrottle_provider.outbound.rules.ratelimit.totals import Total
 
 from .budget_reports import BudgetReports
+from .machine.state import SharedState
 from .messages import Verdict
 from .waiting_line import PacerWaiter
 
@@ -36,9 +38,10 @@ from .waiting_line import PacerWaiter
 class Spending:
     """Estimates, reserves and corrects the costs of one key's requests."""
 
-    def __init__(self, budgets: Budgets, total: Total | None) -> None:
+    def __init__(self, budgets: Budgets, total: Total | None, machine: SharedState) -> None:
         self.reports = BudgetReports(budgets)
         self._budgets = budgets
+        self._machine = machine
         self._estimator = Estimator()
 
         quotas = [window.quota for window in budgets.windows]
@@ -72,8 +75,9 @@ class Spending:
             if waiter.reservation is None and not shared:
                 # Only the first waiter may borrow.
                 waited_s = waiter.waited_s(now) if index == 0 else None
+                reserve = partial(self._budgets.reserve, now, waiter.cost, waited_s)
                 with waiter.blamed():
-                    waiter.reservation, waiter.starts_at = self._budgets.reserve(now, waiter.cost, waited_s)
+                    waiter.reservation, waiter.starts_at = self._machine.change(reserve)
                 if waiter.reservation is not None:
                     self.reports.add_spent_alone(waiter.reservation)
             if waiter.reservation is not None and waiter.starts_at <= now:
@@ -106,7 +110,7 @@ class Spending:
         """Learn the remainders that the response to a request has reported."""
         if shared and reservation is not None:
             self.reports.add_remaining(remaining, reservation)
-        self._budgets.learn(now, remaining, None if shared else reservation)
+        self._machine.change(partial(self._budgets.learn, now, remaining, None if shared else reservation))
 
     def record_usage(self, reservation: BudgetReservation, used: Usage, *, shared: bool) -> None:
         """Refund the unused part of a reservation."""
@@ -116,5 +120,5 @@ class Spending:
             reservation.settle_total(reservation, used)
         if shared:
             self.reports.add_usage(reservation, used)
-        else:
-            self._budgets.refund(reservation, used)
+        elif self._budgets:
+            self._machine.change(partial(self._budgets.refund, reservation, used))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 import os
 import threading
@@ -18,7 +17,6 @@ from msgspec import structs
 from ezthrottle_provider.config import Config
 from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.errors import JobError, JobNotFoundError, StoreError
-from ezthrottle_provider.internal.process_hooks import ExitHandler
 from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.client_mode.pacer.resuming import resume_transports
 from ezthrottle_provider.outbound.http.client import HTTPTransport
@@ -41,10 +39,13 @@ from ezthrottle_provider.outbound.jobs.webhooks.lookup import find_receiver, lis
 from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption, parse_destination
-from ezthrottle_provider.outbound.rules.settings import Settings
+from ezthrottle_provider.outbound.rules.retry.policy import UNKNOWN
+from ezthrottle_provider.outbound.rules.settings import DestinationSettings, Settings
 
+from .exits import cancel_close_at_exit, close_at_exit
 from .interface import BackendBase, SubmitCallback
 from .open_store import open_store
+from .other_settings import RUNNING_ENGINES
 from .receipts import build_receipts
 from .tracing import NO_TRACING, Tracing
 from .wait_reasons import WaitReasons
@@ -58,6 +59,8 @@ _NO_FOLLOW_UPS: Final[dict[str, Any]] = {"webhooks": (), "fallback_job": None, "
 # ``forget`` cancels a customer's jobs this many times before it gives up on new ones.
 _MAX_CANCEL_ROUNDS: Final = 8
 _POLL_S: Final = 0.02
+# ``resend_events`` waits this long for the end of a newer event's request, to put the older ones before it.
+_MAX_ORDER_WAIT_S: Final = 5.0
 # The health of webhook receivers may be this stale in a receipt.
 _RECEIVERS_MAX_AGE_S: Final = 1.0
 
@@ -92,6 +95,7 @@ class Embedded(BackendBase):
             except BaseException:  # the caller gets no object to close
                 self.store.close()
                 raise
+            RUNNING_ENGINES[self] = loaded
 
         self._idle = idle
         self.waits = WaitReasons(self.store.reader, self.settings, None if idle else self.engine)
@@ -100,7 +104,7 @@ class Embedded(BackendBase):
         self._resume_lock = threading.RLock()
         # The origins that an operator has paused. None: pausing is impossible, because other engines send the jobs.
         self.paused: frozenset[str] | None = None if idle or loaded.in_redis else frozenset()
-        atexit.register(ExitHandler(self.close), 0.0, notify=False)
+        close_at_exit(self.close)
 
     @property
     def secrets(self) -> WebhookSecrets:
@@ -122,6 +126,9 @@ class Embedded(BackendBase):
         Only the engine keeps the order of jobs, and calls a destination's ``headers`` function for credentials.
         """
         return self._idle or bool(job.order_key) or self.settings.entry(job.origin).headers is not None
+
+    def settings_of(self, job: Job) -> DestinationSettings:
+        return self.settings.for_origin(job.origin)
 
     def submit(self, jobs: Sequence[Job]) -> Sequence[Accepted]:
         self.check_open()
@@ -188,7 +195,7 @@ class Embedded(BackendBase):
         # A webhook's receiver may be marked as gone or paused.
         if record.job.delivers:
             self.engine.receivers.reactivate(record.job)
-        return self.store.retry(job_id)
+        return self.store.retry(job_id, is_in_doubt=False) if record.job.is_in_doubt else self.store.retry(job_id)
 
     def _has_unsaved_run(self, job_id: str) -> bool:
         with self._use_lock:
@@ -256,14 +263,14 @@ class Embedded(BackendBase):
         self.engine.receivers.reactivate(receiver)
         # The waiting events come first, so that one that fails meanwhile is among the missed ones.
         self.engine.receivers.replace_credentials(receiver)
-        self.engine.advance_retries(receiver)
 
         credentials = new_credentials(receiver)
-        resent = 0
-        for job_id in self.store.missed_events(receiver, since_ms):
-            if self.store.retry(job_id, **credentials):
-                resent += 1
-        return resent
+        resent = [one for one in self.store.missed_events(receiver, since_ms) if self.store.retry(one, **credentials)]
+        deadline = time.monotonic() + _MAX_ORDER_WAIT_S
+        while not self.engine.put_first(receiver, resent) and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+        self.engine.advance_retries(receiver)
+        return len(resent)
 
     def stop_events(self, raw: object, tenant: str = "") -> None:
         """Mark a receiver as gone. That lasts a day, within which all of its waiting deliveries become due."""
@@ -309,6 +316,7 @@ class Embedded(BackendBase):
             number, nonce, record.next_at, job, size=len(job.body), created_at=record.created_at, attempts=attempts
         )
 
+        pending.set_in_doubt(outcome is not None and outcome.reason == UNKNOWN)
         if outcome is None:
             # A time of 9 - priority means "ready now": see ``MIN_DUE_TIME`` in ``jobs/states.py``.
             due = due or 9 - job.priority
@@ -395,7 +403,8 @@ class Embedded(BackendBase):
     def _stop(self) -> None:
         with self._resume_lock, self._use_lock:
             self._closed = True
-        atexit.unregister(ExitHandler(self.close))
+        RUNNING_ENGINES.pop(self, None)
+        cancel_close_at_exit(self.close)
 
         try:
             if not self._idle:

@@ -255,9 +255,10 @@ async def _manage_secret(jobs: TenantJobs, tenant: Tenant, request: Request) -> 
 async def _parse_job(jobs: TenantJobs, tenant: Tenant, encoded: msgspec.Raw) -> Job:
     """Decode a job of a batch, and parse it again: the client is untrusted, and decoding checks only the types."""
     job = _decode(encoded, Job, _NOT_JOBS)
-    # The parser rejects internal fields, so the client's token for resending (``once``) is removed and put back.
-    fields = fields_of(msgspec.structs.replace(job, once=""))
-    return msgspec.structs.replace(await jobs.parse_job(tenant, fields), once=job.once)
+    # The parser rejects internal fields, so those that a client may set are removed and put back.
+    fields = fields_of(msgspec.structs.replace(job, once="", is_in_doubt=False))
+    parsed = await jobs.parse_job(tenant, fields)
+    return msgspec.structs.replace(parsed, once=job.once, is_in_doubt=job.is_in_doubt)
 
 
 async def _read_ids(request: Request) -> list[str]:
@@ -349,7 +350,7 @@ def local_app(backend: Embedded, is_stopping: Callable[[], bool]) -> Starlette:
     routes = [
         *make_routes(ROUTES, lambda headers, scope: Tenant()),
         Route("/health", health),
-        Route("/settings", _ok(backend.settings.digests())),
+        Route("/settings", _ok(backend.settings.digests() | backend.settings.chosen_digests())),
         Route("/address-rules", _ok(backend.settings.address_rules())),
     ]
     app = Starlette(routes=routes)

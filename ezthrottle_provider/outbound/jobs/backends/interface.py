@@ -18,6 +18,7 @@ from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStat
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobOutcome, Status
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
 from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.settings import DestinationSettings
 
 from .tracing import Tracing
 
@@ -104,6 +105,9 @@ class Backend(Protocol):
 
     def needs_engine(self, job: Job) -> bool:
         """Return whether a job must go through the queue, so that its submitter may not send it. Makes no request."""
+
+    def settings_of(self, job: Job) -> DestinationSettings:
+        """Return the settings of a job's destination, as far as this process knows them."""
 
     def send_direct(self, request: Request) -> Future[RawResponse | Failure]:
         """Start a request from this process, without storing, limiting or retrying it. Does not block.

@@ -41,6 +41,7 @@ def open_store(config: OutboundConfig, settings: Settings, *, idle: bool) -> tup
         max_bytes=config.max_bytes,
         max_per_queue=config.max_jobs,
         limit_of=settings.limit_key_of,
+        has_effect=settings.has_effect,
     )
 
     if store.on_hold_count and not idle:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import os
 import secrets
 import threading
@@ -20,7 +19,7 @@ import aiohttp
 import msgspec
 
 from ezthrottle_provider import errors
-from ezthrottle_provider.internal.process_hooks import ExitHandler
+from ezthrottle_provider.config.outbound import OutboundConfig
 from ezthrottle_provider.internal.request_keys import strip_padding
 from ezthrottle_provider.outbound.http.client import HTTPTransport
 from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Request
@@ -40,7 +39,9 @@ from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStat
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobOutcome, Status
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
+from ezthrottle_provider.outbound.rules.settings import DestinationSettings, Settings
 
+from .exits import cancel_close_at_exit, close_at_exit
 from .interface import BackendBase, SubmitCallback
 from .tracing import NO_TRACING, Tracing
 
@@ -99,7 +100,7 @@ class Remote(BackendBase):
         self._thread = threading.Thread(target=run_loop, args=arguments, name="ezthrottle-remote", daemon=True)
         self._thread.start()
         self._run(self._open, strip_padding(api_key), guard or AddressGuard(allow_private=True))
-        atexit.register(ExitHandler(self.close), 0.0, notify=False)
+        close_at_exit(self.close)
 
     @property
     def waiting(self) -> int:
@@ -115,6 +116,9 @@ class Remote(BackendBase):
     def needs_engine(self, job: Job) -> bool:
         """Return whether the submitter may not send a job itself. The server's config is unknown, and not checked."""
         return bool(job.order_key)
+
+    def settings_of(self, job: Job) -> DestinationSettings:
+        return Settings(OutboundConfig()).for_origin(job.origin)
 
     def submit(self, jobs: Sequence[Job]) -> Sequence[Accepted]:
         return self._run(self._submit, self._tracing.with_context(jobs))
@@ -238,7 +242,7 @@ class Remote(BackendBase):
         with self._use_lock:
             if not self._closed:
                 self._closed = True
-                atexit.unregister(ExitHandler(self.close))
+                cancel_close_at_exit(self.close)
                 self._loop.call_soon_threadsafe(self._stopped.set)
                 self._thread.join()
 
@@ -287,7 +291,7 @@ class Remote(BackendBase):
     async def _send_direct(self, request: Request) -> RawResponse | Failure:
         return await self._tracing.wrap(self._transport).send(request)
 
-    async def _check_server(self) -> None:
+    async def _check_server(self, *, is_submission: bool = False) -> None:
         """Raise if no request may be sent to the server."""
 
     async def _send(self, method: str, path: str, payload: object) -> bytes:
@@ -300,7 +304,7 @@ class Remote(BackendBase):
             data = body if body is None or len(body) < _LARGE_BODY_BYTES else BytesIO(body)
             try:
                 async with asyncio.timeout(_BULK_TIMEOUT_S if is_bulk else _RESPONSE_TIMEOUT_S):
-                    await self._check_server()
+                    await self._check_server(is_submission=path.endswith("/jobs") and method == "POST")
                     async with self._session.request(method, self._url + path, data=data) as response:
                         content = await response.read()
                 return self._checked(response.status, content)

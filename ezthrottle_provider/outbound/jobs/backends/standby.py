@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import atexit
 import threading
 from collections.abc import Callable
 from typing import Final
 
 from ezthrottle_provider.errors import EZThrottleError, StoreError, StoreInUseError
-from ezthrottle_provider.internal.process_hooks import ExitHandler
 from ezthrottle_provider.outbound.jobs.engine.outages import OutageLog
 
+from .exits import cancel_close_at_exit, close_at_exit
 from .interface import Backend
 from .tracing import NO_TRACING, Tracing
 
@@ -32,7 +31,7 @@ class Standby:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(connect,), name="ezthrottle-standby", daemon=True)
         self._thread.start()
-        atexit.register(ExitHandler(self.close), 0.0, notify=False)
+        close_at_exit(self.close)
 
     def wait(self, timeout_s: float) -> Backend:
         """Return the backend once it is open. Raises the last attempt's error, or ``RuntimeError`` after ``close``."""
@@ -54,7 +53,7 @@ class Standby:
         """Stop trying, and close the backend if it was opened."""
         self._closed.set()
         self._thread.join()
-        atexit.unregister(ExitHandler(self.close))
+        cancel_close_at_exit(self.close)
         if self.backend is not None:
             self.backend.close(drain_s, grace_s, notify=notify)
 
@@ -73,7 +72,7 @@ class Standby:
 
         # The backend's exit handler would run before those that the application has added since.
         if self.backend is not None:
-            atexit.unregister(ExitHandler(self.backend.close))
+            cancel_close_at_exit(self.backend.close)
 
     def _adopt(self, backend: Backend) -> None:
         # ``trace`` may have been called while the backend was being opened.

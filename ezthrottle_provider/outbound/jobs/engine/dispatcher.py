@@ -10,9 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from ezthrottle_provider.outbound.jobs.states import FinishedJob, PendingJob, RetryLater
+from ezthrottle_provider.outbound.jobs.stores.interface import Store, settle
+from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import Resumption
 
@@ -38,9 +41,17 @@ class EngineHooks(NamedTuple):
     post: Callable[..., None]  # (function, *args): calls the function in the engine's thread
     start_job: Callable[[Any, PendingJob, float | None], None]  # (handle, job, send time or None for now)
     abort_job: Callable[..., None]  # (job id, outcome if known): the job was cancelled, or finished elsewhere
+    is_sending: Callable[[str], bool]  # whether the job with this id has started; thread-safe
     # Another worker started cooldowns: (``KeyScheduler.label``, the local scheduler if any, end times by scope name)
     on_cooldowns: Callable[[str, KeyScheduler | None, Mapping[str, float]], None]
     on_resumed: Callable[[Resumption], None]  # another process has ordered pauses to end
+
+
+async def apply_rule[T](store: Store, engine: EngineHooks, job_id: str, rule: Callable[[WorkflowRules], T]) -> T:
+    """Await ``Store.apply_rule`` in the engine's thread. Raises ``StoreError``."""
+    applied: asyncio.Future[T] = engine.loop.create_future()
+    store.apply_rule(job_id, rule, partial(engine.post, settle, applied))
+    return await applied
 
 
 class Dispatcher(Protocol):

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -168,6 +168,12 @@ class Engine:
         elif (queue := store.find_queue(receiver)) is not None:
             store.advance_queue(queue.number, ())
 
+    def put_first(self, receiver: Job, job_ids: Sequence[str]) -> bool:
+        """``Store.put_first`` for the events of a receiver, whether or not this engine runs. Raises ``StoreError``."""
+        if self._thread.is_alive() and isinstance(self._dispatcher, SQLiteDispatcher):
+            return asyncio.run_coroutine_threadsafe(self._dispatcher.put_first(receiver, job_ids), self._loop).result()
+        return self._store.put_first(job_ids)
+
     def _lift_here(self, order: Resumption) -> None:
         async def lift() -> None:
             async with self._jobs.cooldowns.saving:
@@ -182,6 +188,9 @@ class Engine:
         lift(*stored_orders(self._store))
         for order in outdated_budgets(self._store.reader, self._settings):
             resume_in_redis(cast("RedisStore", self._store), order, lift)
+        # The worker that has begun a pause may have ended.
+        if cast("RedisStore", self._store).last_pending_count:
+            self._post(partial(self._jobs.takeovers.watch, for_s=0.0))
 
     def wait_of(self, record: JobRecord) -> Wait | None:
         """Return the wait of an unfinished job if this engine knows it better than the store. Thread-safe."""

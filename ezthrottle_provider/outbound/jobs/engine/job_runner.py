@@ -35,6 +35,7 @@ from .limits.budgets import BudgetExhaustedError, BudgetKeeper
 from .limits.cooldowns import CooldownKeeper
 from .limits.redirects import RedirectKeeper
 from .limits.saved_limits import MIN_SAVED_WAIT_S, SavedLimits
+from .limits.takeovers import Takeovers
 from .limits.totals import JobPermit, TotalExhaustedError, TotalKeeper
 from .limits.wait_notes import WaitNotes
 from .outages import OutageLog, UnsavedResults
@@ -85,12 +86,14 @@ class JobRunner:
             post=post,
             start_job=self._start_job,
             abort_job=self.abort_job,
+            is_sending=self.is_sending,
             on_cooldowns=self._on_cooldowns,
             on_resumed=on_resumed,
         )
         self.dispatcher = make_dispatcher(store, settings, self.hooks)
         self.dispatcher.registry.on_new_scheduler = self._saved_limits.restore_rate
-        self._cooldowns = CooldownKeeper(loop, self.dispatcher, self._saved_limits)
+        self.takeovers = Takeovers(store, self.hooks)
+        self._cooldowns = CooldownKeeper(loop, self.dispatcher, self._saved_limits, self.takeovers.watch)
         self._totals = TotalKeeper(settings, self.dispatcher, self._saved_limits, post)
         self._redirects = RedirectKeeper(settings, self.dispatcher, self._budgets, self._cooldowns, self._totals)
         self._results = ResultHandler(settings, events, self.dispatcher, self._budgets, self._cooldowns)
@@ -103,6 +106,8 @@ class JobRunner:
         self._sender = JobSender(
             self._store, self._settings, self.hooks, self.dispatcher, self._cooldowns, self.attempts, receivers
         )
+        if self._saved_limits.unmerged:
+            self.takeovers.watch(for_s=0.0)
 
     async def close(self) -> None:
         """Stop the helper threads, save the limits, and close the transport."""
@@ -151,6 +156,7 @@ class JobRunner:
         """Start no more jobs, and abort the requests still in flight after ``grace_s``."""
         if not self._draining:
             self._draining = True
+            self.takeovers.close()
             self.dispatcher.stop()
 
         # The other half is left for the responses to the last redirects.

@@ -136,7 +136,14 @@ class BufferedQueue:
     def unload_scheduled(self) -> None:
         """Drop the buffered jobs that wait for a time, because the end of a cooldown changes their stored rows."""
         self._cooldown_until = -inf
-        for buffer in (self.scheduled, self.rate_limited):
+        self._unload(self.scheduled, self.rate_limited)
+
+    def unload_all(self) -> None:
+        """Drop all buffered jobs, because their stored rows are about to change."""
+        self._unload(*self._buffers)
+
+    def _unload(self, *buffers: PrefetchBuffer) -> None:
+        for buffer in buffers:
             while buffer.rows:
                 pending = buffer.rows.pop()
                 self._free_memory(pending)

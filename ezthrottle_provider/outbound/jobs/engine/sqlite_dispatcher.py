@@ -51,6 +51,7 @@ class SQLiteDispatcher(Dispatcher):
     def __init__(self, store: SQLiteStore, settings: Settings, engine: EngineHooks) -> None:
         self._undecryptable = UndecryptableJobs()
         self._store = store
+        store.is_sending = engine.is_sending
         self._engine = engine
         self._loop = engine.loop
         self._post = engine.post
@@ -135,6 +136,19 @@ class SQLiteDispatcher(Dispatcher):
         queue.unload_scheduled()
         try:
             return self._store.advance_queue(queue.number, queue.loaded)
+        finally:
+            self._refresh(queue)
+
+    async def put_first(self, receiver: Job, job_ids: Sequence[str]) -> bool:
+        """``Store.put_first`` for the events of a receiver. It blocks, and leaves out the jobs that are in memory."""
+        stored = self._store.find_queue(receiver)
+        queue = None if stored is None else self.registry.queues.get(stored.number)
+        if queue is None:
+            return self._store.put_first(job_ids)
+
+        queue.unload_all()
+        try:
+            return self._store.put_first(job_ids, queue.loaded)
         finally:
             self._refresh(queue)
 

@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 from ezthrottle_provider.errors import JobError, StoreError
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobLink, JobOutcome, JobRecord, PendingJob, Status, Usage
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes
+from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules
 from ezthrottle_provider.outbound.rules.job import Job
 
 # A large batch sleeps between its pages. A thread that only yields keeps the GIL from others for up to a second.
@@ -74,6 +75,9 @@ class Reader(Protocol):
 
     def keys_of(self, job_ids: Sequence[str]) -> dict[str, KeyTimes]:
         """Return what is stored about the API key of each job, by job id."""
+
+    def waiting_ids(self, label: str) -> Iterator[str]:
+        """Yield the ids of the ready and scheduled jobs of an API key. Those that are not linked may be left out."""
 
     def key_name(self, label: str) -> str:
         """Return the name in ``KeyTimes.names`` of the API key with this ``KeyScheduler.label``."""
@@ -151,6 +155,9 @@ class Store(Protocol):
     def missed_events(self, receiver: Job, since_ms: int) -> Iterator[str]:
         """Yield the ids of undelivered events, oldest first. ``receiver`` is a sample webhook job with their URL."""
 
+    def put_first(self, job_ids: Sequence[str]) -> bool:
+        """Move retried jobs to the front of their order keys, the oldest first. False: a running job is in the way."""
+
     def update_value(self, name: str, update: Callable[[bytes | None], bytes | None]) -> None:
         """Atomically replace an entry of the store's encrypted key-value table with ``update(old)``. None: absent."""
 
@@ -160,8 +167,8 @@ class Store(Protocol):
     def mark_sent(self, pending: PendingJob, on_done: OnDone, /) -> None:
         """Mark a job ``MAYBE_SENT``, before sending a request that must not be repeated."""
 
-    def start_fallback(self, pending: PendingJob, on_done: OnDone, /) -> None:
-        """Create the ``on_timeout`` fallback of a job whose request is still in flight. Does not block."""
+    def apply_rule(self, job_id: str, rule: Callable[[WorkflowRules], object], on_done: OnDone, /) -> None:
+        """Run a rule that finishes no job in a transaction, and pass its result on. Does not block."""
 
     def purge(self) -> bool:
         """Delete a batch of jobs whose retention period is over. Return whether to call again right away."""

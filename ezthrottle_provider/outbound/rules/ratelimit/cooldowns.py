@@ -30,6 +30,7 @@ WHOLE_KEY: Final = "*"
 ACCOUNT: Final = "a"  # followed by a hash (``scopes.account_of``); the engine or pacer applies it to other keys
 BUDGET: Final = "$"  # followed by a hash (``pauses.budget_marker``); it only tells why the whole key waits
 ROUTE: Final = "e"  # followed by a hash. It is a scope that only an API can name, so it is never a suspect
+REGION: Final = "g"  # followed by a hash of one of a destination's ``routes``; only the engine applies it
 _UNSCOPED: Final = "?"  # followed by the scopes of the limited request
 _PROBE: Final = "!"  # followed by the suspects that must not be probed again; "!" by itself forbids any probe
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from .budgets import Remaining
 from .rate_search import RateSearch
@@ -188,6 +188,18 @@ class RateLimiter:
         """Go on with the schedule that an earlier run has left."""
         self._due_at = due_at
         self._is_restored = True
+
+    def dump(self) -> dict[str, Any]:
+        """Return what another process needs to go on in this one's place. Stalls are each process's own."""
+        state = vars(self).copy()
+        del state["settings"], state["extra_slots"]
+        return state
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Adopt a ``dump`` that has been through msgpack."""
+        vars(self).update(state)
+        self._search = RateSearch(**state["_search"])
+        self._lasting = state["_lasting"] and _LastingLimits(*state["_lasting"])
 
     def take(self, now: float) -> float:
         """Book a start time for a request, and return it: now, or slightly later."""

@@ -158,6 +158,11 @@ def _first_count(request: Mapping[str, Any], *names: str) -> int | None:
     return None
 
 
+def shows_own_usage(method: str, cost: Mapping[str, float] | None) -> bool:
+    """A request that costs no tokens and only reads, as of a stored response, shows the usage of earlier work."""
+    return method == "POST" or (cost is not None and any(map(cost.get, TOKEN_UNITS)))
+
+
 def cost_of_usage(usage: TokenUsage | None) -> dict[str, float]:
     """Return the cost that a response has reported, by unit; empty if it has reported none."""
     if usage is None:

@@ -23,6 +23,8 @@ Deadlines = Mapping[str, float]
 
 # A shorter pause is over before an operator could look at it or lift it.
 NOTICEABLE_PAUSE_S: Final = 5.0
+# During a longer one, a job's fallback or another region takes over.
+LONG_PAUSE_S: Final = 10.0
 # Two deadlines that were equal may differ by this much after they were converted between clocks.
 _CLOCK_ERROR_S: Final = 0.1
 _TOTAL: Final = BUDGET + "total+"
@@ -80,6 +82,13 @@ def blamed_budget(deadlines: Deadlines) -> str:
     """Return the ``budget_marker`` that accounts for the whole key's pause; empty if the API asked for the pause."""
     earliest = deadlines.get(WHOLE_KEY, inf) - _CLOCK_ERROR_S
     return next((name for name, until in deadlines.items() if name[0] == BUDGET and until >= earliest), "")
+
+
+def is_long_pause(deadlines: Deadlines, now: float) -> bool:
+    """Return whether the API has stopped all requests of a key for more than ``LONG_PAUSE_S``."""
+    until, reason = whole_key_pause(deadlines)
+    unscoped = [at for name, at in deadlines.items() if Cooldowns.is_unscoped(name)]
+    return max([until if reason == "rate_limited" else -inf, *unscoped]) > now + LONG_PAUSE_S
 
 
 def longest_pause(deadlines: Deadlines) -> tuple[float, str]:

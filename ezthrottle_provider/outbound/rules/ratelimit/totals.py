@@ -16,7 +16,7 @@ from bisect import bisect_left, insort
 from heapq import heappop, heappush
 from itertools import count
 from math import ceil, inf
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from .budgets import BudgetAmount, BudgetWindow, Cost
 
@@ -111,8 +111,34 @@ class Ledger:
             found.append(window)
         return found
 
-    def ask(self, now: float, total: Total, ask: Ask) -> Answer:
-        """Give a request a permit, or tell it when to ask again."""
+    @property
+    def has_line(self) -> bool:
+        return bool(self._line)
+
+    @property
+    def needed_until(self) -> float:
+        """When all that has been used is free again."""
+        spent_until = (until for window in self._windows.values() for until in window.taken)
+        return max([*self._key_due.times.values(), *spent_until], default=-inf)
+
+    def dump(self) -> Any:
+        """Return what has been used, for another process. Each process has its own line."""
+        return self._booked, self._key_due.times, [(one.quota, one.taken) for one in self._windows.values()]
+
+    def load(self, state: Any) -> None:
+        """Adopt a ``dump`` that has been through msgpack."""
+        booked, key_due, windows = state
+        self._booked = [(at, key) for at, key in booked]
+        self._key_due = _Deadlines()
+        for key, at in key_due.items():
+            self._key_due.set(key, at)
+        self._windows = {}
+        for (unit, amount, window_s), taken in windows:
+            window = self._windows[unit, window_s] = BudgetWindow(BudgetAmount(unit, amount, window_s))
+            window.taken = taken
+
+    def ask(self, now: float, total: Total, ask: Ask, *, ahead: int = 0) -> Answer:
+        """Give a request a permit, or tell it when to ask again. ``ahead``: keys of other processes that go first."""
         self._key_due.expire(now)
         for key in self._place_until.expire(now):
             self.leave(key)
@@ -134,7 +160,7 @@ class Ledger:
         if may_ask_at > now + EPSILON_S:
             return Answer(may_ask_at, earliest_at=ready_at, expected_at=ready_at)
 
-        place = self._join(ask)
+        place = self._join(ask) + ahead
         earliest_at = self._free_at(total, max(ready_at, self._affordable_at(now, total, ask.cost, 0)))
         rate_allows_at = self._free_at(total, now) + place * total.interval_s
         send_at = self._free_at(total, max(ready_at, self._affordable_at(now, total, ask.cost, place)))

@@ -81,7 +81,11 @@ _BY_VERDICT: Final = {
 }
 
 # Error codes for what waiting does not fix: exhausted credit, or the attempts to check a code (Twilio's 60202).
-_HARD_QUOTA_CODES: Final = {"insufficient_quota", "enforced_spend_limit_reached", "billing_hard_limit_reached", "60202"}
+_HARD_QUOTA_CODE: Final = re.compile(
+    r"insufficient_(quota|credits?|balance|funds)|\w*(spend|spending|billing_hard)_limit_(reached|exceeded)"
+    r"|billing_not_active|credit_balance_exhausted|60202"
+)
+_HARD_QUOTA_MESSAGE: Final = re.compile(r"credits are depleted|exceeded its (monthly )?spend(ing)? cap")  # Gemini
 # An error that matches both means that an earlier request with the same idempotency key is still running.
 _MENTIONS_IDEMPOTENCY: Final = re.compile(r"(?i)idempoten|\b(?:this|same) key\b|\b(?:same|original|previous) request")
 _MENTIONS_IN_PROGRESS: Final = re.compile(
@@ -198,7 +202,7 @@ def _is_still_in_progress(error: ErrorBody) -> bool:
 def _classify_error(
     status: int, headers: dict[str, str], body: bytes, error: ErrorBody, api: ApiEntry, apis: Apis
 ) -> Classification:
-    if status in _RATE_LIMIT_STATUSES and not _HARD_QUOTA_CODES.isdisjoint(error.codes):
+    if status in _RATE_LIMIT_STATUSES and _is_hard_quota(error):
         return Classification("no")
     if status == 408:
         # The request did not arrive completely (RFC 9110, 15.5.9).
@@ -217,6 +221,10 @@ def _classify_error(
     return replace(_LIMITED, scope=scope, default_wait_s=default_wait_s or None)
 
 
+def _is_hard_quota(error: ErrorBody) -> bool:
+    return any(map(_HARD_QUOTA_CODE.fullmatch, error.codes)) or any(map(_HARD_QUOTA_MESSAGE.search, error.messages))
+
+
 def _is_generic_rate_limit(status: int, headers: dict[str, str]) -> bool:
     """Return whether a response is a 429, or a 403 whose headers say that a limit is used up."""
     if status != 403:
@@ -227,7 +235,7 @@ def _is_generic_rate_limit(status: int, headers: dict[str, str]) -> bool:
 def _matches(pattern: RateLimitResponse, status: int, headers: dict[str, str], body: bytes, error: ErrorBody) -> bool:
     """Return whether a response meets each condition that a pattern sets."""
     has_status = status in pattern.status if pattern.status else status >= 400
-    if not has_status:
+    if not has_status or (pattern.stream and "event-stream" not in headers.get("content-type", "")):
         return False
 
     codes = [headers[name] for name in _CODE_HEADERS if name in headers] + error.codes
@@ -287,6 +295,17 @@ _WAIT_FIELDS: Final = ("retryDelay", "retry_after", "retry_in_seconds")
 _ERROR_FIELDS: Final = ("error", "errors", "error_code", "error_message")
 _NESTED_FIELDS: Final = (*_ERROR_FIELDS, "details", "extensions", "parameters")
 _XML_CODE: Final = re.compile(rb"<Error>\s*(?:<Type>\w*</Type>\s*)?<Code>([\w.]+)</Code>")
+_EVENT_DATA: Final = re.compile(rb"^data: *({.*)", re.MULTILINE)
+_EVENTS_WITHOUT_OUTPUT: Final = frozenset(
+    "error ping message_start response.created response.queued response.in_progress response.failed".split()
+)
+
+
+class _Event(msgspec.Struct):
+    type: str = ""
+    code: Any = None
+    error: Any = None
+    response: dict[str, Any] = {}
 
 
 class ErrorBody(NamedTuple):
@@ -317,6 +336,8 @@ def parse_error_in_success(body: bytes) -> ErrorBody | None:
     if len(body) > _MAX_ERROR_BYTES or b'"error' not in body:
         return None
     body = body.lstrip(_BOM_AND_SPACE)
+    if body.startswith((b"event:", b"data:")):
+        return _error_in_events(body)
     if not body.startswith(b"{"):
         return None
     try:
@@ -340,6 +361,20 @@ def parse_error_in_success(body: bytes) -> ErrorBody | None:
         found.codes.extend(_field_texts(document, ("status",)))
     found.waits.extend(_field_texts(document, _WAIT_FIELDS))
     return found
+
+
+def _error_in_events(body: bytes) -> ErrorBody | None:
+    """Return the error of a stream of server-sent events that fails before it has any output."""
+    found = ErrorBody([], [], [])
+    for data in _EVENT_DATA.findall(body):
+        try:
+            event = msgspec.json.decode(data, type=_Event)
+        except msgspec.MsgspecError, ValueError, RecursionError:
+            return None
+        if event.type not in _EVENTS_WITHOUT_OUTPUT and not event.error:
+            return None
+        _collect([event.error, event.response.get("error"), event.code], found)
+    return found if found.codes else None
 
 
 def _collect(error: Any, found: ErrorBody, depth: int = 0) -> None:

@@ -242,6 +242,10 @@ class Routes:
         named = sorted((route for route in self.all if route.name in regions), key=lambda one: regions.index(one.name))
         return named if strict else named + [route for route in self._preferred if route.name not in regions]
 
+    def allowed(self, regions: Sequence[str], strict: bool) -> set[str]:
+        """Return the names of the routes that a request may take."""
+        return {route.name for route in self._candidates(regions, strict=strict)}
+
     def claim_probe(self, now: float, candidates: Sequence[RouteHealth]) -> RouteChoice | None:
         """Return a down route that is due for a probe. The caller must report the probe's result."""
         for route in candidates:

@@ -1,10 +1,9 @@
 """The retry policy: decides from the result of an attempt whether a job is retried, and when.
 
 A request is safe to repeat if it was certainly not served: it was rate-limited, or no connection was made. If that is
-unknown, it is repeated only if its method is safe or idempotent (RFC 9110, 9.2.2), its submitter set an idempotency
-key or named the status in the job's policy, or its destination is declared idempotent. Unless the job sets
-``max_retries``, rate-limited attempts do not count as retries: only the deadline ends a job that is always
-rate-limited.
+unknown, it is repeated only if its method is safe or idempotent (RFC 9110, 9.2.2), its submitter set an Idempotency-Key
+or named the status in the job's policy, or its destination allows that. Unless the job sets ``max_retries``,
+rate-limited attempts do not count as retries: only the deadline ends a job that is always rate-limited.
 
 A delivery (a job that sends a webhook) is instead retried on a fixed schedule, which no retry budget delays.
 """
@@ -33,6 +32,9 @@ _SCHEDULE_JITTER: Final = 0.2
 
 EXPIRED: Final = "execution_deadline_exceeded"
 """The failure reason of a job whose time to be sent is over."""
+
+UNKNOWN: Final = "outcome_unknown"
+"""The failure reason of a job whose request may have had its effect."""
 
 OVER_BUDGET: Final = "over_budget"
 """The failure reason of a job that costs more than an entire budget."""
@@ -76,7 +78,7 @@ def decide_retry(
     * ``attempts``: those so far, with this one. Rerouted attempts do not count, and rate-limited ones count only if
       the job sets ``max_retries``.
     * ``rate_limited_count``: the number of consecutive rate-limited responses.
-    * ``idempotent``: the destination is declared idempotent.
+    * ``idempotent``: the destination allows a repeat of this request.
     * ``schedule_s``: when to retry a delivery, counted from its first attempt.
     * ``jitter``: from 0 to 1, and random by default.
     """
@@ -100,7 +102,7 @@ def decide_retry(
         age_s = (now_ms - first_attempt_ms) / 1000
         return _next_delivery(schedule_s, now_ms, age_s, wait_s, jitter, limited=limited)
     if maybe_served and not _may_repeat(job, status, idempotent=idempotent):
-        return RetryDecision(reason="outcome_unknown")
+        return RetryDecision(reason=UNKNOWN)
 
     max_retries = job.retry_policy.max_retries
     is_unlimited = max_retries == UNLIMITED_RETRIES

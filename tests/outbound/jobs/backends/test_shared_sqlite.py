@@ -184,16 +184,14 @@ def test_client_created_beside_unresponsive_owner_takes_over_later(clients: Clie
     assert not successor.stands_by
 
 
-def test_peer_logs_settings_that_differ_from_the_owner(
-    clients: Clients, destination: API, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_peer_with_other_settings_than_the_owner_submits_nothing(clients: Clients, destination: API) -> None:
     same = {"encryption_key": "k" * 32, "destinations": {"a.example": {"judge": lambda response: None}}}
-    for options in (same, same, {"idle": True, "rps": 2, "grace": 25}):
-        clients(**options)
-    assert [] == caplog.messages
+    for options in (same, same, {"encryption_key": "k" * 32, "rps": 2, "grace": 25}):
+        assert clients(**options).queue_and_wait(destination.url, timeout=60).ok
     other = clients(encryption_key="k" * 32, rps=1, destinations={"a.example": {"budget": ["5/hour"]}})
-    assert other.queue_and_wait(destination.url, timeout=60).ok
-    assert [True] == ["its own rps, destinations," in message for message in caplog.messages]
+    with pytest.raises(StoreInUseError, match=r"its own rps, destinations\.a\.example\.budget,"):
+        other.submit_job(url=destination.url)
+    assert 3 == len(destination.calls)
 
 
 @pytest.mark.parametrize(

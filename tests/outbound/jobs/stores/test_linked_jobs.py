@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -99,7 +100,9 @@ class WorkflowHarness:
         if action == "cancel":
             assert self.store.cancel(pending.id)
         elif action == "is slow":
-            self.wait(lambda on_done: self.store.start_fallback(pending, on_done))
+            self.wait(
+                partial(self.store.apply_rule, pending.id, lambda rules: rules.fall_back(pending, 0, final=False))
+            )
         elif action == "retry":
             self.wait(
                 lambda on_done: self.store.reschedule(pending, RetryLater(pending.due, 1, 0, status=500), on_done)

@@ -261,8 +261,9 @@ def test_missed_events_are_checked_rarely_and_hide_no_expired_job(tmp_path: Path
         event = {"type": "tick", "data": 1, "receivers": [f"https://example.com/{number}" for number in range(600)]}
         *_, missed, plain = store.submit([*parse_event(event, "", now[0]), job()])
         ended = threading.Event()
-        failures = [FinishedJob(pending, JobOutcome(reason="timeout"), 1) for pending in waiting]
-        store.finish(failures, lambda found, error: ended.set())
+        outcomes = {True: JobOutcome(reason="timeout"), False: JobOutcome(200)}
+        ends = [FinishedJob(pending, outcomes[pending.id != plain.id], 1) for pending in waiting]
+        store.finish(ends, lambda found, error: ended.set())
         assert ended.wait(60)
 
         def kept_after(seconds: float) -> list[bool]:

@@ -122,11 +122,11 @@ def test_a_receiver_that_is_down_delays_no_retry_of_another_at_its_host(clients:
 def test_retries_that_an_older_version_left_to_the_retry_budget_are_all_sent(
     clients: Clients, destination: API, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def save_as_released(handler: ResultHandler, handle: Any, pending: Any, _: Any, decision: Any) -> None:
+    def save_as_released(handler: ResultHandler, handle: Any, pending: Any, _: Any, decision: Any, **__: Any) -> None:
         handler._dispatcher.reschedule(handle, pending, RetryLater(decision.due, 1, OUTAGE, 500))
 
-    def save(handler: ResultHandler, handle: Any, pending: Any, *more: Any) -> None:
-        (save_today if pending.attempts else save_as_released)(handler, handle, pending, *more)
+    def save(handler: ResultHandler, handle: Any, pending: Any, *more: Any, **options: Any) -> None:
+        (save_today if pending.attempts else save_as_released)(handler, handle, pending, *more, **options)
 
     save_today = ResultHandler._save_outcome
     monkeypatch.setattr(ResultHandler, "_save_outcome", save)

@@ -88,7 +88,7 @@ def test_key_that_does_not_come_back_loses_its_place() -> None:
 @pytest.fixture(params=["memory", "store_server", pytest.param("store_cluster", marks=pytest.mark.extended)])
 def ledgers(request: pytest.FixtureRequest) -> Iterator[Ledgers]:
     if request.param == "memory":
-        yield LocalLedgers()
+        yield LocalLedgers("default")
         return
     url = request.getfixturevalue(request.param).url
     with closing(RedisLedgers(redis_connector(url), falls_back=False)) as found:

@@ -114,8 +114,7 @@ def test_response_that_quotes_an_error_code_counts_as_served(status: int, payloa
 @pytest.mark.parametrize(
     "body",
     [
-        b'data: {"error": {"code": "rate_limit_exceeded"}}\n\n',
-        b'event: error\ndata: {"type": "error", "error": {"type": "rate_limit_error", "code": "ratelimited"}}\n\n',
+        b'data: {"choices": [{"delta": {"content": "Hi"}}]}\n\ndata: {"error": {"code": "rate_limit_exceeded"}}\n\n',
         b'{"error": "ratelimited"}\n{"text": 1}\n',
         b'{"error": "ratelimited"',
         b"<Error><Code>SlowDown</Code></Error>",
@@ -277,3 +276,31 @@ def test_exception_message_of_a_judge_is_not_logged(caplog: pytest.LogCaptureFix
     assert SERVED == classify_response(200, (), b"secret", judge=judge)
     assert "ValueError at test_classify.py" in caplog.text
     assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b'data: {"error": {"code": "rate_limit_exceeded"}}\n\n',
+        b'event: error\ndata: {"type": "error", "error": {"type": "rate_limit_error", "code": "ratelimited"}}\n\n',
+        b'data: {"type": "response.created"}\n\ndata: {"type": "error", "code": "rate_limit_exceeded"}\n\n',
+    ],
+)
+def test_a_stream_that_is_rejected_before_any_output_is_limited(body: bytes) -> None:
+    assert classify_response(200, (), body).limited
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        {"code": "insufficient_quota"},
+        {"type": "insufficient_credits"},
+        {"code": "credit_balance_exhausted"},
+        {"code": "organization_spend_limit_exceeded"},
+        {"code": "billing_not_active"},
+        {"code": 429, "message": "Your prepayment credits are depleted."},
+        {"code": 429, "message": "Your project has exceeded its monthly spending cap."},
+    ],
+)
+def test_spent_credit_is_not_retried(error: dict) -> None:
+    assert not classify_response(429, (), json.dumps({"error": error}).encode()).retryable

@@ -209,7 +209,12 @@ def test_only_repeatable_requests_are_hedged(clients: Clients, destination: API)
         await asyncio.sleep(0.3)
         return web.Response()
 
-    for method, more, requests in (("POST", {}, 1), ("GET", {}, 2), ("POST", {"idempotent_key": "k"}, 2)):
+    for method, more, requests in (
+        ("POST", {}, 1),
+        ("POST", {"idempotent_key": "k"}, 1),
+        ("GET", {}, 2),
+        ("POST", {"headers": {"Idempotency-Key": "k"}}, 2),
+    ):
         destination.calls.clear()
         destination.always = late if requests == 1 else respond_when(lambda: len(destination.calls) == 2)
         assert client.queue_and_wait(destination.url, method=method, timeout=30, **more).ok

@@ -22,7 +22,8 @@ from ezthrottle_provider.outbound.rules.retry.policy import RetryDecision, decid
 NOW_MS = 1_800_000_000_000
 GET = Job(url="https://api.example.com/")
 POST = Job(url="https://api.example.com/", method="POST")
-KEYED = Job(url="https://api.example.com/", method="POST", idempotent_key="k")
+KEYED = Job(url="https://api.example.com/", method="POST", has_own_key=True)
+DEDUPLICATED = Job(url="https://api.example.com/", method="POST", idempotent_key="k")
 LOST = Failure("connection_lost")
 NEVER_SENT = Failure("connection_failed", maybe_sent=False)
 
@@ -60,6 +61,8 @@ def test_non_retryable_status_finishes_the_job(status: int) -> None:
         (POST, NEVER_SENT, True),
         (POST, 429, True),
         (POST, 408, True),
+        (DEDUPLICATED, 500, False),
+        (DEDUPLICATED, LOST, False),
         (POST, 500, False),
         (POST, LOST, False),
     ],

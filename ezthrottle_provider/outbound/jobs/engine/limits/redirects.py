@@ -125,7 +125,7 @@ class RedirectKeeper:
             try:
                 result = await send()
             finally:
-                self._budgets.record_usage(handle.scheduler, turn, result, ())
+                self._budgets.record_usage(handle.scheduler, turn, result, (), method=job.method)
 
             # The job's own limit learns from the result of the whole attempt.
             if isinstance(result, RawResponse) and not is_own_limit:

@@ -74,9 +74,9 @@ class TotalKeeper:
             self.ledgers = RedisLedgers(redis_connector(settings.config.store), falls_back=False)
         elif any(entry.budget_total for entry in settings.config.destinations.values()):
             save = partial(post, saved_limits.save_budgets)
-            self.ledgers = LocalLedgers(SpendingStore(saved_limits.restore_budgets, save))
+            self.ledgers = LocalLedgers(settings.config.namespace, SpendingStore(saved_limits.restore_budgets, save))
         else:
-            self.ledgers = LocalLedgers()
+            self.ledgers = LocalLedgers(settings.config.namespace)
 
     @property
     def is_crowded(self) -> bool:

@@ -20,15 +20,20 @@ from urllib.parse import urljoin, urlsplit, urlunsplit
 from ezthrottle_provider.outbound.http.models import BeforeSend, Failure, RawResponse, Request, Transport
 from ezthrottle_provider.outbound.jobs.engine.key_scheduler import KeyScheduler
 from ezthrottle_provider.outbound.jobs.engine.limits.redirects import POSTPONED, RedirectKeeper, Redirects
+from ezthrottle_provider.outbound.jobs.engine.limits.route_pauses import routes_to_avoid
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
 from ezthrottle_provider.outbound.rules.job import Pairs, regions_of
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter
+from ezthrottle_provider.outbound.rules.retry.classify import parse_error_in_success
 from ezthrottle_provider.outbound.rules.retry.failover import RouteChoice, RouteHealth
 from ezthrottle_provider.outbound.rules.settings import DestinationSettings
 from ezthrottle_provider.outbound.webhooks.signatures import sign
 
 Result = RawResponse | Failure
+
+AWAITS_FALLBACK: Final = Failure("awaits_fallback", maybe_sent=False)
+"""The request is not sent while the job's fallback is unfinished (``jobs/workflows.py``)."""
 
 # A hedge for which ``HedgePolicy`` had no token is tried again after this long.
 _HEDGE_RECHECK_S: Final = 0.01
@@ -49,6 +54,7 @@ class Attempt(NamedTuple):
     note: str = ""  # for users: which route was taken and why; empty without routes
     redirected: bool = False  # the first request has arrived, even if the result is a failure to send
     reroutes: int = 0  # those before this attempt (``reroutes.py``); set only if the result calls for another
+    has_lost_request: bool = False  # of a request and its hedge, the other one has an unknown outcome
 
 
 def unsent_attempt(reason: str) -> Attempt:
@@ -163,12 +169,13 @@ class _HedgedAttempt:
         self._new_redirects = partial(Redirects, runner.redirects, scheduler, pending.job)
         destination = scheduler.destination
         self._routes = destination.routes
-        may_hedge = safe and pending.job.can_hedge(destination.settings.idempotent) and not pending.job.delivers
+        may_hedge = safe and pending.job.can_hedge(safe) and not pending.job.delivers
         self._hedges = destination.hedges if may_hedge else None
         self._regions, self._strict_regions = regions_of(pending.job, runner.region)
         self._request = request
         self._safe = safe
-        self._avoid = set(pending.failed_routes)
+        self._avoid = routes_to_avoid(scheduler, pending.failed_routes, self._regions, self._strict_regions)
+        self._has_lost_request = False
         self._started_at = time.monotonic()
         self._in_flight: list[_InFlightRequest] = []
         self._hedge_started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -296,7 +303,7 @@ class _HedgedAttempt:
             sent.release_slot()
 
     def _on_result(self, sent: _InFlightRequest, now: float) -> Attempt | None:
-        """Record the result of a request. Return None if it failed and another request is still in flight."""
+        """Record the result of a request. Return None if it is no success and another request is still in flight."""
         result = sent.task.result()
         took_s = now - sent.started_at - sent.redirects.waited_s
         is_healthy = isinstance(result, RawResponse) and result.status < 500
@@ -308,14 +315,16 @@ class _HedgedAttempt:
             elif not (result.final or result is POSTPONED):
                 sent.choice.route.record_failure(now)
 
-        if is_healthy and self._hedges is not None:
+        is_success = isinstance(result, RawResponse) and result.status < 400 and not parse_error_in_success(result.body)
+        if is_success and self._hedges is not None:
             # Measure from the first request. A hedge's own shorter time would lower the delay, and cause more hedges.
             self._hedges.record_latency(now - self._started_at - sent.redirects.waited_s)
 
         self._discard(sent)
-        if self._in_flight and not is_healthy:
+        if self._in_flight and not is_success:
+            self._has_lost_request |= result.maybe_sent if isinstance(result, Failure) else not is_healthy
             return None
-        return self._to_attempt(sent, result, took_s)
+        return self._to_attempt(sent, result, took_s)._replace(has_lost_request=self._has_lost_request)
 
     def _on_overdue(self, sent: _InFlightRequest, now: float) -> Attempt | None:
         """Have a late request's route checked. Abandon the request if the route hangs and another is up."""
@@ -341,6 +350,7 @@ class _HedgedAttempt:
 
         self._discard(sent)
         if self._in_flight:
+            self._has_lost_request = True
             return None
         return self._to_attempt(sent, Failure("route_withdrawn"), now - sent.started_at)
 

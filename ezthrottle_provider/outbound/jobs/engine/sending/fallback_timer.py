@@ -13,10 +13,11 @@ from functools import partial
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.http.models import TOO_LATE, Failure
-from ezthrottle_provider.outbound.jobs.engine.dispatcher import EngineHooks
+from ezthrottle_provider.outbound.jobs.engine.dispatcher import EngineHooks, apply_rule
 from ezthrottle_provider.outbound.jobs.engine.outages import STORE_RETRY_S
 from ezthrottle_provider.outbound.jobs.states import PendingJob
-from ezthrottle_provider.outbound.jobs.stores.interface import Store, settle
+from ezthrottle_provider.outbound.jobs.stores.interface import Store
+from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules
 
 from .attempt import Attempt
 
@@ -47,12 +48,12 @@ class FallbackTimer:
         return attempt
 
     async def _start_fallback(self, pending: PendingJob, wait_s: float) -> None:
+        rule = partial(WorkflowRules.fall_back, pending=pending, status=0, final=False)
         while True:
             await asyncio.sleep(wait_s)
-            started: asyncio.Future[None] = self._engine.loop.create_future()
-            self._store.start_fallback(pending, partial(self._engine.post, settle, started))
             try:
-                return await started
+                await apply_rule(self._store, self._engine, pending.id, rule)
+                return
             except StoreError as error:
                 self._engine.outage.record_failure(error)
             wait_s = STORE_RETRY_S

@@ -20,6 +20,7 @@ from ezthrottle_provider.outbound.jobs.engine.key_scheduler import Destination, 
 from ezthrottle_provider.outbound.jobs.engine.limits.budgets import BudgetKeeper
 from ezthrottle_provider.outbound.jobs.engine.limits.cooldowns import CooldownKeeper
 from ezthrottle_provider.outbound.jobs.engine.limits.redirects import POSTPONED
+from ezthrottle_provider.outbound.jobs.engine.limits.route_pauses import concerns_only_route, pause_route
 from ezthrottle_provider.outbound.jobs.states import (
     CANCELLED,
     DUE_BLOCKED,
@@ -34,23 +35,30 @@ from ezthrottle_provider.outbound.jobs.states import (
 from ezthrottle_provider.outbound.rules.job import KEYED_METHODS, regions_of
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetReservation
 from ezthrottle_provider.outbound.rules.ratelimit.cooldowns import WHOLE_KEY
+from ezthrottle_provider.outbound.rules.ratelimit.pauses import LONG_PAUSE_S
 from ezthrottle_provider.outbound.rules.retry.classify import ResponseAnalysis, analyse_response
 from ezthrottle_provider.outbound.rules.retry.policy import (
+    EXPIRED,
     NO_CREDENTIALS,
     RECEIVER_GONE,
     RECEIVER_PAUSED,
+    UNKNOWN,
     RetryDecision,
     decide_retry,
     may_reroute,
 )
-from ezthrottle_provider.outbound.rules.settings import Settings
+from ezthrottle_provider.outbound.rules.settings import DestinationSettings, Settings
 
-from .attempt import Attempt, Result
+from .attempt import AWAITS_FALLBACK, Attempt, Result
 from .hooks import REVOKED
 from .reroutes import NOT_COUNTED
 
 # This caps the cooldown after a 429 that states no wait, as a webhook's own retry may be hours away.
 _MAX_GUESSED_COOLDOWN_S: Final = 60.0
+# A job that waits for its fallback looks again after this part of its age, within the two bounds.
+_FALLBACK_POLL_FRACTION: Final = 0.25
+_MIN_FALLBACK_POLL_MS: Final = 500
+_MAX_FALLBACK_POLL_MS: Final = 60_000
 # A user whose credentials are revoked is charged these turns, or its other jobs would waste the key's rate.
 _REVOKED_TURNS: Final = 100.0
 # A job that fails for one of these reasons does not count as a failure of its destination.
@@ -86,17 +94,24 @@ class ResultHandler:
         # The first request stays charged, whatever became of its redirect.
         if attempt.redirected and reservation is not None:
             reservation = reservation.without_request_unit()
-        if attempt.result is POSTPONED:
+        if attempt.result is POSTPONED or attempt.result is AWAITS_FALLBACK:
             self._budgets.record_usage(scheduler, reservation, POSTPONED, ())
             self._dispatcher.resume(handle)
-            retry = RetryLater(now_ms + 1, pending.attempts, RATE_LIMITED, is_failure=False)
+            due = now_ms + 1 if attempt.result is POSTPONED else _next_look_at(pending, now_ms)
+            retry = RetryLater(due, pending.attempts, RATE_LIMITED, is_failure=False)
             self._dispatcher.reschedule(handle, pending, retry)
             return
 
         analysis = self._learn_from(handle, pending, attempt.result, reservation, now_ms)
+        if analysis is not None and attempt.route is not None and concerns_only_route(scheduler, analysis):
+            analysis = pause_route(
+                scheduler, attempt.route, analysis, *regions_of(pending.job, self._dispatcher.region)
+            )
         pending.first_response_at = pending.first_response_at or now_ms
         uncounted_before = pending.uncounted_attempts
         decision = self._decide_retry(scheduler, pending, attempt, analysis, now_ms)
+        if scheduler.destination.settings.has_effect(pending.job):
+            decision = _with_doubt(scheduler.destination.settings, pending, attempt, analysis, decision)
         is_free = pending.uncounted_attempts > uncounted_before and not pending.failed_routes
         if is_free and scheduler.destination.routes is not None:
             attempt = attempt._replace(note=_note_of(attempt) + NOT_COUNTED)
@@ -108,7 +123,9 @@ class ResultHandler:
                 self._cooldowns.publish(handle)
 
         self._dispatcher.resume(handle)
-        self._save_outcome(handle, pending, attempt, decision)
+        is_limited = analysis is not None and analysis.classification.limited
+        is_long_pause = is_limited and (decision.due or 0) > now_ms + 1000 * LONG_PAUSE_S
+        self._save_outcome(handle, pending, attempt, decision, is_long_pause=is_long_pause)
 
     def handle_unsent(
         self,
@@ -134,7 +151,8 @@ class ResultHandler:
         if pending.job.execute_before:
             due = min(due, pending.job.execute_before)
         retry = RetryLater(min(due, DUE_BLOCKED), pending.attempts, RATE_LIMITED, 429, is_failure=not awaits_total)
-        self._dispatcher.reschedule(handle, pending, retry)
+        is_long_pause = not awaits_total and delayed_until > time.monotonic() + LONG_PAUSE_S
+        self._dispatcher.reschedule(handle, pending, retry._replace(is_long_pause=is_long_pause))
 
     def _learn_from(
         self, handle: JobHandle, pending: PendingJob, result: Result, reservation: BudgetReservation | None, now_ms: int
@@ -174,7 +192,10 @@ class ResultHandler:
             self._dispatcher.set_separate_queue(handle, analysis.info.account_queue)
         if analysis.info.budgets or reservation is not None:
             is_served = analysis.classification.served != "no"
-            self._budgets.record_usage(scheduler, reservation, result, analysis.info.budgets, is_served=is_served)
+            remaining = analysis.info.budgets
+            self._budgets.record_usage(
+                scheduler, reservation, result, remaining, is_served=is_served, method=job.method
+            )
         return analysis
 
     def _decide_retry(
@@ -210,7 +231,7 @@ class ResultHandler:
             now_ms=now_ms,
             first_attempt_ms=pending.first_response_at,
             wait_s=analysis.info.wait_s if analysis else None,
-            idempotent=key.destination.settings.idempotent,
+            idempotent=key.destination.settings.may_repeat(pending.job),
             schedule_s=self._settings.config.webhook_schedule,
         )
 
@@ -219,7 +240,7 @@ class ResultHandler:
         result = attempt.result
         job = pending.job
         routes = destination.routes
-        idempotent = destination.settings.idempotent
+        idempotent = destination.settings.may_repeat(job)
         status_or_failure = result.status if isinstance(result, RawResponse) else result
         return (
             routes is not None
@@ -227,7 +248,9 @@ class ResultHandler:
             and routes.has_alternative(attempt.route, pending.failed_routes, *regions_of(job, self._dispatcher.region))
         )
 
-    def _save_outcome(self, handle: JobHandle, pending: PendingJob, attempt: Attempt, decision: RetryDecision) -> None:
+    def _save_outcome(
+        self, handle: JobHandle, pending: PendingJob, attempt: Attempt, decision: RetryDecision, *, is_long_pause: bool
+    ) -> None:
         result = attempt.result
         attempts = pending.attempts + 1
         status, headers, body = result if isinstance(result, RawResponse) else (0, (), b"")
@@ -264,9 +287,45 @@ class ResultHandler:
             # The job goes behind the waiting jobs.
             mark = RATE_LIMITED
         note = _note_of(attempt)
-        self._dispatcher.reschedule(handle, pending, RetryLater(decision.due, attempts, mark, status, note))
+        retry = RetryLater(decision.due, attempts, mark, status, note, is_long_pause=is_long_pause)
+        self._dispatcher.reschedule(handle, pending, retry)
 
 
 def _note_of(attempt: Attempt) -> str:
     result = attempt.result
     return attempt.note or (result.reason if isinstance(result, Failure) else str(result.status))
+
+
+def _next_look_at(pending: PendingJob, now_ms: int) -> int:
+    age_ms = now_ms - (pending.first_response_at or pending.created_at)
+    wait_ms = min(_MAX_FALLBACK_POLL_MS, max(_MIN_FALLBACK_POLL_MS, int(_FALLBACK_POLL_FRACTION * age_ms)))
+    return min(now_ms + wait_ms, pending.job.execute_before or DUE_BLOCKED)
+
+
+def _with_doubt(
+    settings: DestinationSettings,
+    pending: PendingJob,
+    attempt: Attempt,
+    analysis: ResponseAnalysis | None,
+    decision: RetryDecision,
+) -> RetryDecision:
+    """Note whether a request with an effect may have had it. Its job then never ends as if it certainly had not."""
+    result = attempt.result
+    if isinstance(result, Failure):
+        if result.reason == CANCELLED:
+            return decision
+        served = "unknown" if result.maybe_sent else "no"
+    else:
+        assert analysis is not None
+        served = analysis.classification.served
+
+    # An API that honours the Idempotency-Key reports on all attempts together.
+    is_settled = served == "yes" and (settings.may_repeat(pending.job) or (analysis and analysis.status < 400))
+    was_in_doubt = pending.job.is_in_doubt or attempt.has_lost_request
+    pending.set_in_doubt(served == "unknown" or (was_in_doubt and not is_settled))
+
+    # A result that shows the 5xx or the timeout itself leaves the question open, too.
+    is_told = served == "unknown" and decision.reason != EXPIRED
+    if decision.due is None and pending.job.is_in_doubt and not is_told:
+        return RetryDecision(reason=UNKNOWN)
+    return decision

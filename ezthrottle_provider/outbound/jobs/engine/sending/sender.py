@@ -12,7 +12,7 @@ from http import HTTPStatus
 from typing import Final
 
 from ezthrottle_provider.outbound.http.models import BeforeSend, Failure, RawResponse
-from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher, EngineHooks, JobHandle
+from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher, EngineHooks, JobHandle, apply_rule
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent
 from ezthrottle_provider.outbound.jobs.engine.limits.cooldowns import CooldownKeeper
 from ezthrottle_provider.outbound.jobs.engine.limits.redirects import POSTPONED
@@ -20,13 +20,13 @@ from ezthrottle_provider.outbound.jobs.engine.loop import PreciseTimer
 from ezthrottle_provider.outbound.jobs.states import CANCELLED, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.interface import Store, settle
 from ezthrottle_provider.outbound.jobs.webhooks.endpoints import Receivers
-from ezthrottle_provider.outbound.jobs.workflows import fallback_timeout_ms
+from ezthrottle_provider.outbound.jobs.workflows import fallback_timeout_ms, waits_for_fallback
 from ezthrottle_provider.outbound.rules.job import Pairs
 from ezthrottle_provider.outbound.rules.ratelimit.signed_requests import signature_lasts_s
-from ezthrottle_provider.outbound.rules.retry.policy import EXPIRED, may_reroute
+from ezthrottle_provider.outbound.rules.retry.policy import EXPIRED, UNKNOWN, may_reroute
 from ezthrottle_provider.outbound.rules.settings import Settings
 
-from .attempt import Attempt, AttemptRunner, unsent_attempt
+from .attempt import AWAITS_FALLBACK, Attempt, AttemptRunner, unsent_attempt
 from .fallback_timer import FallbackTimer
 from .hooks import Credentials, WebhookHooks
 from .recoveries import Recoveries
@@ -56,6 +56,7 @@ class JobSender:
         self.timer = PreciseTimer(engine.loop)
         self._store = store
         self._settings = settings
+        self._engine = engine
         self._loop = engine.loop
         self._post = engine.post
         self._events = engine.events
@@ -78,10 +79,16 @@ class JobSender:
         scheduler = handle.scheduler
         job = pending.job
         settings = handle.scheduler.destination.settings
-        may_repeat = settings.idempotent or job.repeatable
+        may_repeat = settings.may_repeat(job)
 
         if reason := _expiry_reason(pending):
             return unsent_attempt(reason)
+        if waits_for_fallback(job) and settings.has_effect(job):
+            state = await apply_rule(
+                self._store, self._engine, pending.id, lambda rules: rules.fallback_state(pending.id)
+            )
+            if state != "none":
+                return Attempt(AWAITS_FALLBACK, 0.0) if state == "unfinished" else unsent_attempt(UNKNOWN)
 
         headers: Pairs = ()
         if job.delivers:
@@ -139,7 +146,7 @@ class JobSender:
             attempt = await self._resend_after_401(handle, pending, attempt, headers, backlog, before_send)
 
         if attempt.route is not None and pending.uncounted_attempts:
-            return await self._with_reroutes(pending, attempt, idempotent=settings.idempotent)
+            return await self._with_reroutes(pending, attempt, idempotent=settings.may_repeat(pending.job))
         return attempt
 
     async def _with_reroutes(self, pending: PendingJob, attempt: Attempt, *, idempotent: bool) -> Attempt:
@@ -170,7 +177,7 @@ class JobSender:
         if not settings.has_total:
             send_at = await self._dispatcher.reserve_send_time(handle)
             before_send = partial(self._wait_to_resend, handle, send_at)
-        may_repeat = settings.idempotent or pending.job.repeatable
+        may_repeat = settings.may_repeat(pending.job)
         return await self._attempts.run(
             handle.scheduler, pending, before_send, safe=may_repeat, headers=headers + backlog
         )

@@ -15,7 +15,17 @@ from typing import Any, Final
 from ezthrottle_provider.config.outbound import OutboundConfig
 from ezthrottle_provider.outbound.jobs.causes import has_cause
 from ezthrottle_provider.outbound.jobs.deliveries import has_receiver_queue
-from ezthrottle_provider.outbound.jobs.states import SUPERSEDED, JobLink, JobRecord, JobState, Status, Usage, state_of
+from ezthrottle_provider.outbound.jobs.states import (
+    DUE_OTHER_SHARD,
+    MAYBE_SENT,
+    SUPERSEDED,
+    JobLink,
+    JobRecord,
+    JobState,
+    Status,
+    Usage,
+    state_of,
+)
 from ezthrottle_provider.outbound.jobs.stores.encryption import JobCodec, StoreCipher
 from ezthrottle_provider.outbound.jobs.stores.interface import pages
 from ezthrottle_provider.outbound.jobs.stores.rows import QueueName
@@ -41,18 +51,20 @@ class JobRow:
     ``raw`` is a job's binary id, here and below. ``votes``: the delivered webhooks that count for ``webhook_quorum``.
     """
 
-    __slots__ = ("attempts", "delivered_webhooks", "due", "holder", "id", "outcome", "stored", "votes")
+    __slots__ = ("attempts", "delivered_webhooks", "due", "holder", "id", "is_in_flight", "outcome", "stored", "votes")
 
     def __init__(self, raw: bytes, reply: bytes) -> None:
         # ``find`` in lua/queries.lua describes the reply.
         head, _, data = reply.partition(b";")
-        size, delivered, votes, due, attempts, _, _, holder = head.split(b" ")
+        size, delivered, votes, due, attempts, mark, _, holder = head.split(b" ")
         stored = data[: int(size)]
         outcome = data[int(size) :]
 
         self.id = raw
         self.due = decode_due(due)
         self.holder = holder.decode()
+        # It may also be about to be sent, or have been sent by a worker that has died.
+        self.is_in_flight = bool(holder) or int(mark) == MAYBE_SENT
         self.stored = StoredJob.decode(stored)
         self.outcome = StoredOutcome.decode(outcome) if outcome else None
         self.attempts = int(attempts)
@@ -317,6 +329,20 @@ class RedisReader:
                     paused_until, next_send_at = (now_ms + wait_ms if wait_ms > 0 else 0 for wait_ms in waits_ms)
                     keys[name] = KeyTimes((name.hex(),), paused_until, next_send_at)
         return {raw.hex(): keys[name] for raw, name in schedulers.items()}
+
+    def waiting_ids(self, label: str) -> Iterator[str]:
+        name = bytes.fromhex(self.key_name(label))
+        shard = self._encodings[0].shard_of_queue(name)
+        members = [name]
+        while members := self.query("of_scheduler", name, members[-1], _PAGE_SIZE, shard=shard):
+            yield from (member[-16:].hex() for member in members)
+
+    def may_be_in_flight(self, row: JobRow) -> bool:
+        """Return whether ``JobRow.is_in_flight`` holds for a job, or for its ticket in another shard."""
+        if row.due != DUE_OTHER_SHARD:
+            return row.is_in_flight
+        [ticket] = self.query("list", row.id, shard=self._encodings[0].shard_of_queue(row.stored.queue))
+        return bool(row.holder or (ticket and JobRow(row.id, ticket).is_in_flight))
 
     def key_name(self, label: str) -> str:
         origin, _, key = label.partition(" ")

@@ -8,8 +8,8 @@ from __future__ import annotations
 from importlib.resources import files
 from typing import Final
 
-from ezthrottle_provider.outbound.jobs.deliveries import MISSED_RETENTION_MS, WEBHOOK_DELAY_MS
-from ezthrottle_provider.outbound.jobs.states import MAYBE_SENT, OUTAGE, RATE_LIMITED, JobLink
+from ezthrottle_provider.outbound.jobs.deliveries import WEBHOOK_DELAY_MS
+from ezthrottle_provider.outbound.jobs.states import FAILED_RETENTION_MS, MAYBE_SENT, OUTAGE, RATE_LIMITED, JobLink
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import CATCH_UP_S
 from ezthrottle_provider.outbound.rules.retry import budget as retry_budget
 from ezthrottle_provider.sharing.connection.scripts import Script
@@ -46,7 +46,7 @@ _CONSTANTS: Final[dict[str, int | float | str]] = {
     # A job's webhooks are delayed this long while a client waits for its result.
     "WEBHOOK_DELAY_MS": WEBHOOK_DELAY_MS,
     # An undelivered webhook event is kept this long, so that it can be resent.
-    "MISSED_RETENTION_MS": MISSED_RETENTION_MS,
+    "FAILED_RETENTION_MS": FAILED_RETENTION_MS,
     # The times of a resting worker (heartbeat.py).
     "RESTING_TTL_MS": round(heartbeat.RESTING_TTL_S * 1000),
     "RESTING_MARK_MS": heartbeat.RESTING_MARK_MS,

@@ -230,26 +230,27 @@ class Shard:
                 on_done(False, error)
 
         def write(rules: WorkflowRules, linked: Any) -> None:
-            # The failure is not final, as the job itself will be retried.
-            rules.fall_back(pending, retry.status, final=False)
+            rules.before_retry(pending, retry)
             linked.reschedule(pending, retry)
 
         home = self.home_shard(pending.id)
         if home is not self:
             home.reschedule(queue, pending, retry._replace(due=DUE_OTHER_SHARD), reschedule_ticket, holder="any")
-        elif pending.job.fallback_job is None or not retry.is_failure:
+        elif not pending.has_changed and (pending.job.fallback_job is None or not retry.is_failure):
             self.batcher.post(self.commands.reschedule(pending, retry, queue, holder), on_done)
         else:
-            self._finish_linked(pending, write, lambda _, error: on_done(error is None, error))
+            self._finish_linked(pending.id, write, lambda _, error: on_done(error is None, error))
 
-    def start_fallback(self, pending: PendingJob, on_done: OnDone) -> None:
-        """Create the fallback of a running job that this shard stores."""
+    def apply_rule(self, job_id: str, rule: Callable[[WorkflowRules], object], on_done: OnDone) -> None:
+        """``Store.apply_rule`` for a job that this shard stores."""
+        answer = None
 
         def write(rules: WorkflowRules, linked: Any) -> None:
-            rules.fall_back(pending, 0, final=False)
-            linked.create_children(pending)
+            nonlocal answer
+            answer = rule(rules)
+            linked.create_children(job_id)
 
-        self._finish_linked(pending, write, on_done)
+        self._finish_linked(job_id, write, lambda _, error: on_done(answer, error))
 
     def finish(self, queue: bytes, finished: FinishedJob, on_done: OnFinished, *, holder: str = "mine") -> None:
         """Save a job's outcome, and create its webhooks and chained jobs in the same step.
@@ -274,7 +275,7 @@ class Shard:
             return
 
         if pending.job.is_linked:
-            self._finish_linked(pending, lambda rules, _: rules.finish(pending, outcome, finished.attempts), on_done)
+            self._finish_linked(pending.id, lambda rules, _: rules.finish(pending, outcome, finished.attempts), on_done)
             return
 
         def on_saved(existed: Any, error: BaseException | None) -> None:
@@ -284,9 +285,7 @@ class Shard:
 
         self.batcher.post(self.commands.finish(finished, queue, holder), on_saved)
 
-    def _finish_linked(
-        self, pending: PendingJob, write: Callable[[WorkflowRules, Any], None], on_done: OnFinished
-    ) -> None:
+    def _finish_linked(self, job_id: str, write: Callable[[WorkflowRules, Any], None], on_done: OnFinished) -> None:
         def run() -> None:
             try:
                 saved = run_transaction(self, write)
@@ -296,7 +295,7 @@ class Shard:
                 for one in saved:
                     if one.pending.job.order_stops and blocks_order_key(one.outcome):
                         log_blocked_order_key(one.pending.id)
-                self.remove_tickets([one.pending for one in saved if one.pending.id != pending.id])
+                self.remove_tickets([one.pending for one in saved if one.pending.id != job_id])
                 on_done([(one.pending.id, one.outcome) for one in saved], None)
 
         self._linked_thread.submit(run)

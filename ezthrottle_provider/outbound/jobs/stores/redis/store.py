@@ -25,6 +25,7 @@ from ezthrottle_provider.outbound.jobs.stores.interface import (
     pages,
 )
 from ezthrottle_provider.outbound.jobs.threads import DaemonPool
+from ezthrottle_provider.outbound.jobs.workflows import WorkflowRules
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.settings import Settings
 
@@ -199,6 +200,11 @@ class RedisStore:
     def missed_events(self, receiver: Job, since_ms: int) -> Iterator[str]:
         return map(bytes.hex, self.reader.missed_events(self._first.commands.encode_queue(receiver), since_ms))
 
+    def put_first(self, job_ids: Sequence[str]) -> bool:
+        by_shard = self.reader.pages_by_shard(map(raw_id, job_ids))
+        replies = [self.shards[number].execute("put_first", len(ids), *ids) for number, ids in by_shard]
+        return all(replies)
+
     def update_value(self, name: str, update: Callable[[bytes | None], bytes | None]) -> None:
         cipher = self._codec.cipher
         # ``update`` is called again if another process has changed the value meanwhile.
@@ -239,8 +245,8 @@ class RedisStore:
     def mark_sent(self, pending: PendingJob, on_done: OnDone) -> None:
         self._first.queue_shard(pending.job).post("mark", raw_id(pending.id), MAYBE_SENT, on_done=on_done)
 
-    def start_fallback(self, pending: PendingJob, on_done: OnDone) -> None:
-        self.home_shard(pending.id).start_fallback(pending, on_done)
+    def apply_rule(self, job_id: str, rule: Callable[[WorkflowRules], object], on_done: OnDone) -> None:
+        self.home_shard(job_id).apply_rule(job_id, rule, on_done)
 
     def shard_of_origin(self, origin: str) -> Shard:
         """Return the shard that has a destination's queues and rates."""

@@ -22,6 +22,8 @@ from ezthrottle_provider.outbound.jobs.states import (
     RetryLater,
 )
 from ezthrottle_provider.outbound.jobs.workflows import LinkedJob, SavedOutcome, WorkflowRules
+from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.retry.policy import UNKNOWN
 
 from .commands import CommandBuilder, with_count
 from .encoding import encode_due, raw_id
@@ -86,7 +88,7 @@ class _LinkedJobs:
         self._rows: dict[int, JobRow | None] = {}
         self._children: dict[int, list[tuple[int, JobLink]]] = {}
         self._child_counts: dict[int, int] = {}  # as they were read
-        self._finished: set[int] = set()
+        self._finished: dict[int, str] = {}  # by this transaction, with their reasons
         self._new_children: dict[int, list[Any]] = {}
 
     def load(self, ids: Sequence[bytes]) -> None:
@@ -125,6 +127,21 @@ class _LinkedJobs:
     def unfinished_children(self, number: int, min_link: JobLink) -> Sequence[int]:
         return [child for child, link in self._children_of(number) if link >= min_link and self._is_pending(child)]
 
+    def has_child_in_doubt(self, number: int, link: JobLink | None = None) -> bool:
+        links = (JobLink.FALLBACK, JobLink.RACE) if link is None else (link,)
+        return any(self._reason_of(child) == UNKNOWN for child, its in self._children_of(number) if its in links)
+
+    def has_effect(self, job: Job) -> bool:
+        return self._shard.commands.has_effect(job)
+
+    def may_be_in_flight(self, pending: PendingJob) -> bool:
+        row = self._load_row(self.number(pending.id))
+        return row is not None and self._shard.reader.may_be_in_flight(row)
+
+    def _reason_of(self, number: int) -> str:
+        row = self._load_row(number)
+        return self._finished.get(number, row.outcome.reason if row and row.outcome else "")
+
     def has_fallback_started(self, number: int) -> bool:
         return any(link == JobLink.FALLBACK for _, link in self._children_of(number))
 
@@ -138,7 +155,7 @@ class _LinkedJobs:
         if self.find(number) is None:
             return ()
 
-        self._finished.add(number)
+        self._finished[number] = outcome.reason
         finished = FinishedJob(pending, outcome, attempts)
         self.commands.append(self._shard.commands.finish(finished, *self._queue_and_holder(number)))
         # Only SQLite needs the encrypted outcome here.
@@ -152,12 +169,14 @@ class _LinkedJobs:
         number = self.number(pending.id)
         queue, holder = self._queue_and_holder(number)
         children = self._new_children.pop(number, [])
+        if pending.has_changed:
+            self.commands.append(self._shard.commands.rewrite(pending))
         self.commands.append(self._shard.commands.reschedule(pending, retry, queue, holder, children))
 
-    def create_children(self, pending: PendingJob) -> None:
+    def create_children(self, job_id: str) -> None:
         """Create the children that were added to a job, which stays where it is."""
-        if children := self._new_children.pop(self.number(pending.id), []):
-            self.commands.append(["add_children", raw_id(pending.id), *with_count(children)])
+        if children := self._new_children.pop(self.number(job_id), []):
+            self.commands.append(["add_children", raw_id(job_id), *with_count(children)])
 
     def add_children(self, number: int, linked: Sequence[LinkedJob]) -> None:
         """Add children to a job. They are created by ``create_children``, or when it is rescheduled or blocked."""

@@ -18,7 +18,7 @@ from typing import Any, Final
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.jobs.causes import has_cause
 from ezthrottle_provider.outbound.jobs.deliveries import has_receiver_queue
-from ezthrottle_provider.outbound.jobs.states import JobLink, JobRecord, JobState, Status, Usage, state_of
+from ezthrottle_provider.outbound.jobs.states import DUE_ON_HOLD, JobLink, JobRecord, JobState, Status, Usage, state_of
 from ezthrottle_provider.outbound.jobs.stores.encryption import PEEK_SIZE, JobCodec, StoreCipher
 from ezthrottle_provider.outbound.jobs.stores.interface import pages
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes
@@ -44,6 +44,12 @@ _FIND_TODO: Final = (
     "UNION ALL SELECT due, tries FROM todo WHERE queue = ?1 AND due > 9 AND id = ?2 LIMIT 1"
 )
 _QUEUE_USER: Final = "SELECT user FROM queues WHERE id = ?"
+# See ``keys_of`` for the names that a key may have.
+_QUEUES_OF_KEY: Final = "SELECT id FROM queues WHERE origin = ? AND ? IN (key, key || '/' || user, '/' || user)"
+_WAITING_LINKED: Final = (
+    "SELECT t.id, j.nonce FROM todo t INDEXED BY tied JOIN jobs j ON j.id = t.id "
+    "WHERE t.mark >= 16 AND t.mark & 16 AND t.id > ? AND t.id <= ? AND t.due < ? ORDER BY t.id LIMIT 500"
+)
 _LAST_NOTE: Final = "SELECT note FROM attempts WHERE id = ? AND try <= ? ORDER BY try DESC LIMIT 1"
 _COUNT_AHEAD: Final = "SELECT count(*) FROM (SELECT 1 FROM todo WHERE queue = ? AND (due, id) < (?, ?) LIMIT ?)"
 # Positions are not counted beyond this.
@@ -233,6 +239,19 @@ class SQLiteReader:
                     # The file does not say whether each user has a limit of its own, and whether for each token.
                     found[job_id] = KeyTimes((f"{origin} {key}", f"{origin} {key}/{user}", f"{origin} /{user}"))
         return found
+
+    def waiting_ids(self, label: str) -> Iterator[str]:
+        origin, _, name = label.partition(" ")
+        with self._reading() as connection:
+            queues = connection.execute(_QUEUES_OF_KEY, (origin, name)).fetchall()
+
+        for (queue,) in queues:
+            rows = [(queue << 32, 0)]
+            while rows:
+                with self._reading() as connection:
+                    values = (rows[-1][0], queue << 32 | 0xFFFFFFFF, DUE_ON_HOLD)
+                    rows = connection.execute(_WAITING_LINKED, values).fetchall()
+                yield from (f"{number:016x}{nonce:016x}" for number, nonce in rows)
 
     def key_name(self, label: str) -> str:
         return label

@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from ezthrottle_provider.outbound.jobs.deliveries import MISSED_RETENTION_MS
+from ezthrottle_provider.outbound.jobs.states import FAILED_RETENTION_MS
 from ezthrottle_provider.outbound.rules.job import TENANT_SEPARATOR
 
 from .writer import QueueTable
@@ -24,11 +24,14 @@ _ADD_TO_USAGE: Final = (
     "ON CONFLICT (month, user, origin) DO UPDATE "
     "SET jobs = jobs + 1, calls = calls + excluded.calls, failed = failed + excluded.failed"
 )
+_HAS_FAILED: Final = "{0}.at >= ?1 AND {0}.reason NOT IN ('', 'superseded', 'cancelled')"
 # The third column says whether the job is one of the exceptions that the docstring of ``Retention`` names.
-_EXPIRED: Final = (
-    "SELECT at, id, id IN (SELECT id FROM ordered) OR (at >= ? AND id IN (SELECT id FROM missed)) "
-    "FROM ends WHERE (at, id) > (?, ?) AND at < ? ORDER BY at, id LIMIT ?"
-)
+_EXPIRED: Final = f"""SELECT at, id, id IN (SELECT id FROM ordered) OR {_HAS_FAILED.format("ends")} OR EXISTS (
+        SELECT 1 FROM children c JOIN jobs j ON j.id = c.id LEFT JOIN ends e ON e.id = c.id
+        WHERE c.parent = ends.id AND c.tie <= 1 AND (e.id IS NULL OR {_HAS_FAILED.format("e")})
+    ) FROM ends WHERE (at, id) > (?2, ?3) AND at < ?4 ORDER BY at, id LIMIT ?5"""  # noqa: S608 - only our own words
+_DELETE_KEY: Final = "DELETE FROM keys WHERE hash = (SELECT key FROM jobs WHERE id = ?1) AND id = ?1"
+_EXPIRE_KEY: Final = " AND ?1 NOT IN ".join((_DELETE_KEY, "(SELECT id FROM ordered)", "(SELECT id FROM missed)"))
 _DELETE_OLD_USAGE: Final = "DELETE FROM usage WHERE month < strftime('%Y-%m', ? / 1000, 'unixepoch', '-24 months')"
 # A "customer" is a user, a tenant or "tenant/user". A tenant's ``user`` is the tenant, the separator and the user.
 CUSTOMER_FILTER: Final = (
@@ -40,8 +43,9 @@ _DELETE_CUSTOMER_USAGE: Final = " ".join(("DELETE FROM usage WHERE", CUSTOMER_FI
 class Retention:
     """Deletes jobs, outcomes and idempotency keys ``retention_ms`` after the job has finished, and empty queues.
 
-    Usage totals are kept for two years, and undelivered webhook events for two weeks. A failed job is kept for as long
-    as it blocks later jobs with its order key (``order_keys.py``).
+    Usage totals are kept for two years. A job that has failed, or whose result is undelivered, is kept for two weeks,
+    and for as long as it blocks later jobs with its order key (``order_keys.py``). Its idempotency key is not, unless
+    it is an event or blocks others.
     """
 
     def __init__(self, retention_ms: int) -> None:
@@ -58,9 +62,10 @@ class Retention:
             self._rewound_ms = now_ms
 
         cutoff = now_ms - self._retention_ms
-        missed_cutoff = now_ms - MISSED_RETENTION_MS
-        rows = connection.execute(_EXPIRED, (missed_cutoff, *self._cursor, cutoff, _BATCH_SIZE)).fetchall()
+        failed_cutoff = now_ms - FAILED_RETENTION_MS
+        rows = connection.execute(_EXPIRED, (failed_cutoff, *self._cursor, cutoff, _BATCH_SIZE)).fetchall()
         _delete_jobs(connection, queues, [number for _, number, is_needed in rows if not is_needed])
+        connection.executemany(_EXPIRE_KEY, [(number,) for _, number, is_needed in rows if is_needed])
         connection.execute(_DELETE_OLD_USAGE, (now_ms,))
 
         self.is_between_passes = len(rows) < _BATCH_SIZE
@@ -81,7 +86,7 @@ def delete_customer_data(connection: sqlite3.Connection, queues: QueueTable, nam
 def _delete_jobs(connection: sqlite3.Connection, queues: QueueTable, numbers: Sequence[int]) -> None:
     delete_outcomes(connection, numbers)
     rows = [(number,) for number in numbers]
-    connection.executemany("DELETE FROM keys WHERE hash = (SELECT key FROM jobs WHERE id = ?)", rows)
+    connection.executemany(_DELETE_KEY, rows)
     connection.executemany("DELETE FROM jobs WHERE id = ?", rows)
     connection.executemany("DELETE FROM children WHERE parent = ?", rows)
     queues.delete_empty(connection, {number >> 32 for number in numbers})

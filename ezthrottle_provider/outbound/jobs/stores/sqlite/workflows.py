@@ -7,21 +7,26 @@ A job's ``number`` is its ``id`` in SQL. ``LinkedJobStore`` in ``jobs/workflows.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from ezthrottle_provider.outbound.jobs.states import DUE_BLOCKED, JobLink, JobOutcome, PendingJob
+from ezthrottle_provider.outbound.jobs.states import DUE_BLOCKED, MAYBE_SENT, JobLink, JobOutcome, PendingJob
 from ezthrottle_provider.outbound.jobs.stores.encryption import JobCodec
 from ezthrottle_provider.outbound.jobs.workflows import LinkedJob, SavedOutcome
+from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.retry.policy import UNKNOWN
 
 from .reader import split_id
-from .writer import JobWriter, WrittenJob, save_outcomes
+from .writer import LINKED_BIT, JobWriter, WrittenJob, save_outcomes
 
 # Every linked job has ``mark >= 16`` (``writer.LINKED_BIT``). Stating that lets SQLite use the partial index on ``id``.
 _PENDING_CHILDREN: Final = (
     "SELECT c.id, c.tie FROM children c WHERE c.parent = ? AND c.tie >= ? "
     "AND EXISTS (SELECT 1 FROM todo t WHERE t.mark >= 16 AND t.id = c.id)"
+)
+_CHILD_WITH_REASON: Final = (
+    "SELECT 1 FROM children c JOIN ends e ON e.id = c.id WHERE c.parent = ? AND c.tie BETWEEN ? AND ? AND e.reason = ?"
 )
 
 
@@ -33,6 +38,8 @@ class SQLiteLinkedJobs:
     writer: JobWriter
     codec: JobCodec
     now_ms: int
+    has_effect: Callable[[Job], bool]
+    is_sending: Callable[[str], bool]
     written: list[WrittenJob] = field(default_factory=list)
 
     def number(self, job_id: str) -> int:
@@ -45,6 +52,15 @@ class SQLiteLinkedJobs:
 
     def unfinished_children(self, number: int, min_link: JobLink) -> Sequence[int]:
         return [row[0] for row in self.connection.execute(_PENDING_CHILDREN, (number, min_link))]
+
+    def has_child_in_doubt(self, number: int, link: JobLink | None = None) -> bool:
+        values = (number, link or JobLink.FALLBACK, link or JobLink.RACE, UNKNOWN)
+        return self.connection.execute(_CHILD_WITH_REASON, values).fetchone() is not None
+
+    def may_be_in_flight(self, pending: PendingJob) -> bool:
+        query = "SELECT 1 FROM todo WHERE mark >= 16 AND id = ? AND due != ? AND mark % ? = ?"
+        is_marked = self.connection.execute(query, (pending.number, DUE_BLOCKED, LINKED_BIT, MAYBE_SENT)).fetchone()
+        return bool(is_marked) or self.is_sending(pending.id)
 
     def has_fallback_started(self, number: int) -> bool:
         query = "SELECT 1 FROM children WHERE parent = ? AND tie = ?"
@@ -66,6 +82,12 @@ class SQLiteLinkedJobs:
             "UPDATE todo SET due = ?, tries = ? WHERE queue = ? AND due = ? AND id = ?",
             (DUE_BLOCKED, attempts, pending.queue, due, pending.number),
         )
+        self.save_changes(pending)
+
+    def save_changes(self, pending: PendingJob) -> None:
+        if pending.has_changed:
+            encrypted = self.codec.encode(pending.job, pending.nonce)
+            self.connection.execute("UPDATE jobs SET job = ? WHERE id = ?", (encrypted, pending.number))
 
     def add_children(self, number: int, linked: Sequence[LinkedJob]) -> None:
         rows = self.writer.row_factory.build_linked(linked, self.now_ms)

@@ -19,6 +19,7 @@ Returns
     missed     queue after limit    the next ids of the queue's undelivered webhook events, after the id ``after``
     last_missed queue limit         the ids of the queue's newest undelivered webhook events
     unfinished queue limit          the ids of the queue's waiting jobs (limit -1: all), and of the leased jobs of all queues
+    of_scheduler name after limit   the next members of K.todo that belong to a scheduler
     in_queue   queue ids            those of the ids whose jobs belong to the queue
     last_notes ids and attempts     for each job, the note on its last request; empty if there is none
     schedulers ids                  the name of each job's scheduler; empty for an unknown id
@@ -146,6 +147,8 @@ elseif query == 'unfinished' then
   local found = ids_in_queue(K.todo, ARGV[2], ARGV[3])
   for _, member in ipairs(call('ZRANGE', K.held, 0, -1)) do found[#found + 1] = sub(member, -16) end
   return found
+elseif query == 'of_scheduler' then
+  return call('ZRANGEBYLEX', K.todo, '(' .. ARGV[3], '(' .. ARGV[2] .. TOP, 'LIMIT', 0, ARGV[4])
 elseif query == 'in_queue' then
   local found = {}
   for i = 3, #ARGV do
