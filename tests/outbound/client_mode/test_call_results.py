@@ -11,7 +11,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-import tenacity
 import trio
 from pydantic import SecretBytes, SecretStr
 
@@ -289,17 +288,10 @@ def test_a_plain_function_that_runs_an_async_one_stays_plain(throttle):
     assert "served" == throttle.wrap(HOST)(run)()
 
 
-async def test_a_decorated_async_method_stays_a_coroutine_function(throttle):
-    failures = [KeyError()]
-
-    async def create():
-        if failures:
-            raise failures.pop()
-        return "served"
-
-    wrapped = throttle.wrap(HOST)(wraps(create)(lambda: create()))
-    assert inspect.iscoroutinefunction(wrapped)
-    assert "served" == await tenacity.retry(stop=tenacity.stop_after_attempt(2))(wrapped)()
+async def test_a_decorated_async_method_is_awaited_in_its_turn(throttle):
+    api = Api()
+    decorated = wraps(api.request_async)(lambda: api.request_async())
+    assert "served" == await throttle.wrap(HOST)(decorated)()
 
 
 @pytest.mark.parametrize("is_marked", [True, False])

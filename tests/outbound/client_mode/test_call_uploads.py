@@ -88,7 +88,11 @@ def test_the_error_names_the_argument(api, call):
     raised.value.close()
 
 
-@pytest.mark.parametrize("get", [httpx.get, requests.get, requests.head, lambda url: httpx.get(url).raise_for_status()])
+@pytest.mark.parametrize(
+    "get",
+    [httpx.get, requests.get, requests.head, lambda url: httpx.get(url).raise_for_status()],
+    ids=["httpx", "requests", "HEAD", "raised"],
+)
 def test_a_plain_get_is_repeated(get, api, call):
     assert 200 == status_of(call, partial(get, api.url))
 
@@ -103,7 +107,7 @@ def test_the_request_that_was_sent_counts_and_not_the_declared_method(send, api,
     assert 429 == status_of(call, partial(send, api.url), method="GET")
 
 
-@pytest.mark.parametrize("post", [requests.post, partial(httpx.post, follow_redirects=True)])
+@pytest.mark.parametrize("post", [requests.post, partial(httpx.post, follow_redirects=True)], ids=["requests", "httpx"])
 def test_a_post_that_was_redirected_to_a_get_is_not_repeated(post, api, call):
     api.responses.insert(0, web.Response(status=303, headers={"Location": "/receipt"}))
     assert 429 == status_of(call, partial(post, api.url))

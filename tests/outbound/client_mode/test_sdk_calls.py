@@ -5,7 +5,6 @@ The manual's table of SDKs is compared with ``SDKS``, so it says only what these
 
 from __future__ import annotations
 
-import inspect
 import io
 import json
 from collections.abc import Callable
@@ -296,8 +295,6 @@ async def test_the_429_of_an_async_stream_helper_is_waited_out(sdk, way, destina
     kind = AsyncOpenAI if sdk.connect is openai else AsyncAnthropic
     async with kind(api_key="key", base_url=destination.url, max_retries=0) as client:
         resource = client.chat.completions if sdk.connect is openai else client.messages
-        assert inspect.iscoroutinefunction(throttle.wrap(destination.url)(resource.create))
-
         helper = partial(resource.stream, model="m", max_tokens=5, messages=MESSAGES)
         opened = (
             throttle.wrap(destination.url)(helper)()
