@@ -9,6 +9,7 @@ from math import inf
 import httpx
 import pytest
 import requests
+from aiohttp import web
 from fastapi import FastAPI, HTTPException, Request
 
 from ezthrottle_provider import Customer, Throttle, take_quota_async
@@ -22,6 +23,7 @@ from ezthrottle_provider.outbound.rules.retry.wait_limits import WaitLimits
 from ezthrottle_provider.requests import EZThrottleAdapter
 from starlette_ezthrottle import FairQueueMiddleware
 from testsupport.helpers import until
+from testsupport.outbound.callers import KINDS, caller
 
 pytestmark = pytest.mark.usefixtures("patient_redis")
 
@@ -233,3 +235,12 @@ def test_a_repeat_that_gets_no_turn_raises_the_timeout_and_does_not_claim_that_n
     destination.responses.append(never_respond)
     with pytest.raises(httpx.ReadTimeout):
         post_with_httpx(destination.url, {}, options)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("headers", "calls"), [({"Retry-After": "1"}, 2), ({}, 1)])
+def test_a_stream_that_azure_rejects_with_a_200_is_repeated(kind, headers, calls, destination, short_backoff):
+    started = b'event: response.created\ndata: {"type": "response.created"}\n\n'
+    destination.responses.append(web.Response(body=started, content_type="text/event-stream", headers=headers))
+    caller(kind, rps=1_000, apis={"own": {"hosts": ["127.0.0.1"], "like": "azure-openai"}})(destination.url)
+    assert calls == len(destination.calls)

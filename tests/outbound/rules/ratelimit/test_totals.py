@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import httpx
@@ -12,7 +13,7 @@ import pytest
 import requests
 from aiohttp import web
 
-from ezthrottle_provider import EZThrottle
+from ezthrottle_provider import EZThrottle, Throttle
 from ezthrottle_provider.errors import OverBudgetError
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode import adapters
@@ -178,3 +179,33 @@ def test_status_names_the_total_and_when_it_has_room(clients: Clients, destinati
 
     until(waits_an_hour_for_the_total)
     until(lambda: [one.wait_reason for one in client.destinations()] == ["total"])
+
+
+@pytest.mark.parametrize("limit", ["rps", "rps_total"])
+@pytest.mark.parametrize("rps", [30_000, 1_000_000])
+def test_a_very_high_rate_holds_nothing_back(clients: Clients, destination: API, shared, limit, rps) -> None:
+    options = limits(destination, **{limit: rps})
+    assert all(result.ok for result in run(clients(**options), *[call(destination, key) for key in range(5)]))
+    with httpx.Client(transport=EZThrottleTransport(**options, **shared, max_wait=10)) as http:
+        assert [200] * 5 == [http.get(**call(destination, 0)).status_code for _ in range(5)]
+
+
+@pytest.mark.parametrize("limit", ["budget", "budget_total"])
+@pytest.mark.parametrize(("method", "kind"), [("GET", "batch"), ("POST", "batch"), ("GET", "response")])
+def test_the_usage_of_earlier_work_is_not_charged(
+    clients: Clients, destination: API, shared, limit, method, kind
+) -> None:
+    options = limits(destination, **{limit: ["5000/minute", "100 tokens/hour"]})
+    earlier = {"object": kind, "usage": {"input_tokens": 4_000_000, "output_tokens": 500_000}}
+    client = clients(**options)
+    destination.responses.extend(web.json_response(earlier) for _ in range(3))
+    run(client, call(destination, 0, method=method))
+    with httpx.Client(transport=EZThrottleTransport(**options, **shared, max_wait=3)) as http:
+        http.request(method, **call(destination, 0))
+        throttle = Throttle(**options, **shared, max_wait=3)
+        send = partial(httpx.request, method, **call(destination, 0))
+        throttle.call(destination.url, send, key="token-0", method=method)
+
+        assert 200 == http.get(**call(destination, 0), extensions={"ezthrottle_cost": {"tokens": 30}}).status_code
+        assert 200 == throttle.call(destination.url, send, key="token-0", cost={"tokens": 30}).status_code
+    assert run(client, call(destination, 0, cost={"tokens": 30}))[0].ok
