@@ -12,9 +12,11 @@ import click
 from ezthrottle_provider.config import InboundConfig
 from ezthrottle_provider.config.overrides import with_overrides
 from ezthrottle_provider.inbound.cost import account_of
+from ezthrottle_provider.internal.escaping import escape_controls
 from ezthrottle_provider.monitor.commands import customer_argument
 from ezthrottle_provider.sharing.control_changes import MAX_CHANGES, Changes, ChangesFile, Edits
 from ezthrottle_provider.sharing.control_store import ControlStore
+from ezthrottle_provider.sharing.customer_lookup import Lookup
 from ezthrottle_provider.sharing.local_app import Found
 
 from .common.changes import describe_limits, look_up, stored_in
@@ -44,14 +46,14 @@ def pause(*, customer: str, config_path: str | None, redis_url: str | None, name
     """Reject the new and queued requests of CUSTOMER with 429, until `ezthrottle resume`. This survives restarts.
 
     CUSTOMER is an id, or an account as the dashboard's command shows it (ip:192.0.2.7). The id of "user 4" is 4.
-    An id that the app has not seen is paused too, with a warning. If it is another customer's name, the warning has
-    the command for that customer. It also warns of a dry run, a partial rollout and `ezthrottle off`, in which the
-    pause is stored, but requests are still served.
+    An id that the app has not seen is paused too, with a warning. A customer's name is an error, which has the command
+    for that customer. The command warns of a dry run, a partial rollout and `ezthrottle off`, in which the pause is
+    stored, but requests are still served.
 
     The change reaches all processes that share the config's Redis within two seconds. Without Redis it reaches those
     on this machine: run it in the app's directory, as the app's user or as root.
 
-    Exit code: 0 paused, 2 no running app was found, or the change cannot be stored.
+    Exit code: 0 paused, 2 CUSTOMER is a name, no running app was found, or the change cannot be stored.
 
     \b
     Examples:
@@ -60,11 +62,12 @@ def pause(*, customer: str, config_path: str | None, redis_url: str | None, name
     """
     account = _account(customer)
     config, shared = load_app_config(config_path, redis_url, namespace)
+    found = _look_up_id(config, shared, customer, "paused")
     sent = _send(config, shared, Edits().with_pause(account, paused=True))
     Output().line(f"paused {account}; `ezthrottle resume {customer_argument(account)}` ends that")
     Output().line(sent.reached)
     _warn_if_not_enforced(sent.app, shared)
-    _warn_if_unknown(config, shared, account, "paused")
+    _warn_if_unknown(found, account)
 
 
 @click.command("resume")
@@ -127,6 +130,7 @@ def limit(
         option = "--" + str(problems[0].path[-1]).replace("_", "-")
         raise click.BadParameter(problems[0].message, param_hint=option)
 
+    found = None if undo else _look_up_id(config, shared, customer, "limited")
     sent = _send(config, shared, Edits().with_limits(change))
     limited = set(map(account_of, sent.before.limits))
     if undo and account not in limited:
@@ -136,7 +140,7 @@ def limit(
     Output().line(sent.reached)
     if not undo:
         _warn_if_not_enforced(sent.app, shared)
-        _warn_if_unknown(config, shared, account, "limited")
+        _warn_if_unknown(found, account)
 
 
 def _warn_if_not_enforced(app: Found, shared: SharedRedis | None) -> None:
@@ -144,9 +148,19 @@ def _warn_if_not_enforced(app: Found, shared: SharedRedis | None) -> None:
         Output().line(f"Warning: the change is stored, but {note}.", "bold red")
 
 
-def _warn_if_unknown(config: InboundConfig, shared: SharedRedis | None, account: str, state: str) -> None:
-    """Warn if a change has probably missed its customer. ``state`` is what the change has made of the account."""
-    found = look_up(config, shared, account)
+def _look_up_id(config: InboundConfig, shared: SharedRedis | None, customer: str, state: str) -> Lookup | None:
+    """Raises ``CommandError`` if the customer is given by its name. ``state`` is what the command would make of it."""
+    found = look_up(config, shared, _account(customer))
+    if found is not None and not found.is_known and found.namesakes and not customer.startswith("id:"):
+        namesakes = sorted(found.namesakes)[:_MAX_LISTED]
+        commands = " or ".join(f"`{_same_command(namesake)}`" for namesake in namesakes)
+        text = f"{customer!r} is the name of {' and '.join(namesakes)}, and no id, so nobody was {state}."
+        raise CommandError(escape_controls(f"{text} Run {commands}."))
+    return found
+
+
+def _warn_if_unknown(found: Lookup | None, account: str) -> None:
+    """Warn if a change has probably missed its customer."""
     if found is not None and found.is_known:
         return
 
@@ -154,10 +168,6 @@ def _warn_if_unknown(config: InboundConfig, shared: SharedRedis | None, account:
     out = Output()
     if found is None:
         out.line(f"The app could not be asked whether it knows the id {word!r}. A customer's name is no id.", "yellow")
-    elif found.namesakes:
-        for namesake in sorted(found.namesakes)[:_MAX_LISTED]:
-            text = f"Warning: {word!r} is the name of {namesake}, and this command has NOT {state} that customer."
-            out.line(f"{text} Run `{_same_command(namesake)}`.", "bold red")
     else:
         advice = "Check its spelling and case, and pass the id instead of a name."
         if _is_address(word):

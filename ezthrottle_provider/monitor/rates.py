@@ -61,7 +61,7 @@ def with_rates(state: CustomerState, totals: Totals, span_s: float) -> CustomerS
     return replace(
         state,
         per_s=round(requests / span_s, 3),
-        inside_s=round(totals.latency_s / timed, 6) if timed and requests else None,
+        inside_s=round(max(0.0, totals.latency_s) / timed, 6) if timed and requests else None,
         errors=round(min(1.0, totals.failed / requests), 3) if requests else 0.0,
         cost_per_s=round(totals.cost / span_s, 6),
     )

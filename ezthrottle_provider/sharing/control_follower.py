@@ -71,6 +71,14 @@ class ChangesFollower:
         self._stored = file.read()
         return self._unsent.applied_to(self._stored) if self._unsent else self._stored
 
+    @property
+    def has_unsent(self) -> bool:
+        return self.file is not None and bool(self._unsent)
+
+    def changed_at(self, name: str) -> float | None:
+        """Return the Unix time of a stored change."""
+        return None if self.file is None or self._unsent else self.file.changed_at(name)
+
     def _keep(self, file: ChangesFile) -> None:
         """Keep the file from expiring, and restore it if a cleaner has deleted it."""
         with suppress(OSError):
@@ -93,7 +101,7 @@ class ChangesFollower:
             existing = [one for one in map(ChangesFile, self._app.releases()) if one.path.exists()]
             latest = max(existing, key=lambda one: one.path.lstat().st_mtime_ns)
             if latest.files != file.files and latest.read() != file.read():
-                file.write(latest.read(), replace=True)
+                file.take_over(latest)
         self._stored = file.read()
 
     def _write(self, file: ChangesFile, edits: Edits) -> Edits:

@@ -38,6 +38,7 @@ LAYERS = """
     outbound.rules
     outbound.http
     outbound
+    roster
     ledger
     sharing
     sharing.exchange

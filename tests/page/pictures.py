@@ -89,7 +89,8 @@ def take_pictures(chromium: Any, url: str) -> None:
     page = chromium.new_page(device_scale_factor=1.5)
     log_in(page, url)
     page.wait_for_selector("#live:visible")
-    page.evaluate("() => { window.fetch = () => new Promise(() => {}); }")  # all pictures show the same moment
+    # All pictures show the same moment.
+    page.evaluate("() => { const now = Date.now(); Date.now = () => now; window.fetch = () => new Promise(() => {}); }")
     for name, (width, height, scheme) in PICTURES.items():
         page.set_viewport_size({"width": width, "height": height})
         page.emulate_media(color_scheme=scheme)

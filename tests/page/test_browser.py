@@ -62,20 +62,25 @@ def test_the_overview_updates_itself_and_keeps_the_focus(browser: Any, url: str,
     page.close()
 
 
+def tab_to(page: Any, text_or_name: str) -> None:
+    for _ in range(6):
+        page.keyboard.press("Tab")
+        if text_or_name == page.evaluate("document.activeElement.name || document.activeElement.textContent"):
+            return
+    pytest.fail(f"{text_or_name} is not among the first controls")
+
+
 def test_a_limit_can_be_changed_by_keyboard_only(browser: Any, url: str, simulation: MonitorSimulation) -> None:
     page = browser.new_page()
     browsers.log_in(page, url)
-    page.keyboard.press("Tab")  # home
-    page.keyboard.press("Tab")  # the flooder
+    tab_to(page, "scraper-7")
     page.keyboard.press("Enter")
     page.wait_for_selector("text=Change")
-    for _ in range(3):
-        page.keyboard.press("Tab")
+    tab_to(page, "rps")
     page.keyboard.type("5")
     page.keyboard.press("Enter")
     page.wait_for_selector("text=Yes, do it")
-    for _ in range(2):
-        page.keyboard.press("Tab")
+    tab_to(page, "Yes, do it")
     page.keyboard.press("Enter")
     page.wait_for_selector("text=Customers")
     assert 5 == simulation.provider.config.customers["scraper-7"].rps

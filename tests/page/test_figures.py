@@ -9,9 +9,9 @@ import pytest
 
 from ezthrottle_provider import Provider
 from ezthrottle_provider.monitor.history import recent_rates
+from ezthrottle_provider.monitor.periods import merge_periods
 from ezthrottle_provider.monitor.samples import CustomerState
 from ezthrottle_provider.monitor.shares import merge_customers, without_partial_rates
-from ezthrottle_provider.page.local_source import CustomerDetails, View, shared_details
 from ezthrottle_provider.scheduling import Caller, Limits
 from ezthrottle_provider.sharing.cluster_status import story_of
 from ezthrottle_provider.sharing.exchange.state import ProcessState
@@ -163,21 +163,15 @@ def test_latency_leaves_out_the_wait_and_the_requests_that_still_run():
     assert (1, 0.0, None) == (rows["id:slow"].in_flight, rows["id:slow"].per_s, rows["id:slow"].inside_s)
 
 
-def test_the_last_hour_has_the_rate_of_a_rare_customer():
-    servers = Servers()
-    for _ in range(240):
+def test_the_last_hour_of_several_processes_adds_up_to_the_requests_of_a_rare_customer():
+    servers = Servers(2)
+    for _ in range(120):
         servers.serve("id:anna", 0.4, pause_s=19.6)
 
-    history = servers.providers[0].page_source().customer("id:anna").history
-    assert pytest.approx([0.05] * 5, rel=0.35) == [row.per_s for _, row in history]
-
-
-def test_the_last_hour_of_one_of_several_processes_shows_no_rate():
-    own = CustomerDetails(customer="id:anna", history=[("0 to 1", CustomerState(per_s=1.0))])
-    rates = [
-        shared_details("id:anna", View(findings=(), charts=[[]] * count), own).history[0][1].per_s for count in (1, 2)
-    ]
-    assert [1.0, None] == rates
+    details = [provider.page_source().customer("id:anna") for provider in servers.providers]
+    periods = merge_periods([period for one in details for period in one.periods], details[0].now)
+    assert 120 == sum(period.requests for period in periods)
+    assert pytest.approx([0.4] * len(periods)) == [period.latency_s / period.timed for period in periods]
 
 
 def test_a_rate_is_unknown_if_a_process_may_have_omitted_much_of_it():

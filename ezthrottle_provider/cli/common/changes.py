@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from ezthrottle_provider.config import InboundConfig
@@ -16,12 +17,14 @@ from ezthrottle_provider.sharing.local_app import Found
 from ezthrottle_provider.sharing.recent_customers import is_recent
 
 from .config import SharedRedis
+from .customers import open_roster
 from .local_app import find_local_app
 from .redis import ClusterReader, RedisReadError
 
 # A process syncs once a second.
 _ANSWER_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.1
+_MAX_SEARCHED: Final = 20
 
 
 def stored_in(app: Found) -> Changes:
@@ -46,6 +49,23 @@ def look_up(config: InboundConfig, shared: SharedRedis | None, account: str) -> 
     """Return what the running app knows about an account; None if it cannot be asked. Takes up to two seconds."""
     if not account.startswith("id:") or account.removeprefix("id:") in config.customers:
         return Lookup(account, is_known=True)
+
+    stored = _look_up_in_roster(config, shared, account)
+    asked = stored if stored.is_known else _ask_processes(config, shared, account)
+    if asked is None:
+        return stored if stored.namesakes else None
+    return Lookup(account, asked.is_known, asked.namesakes | stored.namesakes)
+
+
+def _look_up_in_roster(config: InboundConfig, shared: SharedRedis | None, account: str) -> Lookup:
+    with suppress(ConnectionError), open_roster(config, shared) as roster:
+        profiles = roster.search(account.removeprefix("id:"), _MAX_SEARCHED)
+        namesakes = frozenset(one.account for one in profiles if is_name_for(one.name, account))
+        return Lookup(account, roster.profile(account) is not None, namesakes - {account})
+    return Lookup(account)
+
+
+def _ask_processes(config: InboundConfig, shared: SharedRedis | None, account: str) -> Lookup | None:
     if shared is None:
         followers = find_local_app(config).followers
         workers = Counter(one.files for one in followers if one.record.workers)

@@ -148,6 +148,10 @@ def close_record(request: _Request, record: WaitRecord) -> None:
     if record.is_closed:
         return
     record.is_closed = True
+    in_app_s = sum(wait.wait_s for wait in record.waits if wait.place not in (QUEUE, DISPATCHER))
+    # A slot that is released earlier does not cover these waits, and neither does a rejected request's.
+    if in_app_s and request.ticket is not None and request.policy.hold == "body" and not record.rejection:
+        request.provider.gate.outcomes.count_waits_in_app(request.ticket, in_app_s)
     if record.unreported is not None:
         _report(request, record, record.unreported.waits, request.provider.gate.clock(), "")
     if _log.isEnabledFor(logging.DEBUG):

@@ -69,7 +69,7 @@ class Billing:
 
     def is_stored(self, account: str) -> bool:
         """Return whether an account has a plan, or has used the quota of any tier."""
-        if self._stored_plan(account) is not None:
+        if self.stored_plan(account) is not None:
             return True
         charges = self._read(self._caller_of(account, None), self._configured.of_any_tier(account))
         return any(_count_of(charge).used for charge in charges)
@@ -110,14 +110,15 @@ class Billing:
         if not account.startswith("id:"):
             return None
 
-        stated = self._stored_plan(account) or self._last_seen(account[3:])
+        stated = self.stored_plan(account) or self._last_seen(account[3:])
         if not isinstance(customer, Customer) or not plan_fields(customer):
             return stated
         if stated is None or customer.timezone or customer.billing_day:
             return customer
         return replace(customer, timezone=stated.timezone, billing_day=stated.billing_day)
 
-    def _stored_plan(self, account: str) -> Customer | None:
+    def stored_plan(self, account: str) -> Customer | None:
+        """Return the customer with the plan that the ledger has."""
         with self._as_connection_error():
             plan = None if self._is_alone else self._ledger.read_plan(storable(account))
         return None if plan is None else plan.as_customer(account)

@@ -35,6 +35,7 @@ from ezthrottle_provider.outbound.jobs.states import (
     RetryLater,
     Status,
 )
+from ezthrottle_provider.outbound.jobs.stories import JobStory, story_of
 from ezthrottle_provider.outbound.jobs.webhooks.lookup import find_receiver, list_deliveries
 from ezthrottle_provider.outbound.jobs.webhooks.secrets import WebhookSecrets
 from ezthrottle_provider.outbound.rules.job import Job
@@ -155,6 +156,9 @@ class Embedded(BackendBase):
     def find(self, job_id: str) -> tuple[JobStatus, JobOutcome | None]:
         record = self._record(job_id, brief=False)
         return JobStatus.of(record), record.outcome
+
+    def story(self, job_id: str) -> JobStory:
+        return story_of(self.store.reader, self._record(job_id, brief=False))
 
     def _record(self, job_id: str, *, brief: bool) -> JobRecord:
         self.check_open()

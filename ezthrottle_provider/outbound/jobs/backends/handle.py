@@ -161,6 +161,7 @@ class BackendHandle:
     submit = _forward(Backend.submit)
     submit_nowait = _forward(Backend.submit_nowait)
     needs_engine = _forward(Backend.needs_engine)
+    story = _forward(Backend.story)
     settings_of = _forward(Backend.settings_of)
     send_direct = _forward(Backend.send_direct)
     report_direct_call = _forward(Backend.report_direct_call)

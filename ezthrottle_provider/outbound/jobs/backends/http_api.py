@@ -86,6 +86,12 @@ async def _find(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
     return _ok(JobReply(JobStatus.of(record), None if brief else record.outcome))
 
 
+async def _story(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
+    """``GET /client/jobs/{id}/story``: a job's attempts, its response without secrets, and its workflow."""
+    job_id = await _authorized_job_id(jobs, tenant, request)
+    return _ok(await jobs.in_thread(jobs.backend.story, job_id))
+
+
 async def _statuses(jobs: TenantJobs, tenant: Tenant, request: Request) -> Response:
     """``POST /client/statuses``: the status of each job whose id is in the body. Unknown ids are left out."""
     job_ids = await _read_ids(request)
@@ -299,6 +305,7 @@ ROUTES: Final[tuple[tuple[str, str, Handler], ...]] = (
     ("GET", "/client/jobs", _list_jobs),
     ("GET", "/client/jobs/{job_id}", _find),
     ("GET", "/client/jobs/{job_id}/events", _events),
+    ("GET", "/client/jobs/{job_id}/story", _story),
     ("POST", "/client/statuses", _statuses),
     ("POST", "/client/jobs/{job_id}/cancel", _cancel),
     ("POST", "/client/jobs/{job_id}/retry", _retry),

@@ -17,6 +17,7 @@ from ezthrottle_provider.outbound.jobs.engine.events import Listener
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, ReceiverStatus
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobOutcome, Status
 from ezthrottle_provider.outbound.jobs.stores.interface import Store
+from ezthrottle_provider.outbound.jobs.stories import JobStory
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.settings import DestinationSettings
 
@@ -139,6 +140,9 @@ class Backend(Protocol):
 
     def find(self, job_id: str) -> tuple[JobStatus, JobOutcome | None]:
         """Return a job's status and, if it has finished, its outcome. Raises ``JobNotFoundError``."""
+
+    def story(self, job_id: str) -> JobStory:
+        """Return what an operator may see of a job's attempts and its response. Raises ``JobNotFoundError``."""
 
     def list(self, status: Status | None, limit: int) -> Sequence[JobStatus]:
         """Return the newest jobs first; with ``status``, only the jobs that have it."""

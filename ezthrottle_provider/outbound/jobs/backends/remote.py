@@ -37,6 +37,7 @@ from ezthrottle_provider.outbound.jobs.engine.loop import cancel_other_tasks, ne
 from ezthrottle_provider.outbound.jobs.parsing import to_epoch_ms
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus, ReceiverStatus
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobOutcome, Status
+from ezthrottle_provider.outbound.jobs.stories import JobStory
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
 from ezthrottle_provider.outbound.rules.settings import DestinationSettings, Settings
@@ -142,6 +143,9 @@ class Remote(BackendBase):
     def find(self, job_id: str) -> tuple[JobStatus, JobOutcome | None]:
         found = self.request("GET", _job_path(job_id), JobReply)
         return found.status, found.ending
+
+    def story(self, job_id: str) -> JobStory:
+        return self.request("GET", _job_path(job_id, "/story"), JobStory)
 
     def list(self, status: Status | None, limit: int) -> Sequence[JobStatus]:
         query = f"?most={limit}"

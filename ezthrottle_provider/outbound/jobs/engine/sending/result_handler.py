@@ -12,7 +12,7 @@ from math import inf
 from typing import Final
 
 from ezthrottle_provider.outbound.http.models import TOO_LATE, Failure, RawResponse
-from ezthrottle_provider.outbound.jobs.causes import delivery_note
+from ezthrottle_provider.outbound.jobs.causes import attempt_note
 from ezthrottle_provider.outbound.jobs.deliveries import WEBHOOK_DELAY_MS
 from ezthrottle_provider.outbound.jobs.engine.dispatcher import Dispatcher, JobHandle
 from ezthrottle_provider.outbound.jobs.engine.events import Events, JobEvent
@@ -113,8 +113,9 @@ class ResultHandler:
         if scheduler.destination.settings.has_effect(pending.job):
             decision = _with_doubt(scheduler.destination.settings, pending, attempt, analysis, decision)
         is_free = pending.uncounted_attempts > uncounted_before and not pending.failed_routes
-        if is_free and scheduler.destination.routes is not None:
-            attempt = attempt._replace(note=_note_of(attempt) + NOT_COUNTED)
+        if _needs_note(attempt, decision):
+            suffix = NOT_COUNTED if is_free and scheduler.destination.routes is not None else ""
+            attempt = attempt._replace(note=attempt_note(attempt.result, attempt.note, now_ms) + suffix)
 
         if analysis is not None:
             backoff_s = 0.0 if decision.due is None else min(_MAX_GUESSED_COOLDOWN_S, (decision.due - now_ms) / 1000)
@@ -255,11 +256,6 @@ class ResultHandler:
         attempts = pending.attempts + 1
         status, headers, body = result if isinstance(result, RawResponse) else (0, (), b"")
 
-        # A webhook that ends unsent gets no note, so that it keeps the cause of its last request.
-        has_failed = decision.due is not None or bool(decision.reason)
-        if pending.job.delivers and has_failed and decision.reason not in _UNSENT_REASONS:
-            attempt = attempt._replace(note=delivery_note(result, attempt.note))
-
         if decision.due is None:
             outcome = JobOutcome(status, headers, body, decision.reason)
             is_awaited = pending.job.relayed or self._events.is_client_waiting(pending.id)
@@ -286,14 +282,14 @@ class ResultHandler:
         else:
             # The job goes behind the waiting jobs.
             mark = RATE_LIMITED
-        note = _note_of(attempt)
-        retry = RetryLater(decision.due, attempts, mark, status, note, is_long_pause=is_long_pause)
+        retry = RetryLater(decision.due, attempts, mark, status, attempt.note, is_long_pause=is_long_pause)
         self._dispatcher.reschedule(handle, pending, retry)
 
 
-def _note_of(attempt: Attempt) -> str:
-    result = attempt.result
-    return attempt.note or (result.reason if isinstance(result, Failure) else str(result.status))
+def _needs_note(attempt: Attempt, decision: RetryDecision) -> bool:
+    """A job that ends unsent gets none, so that it keeps the cause of its last request."""
+    has_failed = decision.due is not None or bool(decision.reason)
+    return bool(attempt.note) or (has_failed and decision.reason not in _UNSENT_REASONS)
 
 
 def _next_look_at(pending: PendingJob, now_ms: int) -> int:

@@ -205,7 +205,7 @@ class RedisReader:
             yield from sorted(chain.from_iterable(replies), reverse=True)
 
     def _with_notes(self, records: Sequence[JobRecord]) -> list[JobRecord]:
-        """Add the note on the last failure to each delivery that has one."""
+        """Add the note on the last failure to each job that has one."""
         failing = {raw_id(record.id): record for record in records if has_cause(record)}
         explained = {}
         for shard, page in self.pages_by_shard(failing):

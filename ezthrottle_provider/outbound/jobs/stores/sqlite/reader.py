@@ -202,10 +202,10 @@ class SQLiteReader:
             delivered_webhooks=delivered,
             votes=votes,
         )
-        return self._explained(record, number) if job.delivers else record
+        return self._explained(record, number) if job.delivers or has_cause(record) else record
 
     def _explained(self, delivery: JobRecord, number: int) -> JobRecord:
-        """Add a delivery's receiver, and the note on its last failure."""
+        """Add a delivery's receiver, and the note on a job's last failure."""
         with self._reading() as connection:
             queue = connection.execute(_QUEUE_USER, (number >> 32,)).fetchone()
             note = None

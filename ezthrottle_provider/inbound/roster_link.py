@@ -1,0 +1,68 @@
+"""Chooses a provider's roster: Redis if it has one, the machine's file in a server, and otherwise memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ezthrottle_provider.config import InboundConfig
+from ezthrottle_provider.internal.private_files import make_folder, remove_abandoned
+from ezthrottle_provider.internal.running_tests import is_test_process
+
+from .servers.dispatcher import THIS_SERVER
+
+if TYPE_CHECKING:
+    from ezthrottle_provider.roster.roster import Roster
+    from ezthrottle_provider.sharing.connection.client import RedisClient
+    from ezthrottle_provider.sharing.connection.key_names import KeyNames
+
+
+class RosterLink:
+    """No request calls ``roster``, so that imports what it needs."""
+
+    def __init__(self, config: InboundConfig, is_in_server: Callable[[], bool]) -> None:
+        self._config = config
+        self._is_in_server = is_in_server
+        self._redis: tuple[Callable[[], RedisClient], KeyNames] | None = None
+        self._rosters: dict[object, Roster] = {}
+
+    def use_redis(self, client: Callable[[], RedisClient], names: KeyNames) -> None:
+        self._redis = (client, names)
+
+    def is_serving(self) -> bool:
+        return self._is_in_server() and not is_test_process()
+
+    def roster(self) -> Roster:
+        place = self._redis or self.is_serving()
+        return self._rosters.get(place) or self._rosters.setdefault(place, self._open())
+
+    def _open(self) -> Roster:
+        from ezthrottle_provider.roster.roster import Roster
+
+        if self._redis is not None:
+            from ezthrottle_provider.roster.redis_store import RedisStore
+
+            client, names = self._redis
+            return Roster(RedisStore(client(), names))
+
+        from ezthrottle_provider.roster.file_store import FileStore
+
+        return Roster(FileStore(self._file() if self.is_serving() else None))
+
+    def _file(self) -> Path | None:
+        from ezthrottle_provider.roster.file_store import path_beside
+
+        from .quotas.ledger_file import TEST_SUFFIX, file_of, is_private
+
+        ledger = THIS_SERVER.ledger_file if THIS_SERVER.is_dispatcher else file_of(self._config)
+        if ledger is None:
+            return None
+        if ledger.suffix == TEST_SUFFIX:
+            remove_abandoned(path_beside(ledger))
+        if self._config.usage_db or THIS_SERVER.is_dispatcher:
+            return path_beside(ledger)
+        with suppress(OSError):
+            make_folder(ledger.parent)
+        return path_beside(ledger) if is_private(ledger.parent) else None
