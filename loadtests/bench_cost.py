@@ -1,22 +1,21 @@
-"""What an ordinary request costs with a quota, behind ours and behind its framework's usual limiter.
+"""What an ordinary request costs behind ours, and behind its framework's usual limiter.
 
 FastAPI runs on uvicorn, the others on gunicorn with 32 threads, each with one worker. The handler names its customer,
 and runs three statements on SQLite: through SQLAlchemy's pool, or Django's connection. FastAPI's handler is a ``def``.
 With ``--statements 0`` there is no database, and FastAPI's handler is an ``async def``.
 
-The peers have their default strategy and send no rate limit headers; ours sends its five default headers.
-All use hiredis, and Django's peers use django-redis. The first run installs these two in ``build/``.
+A peer has one quota, its default strategy, and no rate limit headers. Ours sends its five default headers. It runs with
+that quota, and with a whole plan: the quota, ``rps`` and ``max_concurrent``. All use hiredis, and Django's peers use
+django-redis. The first run installs these two in ``build/``. Without Redis, the peers count in each worker's memory,
+and we in a file.
 
-1,000 customers with a long tail send 100 requests a second, and 3 % of the requests come from new customers. With a
-quota of 1,200 a minute, the largest customer sends an eighth of all requests. With 60 a minute, the largest ones are
-cut to two thirds of their quota. No request is rejected.
+1,000 customers with a long tail send 100 requests a second, and a tenth of the requests have a new key. No request is
+rejected. The limiters of one store and the app without a limiter get their requests together, so that the machine's
+speed cancels out.
 
-Three servers get their requests together, so that the machine's speed cancels out: ours, the peer's, and the app
-without a limiter. Two slow cores cannot carry five, so each store is measured by itself.
-
-The measurement begins after a minute, when the first windows have ended. CPU time is that of the whole server, with our
-background threads, minus that of the app without a limiter. A figure is the median of five periods. Redis's commands
-include those inside scripts. Without Redis, the peers count in each worker's memory, and we in a file.
+The measurement begins after a minute, when the first windows have ended. CPU time is that of the whole server and of
+its Redis, minus that of the app without a limiter. A figure is the median of five periods. Redis's commands include
+those inside scripts.
 
     python -m loadtests.bench_cost [--quick] [--only Flask]
 """
@@ -26,7 +25,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from itertools import groupby, product
+from itertools import groupby
 from statistics import median
 from typing import Final
 
@@ -39,16 +38,18 @@ from loadtests.harness.runner import run
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 
-_GOALS: Final[Mapping[Store, float]] = {"Redis": 0.6, "memory": 0.7}
-_MAX_RATIO: Final = 1.0
+_QUOTA_PER_MINUTE: Final = 1_200
+_GOAL: Final = 0.5
+_MAX_RATIOS: Final[Mapping[Store, float]] = {"Redis": 1.0, "machine": 0.8}
+_MAX_COMMANDS: Final = 30
 # Django's peers only increment a number in a dictionary, which costs less than sending our headers.
-_COMPARED_IN_MEMORY: Final = ("FastAPI", "Flask")
+_COMPARED_WITHOUT_REDIS: Final = ("FastAPI", "Flask")
 _MIN_OF_RATE: Final = 0.9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The traffic, the quotas for each minute, and how long they are measured."""
+    """The traffic, and how long it is measured."""
 
     customers: int
     settle_s: float
@@ -56,7 +57,6 @@ class Plan:
     periods: int = 5
     per_s: float = 100.0
     statements: int = 3
-    quotas: tuple[int, ...] = (1_200, 60)
     only: tuple[str, ...] = field(default=(), metadata={"choices": [framework.name for framework in FRAMEWORKS]})
 
 
@@ -69,15 +69,14 @@ def measure(plan: Plan) -> Report:
     # An installation that fails must do so before the measurements.
     packages.for_servers()
 
-    columns = ("App", "Quota a minute", "Limiter", "Added µs", "Redis commands", "Redis's µs")
-    report = Report("One request", *columns)
-    frameworks = [framework for framework in FRAMEWORKS if not plan.only or framework.name in plan.only]
-    for framework, quota in product(frameworks, plan.quotas):
-        print(f"==> {framework.name}, {quota}/minute", flush=True)
-        traffic = Traffic(
-            customers=plan.customers, per_s=plan.per_s, quota_per_minute=quota, statements=plan.statements
-        )
-        _compare(report, framework, traffic, plan)
+    report = Report("One request", "App", "Limiter", "Added µs", "Of these in Redis", "Redis commands")
+    traffic = Traffic(
+        customers=plan.customers, per_s=plan.per_s, quota_per_minute=_QUOTA_PER_MINUTE, statements=plan.statements
+    )
+    for framework in FRAMEWORKS:
+        if not plan.only or framework.name in plan.only:
+            print(f"==> {framework.name}", flush=True)
+            _compare(report, framework, traffic, plan)
     return report
 
 
@@ -101,11 +100,13 @@ def _compare(report: Report, framework: Framework, traffic: Traffic, plan: Plan)
         commands = round(median(usage.redis_commands for usage in cost.periods), 1)
         redis_us = round(median(usage.redis_us for usage in cost.periods))
         added = round(median(added_us[setup]))
-        report.row(framework.name, traffic.quota_per_minute, str(setup), added, commands, redis_us)
+        report.row(framework.name, str(setup), added, redis_us, commands)
+        if setup.limiter == "plan" and setup.store == "Redis":
+            report.at_most(f"{framework.name}: Redis commands with a whole plan", commands, _MAX_COMMANDS)
 
-    _check_ratios(report, framework, traffic, added_us)
+    _check_ratios(report, framework, added_us)
     report.exactly(
-        f"{framework.name}, {traffic.quota_per_minute}/minute: limiters that do not count, or not in their store",
+        f"{framework.name}: limiters that do not count, or not in their store",
         sum(not _counts_in_its_store(setup, cost) for setup, cost in costs.items()),
         0,
         control=int(not _counts_in_its_store(unlimited, bare)),
@@ -113,22 +114,20 @@ def _compare(report: Report, framework: Framework, traffic: Traffic, plan: Plan)
 
 
 def _added_us(cost: Cost, bare: Cost) -> list[float]:
-    return [own.server_us - base.server_us for own, base in zip(cost.periods, bare.periods, strict=True)]
+    return [own.server_us + own.redis_us - base.server_us for own, base in zip(cost.periods, bare.periods, strict=True)]
 
 
-def _check_ratios(
-    report: Report, framework: Framework, traffic: Traffic, added_us: Mapping[Setup, list[float]]
-) -> None:
-    for store, goal in _GOALS.items():
-        if store == "memory" and framework.name not in _COMPARED_IN_MEMORY:
-            continue
+def _check_ratios(report: Report, framework: Framework, added_us: Mapping[Setup, list[float]]) -> None:
+    for store, bound in _MAX_RATIOS.items():
+        if store == "Redis" or framework.name in _COMPARED_WITHOUT_REDIS:
+            peer, quota, plan = (added_us[Setup(framework, limiter, store)] for limiter in ("peer", "ours", "plan"))
+            name = f"{framework.name}, {store}: added CPU ÷ that of {framework.peer}"
+            report.at_most(f"{name}, with a quota", _ratio(quota, peer), bound, goal=_GOAL)
+            report.goal_at_most(f"{name}, with a whole plan", _ratio(plan, peer), _GOAL)
 
-        ours_us = added_us[Setup(framework, "ours", store)]
-        peer_us = added_us[Setup(framework, "peer", store)]
-        pairs = zip(ours_us, peer_us, strict=True)
-        ratio = median(ours / peer if peer > 0 else math.inf for ours, peer in pairs)
-        name = f"{framework.name}, {traffic.quota_per_minute}/minute, {store}: added CPU ÷ that of {framework.peer}"
-        report.at_most(name, ratio, _MAX_RATIO, goal=goal)
+
+def _ratio(ours_us: list[float], peer_us: list[float]) -> float:
+    return median(ours / peer if peer > 0 else math.inf for ours, peer in zip(ours_us, peer_us, strict=True))
 
 
 def _counts_in_its_store(setup: Setup, cost: Cost) -> bool:

@@ -1,9 +1,9 @@
 """What the middleware costs a worker that serves nothing: its import, and its commands to Redis.
 
-The import is timed in a new interpreter that has loaded FastAPI and uvicorn, in turn with slowapi's. It is CPU time,
-with cached bytecode, as the median of the ratios. The idle worker is that of ``bench_cost``, with Redis. It has served
-a hundred customers, and is watched from ten seconds later. Commands inside scripts count too. The control is the same
-worker while it gets a request each second.
+The import of the middleware and ``set_customer`` is timed in a new interpreter that has loaded FastAPI and uvicorn, in
+turn with slowapi's. It is CPU time, with cached bytecode, as the median of the ratios. The idle worker is that of
+``bench_cost``, with Redis. It has served a hundred customers, and is watched from ten seconds later. Commands inside
+scripts count too. The control is the same worker while it gets a request each second.
 
     python -m loadtests.bench_footprint [--quick]
 """
@@ -33,11 +33,15 @@ _MAX_IMPORT_RATIO: Final = 4.0
 _MAX_COMMANDS_PER_S: Final = 1.0
 _SETTLE_S: Final = 10.0
 _CONTROL_S: Final = 5
+_IMPORTS: Final = {
+    "slowapi": "import slowapi",
+    "ours": "import starlette_ezthrottle; from ezthrottle_provider import set_customer",
+}
 _IMPORT: Final = """
 import json, sys, time
 import fastapi, psutil, uvicorn
 modules, resident, began_at = len(sys.modules), psutil.Process().memory_info().rss, time.process_time()
-import {}
+{}
 seconds = time.process_time() - began_at
 print(json.dumps([1e3 * seconds, len(sys.modules) - modules, (psutil.Process().memory_info().rss - resident) / 1e6]))
 """
@@ -64,10 +68,9 @@ class _Import(NamedTuple):
 def measure(plan: Plan) -> Report:
     """Time the imports, and count the commands."""
     report = Report("The import", "package", "ms", "modules", "MB")
-    packages = ("slowapi", "starlette_ezthrottle")
     # The first round writes the bytecode.
-    _, *rounds = [[_import(package) for package in packages] for _ in range(plan.imports + 1)]
-    for package, imports in zip(packages, zip(*rounds, strict=True), strict=True):
+    _, *rounds = [[_import(package) for package in _IMPORTS] for _ in range(plan.imports + 1)]
+    for package, imports in zip(_IMPORTS, zip(*rounds, strict=True), strict=True):
         report.row(package, *(round(median(values)) for values in zip(*imports, strict=True)))
     ratio = median(ours.milliseconds / peer.milliseconds for peer, ours in rounds)
     report.at_most("import time ÷ slowapi's", ratio, _MAX_IMPORT_RATIO, goal=_IMPORT_GOAL)
@@ -82,7 +85,7 @@ def measure(plan: Plan) -> Report:
 
 def _import(package: str) -> _Import:
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    command = [sys.executable, "-c", _IMPORT.format(package)]
+    command = [sys.executable, "-c", _IMPORT.format(_IMPORTS[package])]
     return _Import(*json.loads(subprocess.run(command, env=variables, capture_output=True, check=True).stdout))
 
 

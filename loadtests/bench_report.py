@@ -28,7 +28,7 @@ from loadtests.bench_ledger import Options, charge_calmly, in_processes
 from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.runner import run
 
-__all__ = ["FULL", "QUICK", "Plan", "measure"]
+__all__ = ["FULL", "QUICK", "Plan", "fill", "measure"]
 
 _TIER: Final = {"quota": "1000/month", "overage": "allow", "overage_price": 0.002}
 _DAY_S: Final = 86_400
@@ -60,16 +60,16 @@ def measure(plan: Plan) -> Report:
             if store == "Redis":
                 options |= {"redis_url": server.url, "secret": "5e" * 16}
 
-            _fill(options, range(plan.customers // 10), days)
+            fill(options, range(plan.customers // 10), days)
             [few_s] = in_processes((_time_report, options, month))
-            _fill(options, range(plan.customers // 10, plan.customers), days)
+            fill(options, range(plan.customers // 10, plan.customers), days)
             [many_s] = in_processes((_time_report, options, month))
             [alone] = in_processes((charge_calmly, options, many_s, False))
             _, beside = in_processes((_time_report, options, month), (charge_calmly, options, many_s, False))
 
             options |= {"usage_db": f"{folder}/year.db", "namespace": "year"}
             before = int(server.info("memory")["used_memory"])
-            _fill(options, range(plan.daily), [time.time() - _DAY_S * day for day in range(365, 0, -1)])
+            fill(options, range(plan.daily), [time.time() - _DAY_S * day for day in range(365, 0, -1)])
             in_redis = int(server.info("memory")["used_memory"]) - before
             size = in_redis if store == "Redis" else Path(options["usage_db"]).stat().st_size
 
@@ -80,7 +80,7 @@ def measure(plan: Plan) -> Report:
     return report
 
 
-def _fill(options: Options, customers: range, days: list[int] | list[float]) -> None:
+def fill(options: Options, customers: range, days: list[int] | list[float]) -> None:
     """Add the usage of whole days, as a worker does after an outage."""
     with closing(Provider(**options)) as provider:
         quotas = provider.require_quotas()

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ezthrottle_provider.customers import Customer
 from ezthrottle_provider.internal.request_keys import public_hash, strip_padding
-from ezthrottle_provider.outbound.jobs.backends.tenant_jobs import Tenant
+from ezthrottle_provider.outbound.rules.tenant import Tenant
 
 from .entries import KeyEntry, decode_entries, encode_entries, merge_entries
 from .storage import KeyStorage, KeyStorageError

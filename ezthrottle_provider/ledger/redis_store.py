@@ -22,7 +22,8 @@ from ezthrottle_provider.loops.steps import Steps
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.errors import BadReplyError, RedisUnavailableError
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.sharing.connection.pipeline import Pipeline, Reply, pack
+from ezthrottle_provider.sharing.connection.pipeline import Pipeline, Reply
+from ezthrottle_provider.sharing.connection.server_connection import pack
 
 from . import redis_report, redis_steps
 from .errors import NotReadyError, StoreError
@@ -123,7 +124,7 @@ class RedisStore:
             sha = _STEP_SHA
             keys, arguments = self._call_of(step, now, last)
 
-        command = pack(b"EVALSHA", sha, b"%d" % len(keys), *[key.encode() for key in keys], *arguments)
+        command = pack(b"EVALSHA", sha, len(keys), *keys, *arguments)
         reply = pipeline.send(command, time.monotonic() + timeout_s)
         return _Sent(self, pipeline, reply, step, now, is_first_try=is_first_try)
 

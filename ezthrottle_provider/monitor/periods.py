@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from ezthrottle_provider.scheduling import Scheduler
-from ezthrottle_provider.scheduling.tallies import EPOCH_S, HOUR_S, Tally, period_start
+from ezthrottle_provider.scheduling.tallies import HOUR_S, Tally, period_start
 
 _MINUTE_S: Final = 60
 
@@ -41,12 +41,11 @@ class Period(Struct, frozen=True, array_like=True):
 
 def periods_locked(scheduler: Scheduler, account: str, epoch_s: float) -> list[Period]:
     """Return an account's periods in this process. ``epoch_s`` is Unix time minus the gate's. Hold the gate's lock."""
-    offset_s = _MINUTE_S * round((epoch_s - EPOCH_S) / _MINUTE_S)
     periods: list[Period] = []
     for pool in scheduler.pools.values():
         pool.charge_pending()
         if (tally := pool.tallies.get(account)) is not None:
-            periods += _periods_of(tally, offset_s)
+            periods += _periods_of(tally, _MINUTE_S * round((epoch_s - pool.tallies.epoch_s) / _MINUTE_S))
     return periods
 
 

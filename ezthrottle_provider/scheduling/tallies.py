@@ -5,7 +5,6 @@ A flow is evicted two seconds after its last request, so it cannot tell the rate
 
 from __future__ import annotations
 
-import time
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from math import floor, inf
@@ -17,9 +16,6 @@ WINDOW_S: Final = 10
 
 HOUR_S: Final = 3_600
 """The minutes of a tally go back this far."""
-
-EPOCH_S: Final = round(time.time() - time.monotonic())
-"""Added to the gate's time, it makes those minutes begin with the minutes of the day."""
 
 _MAX_TALLIES: Final = 2_000  # in a pool
 _MINUTE_S: Final = 60
@@ -47,7 +43,7 @@ class Totals(NamedTuple):
 class Minute:
     """A minute in which requests have ended. An older one also stands for the rest of its quarter of an hour."""
 
-    starts: int  # with ``EPOCH_S``
+    starts: int  # with the ``epoch_s`` of its ``Tallies``
     before: Totals  # at its start
     longest_wait_s: float = 0.0
 
@@ -87,9 +83,9 @@ class Tally:
         self.waited_s += wait_s
         self.minutes[-1].longest_wait_s = max(whole_s, self.minutes[-1].longest_wait_s)
 
-    def begin_minute(self, second: int) -> None:
-        starts = (second + EPOCH_S) // _MINUTE_S * _MINUTE_S
-        self.minute_until = starts + _MINUTE_S - EPOCH_S
+    def begin_minute(self, second: int, epoch_s: int) -> None:
+        starts = (second + epoch_s) // _MINUTE_S * _MINUTE_S
+        self.minute_until = starts + _MINUTE_S - epoch_s
         kept: dict[int, Minute] = {}
         for minute in self.minutes:
             if starts - minute.starts < HOUR_S:
@@ -108,6 +104,8 @@ class Tally:
 class Tallies(OrderedDict[str, Tally]):
     """The tallies of a pool by account, with the latest last. Hold the gate's lock."""
 
+    epoch_s = 0  # added to a time, it makes the minutes of a tally begin with the minutes of the day
+
     def open(self, now: float, account: str, flow: object) -> Tally:
         """Return a customer's tally. Until its ``until``, requests may add to it without another call."""
         tally = self.get(account)
@@ -125,6 +123,6 @@ class Tallies(OrderedDict[str, Tally]):
             while tally.marks[0][0] < second - WINDOW_S:
                 del tally.marks[0]
             if second >= tally.minute_until:
-                tally.begin_minute(second)
+                tally.begin_minute(second, self.epoch_s)
             self.move_to_end(account)
         return tally

@@ -10,13 +10,14 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
-__all__ = ["awake"]
+__all__ = ["awake", "cpu_s"]
 
 # Anybody else who wants the core gets it at once. It ends with whoever started it.
 _SPIN: Final = """
@@ -40,3 +41,8 @@ def awake() -> Iterator[None]:
                 stack.callback(spinner.wait)
                 stack.callback(spinner.kill)
         yield
+
+
+def cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU time of other processes, with all their threads. ``/proc`` has it only in steps of 10 ms."""
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)

@@ -28,9 +28,9 @@ class App(NamedTuple):
     provider: Provider
     options: tuple[str, ...]
 
-    def run(self, command: str) -> str:
+    def run(self, command: str, exit_code: int = 0) -> str:
         result = run(*command.split(), *self.options)
-        assert 0 == result.exit_code, result.output
+        assert exit_code == result.exit_code, result.output
         return result.output
 
     def paste(self, output: str) -> None:
@@ -83,12 +83,13 @@ def timeline(provider: Provider) -> str:
 
 
 def test_a_pause_and_a_resume_of_a_name_give_the_command_for_its_id(app: App) -> None:
-    output = app.run("pause Acme")
-    assert "'Acme' is the name of id:org-1, and this command has NOT paused that customer" in output
-    until(lambda: "the unknown id Acme (not the customer with that name) was paused" in timeline(app.provider))
+    output = app.run("pause Acme", exit_code=2)
+    assert "'Acme' is the name of id:org-1, and no id, so nobody was paused" in output
     # The id org-1 is also the name of another customer, which must not matter.
     app.paste(output)
-    until(lambda: {"id:Acme", "id:org-1"} == app.provider.paused)
+    until(lambda: {"id:org-1"} == app.provider.paused)
+    app.run("pause id:Acme")
+    until(lambda: "the unknown id Acme (not the customer with that name) was paused" in timeline(app.provider))
 
     output = app.run("resume acme")
     assert "id:acme was not paused" in output
@@ -99,10 +100,10 @@ def test_a_pause_and_a_resume_of_a_name_give_the_command_for_its_id(app: App) ->
 
 
 def test_a_limit_of_a_name_gives_the_command_for_its_id(app: App) -> None:
-    assert "has NOT limited" in app.run("limit acme --weight 2")
+    app.run("limit id:acme --weight 2")
     until(lambda: "the limits of the unknown id acme" in timeline(app.provider))
     # The first limit does not make the id a known one.
-    app.paste(app.run("limit acme --max-concurrent 2 --rps 0.5"))
+    app.paste(app.run("limit acme --max-concurrent 2 --rps 0.5", exit_code=2))
     until(lambda: "max_concurrent = 2, rps = 0.5" == app.provider.limit_overrides.get("org-1"))
 
     assert "id:acme has its limits in the config" in app.run("limit acme --undo")

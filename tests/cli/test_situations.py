@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -165,7 +166,10 @@ def after_a_tmp_cleaner(machine: Machine) -> Situation:
     def clean() -> None:
         until(lambda: any(machine.root.glob("tmp/*.pipe")))
         for file in machine.root.glob("tmp/ezthrottle-*"):
-            file.unlink(missing_ok=True)
+            if file.is_dir():
+                shutil.rmtree(file)
+            else:
+                file.unlink(missing_ok=True)
 
     shop = machine.project("shop")
     server = machine.start(shop)

@@ -334,7 +334,7 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/outbound/calls.md", "session.mount"): Run(then=CLIENTS_CALL),
     ("docs/outbound/jobs.md", "def headers"): Run(then=f"{GETS_A_REPORT}\nassert tokens"),
     ("docs/outbound/jobs.md", "def send_invoice"): Run(file="myapp/tasks.py", then=TASK_WORKERS),
-    ("docs/outbound/jobs.md", "ezthrottle.db.operator-key"): Run(given="rm ezthrottle.toml"),
+    ("docs/outbound/jobs.md", "ezthrottle.db.operator-key"): Run(given="mkdir server && cd server"),
     ("docs/outbound/jobs.md", "on_commit"): Run(given=f"{DJANGO}\nserve(globals())", then=ONLY_A_COMMIT_SUBMITS),
     ("docs/outbound/webhooks.md", "def is_genuine"): Run(then=SIGNATURE_IS_CHECKED),
     ("docs/outbound/webhooks.md", "old_webhook_secret"): Run(given=f"export OLD_WEBHOOK_SECRET={32 * 'o'}"),

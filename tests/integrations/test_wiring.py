@@ -142,7 +142,7 @@ MISTAKES = {
         {"requests": (("GET", "/news/health", {}),)},
     ),
     "set_customer where addresses are the customers": Mistake(
-        Setup(config={"identify": "ip"}, call="set_customer"), "E027", "remove trust_keys or identify", {"config": {}}
+        Setup(config={"identify": "ip"}, call="set_customer"), "W041", "remove trust_keys or identify", {"config": {}}
     ),
     "set_customer with its arguments swapped": Mistake(
         Setup(call="swapped"), "Type", "set_customer(request, ...)", {"call": "set_customer"}

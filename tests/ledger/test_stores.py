@@ -199,6 +199,8 @@ def test_a_new_file_is_private_and_alone_once_it_is_closed(tmp_path, name):
 
 def test_in_an_outage_the_backlog_is_bounded_and_its_requests_still_add_up(tmp_path, monkeypatch):
     monkeypatch.setattr(backlog, "_MAX_ITEMS", 3)
+    # While the thread tries to send a batch, other customers get its place.
+    monkeypatch.setattr("ezthrottle_provider.ledger.keeper.Keeper.note_work", lambda keeper: None)
     path = tmp_path / "folder" / "usage.db"
     ledger = Ledger(FileStore(path), FakeClock(0.0))
     for number in range(20):

@@ -14,7 +14,7 @@ from aiohttp import web
 from playwright.sync_api import expect
 
 from tests.page import browsers
-from tests.page.deployments import MARKUP, Deployment, open_jobs
+from testsupport.dashboard.deployments import MARKUP, Deployment, open_jobs
 from testsupport.dashboard.serving import TOKEN
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api, respond_by_path

@@ -25,6 +25,7 @@ class JobAttempt(Struct, frozen=True):
     ended_at: int  # ms since the epoch; 0 if 0.9.0 has made it
     result: str  # a status, or why there was no response
     route: str = ""  # which one it took, and why
+    remark: str = ""  # follows the result, such as " after 9 ms"
 
 
 def attempt_note(result: RawResponse | Failure, route_note: str, now_ms: int) -> str:
@@ -42,12 +43,18 @@ def attempts_of(record: JobRecord, notes: Iterable[tuple[int, str]]) -> list[Job
     return attempts
 
 
+def result_in(note: str) -> str:
+    """Return a note's status or failure reason."""
+    return note.rpartition(": ")[2].partition(" ")[0].partition(";")[0]
+
+
 def _parse_note(number: int, note: str) -> JobAttempt:
     *earlier, last = note.split(": ")
     cause = earlier.pop(0) if earlier and earlier[0] in _CONNECT_CAUSES else ""
     time = _TIME.search(last)
-    result = last.partition(" ")[0].partition(";")[0]
-    return JobAttempt(number, int(time[1]) if time else 0, cause or result, ": ".join(earlier))
+    result = result_in(note)
+    remark = _TIME.sub("", last.removeprefix(result))
+    return JobAttempt(number, int(time[1]) if time else 0, cause or result, ": ".join(earlier), remark)
 
 
 def has_cause(record: JobRecord) -> bool:

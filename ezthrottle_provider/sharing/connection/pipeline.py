@@ -211,11 +211,6 @@ class _Reader:
         self._pipeline.read(self._loop())
 
 
-def pack(*words: bytes) -> bytes:
-    """Return a command in the protocol of Redis."""
-    return b"*%d\r\n" % len(words) + b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
-
-
 def _finish(reply: Reply, running: Loop | None) -> None:
     reply.is_done = True
     if reply.loop is None:

@@ -13,12 +13,13 @@ from itertools import accumulate, count, islice
 from random import Random
 from typing import Final, NamedTuple
 
+from loadtests.harness.cores import cpu_s
 from testsupport.helpers import until
 
 from .setups import Server, Setup, serving
 
 # This many requests are the first of a new customer. They also stand for keys that a worker has to learn again.
-_NEW_CUSTOMERS: Final = 0.03
+_NEW_CUSTOMERS: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,8 +84,8 @@ class Client:
         self.send(customer)
         return self.read_status()
 
-    def send(self, customer: str) -> None:
-        self._connection.request("GET", "/", headers={"authorization": f"Token {customer}"})
+    def send(self, customer: str, path: str = "/") -> None:
+        self._connection.request("GET", path, headers={"authorization": f"Token {customer}"})
 
     def read_status(self) -> int:
         response = self._connection.getresponse()
@@ -122,18 +123,18 @@ def measure_costs(
 
         # The first request waits until the app is loaded. Then every customer calls once.
         names = [f"customer-{rank}" for rank in range(traffic.customers)]
-        _send(clients.values(), names[:1], per_s)
-        _send(clients.values(), names, per_s)
+        send_to_all(clients.values(), names[:1], per_s)
+        send_to_all(clients.values(), names, per_s)
 
         senders = traffic.senders()
-        _send(clients.values(), list(islice(senders, round(settle_s * per_s))), per_s)
+        send_to_all(clients.values(), list(islice(senders, round(settle_s * per_s))), per_s)
 
         usages: dict[Setup, list[Usage]] = {setup: [] for setup in setups}
         longest_s = 0.0
         for _ in range(periods):
             customers = list(islice(senders, requests))
             before = {setup: _usage(server) for setup, server in servers.items()}
-            longest_s = max(longest_s, _send(clients.values(), customers, per_s))
+            longest_s = max(longest_s, send_to_all(clients.values(), customers, per_s))
             for setup, server in servers.items():
                 pairs = zip(before[setup], _usage(server), strict=True)
                 usages[setup].append(Usage(*((last - first) / requests for first, last in pairs)))
@@ -148,7 +149,9 @@ def measure_costs(
         }
 
 
-def _send(clients: Iterable[Client], customers: Sequence[str], per_s: float) -> float:
+def send_to_all(
+    clients: Iterable[Client], customers: Sequence[str], per_s: float, *, path: str = "/", may_reject: bool = False
+) -> float:
     """Send each customer's request through every client, and return the seconds that it took."""
     random = Random(0)
     order = list(clients)
@@ -160,19 +163,18 @@ def _send(clients: Iterable[Client], customers: Sequence[str], per_s: float) -> 
         # The first server after a pause finds the coldest caches.
         random.shuffle(order)
         for client in order:
-            client.send(customer)
+            client.send(customer, path)
 
         for client in order:
             status = client.read_status()
-            if status != HTTPStatus.OK:
+            if status != HTTPStatus.OK and not (may_reject and status == HTTPStatus.TOO_MANY_REQUESTS):
                 raise RuntimeError(f"{customer} got status {status}, but all must be served")
     return time.monotonic() - began_at
 
 
 def _usage(server: Server) -> Usage:
     """Return the usage so far, by all of the server's processes and threads."""
-    times = [process.cpu_times() for process in (server.process, *server.process.children())]
-    server_s = sum(one.user + one.system for one in times)
+    server_s = cpu_s(process.pid for process in (server.process, *server.process.children()))
     if server.redis is None:
         return Usage(1e6 * server_s, 0.0, 0.0)
 

@@ -17,6 +17,11 @@ def for_servers() -> Path:
     return _install("limiter-packages", "--no-deps", "django-redis", "hiredis")
 
 
+def for_clients() -> Path:
+    """Return the folder with the peers of the transports and of the job client."""
+    return _install("client-packages", "--no-deps", "huey", "pyrate-limiter")
+
+
 def _install(name: str, *arguments: str) -> Path:
     folder = ROOT / "build" / name
     stamp = folder / "installed.json"

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import cache
 from tempfile import TemporaryDirectory
 from typing import Final, Literal
 
@@ -17,10 +18,10 @@ from testsupport.helpers import ROOT, unused_port
 
 from . import packages
 
-Store = Literal["memory", "Redis"]
+Store = Literal["machine", "Redis"]
 
 _APPS: Final = "loadtests.harness.limiters.apps"
-_UVICORN: Final = "uvicorn --port {port} --no-access-log --timeout-keep-alive 600 --factory"
+UVICORN: Final = "uvicorn --port {port} --no-access-log --timeout-keep-alive 600 --factory"
 _GUNICORN: Final = "gunicorn --bind 127.0.0.1:{port} --no-control-socket --keep-alive 600 --threads 32"
 
 
@@ -34,7 +35,7 @@ class Framework:
 
 
 FRAMEWORKS: Final = (
-    Framework("FastAPI", "slowapi", f"{_UVICORN} {_APPS}:fastapi"),
+    Framework("FastAPI", "slowapi", f"{UVICORN} {_APPS}:fastapi"),
     Framework("Flask", "Flask-Limiter", f"{_GUNICORN} {_APPS}:flask()"),
     Framework("Django", "django-ratelimit", f"{_GUNICORN} {_APPS}:django()"),
     Framework("REST framework", "UserRateThrottle", f"{_GUNICORN} {_APPS}:rest_framework()"),
@@ -47,12 +48,12 @@ class Setup:
 
     framework: Framework
     limiter: Literal["none", "peer", "ours", "plan"]  # the last is ours, with a rate and a concurrency limit too
-    store: Store = "memory"
+    store: Store = "machine"
 
     def __str__(self) -> str:
         if self.limiter == "none":
             return "no limiter"
-        name = self.framework.peer if self.limiter == "peer" else "ezthrottle"
+        name = {"peer": self.framework.peer, "ours": "ezthrottle", "plan": "ezthrottle with a whole plan"}[self.limiter]
         return f"{name}, {self.store}"
 
 
@@ -64,10 +65,23 @@ class Server:
     process: psutil.Process
     redis: RedisServer | None
 
+    @property
+    def pids(self) -> list[int]:
+        """Its processes, and that of its Redis."""
+        own = [process.pid for process in (self.process, *self.process.children())]
+        return own if self.redis is None else [*own, pid_of(self.redis)]
+
+
+@cache
+def pid_of(redis: RedisServer) -> int:
+    return int(redis.info("server")["process_id"])
+
 
 def setups_of(framework: Framework) -> list[Setup]:
     """Return a framework's setups, in the order of the table."""
-    limited = [Setup(framework, limiter, store) for store in ("memory", "Redis") for limiter in ("peer", "ours")]
+    limited = [
+        Setup(framework, limiter, store) for store in ("machine", "Redis") for limiter in ("peer", "ours", "plan")
+    ]
     return [Setup(framework, "none"), *limited]
 
 

@@ -28,10 +28,11 @@ from ezthrottle_provider.outbound.jobs.states import JobOutcome
 from ezthrottle_provider.outbound.jobs.stores.interface import PAGE_PAUSE_S, pages
 from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import parse_destination
+from ezthrottle_provider.outbound.rules.tenant import Tenant
 
 from .embedded import Embedded
 from .remote import MAX_IDS, JobReply
-from .tenant_jobs import Tenant, TenantJobs
+from .tenant_jobs import TenantJobs
 from .waiting import follow_async
 
 _SHUTDOWN_POLL_S: Final = 0.2

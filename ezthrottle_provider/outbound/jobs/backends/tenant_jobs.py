@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec import structs
 
 from ezthrottle_provider.errors import AdmissionError, JobError, StoreError
+from ezthrottle_provider.outbound.jobs.causes import result_in
 from ezthrottle_provider.outbound.jobs.engine.events import JobEvent
 from ezthrottle_provider.outbound.jobs.parsing import FOLLOW_UP_FIELDS, parse
 from ezthrottle_provider.outbound.jobs.results import DestinationStatus, JobStatus
 from ezthrottle_provider.outbound.jobs.states import Accepted, JobRecord, Status
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
 from ezthrottle_provider.outbound.rules.job import Job
+from ezthrottle_provider.outbound.rules.tenant import Tenant
 
 from .embedded import Embedded, job_not_found
 from .waiting import submit_async
@@ -32,13 +33,6 @@ _MAX_JOBS_ON_LOOP: Final = 500  # a larger batch is encoded in a thread
 _MAX_LISTED_FOR_TENANT: Final = 10_000
 _POLL_S: Final = 1.0
 _OUTAGE_POLL_S: Final = 0.2
-
-
-class Tenant(NamedTuple):
-    """The holder of the API key with which a request to the server was authenticated."""
-
-    name: str = ""  # empty for the operator, who started the server
-    tier: str = ""  # determines the weight of the tenant's jobs in fair queuing
 
 
 class TenantJobs:
@@ -287,9 +281,6 @@ class TenantJobs:
 
 # --- Reconstructing the events of a job that a client missed
 
-# The store keeps a note on each retried attempt: "[route: ]status or failure reason[ after N ms]".
-_ATTEMPT_NOTE: Final = re.compile(r"(?:.*: )?(\w+)(?: after \d+ ms)?")
-
 
 def sequence_number(event: JobEvent) -> int:
     """Return an event's position: 1 for attempt 1 ``dispatching``, 2 for its ``retrying``, 3 for attempt 2, etc."""
@@ -312,7 +303,7 @@ class EventSequence:
     def catch_up(self, attempts: int, notes: Mapping[int, str], *, ended: bool, next_at: int = 0) -> Iterator[JobEvent]:
         """Yield the unsent events of the first ``attempts`` attempts, excluding the job's final event.
 
-        ``notes``: see ``_ATTEMPT_NOTE``. ``ended``: the job has finished. ``next_at``: its next attempt (epoch ms).
+        ``notes``: see ``causes.py``. ``ended``: the job has finished. ``next_at``: its next attempt (epoch ms).
         """
         last = 2 * attempts
         # A job's last attempt has no "retrying" event.
@@ -336,8 +327,7 @@ class EventSequence:
                 yield JobEvent(kind="dispatching", job_id=self._job_id, attempt=attempt)
                 continue
 
-            found = _ATTEMPT_NOTE.fullmatch(notes.get(attempt, ""))
-            outcome = found[1] if found else ""
+            outcome = result_in(notes.get(attempt, ""))
             yield JobEvent(
                 kind="retrying",
                 job_id=self._job_id,

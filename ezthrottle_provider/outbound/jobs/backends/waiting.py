@@ -116,11 +116,15 @@ def follow(backend: Backend, job_id: str, timeout: float | None = None) -> Gener
     """The blocking version of ``follow_async``. Raises ``TimeoutError`` after ``timeout`` seconds."""
     events: queue.SimpleQueue[JobEvent] = queue.SimpleQueue()
     deadline = None if timeout is None else time.monotonic() + timeout
+    # Listening costs more than looking.
+    if (finished := _end_of(backend, job_id)) is not None:
+        yield finished
+        return
+
     backend.listen(job_id, events.put)
     try:
-        _, outcome = backend.find(job_id)
-        if outcome is not None:
-            yield JobEvent.finished(job_id, outcome)
+        if (finished := _end_of(backend, job_id)) is not None:
+            yield finished
             return
 
         while True:
@@ -134,3 +138,8 @@ def follow(backend: Backend, job_id: str, timeout: float | None = None) -> Gener
         raise TimeoutError(text) from None
     finally:
         backend.unlisten(job_id, events.put)
+
+
+def _end_of(backend: Backend, job_id: str) -> JobEvent | None:
+    _, outcome = backend.find(job_id)
+    return None if outcome is None else JobEvent.finished(job_id, outcome)

@@ -38,6 +38,11 @@ _AUDIO_CHARS_PER_TOKEN: Final = 1_000.0
 _DEFAULT_OUTPUT_TOKENS: Final = 300.0
 _SMOOTHING: Final = 0.1  # the weight of a new sample in the moving averages
 _MAX_DEPTH: Final = 20  # JSON that is nested deeper is not counted
+_LONG_FIELD_BYTES: Final = 32_768
+_EXCERPTS: Final = 64
+_EXCERPT_BYTES: Final = 128
+_NO_TEXT: Final = re.compile(rb"[\w+/=-]+|[\d, ]+")  # base64, or the ids of tokens
+_MESSAGE_MARKUP_BYTES: Final = 16  # the JSON around a message, less its ``_TOKENS_PER_MESSAGE``
 # The fields of a request that hold its prompt, across all supported APIs. Anthropic may cache the fixed ones.
 _FIXED_FIELDS: Final = ("system", "systemInstruction", "system_instruction", "instructions", "tools")
 _PROMPT_FIELDS: Final = (*_FIXED_FIELDS, "messages", "contents", "input", "prompt")
@@ -80,11 +85,12 @@ class Estimator:
         if not _PATHS.fullmatch(path):
             return None
         try:
-            request = msgspec.json.decode(body, type=dict[str, Any])
+            return self._estimate(path, msgspec.json.decode(body, type=dict[str, msgspec.Raw]))
         except msgspec.MsgspecError, ValueError, RecursionError:
             return None
 
-        sizes = {name: self._factor * _count_tokens(request.get(name)) for name in _PROMPT_FIELDS}
+    def _estimate(self, path: str, request: Mapping[str, msgspec.Raw]) -> Estimate:
+        sizes = {name: self._factor * _tokens_in(request[name]) for name in _PROMPT_FIELDS if name in request}
         prompt = sum(sizes.values())
         # This is the path of Anthropic's format.
         counts_actual = path.endswith("/messages")
@@ -98,10 +104,12 @@ class Estimator:
 
         prefix = 0.0
         if counts_actual:
-            messages = request.get("messages")
+            prefix = sum(sizes.get(name, 0.0) for name in _FIXED_FIELDS)
             # A ``cache_control`` at the top level covers all messages.
-            cached = messages if request.get("cache_control") else _cacheable_prefix(messages)
-            prefix = sum(sizes[name] for name in _FIXED_FIELDS) + self._factor * _count_tokens(cached)
+            if _field(request, "cache_control"):
+                prefix += sizes.get("messages", 0.0)
+            elif b'"cache_control"' in bytes(request.get("messages", b"")):
+                prefix += self._factor * _count_tokens(_cacheable_prefix(_field(request, "messages")))
 
         estimate = Estimate(_cost(prompt - prefix * (1.0 - self._cache_miss_rate), output * choices))
         estimate.prompt = prompt
@@ -149,10 +157,14 @@ def _cacheable_prefix(messages: Any) -> list[Any]:
     return parts[: max(marks, default=0)]
 
 
-def _first_count(request: Mapping[str, Any], *names: str) -> int | None:
+def _field(request: Mapping[str, msgspec.Raw], name: str) -> Any:
+    return msgspec.json.decode(request.get(name, b"null"))
+
+
+def _first_count(request: Mapping[str, msgspec.Raw], *names: str) -> int | None:
     """Return the first of these fields that is a count. To llama.cpp, -1 means no limit."""
     for name in names:
-        value = request.get(name)
+        value = _field(request, name)
         if isinstance(value, int) and 0 < value < 2**53:
             return value
     return None
@@ -173,6 +185,21 @@ def cost_of_usage(usage: TokenUsage | None) -> dict[str, float]:
 def _cost(prompt: float, output: float) -> dict[str, float]:
     """Return a cost in every unit that APIs limit. "project-tokens" is OpenAI's limit for a whole project."""
     return {TOKENS: prompt + output, "project-tokens": prompt + output, INPUT: prompt, OUTPUT: output}
+
+
+def _tokens_in(field: msgspec.Raw) -> float:
+    """Estimate the tokens in a field's JSON. A long one is judged by excerpts, unless one of them is no text."""
+    size = len(field)
+    if size > _LONG_FIELD_BYTES:
+        view = memoryview(field)
+        excerpts = [view[start : start + _EXCERPT_BYTES] for start in range(0, size, size // _EXCERPTS)]
+        if not any(map(_NO_TEXT.fullmatch, excerpts)):
+            sample = b"".join(excerpts)
+            # An escape with four digits stands for three bytes, or for two if the first is 0. Any other stands for one.
+            escaping = sample.count(b"\\") + 2 * sample.count(b"\\u") + sample.count(b"\\u0")
+            markup = _MESSAGE_MARKUP_BYTES * sample.count(b'"role"')
+            return size * (1.0 - (escaping + markup) / len(sample)) / _BYTES_PER_TOKEN
+    return _count_tokens(msgspec.json.decode(field))
 
 
 def _count_tokens(value: Any, depth: int = 0) -> float:

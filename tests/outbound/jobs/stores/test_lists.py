@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import random
+import time
 import tracemalloc
 from typing import Any
 
 import pytest
 from aiohttp import web
 
+from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.outbound.rules.job import Job
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients
@@ -54,3 +57,39 @@ def test_tenant_list_is_complete_despite_many_newer_jobs_of_others(clients: Clie
     assert len(listed("")) == 1
     assert store.cancel(own[0].id)
     assert [own[0].id] == listed("acme", status="failed")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_short_list_is_the_start_of_the_whole_one(clients: Clients, seed: int) -> None:
+    chance = random.Random(seed)
+    store = clients(idle=True)._backend.store
+    ids = []
+    for _ in range(120):
+        time.sleep(0.002)
+        [job] = store.submit([Job(url="https://api.example.com/", user_id=f"user-{int(chance.expovariate(0.2))}")])
+        ids.insert(0, job.id)
+        if chance.random() < 0.4:
+            store.cancel(chance.choice([job.id, job.id, *ids[-1:], chance.choice(ids)]))
+
+    statuses = {record.id: record.status for record in store.reader.find_many(ids)}
+    for status in (None, "queued", "failed"):
+        expected = [one for one in ids if status in (None, statuses[one])]
+        for limit in (1, 3, 10, 200):
+            assert expected[:limit] == [record.id for record in store.reader.list_records(status, limit=limit)]
+
+
+def test_sqlite_works_no_more_for_a_status_or_a_list_when_more_jobs_wait(tmp_path) -> None:
+    def steps_with(number: int) -> list[int]:
+        with EZThrottle(store=f"sqlite:///{tmp_path}/{number}.db", idle=True) as client:
+            job = {"url": "https://api.example.com/", "retry_at": time.time() + 3_600}
+            for _ in range(number // 500):
+                *_, last = client.submit_many([job | {"user_id": user % 5} for user in range(500)])
+
+            steps = []
+            client._backend.store.reader._connection.set_progress_handler(lambda: steps.append(1), 1)
+            client.status(last["job_id"])
+            of_status = len(steps)
+            client.list()
+            return [of_status, len(steps) - of_status]
+
+    assert steps_with(5_000) == pytest.approx(steps_with(500), rel=0.2)

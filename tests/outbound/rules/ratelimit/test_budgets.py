@@ -262,6 +262,28 @@ def test_token_cost_is_estimated_for_each_llm_api(path: str, body: object, token
     assert tokens == (None if cost is None else cost["tokens"])
 
 
+@pytest.mark.parametrize("is_escaped", [True, False])
+@pytest.mark.parametrize("words_each", [10, 300, 50_000])
+@pytest.mark.parametrize("words", ["the a queue of customers", 'naïve “quote” "a"\n b', "队列 公平的 客户"])
+def test_the_excerpts_of_a_long_prompt_give_about_the_count_of_all(words, words_each, is_escaped, monkeypatch):
+    chance = random.Random(words_each)
+    texts = (" ".join(chance.choices(words.split(" "), k=words_each)) for _ in range(50_000 // words_each))
+    body = json.dumps({"messages": [{"role": "user", "content": text} for text in texts]}, ensure_ascii=is_escaped)
+    estimated = Estimator().estimate("/v1/chat/completions", body.encode())
+    monkeypatch.setattr("ezthrottle_provider.outbound.rules.ratelimit.llm_tokens._LONG_FIELD_BYTES", 10**9)
+    assert Estimator().estimate("/v1/chat/completions", body.encode()) == pytest.approx(estimated, rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("part", "tokens"),
+    [({"image_url": {"url": "data:image/png;base64," + "iVBO/+9A" * 5_000}}, 1_000), (list(range(20_000)), 20_000)],
+    ids=["an image", "ids of tokens"],
+)
+def test_what_is_no_text_in_a_long_prompt_is_not_counted_by_its_length(part, tokens):
+    body = json.dumps({"input": ["some words " * 8_000, part]}).encode()
+    assert 22_000 + tokens == Estimator().estimate("/v1/embeddings", body)["tokens"]
+
+
 def test_estimate_converges_to_reported_usage() -> None:
     estimator, body = Estimator(), json.dumps({"input": "x" * 400}).encode()
     for _ in range(60):

@@ -22,8 +22,10 @@ from ezthrottle_provider.internal.process_hooks import call_at_exit, is_last_thr
 from ezthrottle_provider.internal.running_tests import is_test_process, starting_test
 from ezthrottle_provider.sharing.app_identity import absolute, digest, home_of
 
-if os.name != "nt":
+try:
     import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
 
 _FORMAT: Final = 1  # of the stored states. Processes with another one use another folder
 _SUFFIX: Final = ".outbound"
@@ -103,7 +105,7 @@ def _path_of(namespace: str) -> Path | None:
     """The process that runs tests shares nothing. Those that a test starts share only with each other."""
     test = starting_test()
     is_child = _process.is_forked or multiprocessing.parent_process() is not None
-    if os.name == "nt" or (is_test_process() and not (test and is_child)):
+    if fcntl is None or (is_test_process() and not (test and is_child)):
         return None
 
     app = home_of(absolute(".")) if namespace == "default" else namespace

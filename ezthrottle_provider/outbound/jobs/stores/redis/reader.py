@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from heapq import merge
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from typing import Any, Final
 
 from ezthrottle_provider.config.outbound import OutboundConfig
@@ -153,8 +153,7 @@ class RedisReader:
 
     def missed_events(self, queue: bytes, since_ms: int) -> Iterator[bytes]:
         """Yield the ids of undelivered webhook events in a receiver's queue (its binary name), oldest first."""
-        lowest_id = min(max(0, since_ms) << SERIAL_BITS, 2**63).to_bytes(8, "big")
-        return self._paged_ids("missed", queue, lowest_id)
+        return self._paged_ids("missed", queue, _lowest_id(since_ms))
 
     def find_many(self, job_ids: Sequence[str]) -> Iterator[JobRecord]:
         for page in pages(job_ids, _PAGE_SIZE):
@@ -193,9 +192,9 @@ class RedisReader:
             candidates += self.query_all("unfinished", queue, _MAX_LISTED)
         if wanted in (None, "failed"):
             candidates += self.query_all("last_missed", queue, limit)
-            candidates += self._newest_ids("failed", _MAX_LISTED)[:_MAX_LISTED]
+            candidates += [raw for _, raw in self._last_finished("failed", _MAX_LISTED)[:_MAX_LISTED]]
         if wanted in (None, "completed"):
-            candidates += self._newest_ids(None, _MAX_LISTED)[:_MAX_LISTED]
+            candidates += self._newest_ids(_MAX_LISTED)[:_MAX_LISTED]
         return self._matching(self.in_queue(queue, candidates), wanted, limit, tenant)
 
     def in_queue(self, queue: bytes, ids: Iterable[bytes]) -> Iterator[bytes]:
@@ -231,36 +230,46 @@ class RedisReader:
                     found[record.id] = record.for_list()
         return self._with_notes(list(found.values())[:limit])
 
-    def _newest_ids(self, status: str | None, limit: int) -> Sequence[bytes]:
-        """Return the ids of the newest jobs; for a finished status, of the jobs that finished last."""
-        if status in ("completed", "failed"):
-            # For "completed" the query returns all finished jobs, so fetch enough for the caller to filter them.
-            flat = self.query_all("newest", status, limit if status == "failed" else max(limit, _MAX_LISTED))
-            finish_times = [float(score) for score in flat[1::2]]
-            newest_first = sorted(zip(finish_times, flat[::2], strict=True), reverse=True)
-            return [raw for _, raw in newest_first]
-
-        ids = self.query_all("newest", "", limit if status is None else _MAX_LISTED)
+    def _newest_ids(self, limit: int) -> Sequence[bytes]:
         # An id starts with its creation time, so sorting merges the lists of the shards.
+        ids = self.query_all("newest", "", limit)
         return sorted(ids, reverse=True) if len(self._encodings) > 1 else ids
 
+    def _last_finished(self, status: str, limit: int) -> list[tuple[float, bytes]]:
+        """Return the time and the id of those jobs, the latest first. "completed" includes the failed ones."""
+        flat = self.query_all("newest", status, limit)
+        return sorted(zip(map(float, flat[1::2]), flat[::2], strict=True), reverse=True)
+
     def _candidates(self, status: str | None, limit: int) -> Iterator[bytes]:
-        """Yield the ids of jobs that may have a status, newest first: an id starts with its creation time."""
-        depth = limit + _MAX_LISTED
+        """Yield the ids of jobs that may have a status, newest first. Usually, a short list has enough of them."""
         if status in ("completed", "failed"):
-            yield from sorted(self._newest_ids(status, depth), reverse=True)
+            finished = self._last_finished(status, 2 * limit)[: 2 * limit]
+            if len(finished) < 2 * limit:
+                yield from sorted((raw for _, raw in finished), reverse=True)
+                return
+            # Any other job has finished, and so was created, before the last of these.
+            newer = _lowest_id(int(finished[-1][0]) + 1)
+            first = sorted((raw for _, raw in finished if raw >= newer), reverse=True)
+        else:
+            first = list(self._newest_ids(limit)[:limit])
+
+        yield from first
+        yield from filterfalse(set(first).__contains__, self._all_candidates(status, limit + _MAX_LISTED))
+
+    def _all_candidates(self, status: str | None, depth: int) -> Iterator[bytes]:
+        if status in ("completed", "failed"):
+            yield from sorted((raw for _, raw in self._last_finished(status, depth)), reverse=True)
             return
 
-        # This list also names timers and deleted jobs, so ``limit`` ids may not be enough.
-        newest = self._newest_ids(None, _MAX_LISTED)
+        # This list also names timers and deleted jobs.
+        newest = self._newest_ids(_MAX_LISTED)
         yield from newest
         if len(newest) < _MAX_LISTED:
             return
 
         older = set(self.query_all("backlog", depth))
         if status is None:
-            # For "completed" the query returns all finished jobs.
-            older.update(self._newest_ids("completed", depth))
+            older.update(raw for _, raw in self._last_finished("completed", depth))
         yield from sorted(older.difference(newest), reverse=True)
 
     def _paged_ids(self, query: str, name: bytes | str, cursor: bytes, *, reverse: bool = False) -> Iterator[bytes]:
@@ -436,3 +445,7 @@ def _belongs_to(account: str, name: str) -> bool:
 def usage_key(month: str, user: str, origin: str) -> str:
     """Return the common prefix of the usage counters for a month, user and destination."""
     return _SEPARATOR.join((month, user, origin))
+
+
+def _lowest_id(created_at_ms: int) -> bytes:
+    return min(max(0, created_at_ms) << SERIAL_BITS, 2**63).to_bytes(8, "big")

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
-from heapq import nlargest
+from heapq import heappush, heappushpop
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.jobs.causes import has_cause
 from ezthrottle_provider.outbound.jobs.deliveries import has_receiver_queue
 from ezthrottle_provider.outbound.jobs.states import DUE_ON_HOLD, JobLink, JobRecord, JobState, Status, Usage, state_of
 from ezthrottle_provider.outbound.jobs.stores.encryption import PEEK_SIZE, JobCodec, StoreCipher
-from ezthrottle_provider.outbound.jobs.stores.interface import pages
 from ezthrottle_provider.outbound.jobs.waits import KeyTimes
 from ezthrottle_provider.outbound.rules.job import TENANT_SEPARATOR
 
@@ -38,10 +37,10 @@ _COUNT_DELIVERED: Final = (
     "SELECT count(*), coalesce(sum(c.tie), 0) FROM children c JOIN ends e ON e.id = c.id "
     "WHERE c.parent = ? AND c.tie <= 1 AND e.reason = ''"
 )
-# Listing the ready values of ``due`` lets SQLite seek by primary key.
+# Listing the ready values of ``due`` lets SQLite seek by primary key. Only the other jobs have an index by id.
 _FIND_TODO: Final = (
     "SELECT due, tries FROM todo WHERE queue = ?1 AND due IN (0, 1, 2, 3, 4, 5, 6, 7, 8, 9) AND id = ?2 "
-    "UNION ALL SELECT due, tries FROM todo WHERE queue = ?1 AND due > 9 AND id = ?2 LIMIT 1"
+    "UNION ALL SELECT due, tries FROM todo WHERE due > 9 AND id = ?2 LIMIT 1"
 )
 _QUEUE_USER: Final = "SELECT user FROM queues WHERE id = ?"
 # See ``keys_of`` for the names that a key may have.
@@ -54,9 +53,6 @@ _LAST_NOTE: Final = "SELECT note FROM attempts WHERE id = ? AND try <= ? ORDER B
 _COUNT_AHEAD: Final = "SELECT count(*) FROM (SELECT 1 FROM todo WHERE queue = ? AND (due, id) < (?, ?) LIMIT ?)"
 # Positions are not counted beyond this.
 _MAX_POSITION: Final = 10_000
-# ``_newest_rows`` drops old rows whenever it holds this many times the requested number.
-_TRIM_FACTOR: Final = 10
-_MAX_SQL_PARAMETERS: Final = 10_000  # in one statement
 _STATUS_FILTERS: Final = {
     None: "",
     "queued": "AND e.id IS NULL",
@@ -68,11 +64,14 @@ _STATUS_FILTERS: Final = {
 }
 # Lists skip timers (``JobLink.TIME_LIMIT``, no origin), and do not read responses, which may total gigabytes.
 _QUEUES: Final = "SELECT id FROM queues WHERE origin != '' AND "
-_LIST_JOBS: Final = "SELECT j.id, j.at, e.at, e.tries, e.reason FROM jobs j LEFT JOIN ends e ON e.id = j.id WHERE "
+_LIST_JOBS: Final = "SELECT {} FROM jobs j LEFT JOIN ends e ON e.id = j.id WHERE j.id BETWEEN {} {} ORDER BY j.id DESC"
 # CROSS JOIN makes SQLite start from ``ends``, which may have far fewer rows than ``jobs``.
-_LIST_FINISHED: Final = "SELECT j.id, j.at, e.at, e.tries, e.reason FROM ends e CROSS JOIN jobs j ON j.id = e.id WHERE "
-# Up to this many queues, one index seek for each is used instead of a scan.
-_MAX_QUEUES_TO_SEEK: Final = 1_000
+_LIST_FINISHED: Final = (
+    "SELECT {} FROM ends e CROSS JOIN jobs j ON j.id = e.id WHERE e.id BETWEEN {} {} ORDER BY e.id DESC"
+)
+_NEWEST_OF_QUEUES: Final = (
+    "SELECT n.at, n.id FROM ({}) q CROSS JOIN jobs n ON n.id = ({} LIMIT 1) ORDER BY n.at DESC, n.id DESC LIMIT ?"
+)
 # For all jobs (None), and for jobs without a tenant (""). The tenant is always bound, so each filter needs a ``?``.
 _TENANT_FILTERS: Final = {None: "? IS NULL", "": f"? = '' AND instr(user, '{TENANT_SEPARATOR}') = 0"}
 _ONE_TENANT_FILTER: Final = f"substr(user, 1, instr(user, '{TENANT_SEPARATOR}') - 1) = ?"
@@ -128,15 +127,10 @@ class SQLiteReader:
             return replace(found, waits_for=head_of_order_key(connection, number))
 
     def find_many(self, job_ids: Sequence[str]) -> Iterator[JobRecord]:
-        for page in pages(job_ids, _MAX_SQL_PARAMETERS):
-            wanted = [split_id(job_id) for job_id in page]
-            with self._reading() as connection:
-                todos = find_todos(connection, [number for number, _ in wanted])
-
-            for number, nonce in wanted:
-                found = self._record(number, brief=True, todo=todos.get(number))
-                if found is not None and split_id(found.id)[1] == nonce:
-                    yield found
+        for number, nonce in map(split_id, job_ids):
+            found = self._record(number, brief=True)
+            if found is not None and split_id(found.id)[1] == nonce:
+                yield found
 
     def position(self, job_id: str) -> int | None:
         number = split_id(job_id)[0]
@@ -168,14 +162,13 @@ class SQLiteReader:
         """Return the newest jobs in some queues. ``queues`` is a query that lacks only the condition on the tenant."""
         queues += _TENANT_FILTERS.get(tenant, _ONE_TENANT_FILTER)
         with self._reading() as connection:
-            rows = _newest_rows(connection, queues, tenant, status, limit)
-            todos = find_todos(connection, [number for number, _, finished_at, *_ in rows if finished_at is None])
+            numbers = _newest_numbers(connection, queues, tenant, status, limit)
 
-        records = (self._record(number, brief=True, todo=todos.get(number)) for number, *_ in rows)
+        records = (self._record(number, brief=True) for number in numbers)
         return [record.for_list() for record in records if record is not None]
 
-    def _record(self, number: int, *, brief: bool, todo: tuple[int, int] | None = None) -> JobRecord | None:
-        """Return a job, or None if it was deleted. ``todo`` is the result of ``find_todo``, if already known."""
+    def _record(self, number: int, *, brief: bool) -> JobRecord | None:
+        """Return a job, or None if it was deleted."""
         query = _FIND_JOB.format(f"substr(e.answer, 1, {PEEK_SIZE})" if brief else "e.answer")
         # Jobs are read one at a time, because each may be large.
         with self._reading() as connection:
@@ -185,7 +178,7 @@ class SQLiteReader:
             nonce, created_at, encrypted, finished_at, attempts, reason, stored = row
             due = 0
             if stored is None:
-                due, attempts = todo or find_todo(connection, number) or (0, 0)
+                due, attempts = find_todo(connection, number) or (0, 0)
             delivered, votes = connection.execute(_COUNT_DELIVERED, (number,)).fetchone()
 
         job, outcome = self._codec.decode_record(encrypted, stored, reason, nonce, brief)
@@ -273,58 +266,30 @@ class SQLiteReader:
 
 
 def find_todo(connection: sqlite3.Connection, number: int) -> tuple[int, int] | None:
-    """Return a job's ``due`` and attempts. Ready jobs are found by index; the rest of the queue is scanned."""
+    """Return a job's ``due`` and attempts."""
     found: tuple[int, int] | None = connection.execute(_FIND_TODO, (number >> 32, number)).fetchone()
     return found
 
 
-def _newest_rows(
+def _newest_numbers(
     connection: sqlite3.Connection, queues: str, tenant: str | None, status: Status | None, limit: int
-) -> list[tuple[Any, ...]]:
-    """Return the rows of the newest jobs in the queues that the SQL query ``queues`` selects."""
+) -> list[int]:
+    """Return the numbers of the newest jobs in the queues that the SQL query ``queues`` selects."""
+    listing = _LIST_FINISHED if status in ("completed", "failed") else _LIST_JOBS
     condition = _STATUS_FILTERS[status]
-    if status in ("completed", "failed"):
-        select = _LIST_FINISHED
-        column = "e.id"
-    else:
-        select = _LIST_JOBS
-        column = "j.id"
+    of_each = listing.format("j.id", "q.id << 32 AND (q.id << 32) + 0xFFFFFFFF", condition)
+    heads = connection.execute(_NEWEST_OF_QUEUES.format(queues, of_each), (tenant, limit)).fetchall()
 
-    numbers = connection.execute(f"{queues} LIMIT ?", (tenant, _MAX_QUEUES_TO_SEEK + 1)).fetchall()
-    if len(numbers) > _MAX_QUEUES_TO_SEEK:
-        query = f"{select} {column} >> 32 IN ({queues}) {condition} ORDER BY j.at DESC, {column} DESC LIMIT ?"
-        return connection.execute(query, (tenant, limit)).fetchall()
-
-    query = f"{select} {column} BETWEEN ? AND ? {condition} ORDER BY {column} DESC LIMIT ?"
-    found: list[tuple[Any, ...]] = []
-    for (number,) in numbers:
-        first = number << 32
-        found += connection.execute(query, (first, first | 0xFFFFFFFF, limit))
-        if len(found) > _TRIM_FACTOR * limit:
-            found = nlargest(limit, found, key=_creation_order)
-    return nlargest(limit, found, key=_creation_order)
-
-
-def _creation_order(row: tuple[Any, ...]) -> tuple[int, int]:
-    number, created_at = row[:2]
-    return created_at, number
-
-
-def find_todos(connection: sqlite3.Connection, numbers: Iterable[int]) -> dict[int, tuple[int, int]]:
-    """Return the ``due`` and attempts of unfinished jobs by number, scanning a queue once for many of its jobs."""
-    queues: dict[int, list[int]] = {}
-    for number in numbers:
-        queues.setdefault(number >> 32, []).append(number)
-
-    found: dict[int, tuple[int, int]] = {}
-    for queue, in_queue in queues.items():
-        # A single job may be found without a scan.
-        if len(in_queue) == 1 and (todo := find_todo(connection, in_queue[0])):
-            found[in_queue.pop()] = todo
-        for page in pages(in_queue, _MAX_SQL_PARAMETERS):
-            query = f"SELECT id, due, tries FROM todo WHERE queue = ? AND id IN ({', '.join('?' * len(page))})"  # noqa: S608
-            found.update((row[0], row[1:]) for row in connection.execute(query, (queue, *page)))
-    return found
+    found = heads[::-1]  # a heap, with the oldest first
+    behind = listing.format("j.at, j.id", "? AND ?", condition)
+    for _, head in heads:
+        with closing(connection.execute(behind, (head >> 32 << 32, head - 1))) as rows:
+            for row in rows:
+                if len(found) < limit:
+                    heappush(found, row)
+                elif heappushpop(found, row) is row:
+                    break
+    return [number for _, number in sorted(found, reverse=True)]
 
 
 def read_error(error: sqlite3.Error) -> StoreError:

@@ -84,12 +84,14 @@ class Deployment:
 
     def start(self) -> None:
         self.servers = []
-        for folder, port in zip(self._folders, self._ports, strict=True):
+        for number, (folder, port) in enumerate(zip(self._folders, self._ports, strict=True)):
             folder.mkdir(exist_ok=True)
             (folder / "ezthrottle.toml").write_text(CONFIG)
             options = f"--factory --port {port} --no-access-log --workers {2 // len(self._ports)}"
             command = [sys.executable, "-m", "uvicorn", f"{__name__}:shop", *options.split()]
-            self.servers.append(self._stack.enter_context(Launched(command, grace_s=20, **self._options(folder))))
+            self.servers.append(
+                self._stack.enter_context(Launched(command, grace_s=20, **self.process_options(number)))
+            )
 
         answered = set()
         for server, port in zip(self.servers, self._ports, strict=True):
@@ -110,7 +112,7 @@ class Deployment:
 
     def command(self, *words: str) -> subprocess.CompletedProcess:
         command = [Path(sys.executable).with_name("ezthrottle"), *words]
-        return subprocess.run(command, capture_output=True, text=True, check=False, **self._options(self._folders[0]))
+        return subprocess.run(command, capture_output=True, text=True, check=False, **self.process_options())
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
@@ -122,5 +124,6 @@ class Deployment:
             for server in self.servers:
                 os.killpg(server.pid, signal.SIGCONT)
 
-    def _options(self, folder: Path) -> dict:
+    def process_options(self, server: int = 0) -> dict:
+        folder = self._folders[server]
         return {"cwd": folder, "env": self._env | {"EZTHROTTLE_STATE_DIR": str(folder / "state")}}
