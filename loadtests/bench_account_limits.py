@@ -19,12 +19,12 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.account_api import AccountAPI
 from loadtests.harness.cores import awake
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.outbound.workers import Workers
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 

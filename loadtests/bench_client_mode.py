@@ -28,10 +28,10 @@ import httpx
 from aiohttp import web
 
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.runner import run
 from testsupport.outbound.fake_api import api
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "Plan", "measure"]
 

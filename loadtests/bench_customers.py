@@ -35,10 +35,10 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
 from ezthrottle_provider import ASGIFairQueue, Provider, set_customer
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.calls import UNREACHED, App, call_at_once
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 

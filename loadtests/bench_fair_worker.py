@@ -30,11 +30,11 @@ from typing import Any, Final
 
 import psutil
 
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.commands import running
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.helpers import unused_port
+from testsupport.redis_servers import redis_server
 from testsupport.servers import Listening
 
 __all__ = ["FULL", "QUICK", "Plan", "app", "measure"]

@@ -20,11 +20,11 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.testing import RedisServer
 from loadtests.harness.limiters.cost import Client
 from loadtests.harness.limiters.setups import FRAMEWORKS, Setup, serving
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
+from testsupport.redis_servers import RedisServer
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 

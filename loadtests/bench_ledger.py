@@ -33,9 +33,9 @@ from ezthrottle_provider.inbound.quotas.enforcement import Quotas
 from ezthrottle_provider.ledger.patience import Patience
 from ezthrottle_provider.loops.steps import Steps, run_async, run_blocking
 from ezthrottle_provider.scheduling import Caller, Limits
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.runner import run
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "QUICK", "Options", "Plan", "charge_calmly", "in_processes", "measure"]
 

@@ -28,13 +28,13 @@ from typing import Any, Final
 import httpx
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.cores import awake
 from loadtests.harness.limited_api import LimitedAPI
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from loadtests.harness.servers import Placement
 from testsupport.outbound.workers import Workers
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 

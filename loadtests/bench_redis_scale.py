@@ -38,12 +38,12 @@ from starlette.routing import Route
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider
 from ezthrottle_provider.sharing.exchange import redis_load
-from ezthrottle_provider.testing import RedisServer, redis_server
 from loadtests.harness.calls import UNREACHED, App, call_at_once
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from loadtests.harness.worker_copies import LOCAL_PREFIX, WorkerCopies
 from testsupport.helpers import raise_open_files
+from testsupport.redis_servers import RedisServer, redis_server
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 

@@ -23,10 +23,10 @@ from ezthrottle_provider import Provider
 from ezthrottle_provider.ledger.steps import Step
 from ezthrottle_provider.ledger.usage import REQUESTS, add_months, month_of, month_start
 from ezthrottle_provider.scheduling import Caller, Limits
-from ezthrottle_provider.testing import redis_server
 from loadtests.bench_ledger import Options, charge_calmly, in_processes
 from loadtests.harness.reports import ANY_NOISE, Report
 from loadtests.harness.runner import run
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "QUICK", "Plan", "fill", "measure"]
 

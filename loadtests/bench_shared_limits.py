@@ -29,13 +29,13 @@ from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
 from ezthrottle_provider.requests import EZThrottleAdapter
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.limited_api import LimitedAPI
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.helpers import until as wait_until
 from testsupport.outbound.fake_api import api
 from testsupport.outbound.workers import Workers
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 

@@ -19,7 +19,6 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any, Final
 
-from ezthrottle_provider.testing import Proxy, RedisServer, redis_server
 from loadtests.harness.deployments import Deployment
 from loadtests.harness.fleets import Fleet
 from loadtests.harness.reports import ANY_NOISE, LOW_NOISE, NoiseLimit, Report
@@ -29,6 +28,7 @@ from loadtests.harness.sources import Steady, Timed, work
 from loadtests.harness.stores import sharing, statuses
 from loadtests.harness.trials import Trial, best, by_lowest_p99, run_trial
 from testsupport.load_generator import Generator
+from testsupport.redis_servers import Proxy, RedisServer, redis_server
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 

@@ -32,10 +32,10 @@ import anthropic
 import openai
 
 from ezthrottle_provider.httpx import EZThrottleTransport
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from loadtests.harness.token_api import TokenAPI
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "Plan", "measure"]
 

@@ -17,11 +17,11 @@ from collections import Counter
 from dataclasses import dataclass
 
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.real_apis import APIS, Apis
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.outbound.workers import Workers
+from testsupport.redis_servers import redis_server
 
 __all__ = ["FULL", "Plan", "measure"]
 

@@ -27,13 +27,13 @@ import aiohttp
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.testing import OwnServer, find_server
 from loadtests.chaos_workers import DURABLE
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.helpers import unused_port
 from testsupport.outbound.fake_api import api
 from testsupport.outbound.job_server import AS_OPERATOR, OPERATOR_KEY
+from testsupport.redis_servers import OwnServer, find_server
 
 __all__ = ["FULL", "Plan", "measure"]
 

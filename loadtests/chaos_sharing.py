@@ -18,9 +18,9 @@ from statistics import quantiles
 from threading import Thread
 from typing import NamedTuple
 
-from ezthrottle_provider.testing import OwnServer, Proxy, redis_server
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
+from testsupport.redis_servers import OwnServer, Proxy, redis_server
 from testsupport.sharing.workers import Sampler, Worker, Workers, leases_by_process, max_excess_over_rate
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]

@@ -26,13 +26,13 @@ from aiohttp import web
 from ezthrottle_provider.errors import StoreError
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.results import JobStatus
-from ezthrottle_provider.testing import OwnServer, find_server, redis_cluster, redis_server
 from loadtests.harness.cores import awake
 from loadtests.harness.limited_api import LimitedAPI
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from testsupport.outbound.fake_api import Call, api, closed_port
 from testsupport.outbound.workers import Workers
+from testsupport.redis_servers import OwnServer, find_server, redis_cluster, redis_server
 
 __all__ = ["FULL", "QUICK", "Plan", "measure"]
 

@@ -27,12 +27,12 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from ezthrottle_provider.testing import RedisServer, redis_server
 from loadtests.harness.reports import Report
 from loadtests.harness.runner import run
 from loadtests.harness.servers import Placement, Server
 from loadtests.harness.soak_app import LEAK, QUICK_PATH, SLOW_PATH, STATE, SoakApp
 from testsupport.load_generator import header
+from testsupport.redis_servers import RedisServer, redis_server
 
 __all__ = ["FULL", "Plan", "measure"]
 

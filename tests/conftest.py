@@ -15,7 +15,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from ezthrottle_provider.inbound.provider import LIVE_PROVIDERS, ON_NEW_PROVIDER, Provider
-from ezthrottle_provider.testing import (
+from testsupport.helpers import unused_port
+from testsupport.redis_servers import (
     OwnServer,
     RedisServer,
     find_redis7,
@@ -24,7 +25,6 @@ from ezthrottle_provider.testing import (
     redis_cluster,
     redis_server,
 )
-from testsupport.helpers import unused_port
 
 pytest_plugins = ["tests.stages"]
 pytest.register_assert_rewrite("tests.ledger.judge")

@@ -18,10 +18,10 @@ from tempfile import TemporaryDirectory
 import asyncpg
 import flood
 
-from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import unused_port
 from testsupport.launcher import Launched
 from testsupport.postgres import MISSING, find_programs, postgres_server
+from testsupport.redis_servers import redis_server
 
 HERE = Path(__file__).resolve().parent
 ROW = "{:<40}{:>20}{:>20}"

@@ -18,7 +18,7 @@ from ezthrottle_provider import Provider
 from ezthrottle_provider.sharing.connection.client import RedisClient, ScriptCall
 from ezthrottle_provider.sharing.connection.scripts import Script
 from ezthrottle_provider.sharing.sync_thread import SyncThread
-from ezthrottle_provider.testing import RedisServer
+from testsupport.redis_servers import RedisServer
 
 __all__ = ["LOCAL_PREFIX", "WorkerCopies"]
 

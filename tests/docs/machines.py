@@ -24,9 +24,9 @@ from urllib.parse import urlsplit
 import pytest
 
 import ezthrottle_provider
-from ezthrottle_provider.testing import redis_sentinel, redis_server
-from ezthrottle_provider.testing.certificates import Certificate
 from testsupport import postgres
+from testsupport.redis_servers import redis_sentinel, redis_server
+from testsupport.redis_servers.certificates import Certificate
 
 from .blocks import Block, Run
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import ROOT, unused_port
 from testsupport.launcher import Launched
+from testsupport.redis_servers import redis_server
 
 EXAMPLE = ROOT / "examples" / "paid_api"
 pytestmark = [

@@ -7,9 +7,9 @@ from contextlib import contextmanager, suppress
 import httpx
 import pytest
 
-from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import ROOT, until, unused_port
 from testsupport.launcher import Launched
+from testsupport.redis_servers import redis_server
 
 EXAMPLE = ROOT / "examples" / "plans"
 pytestmark = pytest.mark.skipif(not EXAMPLE.is_dir(), reason="the examples are in the checkout, not in the wheel")

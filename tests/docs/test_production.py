@@ -25,8 +25,8 @@ import pytest
 from click.testing import CliRunner
 
 from ezthrottle_provider.cli import main
-from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import ROOT, nginx_user, until, unused_port
+from testsupport.redis_servers import OwnServer
 
 MINUTE_S = 5
 MISSING = [name for name in ("nginx", "prometheus") if shutil.which(name) is None]

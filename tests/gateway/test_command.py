@@ -17,9 +17,9 @@ from ezthrottle_provider.cli.common.stores import open_keyrings
 from ezthrottle_provider.ledger.file_report import forget_in_file
 from ezthrottle_provider.ledger.file_store import FileStore
 from ezthrottle_provider.ledger.ledger import Ledger
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.inbound.usage_rows import ledger_row
+from testsupport.redis_servers import RedisServer
 from testsupport.servers import create_key, gateway
 
 from .harness import OLLAMA, GatewayHarness

@@ -13,8 +13,8 @@ from ezthrottle_provider.gateway.health import RETRY_AFTER_S, Health
 from ezthrottle_provider.gateway.slots import MAX_MODELS
 from ezthrottle_provider.gateway.upstreams import shared_name
 from ezthrottle_provider.keys.keyring import Keyring
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import soon
+from testsupport.redis_servers import RedisServer
 
 from .harness import GatewayHarness, RunningGateway
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from ezthrottle_provider.testing import RedisServer
 from testsupport.marks import extended_except
+from testsupport.redis_servers import RedisServer
 
 TIMEOUT_S = 30.0  # most end within a second
 

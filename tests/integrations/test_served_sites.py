@@ -16,11 +16,11 @@ import pytest
 import redis
 from flask import Flask
 
-from ezthrottle_provider.testing import RedisServer
 from flask_ezthrottle import FairQueue
 from testsupport.frameworks.site_servers import IDLE, TIMEOUT_S, Server, served
 from testsupport.helpers import ROOT
 from testsupport.marks import extended_except
+from testsupport.redis_servers import RedisServer
 
 pytestmark = pytest.mark.slow
 

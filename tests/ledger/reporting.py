@@ -20,8 +20,8 @@ from ezthrottle_provider.ledger.steps import Entry, Step
 from ezthrottle_provider.ledger.usage import month_start
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.testing import OwnServer, find_server
 from testsupport.inbound.usage_rows import ledger_row
+from testsupport.redis_servers import OwnServer, find_server
 from testsupport.releases import LATEST
 
 ENDS = time.time() + 86_400

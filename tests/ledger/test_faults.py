@@ -14,10 +14,10 @@ import trio
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider, WSGIFairQueue
 from ezthrottle_provider.ledger.errors import StoreError
-from ezthrottle_provider.testing import Proxy
 from testsupport.helpers import ROOT, until
 from testsupport.inbound.asgi_calls import Exchange, hello
 from testsupport.inbound.usage_rows import read_file, usage_of
+from testsupport.redis_servers import Proxy
 
 pytestmark = pytest.mark.slow
 

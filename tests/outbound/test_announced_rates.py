@@ -13,9 +13,9 @@ from typing import NamedTuple
 import pytest
 from aiohttp import web
 
-from ezthrottle_provider.testing import OwnServer, find_server
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api
+from testsupport.redis_servers import OwnServer, find_server
 from testsupport.releases import ROOT, environment_of
 
 pytestmark = pytest.mark.timed

@@ -18,9 +18,9 @@ from ezthrottle_provider.httpx import AsyncEZThrottleTransport, EZThrottleTransp
 from ezthrottle_provider.outbound.client_mode import adapters
 from ezthrottle_provider.outbound.client_mode.pacer.redirects import expect_redirect, take_redirect
 from ezthrottle_provider.requests import EZThrottleAdapter
-from ezthrottle_provider.testing import RedisServer
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import stores
+from testsupport.redis_servers import RedisServer
 
 pytestmark = [pytest.mark.usefixtures("patient_redis"), pytest.mark.slow]
 

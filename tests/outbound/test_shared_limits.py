@@ -33,11 +33,11 @@ from aiohttp import web
 
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound.jobs.engine.sending.transport_watch import TransportWatch
-from ezthrottle_provider.testing import OwnServer, Proxy, find_server
-from ezthrottle_provider.testing.certificates import Certificate
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import Clients, stores
+from testsupport.redis_servers import OwnServer, Proxy, find_server
+from testsupport.redis_servers.certificates import Certificate
 
 RPS = 12
 SLOTS = 6

@@ -33,9 +33,9 @@ from ezthrottle_provider.outbound.rules.retry.budget import RetryBudget
 from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.scripts import Script
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.marks import slow_except
+from testsupport.redis_servers import RedisServer
 
 pytestmark = pytest.mark.usefixtures("patient_redis")
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ezthrottle_provider.testing import redis_server
+from testsupport.redis_servers import redis_server
 
 pytestmark = pytest.mark.slow
 

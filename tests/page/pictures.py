@@ -30,12 +30,12 @@ from starlette.responses import Response
 from starlette.routing import Mount, Route
 
 from ezthrottle_provider import ASGIFairQueue, Customer, Provider
-from ezthrottle_provider.testing import redis_server
 from tests.page.browsers import browser, log_in
 from testsupport.dashboard.clients import Site
 from testsupport.dashboard.serving import TOKEN
 from testsupport.helpers import ROOT, unused_port
 from testsupport.launcher import Launched
+from testsupport.redis_servers import redis_server
 
 PICTURES = {
     "page.png": (1400, 960, "light"),

@@ -12,9 +12,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import nginx_user, until, unused_port
 from testsupport.outbound.fake_api import api
+from testsupport.redis_servers import RedisServer
 from testsupport.servers import EZTHROTTLE, create_key, listening
 
 pytestmark = pytest.mark.slow

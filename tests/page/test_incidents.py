@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from ezthrottle_provider.testing import redis_server
 from tests.page import browsers
 from testsupport.dashboard.clients import Site, site
+from testsupport.redis_servers import redis_server
 
 pytestmark = [
     pytest.mark.timed,

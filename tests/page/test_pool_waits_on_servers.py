@@ -15,10 +15,10 @@ import pytest
 from click.testing import CliRunner
 
 from ezthrottle_provider.cli import main
-from ezthrottle_provider.testing import redis_server
 from testsupport.dashboard.serving import LOGGED_IN
 from testsupport.helpers import ROOT, unused_port
 from testsupport.launcher import Launched
+from testsupport.redis_servers import redis_server
 
 pytestmark = pytest.mark.slow
 

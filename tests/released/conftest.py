@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from ezthrottle_provider.testing import OwnServer, find_server
+from testsupport.redis_servers import OwnServer, find_server
 from testsupport.releases import LATEST, source_of
 
 from .containers import Site

@@ -12,8 +12,8 @@ from typing import Any
 
 import httpx
 
-from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import until
+from testsupport.redis_servers import OwnServer
 from testsupport.releases import environment_of
 
 from .programs import LISTENS, TODAY, Programs

@@ -11,10 +11,10 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import store_config, stores
+from testsupport.redis_servers import RedisServer
 from testsupport.releases import run
 
 from .programs import TODAY

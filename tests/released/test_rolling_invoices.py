@@ -16,9 +16,9 @@ from redis.retry import Retry
 from redis.sentinel import Sentinel
 
 from ezthrottle_provider import Customer, Provider, WSGIFairQueue
-from ezthrottle_provider.testing import OwnServer, redis_sentinel
 from testsupport.helpers import until
 from testsupport.inbound.usage_rows import read_file
+from testsupport.redis_servers import OwnServer, redis_sentinel
 
 from .containers import Container, Site
 from .programs import TODAY

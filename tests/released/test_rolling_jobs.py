@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api, respond_when
 from testsupport.outbound.job_server import OPERATOR_KEY
+from testsupport.redis_servers import RedisServer
 
 from .programs import LISTENS, TODAY, Program, Programs
 from .traffic import CONFIG, Traffic, traffic

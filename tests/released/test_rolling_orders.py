@@ -8,9 +8,9 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import api
+from testsupport.redis_servers import RedisServer
 
 from .programs import Programs
 from .traffic import CONFIG

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import Gcra, api
+from testsupport.redis_servers import RedisServer
 
 from .programs import TIMEOUT_S, TODAY, Programs
 

@@ -23,9 +23,9 @@ from click.testing import CliRunner
 from ezthrottle_provider import verify_webhook_signature
 from ezthrottle_provider.cli import main
 from ezthrottle_provider.errors import EZThrottleError
-from ezthrottle_provider.testing import RedisServer
 from tests.released.stored_data import OPERATOR, Place, answer, calls_of, end_of, jobs_in, load, proceed
 from testsupport.outbound.fake_api import API, api
+from testsupport.redis_servers import RedisServer
 from testsupport.releases import FIRST, LATEST
 
 HERE = Path(__file__).parent

@@ -22,7 +22,6 @@ import httpx
 
 import ezthrottle_provider
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.testing import OwnServer, find_server
 from tests.released.stored_data import (
     DESTINATION,
     OPERATOR,
@@ -38,6 +37,7 @@ from tests.released.stored_data import (
 )
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
+from testsupport.redis_servers import OwnServer, find_server
 from testsupport.releases import run, source_of
 
 __all__ = ["write"]

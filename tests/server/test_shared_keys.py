@@ -20,9 +20,9 @@ from ezthrottle_provider.keys.entries import KeyEntry, decode_entries, merge_ent
 from ezthrottle_provider.keys.keyring import Keyring
 from ezthrottle_provider.keys.storage import FileKeyStorage, KeyStorageError, RedisKeyStorage
 from ezthrottle_provider.server.auth import Authenticator
-from ezthrottle_provider.testing import OwnServer, RedisServer, find_server
 from testsupport.helpers import until, unused_port
 from testsupport.outbound.fake_api import API
+from testsupport.redis_servers import OwnServer, RedisServer, find_server
 from testsupport.servers import EZTHROTTLE, Listening, listening
 
 # Released versions read and write the document here.

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ezthrottle_provider.testing import OwnServer, find_server
+from testsupport.redis_servers import OwnServer, find_server
 
 
 @pytest.fixture(scope="module")

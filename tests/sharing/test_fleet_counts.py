@@ -7,8 +7,8 @@ import pytest
 
 from ezthrottle_provider import ASGIFairQueue
 from ezthrottle_provider.scheduling.protection.rules import protection_of
-from ezthrottle_provider.testing import OwnServer, find_server
 from testsupport.inbound.asgi_calls import Exchange, hello
+from testsupport.redis_servers import OwnServer, find_server
 from testsupport.sharing.workers import with_long_timeouts
 
 pytestmark = pytest.mark.slow

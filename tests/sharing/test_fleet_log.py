@@ -19,8 +19,9 @@ from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.fleet_log import FleetLog
 from ezthrottle_provider.sharing.process_status import FindingStatus, PoolStatus, ProcessStatus
-from ezthrottle_provider.testing import FakeClock, RedisServer, redis_server
+from ezthrottle_provider.testing import FakeClock
 from testsupport.helpers import until
+from testsupport.redis_servers import RedisServer, redis_server
 
 pytestmark = pytest.mark.slow
 

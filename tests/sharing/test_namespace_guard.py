@@ -9,8 +9,8 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
-from ezthrottle_provider.testing import Proxy
 from testsupport.helpers import until
+from testsupport.redis_servers import Proxy
 from testsupport.small_apps import GUNICORN, WAITRESS, serving, write_app
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("state_dir")]

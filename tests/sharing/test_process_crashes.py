@@ -14,8 +14,8 @@ from collections.abc import Iterator
 import pytest
 
 from ezthrottle_provider import Provider
-from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import ROOT, until
+from testsupport.redis_servers import OwnServer
 from testsupport.sharing.apps import options_of, request_once
 from testsupport.sharing.workers import Worker, Workers, leases_by_process, with_long_timeouts
 

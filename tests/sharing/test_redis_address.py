@@ -14,7 +14,7 @@ from ezthrottle_provider.cli import main
 from ezthrottle_provider.config import load
 from ezthrottle_provider.sharing.app_identity import digest
 from ezthrottle_provider.sharing.local_app import LocalApp
-from ezthrottle_provider.testing import redis_cluster
+from testsupport.redis_servers import redis_cluster
 
 SECRET = "s" * 32
 

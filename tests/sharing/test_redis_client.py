@@ -35,7 +35,8 @@ from ezthrottle_provider.sharing.connection.server_connection import (
     ConnectionSettings,
     ServerConnection,
 )
-from ezthrottle_provider.testing import (
+from testsupport.helpers import until
+from testsupport.redis_servers import (
     OwnServer,
     Proxy,
     RedisServer,
@@ -44,7 +45,6 @@ from ezthrottle_provider.testing import (
     redis_cluster,
     redis_sentinel,
 )
-from testsupport.helpers import until
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from ezthrottle_provider.sharing.connection.redis_compat import retries_of, socket_of
-from ezthrottle_provider.testing import OwnServer
+from testsupport.redis_servers import OwnServer
 
 
 @pytest.mark.parametrize("attribute", ["_sock", "_renamed"])

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from ezthrottle_provider.testing import OwnServer, Proxy, redis_cluster, redis_sentinel
+from testsupport.redis_servers import OwnServer, Proxy, redis_cluster, redis_sentinel
 from testsupport.sharing.workers import Workers, max_excess_over_rate
 
 pytestmark = [pytest.mark.slow, pytest.mark.timed]

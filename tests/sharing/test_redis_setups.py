@@ -24,9 +24,9 @@ from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
 from ezthrottle_provider.sharing.connection.server_connection import AdaptiveTimeout
 from ezthrottle_provider.sharing.process_status import parse_statuses
-from ezthrottle_provider.testing import OwnServer, Proxy, find_server, redis_cluster
-from ezthrottle_provider.testing.certificates import Certificate
 from testsupport.helpers import until
+from testsupport.redis_servers import OwnServer, Proxy, find_server, redis_cluster
+from testsupport.redis_servers.certificates import Certificate
 from testsupport.sharing.status import SECRET, Process, overview_of, run
 
 ONE = Script("one", "return 1")

@@ -20,7 +20,7 @@ from ezthrottle_provider.ledger.steps import REJECTS, Count, Entry, Kind, Outcom
 from ezthrottle_provider.loops.steps import run_blocking
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.testing import RedisServer
+from testsupport.redis_servers import RedisServer
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from ezthrottle_provider.testing import RedisServer
+from testsupport.redis_servers import RedisServer
 
 PROCESSES = 4
 TOKENS = 300_000

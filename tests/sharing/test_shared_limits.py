@@ -13,7 +13,7 @@ from statistics import median
 
 import pytest
 
-from ezthrottle_provider.testing import OwnServer
+from testsupport.redis_servers import OwnServer
 from testsupport.sharing.workers import Workers, max_excess_over_rate, with_long_timeouts
 
 CAP = 5

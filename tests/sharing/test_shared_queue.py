@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import until
+from testsupport.redis_servers import OwnServer
 from testsupport.sharing.status import overview_of
 from testsupport.sharing.workers import Workers, with_long_timeouts
 

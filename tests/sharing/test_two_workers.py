@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from ezthrottle_provider.testing import OwnServer
 from testsupport.helpers import until
+from testsupport.redis_servers import OwnServer
 from testsupport.sharing.workers import Workers, with_long_timeouts
 
 pytestmark = pytest.mark.slow

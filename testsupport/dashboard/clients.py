@@ -18,8 +18,8 @@ from typing import Any
 
 import aiohttp
 
-from ezthrottle_provider.testing.programs import Program
 from testsupport.helpers import ROOT
+from testsupport.redis_servers.programs import Program
 
 
 class Site:

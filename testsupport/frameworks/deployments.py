@@ -17,9 +17,9 @@ from testsupport.frameworks import customer_apps  # first: it configures Django
 # isort: split
 from django.contrib.sessions.backends.signed_cookies import SessionStore
 
-from ezthrottle_provider.testing import RedisServer
 from testsupport.frameworks.site_servers import served
 from testsupport.helpers import until, unused_port
+from testsupport.redis_servers import RedisServer
 from testsupport.sharing.workers import with_long_timeouts
 
 ADDRESS = "ip:127.0.0.1"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ezthrottle_provider.outbound.client import EZThrottle
-from ezthrottle_provider.testing import RedisServer
+from testsupport.redis_servers import RedisServer
 
 Clients = Callable[..., EZThrottle]
 """The type of the ``clients`` fixture."""

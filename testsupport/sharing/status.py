@@ -18,7 +18,7 @@ from ezthrottle_provider.scheduling import State
 from ezthrottle_provider.sharing.cluster_status import Overview, read_overview
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.testing import RedisServer
+from testsupport.redis_servers import RedisServer
 
 SECRET = "0123456789abcdef-secret"
 TIERS: dict[str, dict[str, Any]] = {

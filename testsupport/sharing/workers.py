@@ -22,8 +22,8 @@ from typing import NamedTuple
 
 from ezthrottle_provider.ledger.limits import address_of
 from ezthrottle_provider.scheduling.places import hashed
-from ezthrottle_provider.testing import RedisServer
 from testsupport.load_generator import Connection, Generator
+from testsupport.redis_servers import RedisServer
 from testsupport.sharing.apps import RECORD, options_of
 
 __all__ = [

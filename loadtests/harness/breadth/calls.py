@@ -20,9 +20,9 @@ from ezthrottle_provider import Throttle
 from ezthrottle_provider.aiohttp import EZThrottleMiddleware
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.requests import EZThrottleAdapter
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.limiters.setups import Store, pid_of
 from loadtests.harness.peers.destination import Destination
+from testsupport.redis_servers import redis_server
 
 from .timing import Row, in_turns
 

@@ -9,9 +9,9 @@ from random import Random
 from typing import Any, Final
 
 from ezthrottle_provider import EZThrottle
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.limiters.setups import Store, pid_of
 from loadtests.harness.peers.destination import Destination
+from testsupport.redis_servers import redis_server
 
 from .timing import Row, in_turns
 

@@ -18,11 +18,11 @@ from ezthrottle_provider import Customer
 from ezthrottle_provider.cli.common.config import load_app_config
 from ezthrottle_provider.cli.common.customers import open_roster
 from ezthrottle_provider.roster.records import Profile
-from ezthrottle_provider.testing import redis_server
 from loadtests.bench_report import fill
 from loadtests.harness.limiters.setups import Store
 from testsupport.dashboard.deployments import Deployment
 from testsupport.dashboard.serving import LOGGED_IN
+from testsupport.redis_servers import redis_server
 
 from .timing import ROUNDS, Row
 

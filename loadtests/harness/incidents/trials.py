@@ -16,10 +16,10 @@ from statistics import quantiles
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.commands import SEARCH_PATH, running
 from testsupport.helpers import nginx_user, raise_open_files, unused_port
 from testsupport.launcher import Launched
+from testsupport.redis_servers import redis_server
 
 from .traffic import INCIDENTS, NO_RESPONSE, NOISY, PLACES, Incident, Response, Traffic
 

@@ -12,9 +12,9 @@ from typing import Final, Literal
 
 import psutil
 
-from ezthrottle_provider.testing import RedisServer, redis_server
 from loadtests.harness.commands import running
 from testsupport.helpers import ROOT, unused_port
+from testsupport.redis_servers import RedisServer, redis_server
 
 from . import packages
 

@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from ezthrottle_provider.testing import redis_server
 from loadtests.harness.commands import running
 from loadtests.harness.incidents.traffic import NOISY, Background, Incident, Response, Traffic
 from loadtests.harness.incidents.trials import isolate_process, work_done
 from testsupport.helpers import until, unused_port
 from testsupport.launcher import Launched
+from testsupport.redis_servers import redis_server
 
 from .databases import database_with, lock_rows, pgbouncer
 

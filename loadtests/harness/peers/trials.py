@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from ezthrottle_provider.testing import OwnServer, find_server
+from testsupport.redis_servers import OwnServer, find_server
 
 from .destination import Destination
 

@@ -11,10 +11,11 @@ from flask import Flask, request
 
 from ezthrottle_provider import Customer, Provider, set_customer, take_quota
 from ezthrottle_provider.cli import main
-from ezthrottle_provider.testing import FakeClock, redis_server
+from ezthrottle_provider.testing import FakeClock
 from flask_ezthrottle import FairQueue
 from testsupport.helpers import until, unused_port
 from testsupport.marks import slow_except
+from testsupport.redis_servers import redis_server
 
 PLANS = {
     "tier": {"tier": "pro"},

@@ -13,9 +13,9 @@ from collections import Counter
 import psutil
 import pytest
 
-from ezthrottle_provider.testing.certificates import Certificate
 from tests.integrations.fair_worker.servers import response_of, statuses
 from testsupport.helpers import until, unused_port
+from testsupport.redis_servers.certificates import Certificate
 
 PARKED = 12
 PLACES = pytest.mark.parametrize("threads", [1, 2], ids=["sync", "threads"])

@@ -33,10 +33,10 @@ from ezthrottle_provider.outbound.client_mode.pacer.waiting_line import PacerWai
 from ezthrottle_provider.outbound.rules.retry import policy
 from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.requests import EZThrottleAdapter
-from ezthrottle_provider.testing import OwnServer, RedisServer
 from tests.outbound.sdk_apis import FakeOpenAI, FakeStripe
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, ROUNDS, Gcra, bare_pacer, rate_utilization
+from testsupport.redis_servers import OwnServer, RedisServer
 
 # Importing the SDK takes seconds, and only one pytest worker needs it.
 if TYPE_CHECKING:

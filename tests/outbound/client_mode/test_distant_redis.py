@@ -12,9 +12,9 @@ from aiohttp import web
 
 from ezthrottle_provider import Throttle
 from ezthrottle_provider.errors import TurnTimeoutError
-from ezthrottle_provider.testing import Proxy, RedisServer
 from testsupport.outbound.callers import KINDS, TOO_LATE, caller
 from testsupport.outbound.fake_api import API
+from testsupport.redis_servers import Proxy, RedisServer
 
 pytestmark = pytest.mark.slow
 

@@ -12,9 +12,9 @@ from aiohttp import web
 
 from ezthrottle_provider import Throttle
 from ezthrottle_provider.errors import TurnTimeoutError
-from ezthrottle_provider.testing import Proxy, RedisServer, redis_server
 from testsupport.outbound.callers import KINDS
 from testsupport.outbound.fake_api import API
+from testsupport.redis_servers import Proxy, RedisServer, redis_server
 
 pytestmark = pytest.mark.slow
 

@@ -17,8 +17,8 @@ from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_conn
 from ezthrottle_provider.outbound.client_mode.pacer.round_trip import NAMES
 from ezthrottle_provider.outbound.client_mode.pacer.slots import Slots
 from ezthrottle_provider.outbound.rules.ratelimit.limiter import RateLimiter, RateLimitInfo, RateSettings
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
+from testsupport.redis_servers import RedisServer
 
 
 @pytest.fixture

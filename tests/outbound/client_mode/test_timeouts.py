@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 
 from ezthrottle_provider.httpx import AsyncEZThrottleTransport
-from ezthrottle_provider.testing import RedisServer
 from testsupport.outbound.fake_api import API
+from testsupport.redis_servers import RedisServer
 
 
 @pytest.mark.parametrize("shared", [False, True])

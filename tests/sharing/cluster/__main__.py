@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from redis import Redis
 
-from ezthrottle_provider.testing import OwnServer, find_server
+from testsupport.redis_servers import OwnServer, find_server
 
 from .mutants import MUTANTS
 from .seeds import SeedError, replay

@@ -23,7 +23,7 @@ from typing import NamedTuple
 import redis
 
 from ezthrottle_provider.scheduling import Limits
-from ezthrottle_provider.testing import redis_server
+from testsupport.redis_servers import redis_server
 
 from .fleet import BALANCERS, MACHINE, Fleet, named, unnamed
 

@@ -16,10 +16,10 @@ from ezthrottle_provider import AsyncEZThrottle
 from ezthrottle_provider.errors import StoreInUseError
 from ezthrottle_provider.outbound.jobs.parsing import parse
 from ezthrottle_provider.outbound.jobs.threads import DaemonPool
-from ezthrottle_provider.testing import OwnServer, find_server
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores
+from testsupport.redis_servers import OwnServer, find_server
 
 pytestmark = pytest.mark.slow
 

@@ -20,10 +20,10 @@ from ezthrottle_provider.config.outbound import load_outbound
 from ezthrottle_provider.errors import ServerUnreachableError
 from ezthrottle_provider.outbound.jobs.backends.shared_sqlite import in_use
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores
+from testsupport.redis_servers import redis_server
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,6 @@ from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound.jobs.engine.limits import wait_notes
 from ezthrottle_provider.outbound.jobs.engine.limits.redirects import POSTPONED, RedirectKeeper
 from ezthrottle_provider.outbound.rules.ratelimit.pauses import total_marker
-from ezthrottle_provider.testing import RedisServer
 from tests.outbound.jobs.backends.deployments import deployed
 from tests.outbound.jobs.engine.pausing import (
     all_stores,
@@ -33,6 +32,7 @@ from tests.outbound.jobs.engine.pausing import (
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores
+from testsupport.redis_servers import RedisServer
 
 pytestmark = pytest.mark.usefixtures("patient_redis")
 

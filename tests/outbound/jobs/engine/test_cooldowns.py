@@ -18,10 +18,10 @@ from aiohttp import web
 from ezthrottle_provider.errors import OverBudgetError
 from ezthrottle_provider.httpx import EZThrottleTransport
 from ezthrottle_provider.outbound.client_mode import adapters
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import Clients, stores
+from testsupport.redis_servers import RedisServer
 
 pytestmark = pytest.mark.slow
 

@@ -22,10 +22,10 @@ from ezthrottle_provider.outbound.http.models import Failure, RawResponse, Reque
 from ezthrottle_provider.outbound.jobs.states import PendingJob
 from ezthrottle_provider.outbound.jobs.stores.sqlite.group_commit import GroupCommitter
 from ezthrottle_provider.outbound.jobs.stores.sqlite.store import SQLiteStore
-from ezthrottle_provider.testing import OwnServer, Proxy, find_server
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, respond_when
 from testsupport.outbound.fixtures import Clients
+from testsupport.redis_servers import OwnServer, Proxy, find_server
 
 pytestmark = pytest.mark.slow
 

@@ -29,11 +29,11 @@ from ezthrottle_provider.outbound.jobs.stores.redis.sender import Command
 from ezthrottle_provider.outbound.jobs.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.jobs.stores.redis.workflows import run_transaction
 from ezthrottle_provider.outbound.rules.job import Job
-from ezthrottle_provider.testing import OwnServer, RedisServer, find_server
 from tests.outbound.jobs.engine.redis_helpers import AUTH_HEADERS, shard_of
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, Gcra, respond_by_path, respond_when
 from testsupport.outbound.fixtures import Clients
+from testsupport.redis_servers import OwnServer, RedisServer, find_server
 
 pytestmark = pytest.mark.slow
 

@@ -16,12 +16,12 @@ import redis
 
 from ezthrottle_provider.outbound.client import EZThrottle
 from ezthrottle_provider.outbound.jobs.stores.redis import heartbeat, sender, subscriber
-from ezthrottle_provider.testing import OwnServer, Proxy, RedisServer
 from tests.outbound.jobs.engine.redis_helpers import AUTH_HEADERS, shard_of, until_resting
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, respond_when
 from testsupport.outbound.fixtures import Clients
 from testsupport.outbound.workers import Workers
+from testsupport.redis_servers import OwnServer, Proxy, RedisServer
 
 pytestmark = pytest.mark.slow
 

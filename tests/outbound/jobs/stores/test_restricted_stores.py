@@ -20,8 +20,8 @@ from ezthrottle_provider.outbound.jobs.stores.sqlite.schema import StoreFile
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
 from ezthrottle_provider.sharing.connection.scripts import Script
-from ezthrottle_provider.testing import redis_server
 from testsupport.helpers import until
+from testsupport.redis_servers import redis_server
 
 pytestmark = pytest.mark.slow
 

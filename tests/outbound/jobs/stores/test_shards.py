@@ -24,10 +24,10 @@ from ezthrottle_provider.outbound.jobs.stores.redis.sender import Command
 from ezthrottle_provider.outbound.jobs.stores.redis.shard import Shard
 from ezthrottle_provider.outbound.jobs.stores.redis.store import RedisStore
 from ezthrottle_provider.outbound.rules.job import Job
-from ezthrottle_provider.testing import Cluster, RedisServer, redis_cluster
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api, respond_when
 from testsupport.outbound.fixtures import Clients
+from testsupport.redis_servers import Cluster, RedisServer, redis_cluster
 
 pytestmark = pytest.mark.slow
 

@@ -32,10 +32,10 @@ from ezthrottle_provider.outbound.rules.ratelimit.llm_tokens import Estimator, c
 from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.sharing.connection.client import RedisClient
 from ezthrottle_provider.sharing.connection.key_names import KeyNames
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API
 from testsupport.outbound.fixtures import stores
+from testsupport.redis_servers import RedisServer
 
 MINUTE = BudgetAmount("tokens", 60_000, 60.0)  # 1,000 a second
 

@@ -17,10 +17,10 @@ from ezthrottle_provider.outbound.rules.job import Job
 from ezthrottle_provider.outbound.rules.ratelimit.scopes import KeyRule, accounts_of, find_api_key, scopes_of
 from ezthrottle_provider.outbound.rules.settings import Settings
 from ezthrottle_provider.requests import EZThrottleAdapter
-from ezthrottle_provider.testing import RedisServer
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import API, api
 from testsupport.outbound.fixtures import Clients, stores
+from testsupport.redis_servers import RedisServer
 
 pytestmark = pytest.mark.usefixtures("patient_redis")
 

@@ -17,9 +17,9 @@ from ezthrottle_provider.outbound.client_mode.pacer.redis_ledgers import RedisLe
 from ezthrottle_provider.outbound.client_mode.pacer.redis_link import redis_connector
 from ezthrottle_provider.outbound.rules.ratelimit.budgets import BudgetAmount
 from ezthrottle_provider.outbound.rules.ratelimit.totals import GRACE_S, Answer, Ask, Ledger, Total
-from ezthrottle_provider.testing import OwnServer, Proxy
 from testsupport.helpers import until
 from testsupport.outbound.fake_api import closed_port
+from testsupport.redis_servers import OwnServer, Proxy
 
 pytestmark = pytest.mark.usefixtures("patient_redis")
 

@@ -61,7 +61,7 @@ def find_redis7() -> Path | None:
 
 def _is_redis7(binary: Path) -> bool:
     try:
-        reply = subprocess.run(  # noqa: S603 - the program that is going to be started
+        reply = subprocess.run(
             [binary, "--version"],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -116,7 +116,7 @@ class Program:
             raise ServerError("test servers need POSIX (Linux or macOS): on Windows, use WSL")
 
         if self._supervisor is None:
-            self._supervisor = subprocess.Popen(  # noqa: S603 - this interpreter, and a program that the caller chose
+            self._supervisor = subprocess.Popen(
                 [sys.executable, "-I", "-S", Path(supervisor.__file__).absolute(), str(os.getpid()), *self._command],
                 cwd=self.folder,
                 stdin=subprocess.PIPE,

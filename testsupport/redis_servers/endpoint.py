@@ -15,8 +15,6 @@ from io import BufferedRWPair
 from typing import Final
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from ezthrottle_provider.errors import EZThrottleError
-
 LOOPBACK: Final = "127.0.0.1"
 Reply = str | int | list["Reply"] | None
 
@@ -29,7 +27,7 @@ _PORTS: Final = range(10_000, 20_000)
 _POLL_INTERVAL_S: Final = 0.005
 
 
-class ServerError(EZThrottleError):
+class ServerError(Exception):
     """A test server does not exist, does not start, does not respond, or is not ours to flush or stop."""
 
 

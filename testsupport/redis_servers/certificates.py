@@ -50,7 +50,7 @@ class Certificate:
         made = cls(folder / "certificate.pem", folder / "key.pem")
         request = folder / "request.conf"
         request.write_text(_REQUEST.format(names=", ".join(f"DNS:{name}" for name in names)), encoding="utf-8")
-        done = subprocess.run(  # noqa: S603 - openssl, and arguments of our own
+        done = subprocess.run(
             [
                 openssl,
                 *"req -x509 -newkey rsa:2048 -sha256 -nodes -days 1".split(),
