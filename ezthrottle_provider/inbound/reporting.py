@@ -15,14 +15,10 @@ from .routes import RoutePolicy, RouteQuota
 from .wait_record import WaitRecord
 
 if TYPE_CHECKING:
-    from ezthrottle_provider.sharing.fleet_log import FleetLog
-
     from .quotas.enforcement import QuotaLeft
 
 # The texts of ``warn_once`` may come from the app, so their number needs a bound.
 _MAX_WARNINGS: Final = 100
-# These warnings are about an incident, which all processes have at once.
-_OF_INCIDENTS: Final = frozenset({"W049", "W056", "W060", "W062", "W069"})
 
 
 class EndedWaits(NamedTuple):
@@ -54,41 +50,21 @@ class Reporter:
         self._hooks = hooks
         self._clock = clock
         self._log = LoggingHook(name_of=name_of)
-        self.fleet_log: FleetLog | None = None  # None without Redis
         self._warned: set[str] = set()
 
     def report(self, event: events.Event) -> None:
         """Log an event, and pass it to the hooks."""
         if type(event) is events.Hinted and event.id in self.muted_hints:
             return
-        if not self._leaves_to_fleet(event):
-            self._log(event)
+        self._log(event)
         if type(event) is events.Refused:
-            if self.fleet_log is None or not self.fleet_log.take_rejection(event):
-                self.rejection_log.count(event)
+            self.rejection_log.count(event)
             self._on_rejection(event)
             if event.reason == "fair_share" and self.shedding_advice:
                 advice, self.shedding_advice = self.shedding_advice, ""
                 self.warn_once("W054", advice)
         if self._hooks:
             self._hooks.emit(event)
-
-    def log(self, event: events.Event) -> None:
-        """Write an event to this process's log, and nowhere else."""
-        self._log(event)
-
-    def _leaves_to_fleet(self, event: events.Event) -> bool:
-        """Return whether the process that speaks for all logs an event."""
-        if self.fleet_log is None or not isinstance(event, events.Hinted | events.CapacityFound | events.LimitEnded):
-            return False
-        is_of_incident = not isinstance(event, events.Hinted) or event.id in _OF_INCIDENTS
-        return is_of_incident and self.fleet_log.take_event(event)
-
-    def flush(self) -> None:
-        """Log all that has been held back."""
-        if self.fleet_log is not None:
-            self.fleet_log.flush()
-        self.rejection_log.flush()
 
     def report_failure(self, where: str, error: Exception) -> None:
         """Report an exception of the queue or of a user's function. ``where``: the step, "leave" for a release."""
