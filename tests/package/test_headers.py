@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import email.utils
 import math
 from collections.abc import Iterable
 
@@ -17,7 +16,6 @@ from ezthrottle_provider.headers import (
     AQUIFER,
     EZTHROTTLE,
     FAMILIES,
-    RETRY_AFTER,
     Advice,
     Pace,
     Policy,
@@ -40,8 +38,8 @@ REASONS = (
     "draining",
     "fair_share",
 )
-NAMES = [name.decode() for family in (AQUEDUCT, EZTHROTTLE, AQUIFER) for name in family] + ["retry-after"]
-NOW = 784_111_777.0  # 1994-11-06 08:49:37 UTC, the moment of RFC 9110's examples
+NAMES = [name.decode() for family in (AQUEDUCT, EZTHROTTLE, AQUIFER) for name in family]
+
 
 policies = st.builds(
     Policy,
@@ -66,8 +64,8 @@ def advice(*policies: Policy, rps: float = 12.5, max_concurrent: int = 3, accoun
     return Advice(rps=rps, max_concurrent=max_concurrent, account_queue=account_queue, policies=policies)
 
 
-def read(*pairs: tuple[str | bytes, str | bytes], now: float = NOW) -> Pace:
-    return parse(pairs, now=now)
+def read(*pairs: tuple[str | bytes, str | bytes]) -> Pace:
+    return parse(pairs)
 
 
 # --- rendering
@@ -184,7 +182,7 @@ def test_whatever_is_rendered_is_a_valid_header(given_advice: Advice):
 @given(advices, st.sampled_from(["ezthrottle", "aqueduct"]))
 @settings(max_examples=settings.default.max_examples // 3)
 def test_rendered_headers_parse_back_to_the_same_values(given_advice: Advice, family: str):
-    parsed = parse(render(given_advice, (family,)), now=NOW)
+    parsed = parse(render(given_advice, (family,)))
     assert 0 == parsed.ignored
     assert max(given_advice.max_concurrent, 1) == parsed.max_concurrent
     assert given_advice.account_queue == parsed.account_queue
@@ -330,60 +328,19 @@ def test_an_invalid_queue_mode_is_ignored_and_counted(value: str):
     assert Pace(ignored=1) == read(("x-ezthrottle-account-queue", value))
 
 
-@pytest.mark.parametrize(
-    "value",
-    [
-        *(value for value in GARBAGE if value != "0"),
-        "1.5",
-        "Sun, 31 Feb 1994 08:49:37 GMT",
-        "Sun, 06 Nov 0000 08:49:37 GMT",
-        "Sun, 06 Nov 1994 08:49:37 +0900",
-        "tomorrow",
-    ],
-)
-def test_an_invalid_retry_after_is_ignored_and_counted(value: str):
-    assert Pace(ignored=1) == read(("retry-after", value))
-
-
-@pytest.mark.parametrize(("value", "seconds"), [("0", 0.0), ("120", 120.0), ("9" * 20, 2147483647.0)])
-def test_retry_after_in_seconds_is_parsed(value: str, seconds: float):
-    assert seconds == read(("Retry-After", value)).retry_after_s
-
-
-@pytest.mark.parametrize(
-    "date", ["Sun, 06 Nov 1994 08:49:37 GMT", "Sunday, 06-Nov-94 08:49:37 GMT", "Sun Nov  6 08:49:37 1994"]
-)
-def test_all_three_forms_of_an_http_date_are_read(date: str):
-    assert 30.0 == read(("Retry-After", date), now=NOW - 30).retry_after_s
-
-
-def test_a_past_retry_after_date_means_no_wait():
-    assert 0.0 == read(("Retry-After", "Sun, 06 Nov 1994 08:49:37 GMT"), now=NOW + 1).retry_after_s
-
-
-@given(st.integers(min_value=0, max_value=2**31 - 1))
-def test_a_retry_after_date_is_converted_to_a_delay(seconds: int):
-    date = email.utils.formatdate(NOW + seconds, usegmt=True)
-    assert float(seconds) == read((RETRY_AFTER, date)).retry_after_s
-
-
 texts = st.text() | st.from_regex(r"[0-9.eE+-]{0,12}") | st.sampled_from(["enabled", "disabled"])
-dates = st.from_regex(r"[A-Z][a-z]{2}, [0-9]{2} (Jan|Feb|Xyz) [0-9]{4} [0-9]{2}:[0-9]{2}:[0-9]{2} GMT", fullmatch=True)
 hostile_names = st.sampled_from(NAMES) | st.text()
 
 
 @given(
     st.lists(
-        st.tuples(
-            hostile_names | hostile_names.map(lambda name: name.encode("utf-8", "replace")), texts | dates | st.binary()
-        )
+        st.tuples(hostile_names | hostile_names.map(lambda name: name.encode("utf-8", "replace")), texts | st.binary())
     )
 )
 @settings(max_examples=settings.default.max_examples // 3)
 def test_parsing_never_raises_and_returns_only_values_in_range(headers: list[tuple[str | bytes, str | bytes]]):
-    parsed = parse(headers, now=NOW)
+    parsed = parse(headers)
     assert parsed.rps is None or 0 < parsed.rps < math.inf
     assert parsed.max_concurrent is None or parsed.max_concurrent >= 1
     assert parsed.account_queue in (None, True, False)
-    assert parsed.retry_after_s is None or 0 <= parsed.retry_after_s <= 2**31 - 1
     assert 0 <= parsed.ignored <= len(headers)

@@ -106,7 +106,7 @@ def parse_rate_limit_headers(
     if all(name.lower() in ("date", "age") for name, _ in pairs):
         return _NO_INFO
 
-    own = headers.parse([pair for pair in pairs if pair[0].lower() != "retry-after"], now=now)
+    own = headers.parse(pairs)
     reader = _HeaderReader(pairs, now, daily=daily)
     retry_after_s = reader.retry_after_s()
     served = status is not None and status < 400

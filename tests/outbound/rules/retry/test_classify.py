@@ -175,6 +175,8 @@ def info(headers: dict[str, str], status: int | None = None) -> RateLimitInfo:
         {"Retry-After": "30"},
         {"Retry-After": "30.0"},
         {"Retry-After": "Tue, 05 Jan 2027 08:00:30 GMT"},
+        {"Retry-After": "Tuesday, 05-Jan-27 08:00:30 GMT"},
+        {"Retry-After": "Tue Jan  5 08:00:30 2027"},
         {"retry-after-ms": "30000"},
         {"x-ms-retry-after-ms": "30000"},
         {"x-amz-retry-after": "30000"},
