@@ -4,7 +4,7 @@ kind: Deployment
 metadata:
   name: shop
 spec:
-  replicas: 3 # each has up to 15 connections to PostgreSQL, and 4 to Redis
+  replicas: 3 # each has up to 15 connections to PostgreSQL, and 5 to Redis
   selector:
     matchLabels: { app: shop }
   template:

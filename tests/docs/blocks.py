@@ -166,6 +166,17 @@ tiers = {"free": {"quota": "1000/day;2 exports/hour"}, "pro": {"quota": "100 exp
 queue = ASGIFairQueue(app, tiers=tiers, resolve=lambda key: Customer(key, tier=key))
 assert [200] * 5 + [429] == [ask(queue, x_api_key=plan).status_code for plan in ["pro", "free"] * 3]
 """
+EACH_MEMBER_HAS_A_QUOTA: Final = """
+from types import SimpleNamespace
+def view(request):
+    search(request, SimpleNamespace(id=request.headers["x-api-key"], organisation_id="acme"))
+    return Response()
+app = FastAPI()
+app.add_route("/", view)
+queue = ASGIFairQueue(app, tiers={"default": {"quota": "150/day"}})
+served = [sum(ask(queue, x_api_key=user).status_code == 200 for _ in range(105)) for user in ("anna", "ben")]
+assert [100, 50] == served, served
+"""
 MOUNTED: Final = """
 assert 200 == ask(app, "/-/queue/").status_code
 assert "ezthrottle_inbound_slots" in ask(app, "/metrics").text
@@ -294,7 +305,9 @@ IN_A_SECOND_TERMINAL: Final = f"ln -s shop/venv venv; unset EZTHROTTLE_SECRET RE
 SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("README.md", "make demo"): Run(given=DRY_MAKE),
     ("README.md", "make loadtest"): Run(given=DRY_MAKE),
-    ("README.md", "curl -Z"): Run(given=RECORDED_CURL, then=ANNA_DOES_NOT_WAIT),
+    ("README.md", "curl -Z "): Run(given=RECORDED_CURL, then=ANNA_DOES_NOT_WAIT),
+    ("README.md", '"100/minute"'): Run(file="hello.py"),
+    ("README.md", "hello:app"): Run(given=RECORDED_CURL, then='test 100 = "$(grep -o hello responses | wc -l)"'),
     ("README.md", "create_engine"): Run(file="app.py"),
     ("docs/client-guide.md", "def get("): Run(then="assert get('https://api.example.com/items', 'key').ok"),
     ("docs/customers.md", "def authenticate"): Run(given=PLANS, then=PLAN_APPLIES),
@@ -354,6 +367,7 @@ SPECIAL: Final[dict[tuple[str, str], Run]] = {
     ("docs/tutorial.md", "ezthrottle pause"): Run(given=IN_A_SECOND_TERMINAL, then="grep 429 responses"),
     ("docs/tutorial.md", "ezthrottle usage"): Run(given="unset EZTHROTTLE_SECRET", then=USAGE_IS_BILLED),
     ("docs/quotas.md", "def usage"): Run(given=WITH_A_QUOTA, then=USAGE_IS_SHOWN, alone=True),
+    ("docs/quotas.md", "def search"): Run(then=EACH_MEMBER_HAS_A_QUOTA),
     ("docs/quotas.md", "def export"): Run(then=EXPORTS_DEPEND_ON_THE_PLAN),
     ("docs/quotas.md", "def summarize"): Run(then=UNITS_ARE_CHARGED),
     ("docs/reference/python.md", "def judge"): Run(then=GETS_A_REPORT),

@@ -141,6 +141,11 @@ def check_address(right, wrong):
     expect([wrong] * 5 + [429] * 5, [log_in(name, "guess", address) for _ in range(10)], "guesses are not limited")
     expect([429, right], [log_in(name, "right", one) for one in (address, new_address())], "the wrong one is locked")
 
+def check_attempts(right, wrong):
+    name, address = new_user(), new_address()
+    expect([wrong] * 5 + [429], [log_in(name, "guess", address) for _ in range(6)], "guesses are not limited")
+    expect(right, log_in(name, "right", new_address()), "another address is locked")
+
 def check_account(right, wrong):
     def tries(name, password, number=1):
         return [log_in(name, password, new_address()) for _ in range(number)]
@@ -183,11 +188,16 @@ def try_guard(read_page: ReadPage, site: str, guard: str, config: str = "") -> N
 
 
 def route_recipe() -> str:
-    return recipe("docs/quotas.md", 'path = "/login"')
+    return recipe(LOGINS, 'path = "/login"')
 
 
 def guard_recipe(site: str) -> str:
     return recipe(LOGINS, "class GuardedBackend" if site == "django" else "class UserManager")
+
+
+def test_the_first_recipe_limits_every_view_whatever_its_status(read_page: ReadPage) -> None:
+    blocks = [DJANGO_SETTINGS, DJANGO_SITE, CHECKS, for_each_view(f"{TOKEN_VIEWS}, {FORMS}", "check_attempts")]
+    read_page("page.md", fenced(*blocks, toml=recipe("docs/quotas.md", 'path = "/login"')))
 
 
 @pytest.mark.parametrize("site", SITES)
